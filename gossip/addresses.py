@@ -26,7 +26,8 @@ def parse_address(address: str) -> tuple[str, str, int]:
         raise ConfigError(
             f"Invalid address {address!r}. Expected the format /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT."
         )
-    kind, host = match[1], match[2]
+    kind = match[1]
+    host = match[2]
     if kind.startswith("dns"):
         valid = _HOST_NAME.fullmatch(host) is not None
     else:

@@ -61,20 +61,23 @@ async def open_proxy_tunnel(
     Raises:
         `ProxyError`: if the tunnel cannot be opened.
     """
-    name, destination = f"the proxy {_format_host_and_port(*proxy)}", _format_host_and_port(host, port)
+    name = f"the proxy {_format_host_and_port(*proxy)}"
+    destination = _format_host_and_port(host, port)
     lines = [
         f"CONNECT {destination} HTTP/1.1",
         f"Host: {destination}",
         *(f"{key}: {text}" for key, text in headers.items()),
     ]
-    stream, status = None, None
+    stream = None
+    status = None
     try:
         with trio.move_on_after(PROXY_TIMEOUT_S):
             stream = await trio.open_tcp_stream(*proxy)
             await stream.send_all("\r\n".join([*lines, "", ""]).encode())
             status = await _read_http_status(stream)
             if status == HTTPStatus.OK and await stream.socket.recv(1, socket.MSG_PEEK) == _FIRST_BYTE:
-                tunnel_stream, stream = stream, None
+                tunnel_stream = stream
+                stream = None
                 return tunnel_stream
     except (OSError, UnicodeError, trio.BrokenResourceError):
         if status is None:
@@ -108,7 +111,8 @@ async def connect_directly_or_via_proxy(
         `ProxyError`: if both attempts fail.
     """
     streams: list[trio.SocketStream] = []
-    failed, problem = trio.Event(), "the proxy did not respond"
+    failed = trio.Event()
+    problem = "the proxy did not respond"
 
     async def try_connect(connect: TcpConnector) -> None:
         nonlocal problem

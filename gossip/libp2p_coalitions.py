@@ -69,7 +69,10 @@ class GossipHost:
     def __init__(
         self, host: BasicHost, swarm: MembersSwarm, coalition: bytes | None, *, is_first: bool
     ) -> None:
-        self._host, self._swarm, self._coalition, self._is_first = host, swarm, coalition, is_first
+        self._host = host
+        self._swarm = swarm
+        self._coalition = coalition
+        self._is_first = is_first
         self.handler: StreamHandlerFn | None = None
 
     def __getattr__(self, name: str) -> Any:

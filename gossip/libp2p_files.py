@@ -165,8 +165,11 @@ class FileRequestClient:
         nursery: trio.Nursery,
         route: Callable[[], Awaitable[tuple[INetConn | None, PeerName]]],
     ) -> None:
-        self._peer, self._coalition, self._limits = peer, coalition, limits
-        self._nursery, self._route = nursery, route
+        self._peer = peer
+        self._coalition = coalition
+        self._limits = limits
+        self._nursery = nursery
+        self._route = route
         self._in_flight_slots = trio.Semaphore(FILE_REQUESTS_MAX)
         self._streams: dict[bool, _FileStreamState] = {}
         self._timeouts: dict[trio.CancelScope, float] = {}

@@ -42,7 +42,9 @@ PROTOCOLS: Final = (TProtocol(str(PROTOCOL_ID_V11)),)
 """Only version 1.1 is offered. Version 1.2 doubles the message count and CPU use for a saving that Comity's small
 messages don't need, and no other implementation supports 1.4 or 2.0.
 """
-DEGREE, DEGREE_LOW, DEGREE_HIGH = 6, 4, 12
+DEGREE = 6
+DEGREE_LOW = 4
+DEGREE_HIGH = 12
 HEARTBEAT_S: Final = 1
 """The interval between mesh repairs. libp2p's default is 120 seconds."""
 RPC_BYTES_MAX: Final = 65_536
@@ -386,7 +388,8 @@ class Libp2pGossip:
         while True:
             await self._has_outgoing.wait()
             self._has_outgoing = trio.Event()
-            payload, self._outgoing = self._outgoing, None
+            payload = self._outgoing
+            self._outgoing = None
             if payload is not None:
                 await pubsub.publish(self._topic, payload)
 

@@ -267,7 +267,8 @@ class BufferedTcpTransport(TCP):
 
     def __init__(self, connect: TcpConnector, handshake_limiter: HandshakeRateLimiter) -> None:
         super().__init__()
-        self._connect, self._handshake_limiter = connect, handshake_limiter
+        self._connect = connect
+        self._handshake_limiter = handshake_limiter
 
     def create_listener(self, handler_function: THandler) -> TCPListener:
         return RateLimitedListener(handler_function, self._handshake_limiter)
@@ -516,7 +517,8 @@ class MuxedByteStream:
             raise LocalProtocolError("the stream is not a yamux stream")
         self._stream = stream
         self._muxed = muxed
-        self._uncredited_bytes, self._read_bytes = 0, read_bytes
+        self._uncredited_bytes = 0
+        self._read_bytes = read_bytes
 
     async def widen_receive_window(self) -> None:
         """Increase the receive window from yamux's default of 256 KiB to `WINDOW_BYTES`.
@@ -564,7 +566,8 @@ class MuxedByteStream:
     async def _replenish_receive_window(self, count: int) -> None:
         self._uncredited_bytes += count
         if self._uncredited_bytes >= WINDOW_BYTES // 2:
-            credit, self._uncredited_bytes = self._uncredited_bytes, 0
+            credit = self._uncredited_bytes
+            self._uncredited_bytes = 0
             await self._send_window_credit(credit)
 
     async def _send_window_credit(self, count: int) -> None:

@@ -89,7 +89,8 @@ class _SecuredConnection:
     def __init__(
         self, conn: ISecureConn, throttle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     ) -> None:
-        self._conn, self._throttle = conn, throttle
+        self._conn = conn
+        self._throttle = throttle
 
     async def read(self) -> bytes:
         with translate_libp2p_errors("the connection was closed"):
@@ -115,7 +116,8 @@ async def _read_message(pipe: _SecuredConnection) -> bytes:
 
     The sender must wait for a reply before it writes again, so any extra bytes are an error.
     """
-    data, end = bytearray(), LENGTH_BYTES
+    data = bytearray()
+    end = LENGTH_BYTES
     while len(data) < end:
         data += await pipe.read()
         if len(data) >= LENGTH_BYTES:
@@ -290,11 +292,9 @@ class _InviteeClient:
         self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: TcpConnector
     ) -> None:
         self._upgrader = build_upgrader(create_new_key_pair(seed), "noise")
-        self._hop_ids, self._addresses, self._connect = (
-            [derive_peer_id(key) for key in keys],
-            addresses,
-            connect,
-        )
+        self._hop_ids = [derive_peer_id(key) for key in keys]
+        self._addresses = addresses
+        self._connect = connect
         self._socket: BufferedSocket | None = None
         self._pipe: _SecuredConnection | None = None
         self._request_lock = trio.Lock()
@@ -305,10 +305,12 @@ class _InviteeClient:
         async with self._request_lock:
             # A proxy may have closed the idle connection, so the second attempt uses a new connection.
             for _ in range(2):
-                pipe, self._pipe = self._pipe or await self.open_connection(), None
+                pipe = self._pipe or await self.open_connection()
+                self._pipe = None
                 with trio.move_on_after(timeout_s) as deadline, suppress(TransportError):
                     await _send_message(pipe, payload)
-                    response, self._pipe = await _read_message(pipe), pipe
+                    response = await _read_message(pipe)
+                    self._pipe = pipe
                     return response
                 if deadline.cancelled_caught:
                     raise InviteeRequestError(
@@ -319,7 +321,8 @@ class _InviteeClient:
         )
 
     async def open_connection(self) -> _SecuredConnection:
-        fault, reasons = ConnectionFault.UNREACHABLE, list[str]()
+        fault = ConnectionFault.UNREACHABLE
+        reasons = list[str]()
         for address in self._addresses:
             try:
                 with trio.fail_after(DIAL_TIMEOUT_S):

@@ -190,7 +190,8 @@ class _SharedHost:
         network = host.get_network()
         if not isinstance(network, MembersSwarm):
             raise LocalProtocolError("the host's network is not a MembersSwarm")
-        self.host, self.swarm = host, network
+        self.host = host
+        self.swarm = network
         self.transports: list[Libp2pTransport] = []
         self.invitees = Libp2pInviteeServer(host, network)
         self.circuits = CircuitManager(
@@ -229,7 +230,8 @@ class _SharedHost:
 
         If the peer is not in that coalition, it is rejected exactly as if this node didn't know the coalition.
         """
-        peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
+        peer_id = stream.muxed_conn.peer_id
+        pipe = MuxedByteStream(stream)
         try:
             target_transports = self.find_transports_with_peer(peer_id)
             if stream.get_protocol() != LEGACY_REQUEST_PROTOCOL:
@@ -263,7 +265,8 @@ class _SharedHost:
         The stream is refused if it arrived through a relay that doesn't allow file transfers. If the peer is not in the
         coalition, it is rejected exactly as if this node didn't know the coalition.
         """
-        conn, pipe = stream.muxed_conn, PacedStream(stream)
+        conn = stream.muxed_conn
+        pipe = PacedStream(stream)
         try:
             coalition = await read_stream_header(pipe, DIGEST_BYTES)
             target_transports = [
@@ -627,7 +630,8 @@ class Libp2pTransport:
 
         The direct connection is preferred. Otherwise, use a connection through a relay that agrees to relay files.
         """
-        circuits, peer_id = self._shared.circuits, peer_state.peer_id
+        circuits = self._shared.circuits
+        peer_id = peer_state.peer_id
         if peer_state.direct_stream is not None:
             return get_direct_connection(self._swarm, peer_id), ""
         if peer_state.relayed_stream is None:
@@ -680,7 +684,8 @@ class Libp2pTransport:
                 except TransportError:
                     peer_state.rejections += 1
                     raise
-                peer_state.fault, peer_state.rejections = None, 0
+                peer_state.fault = None
+                peer_state.rejections = 0
                 await self._run_direct_stream(peer_state, MuxedByteStream(stream))
                 last_conn = stream.muxed_conn
             except TransportError as exc:
@@ -735,7 +740,8 @@ class Libp2pTransport:
                     fault = PeerFault(ConnectionFault.UNREACHABLE, str(exc))
             else:
                 return
-        peer_state.fault, peer_state.rejections = fault, 0
+        peer_state.fault = fault
+        peer_state.rejections = 0
         raise TransportError(
             "; ".join(reasons) or "the peer has no address and has not connected to this node"
         )
@@ -781,7 +787,8 @@ class Libp2pTransport:
         This first waits briefly for the peer to open the connection. It then tries the available relays, starting with
         the one that was tried least recently.
         """
-        circuits, peer_id = self._shared.circuits, peer_state.peer_id
+        circuits = self._shared.circuits
+        peer_id = peer_state.peer_id
         head_start_s = DIAL_HEAD_START_S if self._key > peer_state.peer.transport_key else 0
         with trio.move_on_after(DIRECT_FIRST_S + head_start_s):
             while circuits.find_circuit(peer_id) is None:

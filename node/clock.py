@@ -61,7 +61,8 @@ class RestartedClock:
     __slots__ = ("_clock", "started")
 
     def __init__(self, clock: Clock) -> None:
-        self._clock, self.started = clock, clock.now()
+        self._clock = clock
+        self.started = clock.now()
 
     def now(self) -> int:
         return self._clock.now()

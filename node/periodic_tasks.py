@@ -152,7 +152,8 @@ class PeriodicTasks:
         Raises:
             `ConfigError`: if a file cannot be read or written.
         """
-        home, own_node = self.directory.home, self.directory.config.node
+        home = self.directory.home
+        own_node = self.directory.config.node
         file, addresses = read_coalition_file(home.coalition), read_card(home.card).addresses
         members = tuple(
             replace(
@@ -181,7 +182,8 @@ class PeriodicTasks:
         while True:
             with trio.move_on_after(REFRESH_INTERVAL_S):
                 await changed.wait()
-            has_changed, changed = changed.is_set(), self.service.get_governance_change_event()
+            has_changed = changed.is_set()
+            changed = self.service.get_governance_change_event()
             if has_changed or self.core is next(iter(self.core.coalitions)):
                 await expire_withdrawal_periods(self.service, self.directory.home, math.inf)
             if not self.core.is_sole_member:
@@ -208,7 +210,8 @@ class PeriodicTasks:
         `ERASE_INTERVAL_S` seconds, it erases the values that are too old. After a person withdraws consent, it erases
         all values stored until then, because the node can't tell which ones belong to that person.
         """
-        next_erase_at, last_seen = trio.current_time(), 0
+        next_erase_at = trio.current_time()
+        last_seen = 0
         while True:
             withdrawn_at = await self.service.call(get_last_withdrawal_time, self.core)
             if trio.current_time() >= next_erase_at or withdrawn_at > last_seen:
@@ -216,8 +219,10 @@ class PeriodicTasks:
                 await self.service.call(
                     self.core.store.erase_withheld_values, max(kept_since, withdrawn_at + 1)
                 )
-                next_erase_at, last_seen = trio.current_time() + ERASE_INTERVAL_S, withdrawn_at
-            changed, mtimes = self.service.get_governance_change_event(), self._get_watched_file_mtimes()
+                next_erase_at = trio.current_time() + ERASE_INTERVAL_S
+                last_seen = withdrawn_at
+            changed = self.service.get_governance_change_event()
+            mtimes = self._get_watched_file_mtimes()
             await self.service.run_and_log_errors("this node", self.refresh)
             if withdrawn := await self.service.call(withdraw_outdated_intents, self.core):
                 log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])

@@ -405,7 +405,8 @@ class _Node:
 
         The coalition is also linked to the node's other coalitions. This runs on the worker thread.
         """
-        service, others = CoalitionService(core, self.worker), list(self._services.values())
+        service = CoalitionService(core, self.worker)
+        others = list(self._services.values())
         if others:
             self.first_service.core.coalitions.add(core)
         service.other_services = others
@@ -547,7 +548,8 @@ class _Node:
     async def _start_tasks(
         self, nursery: trio.Nursery, directory: NodeDirectoryContents, service: CoalitionService
     ) -> None:
-        components, config = self._components[service], directory.config
+        components = self._components[service]
+        config = directory.config
         transport = components.transport
         nursery.start_soon(components.peer_tracker.watch, transport, config.node)
         notifier = self._build_notifier(service) if config.notify_webhook else None
@@ -647,8 +649,12 @@ class _Node:
 
     def report_ready(self) -> NodeReadyInfo:
         """Log that the node is ready, and return its details for the program that started it."""
-        config, home, core = self.directory.config, self.directory.home, self.first_service.core
-        node, coalition, epoch = config.node, core.coalition.hex(), core.record_set.epoch.number
+        config = self.directory.config
+        home = self.directory.home
+        core = self.first_service.core
+        node = config.node
+        coalition = core.coalition.hex()
+        epoch = core.record_set.epoch.number
         log.info("node_ready", node=node, coalition=coalition, epoch=epoch, version=__version__)
         listen_addresses = self._components[self.first_service].periodic_tasks.get_listen_addresses()
         return NodeReadyInfo(config.member, node, coalition, epoch, listen_addresses, home.socket.absolute())
@@ -722,7 +728,8 @@ class _Node:
         """Serve the local API on the Unix socket, plus the worker API (over TLS), metrics, and web UI if enabled."""
         from comity.node.api.app import create_app, create_worker_app
 
-        config, context = self.directory.config, self._contexts[self.first_service.core.coalition]
+        config = self.directory.config
+        context = self._contexts[self.first_service.core.coalition]
         await self.nursery.start(serve_on_socket, create_app(context), self.directory.home.socket)
         if config.workers_listen:
             from comity.node.api.worker_port import WorkerApiServer
@@ -781,5 +788,6 @@ class _Node:
 
         # Notifications contain links to the web UI, so wait until it is being served.
         await self._servers_started.wait()
-        url, secret = self.directory.config.notify_webhook, self.directory.notify_secret
+        url = self.directory.config.notify_webhook
+        secret = self.directory.notify_secret
         await notifier.run(Webhook(url, secret, self.metrics_collector.count_notification))

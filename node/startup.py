@@ -338,7 +338,8 @@ def build_core(
     Raises:
         `ConfigError`: if the coalition file, store, keys, and clock are inconsistent.
     """
-    config, file = directory.config, directory.file
+    config = directory.config
+    file = directory.file
     signer = SigningKey.from_seed(directory.node_seed)
     coalition = file.coalition
     if coalition is None or not file.epochs:

@@ -107,7 +107,8 @@ class _VoucherCollector:
         """
         if is_requested:
             await self._run_collection_round([])
-        upper, lower = self.upper.core, self.lower.core
+        upper = self.upper.core
+        lower = self.lower.core
         if self._voucher_count != (count := upper.voucher_state.arrival_counts["voucher"]):
             self._voucher_count, self._pre_restore_vouchers = (
                 count,
@@ -143,7 +144,8 @@ class _VoucherCollector:
         The backup may lack the inputs that these vouchers cover, so the node can no longer check that the vouchers are
         still valid.
         """
-        core, restores = self.upper.core, self.upper.core.restore_state.read_restores()
+        core = self.upper.core
+        restores = self.upper.core.restore_state.read_restores()
         own_vouchers = (
             iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now()) if restores else ()
         )
@@ -194,10 +196,12 @@ class _VoucherCollector:
 
     def _list_pending_crossings(self) -> list[VoucherCandidate]:
         """Return the cross-coalition inputs of the intents that are undecided or whose permits have not expired."""
-        core, now = self.upper.core, self.upper.core.clock.now()
+        core = self.upper.core
+        now = self.upper.core.clock.now()
         crossings: list[VoucherCandidate] = []
         for tracked in core.requester.list_tracked_intents():
-            permit, intent = tracked.permit, tracked.intent
+            permit = tracked.permit
+            intent = tracked.intent
             if tracked.status in UNDECIDED_STATUSES or (permit is not None and now < permit.body.expires):
                 crossings += iter_inputs_to_vouch(core, self.lower.core, intent, intent.body.classes)
         return crossings
@@ -206,7 +210,8 @@ class _VoucherCollector:
         self, renewals: Sequence[VoucherCandidate], pre_restore_vouchers: frozenset[bytes] = frozenset()
     ) -> None:
         """Withdraw the vouchers that are no longer valid, and collect the vouchers that are due."""
-        upper, core = self.upper, self.upper.core
+        upper = self.upper
+        core = self.upper.core
         pending = await upper.call(self._list_pending_crossings)
         crossings = list({id(crossing): crossing for crossing in (*pending, *renewals)}.values())
         checks: dict[bytes, CrossingCheck] = {}
@@ -245,7 +250,9 @@ class _VoucherCollector:
         - publishes the source coalition's new epochs in the receiving coalition, and
         - revokes the vouchers that are no longer valid.
         """
-        core, carrier, now = self.upper.core, self._planner, self.upper.core.clock.now()
+        core = self.upper.core
+        carrier = self._planner
+        now = self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
                 self._record_missing_voucher_cause([entry], check.objection)
@@ -289,7 +296,8 @@ class _VoucherCollector:
 
     async def _collect_signatures(self, collection: PendingVoucher) -> None:
         """Request voucher signatures from all connected members, until a quorum has signed or all have responded."""
-        lower, own_member = self.lower, self.lower.core.identity.member
+        lower = self.lower
+        own_member = self.lower.core.identity.member
 
         async def request_signature(member: str) -> None:
             request: VoucherRequestFrame | None = collection.request
@@ -365,13 +373,18 @@ async def run_voucher_collectors(service: CoalitionService) -> None:
 
     `service` is the service that runs the receiving coalition.
     """
-    core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
-    requested, changed, checked_at = service.get_vouchers_needed_event(), None, 0.0
+    core = service.core
+    collectors = dict[CoalitionCore, _VoucherCollector]()
+    requested = service.get_vouchers_needed_event()
+    changed = None
+    checked_at = 0.0
     while True:
-        is_requested, requested = requested.is_set(), service.get_vouchers_needed_event()
+        is_requested = requested.is_set()
+        requested = service.get_vouchers_needed_event()
         is_due = trio.current_time() >= checked_at + VOTE_REQUEST_BACKOFF_S_MIN
         if is_requested or changed is None or changed.is_set() or is_due:
-            changed, checked_at = service.get_governance_change_event(), trio.current_time()
+            changed = service.get_governance_change_event()
+            checked_at = trio.current_time()
             lower = await service.call(list_recognized_source_cores, core) if service.other_services else []
             collectors = {
                 lower_core: collectors.get(lower_core)

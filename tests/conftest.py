@@ -61,7 +61,8 @@ def compile_share(config: pytest.Config) -> None:
 
     Otherwise, every worker would compile every file in a fresh clone.
     """
-    number, workers = int(config.workerinput["workerid"][2:]), config.workerinput["workercount"]
+    number = int(config.workerinput["workerid"][2:])
+    workers = config.workerinput["workercount"]
     for path in sorted((ROOT / "tests").rglob("test_*.py"))[number::workers]:
         cached = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
         if rewrite._read_pyc(path, cached) is None and rewrite.try_makedirs(cached.parent):

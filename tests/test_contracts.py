@@ -69,7 +69,8 @@ OTHER_SERIALIZED_TYPES = {
 
 
 def assert_matches_snapshot(name, lines):
-    path, actual = SNAPSHOTS / f"{name}.txt", sorted(lines)
+    path = SNAPSHOTS / f"{name}.txt"
+    actual = sorted(lines)
     if os.environ.get("COMITY_UPDATE_SNAPSHOTS"):
         path.write_text("".join(f"{line}\n" for line in actual), encoding="utf-8")
     assert actual == path.read_text(encoding="utf-8").splitlines()

@@ -54,7 +54,8 @@ THOROUGH_S = float(os.environ.get("COMITY_THOROUGH_S", "1800"))
 MINUTES = float(os.environ.get("COMITY_MINUTES", "0"))
 FIRST_SEED = int(os.environ.get("COMITY_SEED", "1"))
 
-ways, statements = st.sampled_from(list(ASSET_VARIANTS)), st.sampled_from(list(STATEMENTS))
+ways = st.sampled_from(list(ASSET_VARIANTS))
+statements = st.sampled_from(list(STATEMENTS))
 scripts = st.sampled_from([name for name, way in ASSET_VARIANTS.items() if way.by == "script"])
 tables = st.sampled_from([*TABLES, "people", "people", "files"])
 rules = st.builds(
@@ -82,10 +83,13 @@ def in_a_row(source, changed):
     return [("make", source), ("change_rules", changed), ("make", source), ("make", f"from_{source}")]
 
 
-persons, spellings = st.sampled_from(PEOPLE), st.sampled_from(list(SPELLINGS))
-query, new_rules = do("query", tables, statements), do("change_rules", rules)
+persons = st.sampled_from(PEOPLE)
+spellings = st.sampled_from(list(SPELLINGS))
+query = do("query", tables, statements)
+new_rules = do("change_rules", rules)
 new_list = do("change_list", st.sets(persons, max_size=3), spellings)
-suspend, resume = do("suspend"), do("resume")
+suspend = do("suspend")
+resume = do("resume")
 uses = st.one_of(do("make", ways), query, do("agent_makes", tables, statements))
 EPISODES = [
     # The first example of Hypothesis has only this one, and so starts no node.
@@ -115,8 +119,11 @@ study_rules = st.builds(Rules, st.sampled_from(["rule", ""]), st.sampled_from(["
 IN_A_STUDY = st.tuples(
     do("change_rules", study_rules, st.just(STUDY)), uses, do("make", st.just("files")), do("partner_reads")
 )
-make_files, readers = do("make", st.just("files")), st.sampled_from(["dagster", "script"])
-fails, returns, retry = do("exchange_fails"), do("exchange_returns"), do("retry", readers)
+make_files = do("make", st.just("files"))
+readers = st.sampled_from(["dagster", "script"])
+fails = do("exchange_fails")
+returns = do("exchange_returns")
+retry = do("retry", readers)
 approving = do("change_rules", rules.map(lambda drawn: replace(drawn, approval=True)))
 changes = st.one_of(
     new_rules,
@@ -252,10 +259,8 @@ class Clinic(RuleBasedStateMachine):
 
     def __init__(self, coalitions, findings, done):
         super().__init__()
-        self.stack, self.episodes = (
-            ExitStack(),
-            st.one_of(*EPISODES, *[IN_A_STUDY, *WITH_COPIES] * (coalitions - 1)),
-        )
+        self.stack = ExitStack()
+        self.episodes = st.one_of(*EPISODES, *[IN_A_STUDY, *WITH_COPIES] * (coalitions - 1))
         self.operations = AllOperations(
             self.stack.enter_context(create_short_temp_dir()), coalitions, findings, done
         )
@@ -300,7 +305,8 @@ class RandomClinic(Clinic):
 
     def __init__(self, coalitions, findings, done, deadline, generator):
         super().__init__(coalitions, findings, done)
-        self.deadline, self.generator = deadline, generator
+        self.deadline = deadline
+        self.generator = generator
 
     @rule(data=st.data())
     def episode(self, data):
@@ -352,7 +358,9 @@ def build_settings(steps):
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough, monkeypatch):
     use_forked_dbt(monkeypatch)
-    findings, done, ends = {}, Counter(), time.monotonic() + THOROUGH_S * thorough
+    findings = {}
+    done = Counter()
+    ends = time.monotonic() + THOROUGH_S * thorough
     options = build_settings(40 if thorough else 16)
     for number in itertools.count(FIRST_SEED):
         machine = seed(1000 * coalitions + number)(lambda: Clinic(coalitions, findings, done))
@@ -376,7 +384,8 @@ def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, monkeypatch):
     use_forked_dbt(monkeypatch)
-    findings, done = {}, Counter()
+    findings = {}
+    done = Counter()
     with create_short_temp_dir() as place:
         operations = AllOperations(place, coalitions, findings, done)
         with closing(operations.at):
@@ -392,7 +401,8 @@ def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, mo
 
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_export_command_sends_only_permitted_data(coalitions):
-    findings, done = {}, Counter()
+    findings = {}
+    done = Counter()
     with create_short_temp_dir() as place:
         operations = AllOperations(place, coalitions, findings, done)
         with closing(operations.at):
@@ -428,7 +438,9 @@ APPROVALS = [
 
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_agent_receives_only_what_approvers_allowed(coalitions):
-    findings, done, generator = {}, Counter(), random.Random(FIRST_SEED + coalitions)
+    findings = {}
+    done = Counter()
+    generator = random.Random(FIRST_SEED + coalitions)
     with create_short_temp_dir() as place:
         operations = AllOperations(place, coalitions, findings, done)
         with closing(operations.at):
@@ -442,7 +454,9 @@ def test_agent_receives_only_what_approvers_allowed(coalitions):
 def test_random_episodes_leak_nothing(monkeypatch):
     use_forked_dbt(monkeypatch)
     faulthandler.cancel_dump_traceback_later()
-    findings, done, deadline = {}, Counter(), time.monotonic() + 60 * MINUTES
+    findings = {}
+    done = Counter()
+    deadline = time.monotonic() + 60 * MINUTES
     for number in itertools.count(1000 * FIRST_SEED):
         generator = random.Random(number)
         machine = partial(RandomClinic, 1 + (FIRST_SEED + number) % 2, findings, done, deadline, generator)

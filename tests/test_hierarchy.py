@@ -20,7 +20,8 @@ pytestmark = pytest.mark.slow
 
 
 def test_pooling_over_three_levels_does_not_increase_leaf_cost():
-    alone, whole = Hierarchy((7,)), Hierarchy((7, 2, 2))
+    alone = Hierarchy((7,))
+    whole = Hierarchy((7, 2, 2))
     for hierarchy in (alone, whole):
         hierarchy.pool_results()
         hierarchy.check_owners_and_vouchers()
@@ -37,7 +38,8 @@ def test_leaf_result_verifies_despite_dishonest_members_and_lost_messages():
 
 def partitions(world, name, asset, count, crossings=()):
     """The versions of one step."""
-    writer, items = world[name], tuple(OutputPartition(1, f"p{i:04}") for i in range(count))
+    writer = world[name]
+    items = tuple(OutputPartition(1, f"p{i:04}") for i in range(count))
     intent = writer.intent(groups=(PartitionGroup(f"{name}/{asset}", items, crossings=crossings),))
     first = writer.record_materialization(obtain_permit(world, intent), last=items[-1].partition)
     said = {"outcome": "promoted", "realm": "production", "governance": first.header.governance}

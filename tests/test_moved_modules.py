@@ -11,7 +11,8 @@ from comity.moved_modules import MOVED
 
 def test_old_module_name_resolves_to_current_module():
     for old, new in MOVED.items():
-        module, current = import_module(f"comity.{old}"), import_module(f"comity.{new}")
+        module = import_module(f"comity.{old}")
+        current = import_module(f"comity.{new}")
         # An old package name is only a placeholder, through which its modules' old names are imported.
         assert module is current or hasattr(current, "__path__")
         assert current.__spec__.name == f"comity.{new}"
@@ -35,6 +36,7 @@ def test_old_module_name_runs_with_python_m():
             [sys.executable, "-P", "-m", module], capture_output=True, text=True, check=False
         )
 
-    old, new = run("comity.node.local"), run("comity.node.local_node")
+    old = run("comity.node.local")
+    new = run("comity.node.local_node")
     assert "local_node/__main__.py" in old.stderr
     assert (old.returncode, old.stderr.splitlines()[-1]) == (new.returncode, new.stderr.splitlines()[-1])

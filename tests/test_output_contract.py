@@ -41,8 +41,11 @@ pytestmark = [
     ),
 ]
 SECRET = "secretzq"
-NESTED, OLDER = "contains nested fields", "older values"
-UNLISTED, PERSONAL, FOUND = "no list", "a personal column", "found values"
+NESTED = "contains nested fields"
+OLDER = "older values"
+UNLISTED = "no list"
+PERSONAL = "a personal column"
+FOUND = "found values"
 REFUSALS = {
     NESTED: NESTED,
     "no such column": "no such column",
@@ -183,7 +186,9 @@ class Clinic:
     """Each way makes the asset `out/NAME` from a case's table, and returns the rows of its store."""
 
     def __init__(self, node, folder):
-        self.node, self.folder, self.data = node, folder, node.home / "data"
+        self.node = node
+        self.folder = folder
+        self.data = node.home / "data"
         self.agent = create_agent(node, "--read", "**", "--asset", "out/**")
         for case in CASES:
             with open_step(node, outputs=[f"raw/{case}"], store=self.data) as block:
@@ -228,7 +233,8 @@ class Clinic:
         return self.step_delta(case, name, "iceberg")
 
     def query_duckdb(self, case, name, dialect="duckdb"):
-        warehouse, sql = create_warehouse(dialect), in_duckdb(CASES[case].sql)
+        warehouse = create_warehouse(dialect)
+        sql = in_duckdb(CASES[case].sql)
         if dialect == "postgresql":
             warehouse.run(*(f"create type {{s}}.{kind} as {body}" for kind, body in TYPES.items()))
             sql = re.sub(r"::(pair|wards)", r"::{s}.\1", CASES[case].sql)
@@ -248,7 +254,8 @@ class Clinic:
         return [dict(zip(warehouse.columns(name), row, strict=True)) for row in warehouse.rows(name)]
 
     def frame_saved(self, case, name):
-        spark, path = create_warehouse("spark").connection(), str(self.folder / name)
+        spark = create_warehouse("spark").connection()
+        path = str(self.folder / name)
         frame = spark.createDataFrame(table_of(CASES[case].sql).to_pandas())
         self.step(
             case,

@@ -43,9 +43,14 @@ Codes = dict[str, set[str]]
 
 # Codes in the code
 
-CAUSES, NEEDS, DECLINES = "Causes", "Needs", "Declines"
-PROBLEMS, FAULTS, VERIFICATION = "Problems between nodes", "Faults of the policy engine", "Verification"
-NODE, BRIDGE = "The local node", "The bridge"
+CAUSES = "Causes"
+NEEDS = "Needs"
+DECLINES = "Declines"
+PROBLEMS = "Problems between nodes"
+FAULTS = "Faults of the policy engine"
+VERIFICATION = "Verification"
+NODE = "The local node"
+BRIDGE = "The bridge"
 
 # Who is called with a code: as which positional argument, or under `code` or `reason`, and of which family it is.
 CALLS: Mapping[str, tuple[int, str]] = {

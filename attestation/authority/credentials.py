@@ -142,7 +142,8 @@ def _check_delegation(
     The child must be signed with a credential holder's key, belong to the parent's member, and grant no more than the
     parent.
     """
-    delegated, delegating = child.body, parent.body
+    delegated = child.body
+    delegating = parent.body
     if child.role != "subject" or child.member != parent.member:
         return refuse("credential_not_delegated", subject=delegated.subject, delegator=delegating.subject)
     widened_field = find_widened_field(delegated, delegating)
@@ -250,7 +251,8 @@ def find_launch_ticket(
 def _check_ticket_scope(
     ticket: VerifiedRecord[LaunchTicket], intent: VerifiedRecord[Intent], chain: CredentialChain, t: int
 ) -> Finding | None:
-    body, intent_body = ticket.body, intent.body
+    body = ticket.body
+    intent_body = intent.body
     subject = chain.subject
     if not body.not_before <= t < body.not_after:
         return refuse("ticket_expired", subject=subject, not_after=body.not_after)

@@ -101,14 +101,16 @@ def _collect_voucher_epochs(voucher: Voucher, find: Callable[[bytes], AnyRecord 
 
 @lru_cache(maxsize=CACHED_RESULTS_MAX)
 def _verify_quorum(voucher: Voucher, links: _EpochLinks) -> VoucherQuorum | None:
-    chain, statement = _verify_chain(links), voucher.statement
+    chain = _verify_chain(links)
+    statement = voucher.statement
     if not chain or (chain[-1].coalition, chain[-1].id) != (statement.coalition, statement.epoch):
         return None
     signed = filter_by_body_type(
         Observation,
         (verify_voucher_signature(signature, statement, chain[-1]) for signature in voucher.words),
     )
-    members, keys = {record.member for record in signed}, {record.header.key for record in signed}
+    members = {record.member for record in signed}
+    keys = {record.header.key for record in signed}
     has_quorum = len(members) == len(keys) == len(voucher.words) >= chain[-1].quorum
     return VoucherQuorum(chain, tuple(sorted(members))) if has_quorum else None
 

@@ -108,7 +108,8 @@ def normalize_to_low_s(signature: bytes) -> bytes:
 
     ECDSA accepts both values, but Comity accepts only the smaller.
     """
-    r, s = signature[:_P256_SCALAR_BYTES], int.from_bytes(signature[_P256_SCALAR_BYTES:])
+    r = signature[:_P256_SCALAR_BYTES]
+    s = int.from_bytes(signature[_P256_SCALAR_BYTES:])
     if len(signature) != _SIGNATURE_BYTES or not _P256_ORDER // 2 < s < _P256_ORDER:
         return signature
     return r + (_P256_ORDER - s).to_bytes(_P256_SCALAR_BYTES)
@@ -130,7 +131,8 @@ def _verify_ecdsa(value: bytes, message: bytes, signature: bytes) -> bool:
     from cryptography.hazmat.primitives.hashes import SHA256
 
     key = _load_p256_key(value)
-    r, s = int.from_bytes(signature[:_P256_SCALAR_BYTES]), int.from_bytes(signature[_P256_SCALAR_BYTES:])
+    r = int.from_bytes(signature[:_P256_SCALAR_BYTES])
+    s = int.from_bytes(signature[_P256_SCALAR_BYTES:])
     if key is None:
         return False
     try:

@@ -260,9 +260,11 @@ def _require_valid_name_and_key(record: SignedRecord, body: CanonicalStruct) -> 
         detail = f"an owner policy must be named {OWNER_POLICY_NAME}, got {record.header.name!r}"
         raise VerificationError("name_wrong", detail, record.id)
     if isinstance(body, NodeCertificate):
-        holder, key = body.node, body.key
+        holder = body.node
+        key = body.key
     elif isinstance(body, Credential):
-        holder, key = body.subject, body.key
+        holder = body.subject
+        key = body.key
     else:
         return
     if get_member_id(holder) != record.header.member:

@@ -207,7 +207,8 @@ def _describe_target_code(
     descriptions: dict[bytes, dict[str, str]] = {}
     by_permit: dict[bytes, list[ValidCodeStatements]] = {}
     for version in filter_by_body_type(MaterializationRecord, map(records.get, targets)):
-        body, permit = version.body, records[version.body.permit].as_type(Permit)
+        body = version.body
+        permit = records[version.body.permit].as_type(Permit)
         for index, group in enumerate(records[body.intent].as_type(Intent).body.classes):
             if not group.source:
                 continue
@@ -473,7 +474,8 @@ def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     The result is limited to the inputs that the permit's vote request relies on. If the request sets its `lineage`
     flag, it relies on all inputs. Otherwise, it relies only on those in its `relied` list.
     """
-    intent, vote_request = records[permit.intent].body, records[permit.ask].body
+    intent = records[permit.intent].body
+    vote_request = records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):
         return ()
     classes = [intent.classes[claim.index] for claim in permit.claims if claim.index < len(intent.classes)]
@@ -555,7 +557,8 @@ def _check_materialization(
     certificates: PermitCheckCache,
 ) -> None:
     body = record.body
-    permit, intent = records[body.permit], records[body.intent]
+    permit = records[body.permit]
+    intent = records[body.intent]
     _raise_if_problem(
         find_materialization_problem(record, permit, intent, records, epochs, certificates.check_permit),
         record,
@@ -624,10 +627,8 @@ def build_vote_context(
     vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance
 ) -> EvaluationContext:
     """Rebuild the evaluation context in which a vote was cast, from the records of a bundle."""
-    vote_request, intent = (
-        records[vote.body.ask].as_type(VoteRequest),
-        records[vote.body.intent].as_type(Intent),
-    )
+    vote_request = records[vote.body.ask].as_type(VoteRequest)
+    intent = records[vote.body.intent].as_type(Intent)
     dependency_records, _ = collect_request_dependencies(vote_request.body, intent, records.get)
     dependency_records.pop(vote.body.intent, None)
     authorities = collect_authority_ids(intent, vote_request, dependency_records, records.get)

@@ -215,10 +215,8 @@ def evaluate_adverse_records(
         i for i, r in dependency_records.items() if isinstance(r.body, MaterializationRecord | Observation)
     } | {intent.id}
     effects = _EffectCollector()
-    conflicts, vouchers = (
-        _ConflictIndex(dependency_records.values()),
-        filter_by_body_type(Voucher, dependency_records.values()),
-    )
+    conflicts = _ConflictIndex(dependency_records.values())
+    vouchers = filter_by_body_type(Voucher, dependency_records.values())
     input_authorities = collect_input_authorities(dependency_records, records_by_id.get)
     # Also compare the dependency records with each other, so that anyone who re-evaluates the vote sees the same pairs.
     all_records = {**{r.id: r for r in candidates}, **dependency_records}
@@ -415,7 +413,8 @@ def _apply_to_subjects(
                 earlier = effects.findings_by_id.get(subject, ())
                 if all(finding.cause.code != OUT_OF_DATE for finding in earlier):
                     finding = refuse("out_of_date", member=record.member, **build_version_parameters(target))
-                    effects.findings_by_id[subject], had_effect = (*earlier, finding), True
+                    effects.findings_by_id[subject] = (*earlier, finding)
+                    had_effect = True
                 continue
             if is_taint_report(record, target):
                 had_effect = had_effect or subject not in effects.tainted

@@ -98,7 +98,8 @@ class PermittedGroup:
 
     def find_withholding_classes(self, column: str) -> set[str]:
         """Return the classes that cause the permit to withhold `column`, even if a join has renamed the column."""
-        keys, exemption_key = compute_matching_keys(column), compute_exemption_key(self.group.asset, column)
+        keys = compute_matching_keys(column)
+        exemption_key = compute_exemption_key(self.group.asset, column)
         withheld = (
             (entry, get_withheld_keys([entry], self.claim.obligations))
             for entry in self.claim.state.column_classes
@@ -182,7 +183,8 @@ def iter_permitted_partitions(
     for claim in permit.claims:
         if claim.index >= len(intent.classes):
             return
-        group, ranges = intent.classes[claim.index], claim.extent.items
+        group = intent.classes[claim.index]
+        ranges = claim.extent.items
         if group.asset != asset:
             continue
         if ranges and ranges[-1][1] >= len(group.items):
@@ -221,7 +223,8 @@ def find_permitted_partition(version: MaterializationRecord, find: FindRecord) -
 
     Return `None` if the intent or the permit can't be found, or if the permit doesn't allow the version.
     """
-    intent, permit = find(version.intent), find(version.permit)
+    intent = find(version.intent)
+    permit = find(version.permit)
     if intent is None or not isinstance(intent.body, Intent):
         return None
     if permit is None or not isinstance(permit.body, Permit):

@@ -62,7 +62,8 @@ class ValidVouchers:
     """The vouchers that are valid for one evaluation of a vote request."""
 
     def __init__(self, context: EvaluationContext, dependency_records: Mapping[bytes, AnyRecord]) -> None:
-        self._context, t = context, context.vote_request.body.t
+        self._context = context
+        t = context.vote_request.body.t
         self.recognitions = context.governance.get_active_recognitions(t)
         self.covered_keys = (
             index_valid_vouchers(dependency_records, context.governance, t).keys()
@@ -105,10 +106,8 @@ class ValidVouchers:
         return None
 
     def _get_upstream_keys(self, version: MaterializationRecord) -> set[VoucherKey]:
-        cache_key, intent = (
-            (version.intent, version.asset),
-            self._context.dependency_records.get(version.intent),
-        )
+        cache_key = (version.intent, version.asset)
+        intent = self._context.dependency_records.get(version.intent)
         if cache_key not in self._upstream_keys and has_body_type(intent, Intent):
             self._upstream_keys[cache_key] = collect_voucher_keys(
                 intent, list_groups_with_ancestors(intent.body, version.asset)
@@ -131,7 +130,8 @@ def build_crossing_sources(
       coalition. In a dry run, an assumed voucher counts too.
     - Without a voucher, both are 0, unless this coalition has a single member.
     """
-    governance, sources = context.governance, list[CrossingSource]()
+    governance = context.governance
+    sources = list[CrossingSource]()
     for crossing in group.crossings:
         rules = governance.list_asset_rules(crossing.asset) if crossing.asset else []
         policy_classes = {rule.data_class for rule in rules}
@@ -142,7 +142,8 @@ def build_crossing_sources(
             ),
             data_classes=tuple(sorted({*crossing.state.data_classes, *policy_classes})),
         )
-        key, vouched = compute_voucher_key(context.intent, group, crossing), crossing.vouched
+        key = compute_voucher_key(context.intent, group, crossing)
+        vouched = crossing.vouched
         has_voucher = key is not None and vouchers.has_voucher(key)
         if has_voucher and vouched is not None and vouched.coalition in vouchers.recognitions:
             tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)

@@ -166,7 +166,8 @@ def evaluate_vote_request(context: EvaluationContext) -> Evaluation | Evaluation
     baseline = _evaluate_all_groups(context, NO_ADVERSE_EFFECTS)
     if isinstance(baseline, EvaluationFault):
         return baseline
-    adverse, group_traces = _compute_adverse_effects(context), baseline
+    adverse = _compute_adverse_effects(context)
+    group_traces = baseline
     if adverse.has_effect():
         adverse_result = _evaluate_all_groups(context, adverse)
         if isinstance(adverse_result, EvaluationFault):
@@ -272,7 +273,9 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
     Records that have been disqualified, for example by a revocation, are ignored. The step is deferred if ignoring them
     lowers its tier or leaves an input without its voucher.
     """
-    governance, intent, t = context.governance, context.intent, context.vote_request.body.t
+    governance = context.governance
+    intent = context.intent
+    t = context.vote_request.body.t
     disqualified = adverse.voided
     records = {**context.dependency_records, **adverse.replacements}
     dependency_records = {
@@ -335,7 +338,9 @@ def _check_requester(
 
     Return the chain, or `None` if it is invalid, and whether the request counts as having a launch ticket.
     """
-    governance, intent, t = context.governance, context.intent, context.vote_request.body.t
+    governance = context.governance
+    intent = context.intent
+    t = context.vote_request.body.t
     chain = verify_credential_chain(
         intent.body.credential, dependency_records, governance.epoch, governance.taxonomy, t
     )
@@ -386,7 +391,8 @@ def _build_code_facts(
     facts: _RequestFacts, group: PartitionGroup, sources: Iterable[SourceVersion]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
     """Return the facts about who wrote and reviewed an output's code, and the IDs of the supporting records."""
-    context, intent = facts.context, facts.context.intent
+    context = facts.context
+    intent = facts.context.intent
     if context.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
     code_statements = _select_valid_statements(facts, group)
@@ -400,7 +406,9 @@ def _build_code_facts(
 
 def _check_vote_request(context: EvaluationContext, disqualified: Mapping[bytes, str]) -> list[Finding]:
     """Return refusals unless the intent and vote request match, are currently valid, and belong to this coalition."""
-    intent, vote_request, epoch = context.intent, context.vote_request, context.governance.epoch
+    intent = context.intent
+    vote_request = context.vote_request
+    epoch = context.governance.epoch
     t = vote_request.body.t
     findings: list[Finding] = []
     if vote_request.body.intent != intent.id or vote_request.member != intent.member:
@@ -437,8 +445,10 @@ def _evaluate_group(
 
     The strictest built-in check or policy determines the outcome.
     """
-    context, governance = facts.context, facts.context.governance
-    intent, t = context.intent, context.vote_request.body.t
+    context = facts.context
+    governance = facts.context.governance
+    intent = context.intent
+    t = context.vote_request.body.t
     findings = FindingCollector(list(facts.findings))
     findings.extend(_check_group_declaration(facts, index, group))
     inputs, input_findings = _check_group_inputs(facts, group)
@@ -507,7 +517,8 @@ def _build_group_trace(
     evaluations: tuple[PolicyTrace, ...],
     code_statements: tuple[bytes, ...],
 ) -> GroupTrace:
-    governance, t = facts.context.governance, facts.context.vote_request.body.t
+    governance = facts.context.governance
+    t = facts.context.vote_request.body.t
     evaluation = GroupEvaluation(
         outcome=outcome,
         weight=request.weight,
@@ -597,7 +608,8 @@ def _add_column_classes(
     - It becomes a deferral if an owner's waiver removed a class, but the waiver is no longer valid (for example,
       revoked).
     """
-    context, group = facts.context, request.group
+    context = facts.context
+    group = request.group
     classes, problem = compute_classes_to_record(context, group, request.inherited_classes, outcome)
     if facts.adverse.voided and request.inherited_classes != compute_output_classes(
         context, group, request.inputs, context.dependency_records
@@ -757,7 +769,8 @@ def _check_input_cached(facts: _RequestFacts, version_id: bytes) -> _InputCheckR
 
 def _check_input(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
     """Check one input version, which is unusable if its records are invalid or an adverse record disqualifies it."""
-    adverse, governance = facts.adverse, facts.context.governance
+    adverse = facts.adverse
+    governance = facts.context.governance
     if version_id in adverse.voided:
         names = build_version_parameters(facts.context.dependency_records.get(version_id))
         return _InputCheckResult(
@@ -835,7 +848,8 @@ def _collect_passed_input_checks(facts: _RequestFacts, inputs: list[VerifiedInpu
 
     A passed check counts only if its author would also be entitled to report a failure for that input.
     """
-    governance, t = facts.context.governance, facts.context.vote_request.body.t
+    governance = facts.context.governance
+    t = facts.context.vote_request.body.t
     reporting_rights = ReportingRights(
         governance.epoch, governance.taxonomy, governance.observers, facts.dependency_records
     )

@@ -152,10 +152,8 @@ def appraise_evidence(
     If the vote request lists several pieces of evidence, the one with the highest tier wins. In a tie, provably recent
     evidence is preferred.
     """
-    appraisal_context, results = (
-        _AppraisalContext(dependency_records, epoch, t, intent.member, edition),
-        list[EvidenceResult](),
-    )
+    appraisal_context = _AppraisalContext(dependency_records, epoch, t, intent.member, edition)
+    results = list[EvidenceResult]()
     supports_hardware = edition >= Edition.THIRD
     # Verify only one device per vote request, because checking its signatures takes milliseconds.
     devices_left = int(supports_hardware)
@@ -179,7 +177,8 @@ def appraise_evidence(
             )
             appraisal = replace(appraisal, tier=min(appraisal.tier, 1), lines=lines)
         elif devices_left:
-            appraisal, devices_left = _add_device_checks(appraisal, body, body.type, appraisal_context), 0
+            appraisal = _add_device_checks(appraisal, body, body.type, appraisal_context)
+            devices_left = 0
         else:
             continue
         appraisal = replace(appraisal, sources=frozenset(context.sources))
@@ -353,10 +352,8 @@ def _check_container_image(
                 "The reference values require a container image, but the step did not report one.",
             )
         return
-    image, register = (
-        f"The image sha256:{context.image.hex()[:16]}",
-        _find_image_register(context.image, verdict),
-    )
+    image = f"The image sha256:{context.image.hex()[:16]}"
+    register = _find_image_register(context.image, verdict)
     if not register:
         yield CheckLine(
             "image",

@@ -77,11 +77,9 @@ class _ExportSettings:
     def __init__(
         self, context: EvaluationContext, group: PartitionGroup, *, has_other_owner_with_rules: bool
     ) -> None:
-        self._governance, self._group, self._has_other_owner_with_rules = (
-            context.governance,
-            group,
-            has_other_owner_with_rules,
-        )
+        self._governance = context.governance
+        self._group = group
+        self._has_other_owner_with_rules = has_other_owner_with_rules
         self._exports = [bundle.find_export(group.asset) for bundle in context.governance.policies]
         self._settings = [get_export_settings(export) for export in self._exports if export is not None]
         self._copies = [note for note in group.column_notes if note.copy_of]

@@ -239,16 +239,15 @@ def _compute_declared_column_labels(
         ]
         for label in input_labels
     }
-    inherited, added, case_insensitive_labels = (
-        _group_labels_by_key(input_labels),
-        _group_labels_by_key(noted_labels),
-        _group_labels_by_key(own_listing),
-    )
+    inherited = _group_labels_by_key(input_labels)
+    added = _group_labels_by_key(noted_labels)
+    case_insensitive_labels = _group_labels_by_key(own_listing)
     by_column: dict[str, tuple[Label, ...]] = {}
     exempt = set(map(compute_column_key, list_exempt_columns(governance, group.asset)))
     pattern_labels = get_pattern_column_classes(governance, group.asset)
     for name in group.columns:
-        key, inheritance_keys = compute_column_key(name), _get_inheritance_keys(governance, name)
+        key = compute_column_key(name)
+        inheritance_keys = _get_inheritance_keys(governance, name)
         labels = {
             label
             for origin in (ALL_COLUMNS_KEY, *inheritance_keys, *source_keys.get(key, ()))
@@ -442,10 +441,8 @@ def _get_permitted_columns(
 
     The result is empty if any of the asset's permitted partition groups declares no columns.
     """
-    intent, permit = (
-        dependency_records[version.intent].as_type(Intent).body,
-        dependency_records[version.permit].as_type(Permit).body,
-    )
+    intent = dependency_records[version.intent].as_type(Intent).body
+    permit = dependency_records[version.permit].as_type(Permit).body
     of_asset = [
         part for part in list_permitted_groups(intent, permit.claims) if part.group.asset == version.asset
     ]

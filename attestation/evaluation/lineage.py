@@ -271,7 +271,9 @@ def _find_content_problem(
     If the step ran in a hardware-attested process, the permit may specify that process's key. The content must then be
     signed with that key.
     """
-    body, group, claim = materialization.body, permitted.group, permitted.claim
+    body = materialization.body
+    group = permitted.group
+    claim = permitted.claim
     if extra_columns := permitted.find_disallowed_columns(body.content.columns):
         return refuse("column_not_permitted", asset=body.asset, column=extra_columns[0])
     unlisted_inputs = set(body.inputs).difference(group.inputs)
@@ -298,7 +300,8 @@ def lacks_output_signature(body: MaterializationRecord, claim: Claim) -> bool:
     """
     if not claim.state.context_key:
         return False
-    content, key = body.content, PublicKey(suite=ED25519, value=claim.state.context_key)
+    content = body.content
+    key = PublicKey(suite=ED25519, value=claim.state.context_key)
     message = encode_output_statement(
         body.asset, body.partition, content.digest, content.size, content.bound_by
     )

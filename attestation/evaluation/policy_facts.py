@@ -123,15 +123,15 @@ def _build_column_facts(
 
 def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
     """Build the Cedar evaluation request for a group of outputs, using the classes that one policy assigns."""
-    context, group, chain = request.context, request.group, request.chain
+    context = request.context
+    group = request.group
+    chain = request.chain
     intent = context.intent
     rule = bundle.find_asset_rule(group.asset)
     input_classes = {c for source in request.inputs for c in source.state.data_classes}
     taxonomy = {entry.name: entry.within for entry in context.governance.taxonomy.classes}
-    purpose_columns, inherited_classes = (
-        bundle.get_purpose_columns(intent.body.purpose),
-        request.inherited_classes,
-    )
+    purpose_columns = bundle.get_purpose_columns(intent.body.purpose)
+    inherited_classes = request.inherited_classes
     columns = _build_column_facts(group.columns, rule.columns if rule is not None else (), purpose_columns)
     if inherited_classes.columns:
         columns = tuple(

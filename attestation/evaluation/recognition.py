@@ -183,7 +183,8 @@ def list_vouched_origins(
     Args:
         governance: the permit's epoch, with its taxonomy and policies.
     """
-    vote_request, intent = find(permit.ask), find(permit.intent)
+    vote_request = find(permit.ask)
+    intent = find(permit.intent)
     if (
         not governance.get_active_recognitions(permit.t)
         or not has_body_type(vote_request, VoteRequest)

@@ -138,7 +138,9 @@ def select_code_statements(
 
     The caller must check that the step's attestation evidence includes the digest of this code.
     """
-    names, realm, purpose = list_matchable_names(group.asset), intent.header.realm, intent.body.purpose
+    names = list_matchable_names(group.asset)
+    realm = intent.header.realm
+    purpose = intent.body.purpose
     relevant_statements = [
         statement
         for statement in signed_statements

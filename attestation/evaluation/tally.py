@@ -144,7 +144,8 @@ def is_cast_under(vote: VoteRecord, epoch: EpochState) -> bool:
 
 
 def _find_epoch_problem(vote: VoteRecord, epoch: EpochState) -> Finding | None:
-    body, t = vote.body, vote.body.t
+    body = vote.body
+    t = vote.body.t
     if body.epoch != epoch.id or body.scope != epoch.coalition or vote.header.coalition != epoch.coalition:
         return refuse("vote_of_another_epoch", id=shorten_record_id(vote.id), member=vote.member)
     if t < epoch.body.started:
@@ -322,7 +323,8 @@ def _find_best_permit(
                 continue
             rank = _rank_permit(claim)
             if best_rank is None or rank > best_rank:
-                best, best_rank = claim, rank
+                best = claim
+                best_rank = rank
     return best
 
 

@@ -90,22 +90,18 @@ def _verify_report_and_quote(
 ) -> None:
     try:
         evidence = msgspec.json.decode(_require_shallow_json(quoted.report), type=_AzureEvidence)
-        hcl, vcek = (
-            ByteCursor(_decode_base64url(evidence.hcl_report), "The HCL report"),
-            _decode_base64url(evidence.vcek),
-        )
+        hcl = ByteCursor(_decode_base64url(evidence.hcl_report), "The HCL report")
+        vcek = _decode_base64url(evidence.vcek)
         quote = evidence.tpm_quote
         message, signature, values = map(bytes.fromhex, (quote.message, quote.signature, "".join(quote.pcrs)))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidEvidenceError(
             "form", f"This is not valid Azure JSON evidence: {quote_evidence_text(str(error))}."
         ) from None
-    _, report, _, runtime = (
-        hcl.read_bytes(32),
-        hcl.read_bytes(1184),
-        hcl.read_bytes(16),
-        hcl.read_bytes(hcl.read_uint_le(4)),
-    )
+    _ = hcl.read_bytes(32)
+    report = hcl.read_bytes(1184)
+    _ = hcl.read_bytes(16)
+    runtime = hcl.read_bytes(hcl.read_uint_le(4))
     # The header specifies the hash algorithm, but it isn't signed, so try each algorithm instead.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
     digest = next((hashed for hashed in digests if report.startswith(hashed, 0x50)), digests[0])

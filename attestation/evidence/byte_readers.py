@@ -11,7 +11,11 @@ from typing import Final
 
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
-BOOLEAN, INTEGER, BITS, OCTETS, SEQUENCE = 0x01, 0x02, 0x03, 0x04, 0x30
+BOOLEAN = 0x01
+INTEGER = 0x02
+BITS = 0x03
+OCTETS = 0x04
+SEQUENCE = 0x30
 _LONG: Final = 0x80
 _OID_BYTES_MAX: Final = 32
 
@@ -23,10 +27,13 @@ class ByteCursor:
     """
 
     def __init__(self, data: bytes, name: str) -> None:
-        self.data, self.name, self.at = data, name, 0
+        self.data = data
+        self.name = name
+        self.at = 0
 
     def read_bytes(self, count: int) -> bytes:
-        start, self.at = self.at, self.at + count
+        start = self.at
+        self.at = self.at + count
         if not start <= self.at <= len(self.data):
             raise InvalidEvidenceError("form", f"{self.name} is truncated after {len(self.data)} bytes.")
         return self.data[start : self.at]

@@ -36,12 +36,17 @@ _CURVES: Final = {"1.2.840.10045.3.1.7": 256, "1.3.132.0.34": 384, "1.3.132.0.35
 _ECDSA: Final = {"1.2.840.10045.4.3.2": 256, "1.2.840.10045.4.3.3": 384, "1.2.840.10045.4.3.4": 512}
 _PKCS1: Final = {"1.2.840.113549.1.1.11": 256, "1.2.840.113549.1.1.12": 384, "1.2.840.113549.1.1.13": 512}
 _SHA2: Final = {"2.16.840.1.101.3.4.2.1": 256, "2.16.840.1.101.3.4.2.2": 384, "2.16.840.1.101.3.4.2.3": 512}
-_EC, _RSA, _PSS = "1.2.840.10045.2.1", "1.2.840.113549.1.1.1", "1.2.840.113549.1.1.10"
-_GENERAL_TIME, _VERSION, _EXTENSIONS = 0x18, 0xA0, 0xA3
+_EC = "1.2.840.10045.2.1"
+_RSA = "1.2.840.113549.1.1.1"
+_PSS = "1.2.840.113549.1.1.10"
+_GENERAL_TIME = 0x18
+_VERSION = 0xA0
+_EXTENSIONS = 0xA3
 _STRING_TAGS: Final = (0x0C, 0x13, 0x16)
 """The DER tags of UTF8String, PrintableString, and IA5String."""
 _PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,32}-----([A-Za-z0-9+/\s]*+)[=\s]*+-----END")
-_PERCENT, _TIME = re.compile(rb"%([0-9A-Fa-f]{2})"), re.compile(rb"\d{8}(?:[01]\d|2[0-3])\d{4}Z")
+_PERCENT = re.compile(rb"%([0-9A-Fa-f]{2})")
+_TIME = re.compile(rb"\d{8}(?:[01]\d|2[0-3])\d{4}Z")
 _PARSE_ERRORS: Final = (InvalidEvidenceError, ValueError, LookupError)
 
 
@@ -63,7 +68,8 @@ class SignedX509:
     def is_signed_by(self, key: EvidenceKey) -> bool:
         with suppress(*_PARSE_ERRORS):
             content, algorithm, bits = split_der_values(unwrap_der_value(self.der), SEQUENCE, SEQUENCE, BITS)
-            name, signature = format_oid(read_der_value(algorithm.body).body), bits.body[1:]
+            name = format_oid(read_der_value(algorithm.body).body)
+            signature = bits.body[1:]
             if bits.body[0] or algorithm.encoded not in content.body:
                 return False
             if isinstance(key, EcKey):
@@ -188,7 +194,9 @@ def _parse_certificate_or_crl(der: bytes) -> Certificate | RevocationList:
     if len(extensions) != len(pairs):
         raise InvalidEvidenceError("form", "A certificate has a duplicate or malformed extension.")
     first, last = map(_parse_der_time, split_der_values(validity.body))
-    number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.encoded)
+    number = int.from_bytes(serial.body)
+    key = _parse_public_key(info.body)
+    digest = sha256(info.encoded)
     return Certificate(der, issuer.encoded, first, last, number, subject.encoded, key, digest, extensions)
 
 

@@ -77,7 +77,9 @@ class ChainSearch:
     def __init__(
         self, pool: CertificatePool, roots: Container[bytes], t: int, edition: Edition = Edition.FOURTH
     ) -> None:
-        self.pool, self.roots, self.t = pool, roots, t
+        self.pool = pool
+        self.roots = roots
+        self.t = t
         self.has_fourth_edition = edition >= Edition.FOURTH
         self._steps = 0
         self._checked: dict[tuple[bytes, EvidenceKey], bool] = {}

@@ -11,7 +11,8 @@ from typing import Final
 from comity.attestation.evidence.byte_readers import ByteCursor
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
-_NO_ACTION, _SHA384 = 3, 0x0C
+_NO_ACTION = 3
+_SHA384 = 0x0C
 _DIGEST_BYTES: Final = {0x04: 20, 0x0B: 32, _SHA384: 48, 0x0D: 64, 0x12: 32}
 
 
@@ -25,9 +26,12 @@ def replay_event_log(log: bytes, registers: list[bytes], verdict: EvidenceVerdic
             "The event log does not start with a TCG 2 log header, so it is not a boot measurement log in a"
             " supported format.",
         )
-    values, end = [bytes(48)] * 4, min(len(log.rstrip(padding)) for padding in (b"\0", b"\xff"))
+    values = [bytes(48)] * 4
+    end = min(len(log.rstrip(padding)) for padding in (b"\0", b"\xff"))
     while cursor.at < end:
-        index, kind, count = cursor.read_uint_le(4) - 1, cursor.read_uint_le(4), cursor.read_uint_le(4)
+        index = cursor.read_uint_le(4) - 1
+        kind = cursor.read_uint_le(4)
+        count = cursor.read_uint_le(4)
         digests: dict[int, bytes] = {}
         for _ in range(count):
             if (algorithm := cursor.read_uint_le(2)) not in _DIGEST_BYTES:

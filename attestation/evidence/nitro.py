@@ -23,8 +23,15 @@ AHEAD_MAX: Final = 300
 """The number of seconds by which an enclave's clock may be ahead."""
 
 _ES384: Final = b"\xa1\x01\x38\x22"
-_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5
-_SIZED, _OPEN, _NULL, _DEPTH_MAX = 24, 31, 0xF6, 3
+_NUMBER = 0
+_BYTES = 2
+_TEXT = 3
+_ARRAY = 4
+_MAP = 5
+_SIZED = 24
+_OPEN = 31
+_NULL = 0xF6
+_DEPTH_MAX = 3
 _Envelope = tuple[bytes, Any, bytes, bytes]
 
 

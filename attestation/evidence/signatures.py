@@ -69,5 +69,6 @@ def is_valid_raw_ecdsa(key: EvidenceKey, signature: bytes, data: bytes, bits: in
     """
     if not isinstance(key, EcKey) or key.bits != bits or len(signature) != bits // 4:
         return False
-    r, s = int.from_bytes(signature[: bits // 8]), int.from_bytes(signature[bits // 8 :])
+    r = int.from_bytes(signature[: bits // 8])
+    s = int.from_bytes(signature[bits // 8 :])
     return key.is_valid_signature(r, s, data, bits)

@@ -23,7 +23,9 @@ _AMD: Final = "1.3.6.1.4.1.3704.1."
 # Each firmware version component's certificate extension, mapped to its byte offset in the report.
 _TCB: Final = {"3.1": 0x180, "3.2": 0x181, "3.3": 0x186, "3.8": 0x187}
 _TCB_TURIN: Final = {"3.1": 0x181, "3.2": 0x182, "3.3": 0x183, "3.8": 0x187, "3.9": 0x180}
-_MIGRATION, _DEBUG, _ALIAS_CHECK = 1 << 18, 1 << 19, 1 << 5
+_MIGRATION = 1 << 18
+_DEBUG = 1 << 19
+_ALIAS_CHECK = 1 << 5
 _LAUNCH_TCB_OFFSET: Final = 0x1F0 - 0x180
 """The offset from the reported firmware version to the version at guest launch, which has the same layout."""
 CHIP_ID_EXTENSION: Final = _AMD + "4"
@@ -148,7 +150,8 @@ def _find_signing_chain(report: bytes, r: int, s: int, signer: str, search: Chai
     Candidates are selected by the report's chip ID and firmware version. If the host hid the chip ID, the certificate
     whose key verifies the signature is used.
     """
-    extension_id, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
+    extension_id = _AMD + ("4" if signer == "VCEK" else "5")
+    chip = report[0x1A0:0x1E0]
     leaves = [leaf for leaf in search.pool.certificates if extension_id in leaf.extensions]
     if not leaves:
         raise InvalidEvidenceError(

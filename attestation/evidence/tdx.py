@@ -25,8 +25,11 @@ no collateral is available.
 """
 
 _BODY_BYTES: Final = {2: 584, 3: 648, 4: 885}
-_ENCLAVE_DATA, _PCK_CHAIN = 6, 5
-_UNTRUSTED, _SEPT_VE_DISABLE, _MIGRATABLE = 0xFF, 1 << 28, 1 << 29
+_ENCLAVE_DATA = 6
+_PCK_CHAIN = 5
+_UNTRUSTED = 0xFF
+_SEPT_VE_DISABLE = 1 << 28
+_MIGRATABLE = 1 << 29
 
 
 def _read_final_section(cursor: ByteCursor, kind: int) -> ByteCursor:
@@ -71,16 +74,17 @@ def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: Evidence
             "This is not a version 4 or 5 TDX quote with an ECDSA P-256 key. Comity supports no other"
             " format of Intel attestation report.",
         )
-    body, signed = cursor.read_bytes(size), quoted.report[: cursor.at]
+    body = cursor.read_bytes(size)
+    signed = quoted.report[: cursor.at]
     rest = ByteCursor(cursor.read_bytes(cursor.read_uint_le(4)), cursor.name)
     if any(quoted.report[cursor.at :]):
         cursor.require_end()
-    signature, key, rest = rest.read_bytes(64), rest.read_bytes(64), _read_final_section(rest, _ENCLAVE_DATA)
-    enclave, enclave_signature, auth_data = (
-        rest.read_bytes(384),
-        rest.read_bytes(64),
-        rest.read_bytes(rest.read_uint_le(2)),
-    )
+    signature = rest.read_bytes(64)
+    key = rest.read_bytes(64)
+    rest = _read_final_section(rest, _ENCLAVE_DATA)
+    enclave = rest.read_bytes(384)
+    enclave_signature = rest.read_bytes(64)
+    auth_data = rest.read_bytes(rest.read_uint_le(2))
     if not (certificates := parse_certificates(_read_final_section(rest, _PCK_CHAIN).data)):
         raise InvalidEvidenceError(
             "form",

@@ -29,7 +29,9 @@ from comity.attestation.evidence.chains import CertificateChain, ChainSearch
 from comity.attestation.evidence.signatures import EvidenceKey, is_valid_raw_ecdsa
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
 
-_SGX, _SIGNER, _BUNDLED = "1.2.840.113741.1.13.1", b"Intel SGX TCB Signing", ("tcb_info", "qe_identity")
+_SGX = "1.2.840.113741.1.13.1"
+_SIGNER = b"Intel SGX TCB Signing"
+_BUNDLED = ("tcb_info", "qe_identity")
 _DEPTH_MAX: Final = 12
 _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 
@@ -48,7 +50,8 @@ class _Tcb(_Json, frozen=True):
     tdxtcbcomponents: tuple[_Component, ...] = ()
 
     def list_security_versions(self, start: int) -> list[int]:
-        sgx, tdx = self.sgxtcbcomponents, self.tdxtcbcomponents[start:]
+        sgx = self.sgxtcbcomponents
+        tdx = self.tdxtcbcomponents[start:]
         return [*[part.svn for part in sgx], self.pcesvn, *[part.svn for part in tdx], self.isvsvn]
 
 
@@ -172,7 +175,8 @@ def evaluate_tdx_firmware(
             _check_tcb_level("The TDX module", module, [0, body[0]], search, verdict)
     matching = [statement for statement in statements if statement.content.id == "TD_QE"]
     if identity := _select_signed_statement(matching, signers, search, "quoting enclave identity", verdict):
-        number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
+        number = int.from_bytes(qe[256:258], "little")
+        svn = int.from_bytes(qe[258:260], "little")
         selected = _matches_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (
             identity.matches_signer_and_attributes(qe[128:160], qe[48:64])

@@ -27,7 +27,14 @@ from comity.protocol.serialization.identifiers import sha256
 MAGIC: Final = b"\xffTCG"
 
 # Constants from part 2 of the TPM 2.0 Library specification.
-_RSA, _SHA256, _NULL, _RSASSA, _RSAPSS, _ECDSA, _ECC, _QUOTE = 0x1, 0xB, 0x10, 0x14, 0x16, 0x18, 0x23, 0x8018
+_RSA = 0x1
+_SHA256 = 0xB
+_NULL = 0x10
+_RSASSA = 0x14
+_RSAPSS = 0x16
+_ECDSA = 0x18
+_ECC = 0x23
+_QUOTE = 0x8018
 _SHA2: Final = {_SHA256: 256, 0xC: 384, 0xD: 512}
 _BANK_BYTES: Final = {0x4: 20, _SHA256: 32, 0xC: 48, 0xD: 64, 0x12: 32}
 _CURVES: Final = {3: 256, 4: 384, 5: 521}
@@ -72,15 +79,14 @@ def parse_tpm_quote(message: bytes) -> TpmQuote:
         raise InvalidEvidenceError(
             "form", "The message is not a TPM 2.0 quote (a signed report of the machine's measurements)."
         )
-    signer, nonce, _clock, firmware = (
-        _read_sized_buffer(cursor),
-        _read_sized_buffer(cursor),
-        cursor.read_bytes(17),
-        cursor.read_uint_be(8),
-    )
+    signer = _read_sized_buffer(cursor)
+    nonce = _read_sized_buffer(cursor)
+    _clock = cursor.read_bytes(17)
+    firmware = cursor.read_uint_be(8)
     selected: list[tuple[int, int]] = []
     for count in range(cursor.read_uint_be(4)):
-        bank, size = cursor.read_uint_be(2), cursor.read_uint_be(1)
+        bank = cursor.read_uint_be(2)
+        size = cursor.read_uint_be(1)
         if count >= len(_BANK_BYTES) or bank not in _BANK_BYTES or size > _SELECTION_BYTES_MAX:
             raise InvalidEvidenceError(
                 "form",
@@ -117,12 +123,10 @@ def verify_registers(attest: TpmQuote, values: bytes, sha: int, verdict: Evidenc
 def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     """Parse a `TPMT_PUBLIC` structure, and return the key, its signature scheme, and the scheme's hash algorithm."""
     cursor = ByteCursor(public, "The attestation key")
-    kind, _name, attributes, _policy = (
-        cursor.read_uint_be(2),
-        cursor.read_uint_be(2),
-        cursor.read_uint_be(4),
-        _read_sized_buffer(cursor),
-    )
+    kind = cursor.read_uint_be(2)
+    _name = cursor.read_uint_be(2)
+    attributes = cursor.read_uint_be(4)
+    _policy = _read_sized_buffer(cursor)
     if attributes & (_ATTRIBUTES | _DECRYPT) != _ATTRIBUTES:
         raise InvalidEvidenceError(
             "signature",
@@ -131,7 +135,8 @@ def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     cipher, scheme, digest, size = (cursor.read_uint_be(2) for _ in range(4))
     key: EcKey | RsaKey | None = None
     if kind == _RSA and scheme in (_RSASSA, _RSAPSS):
-        exponent, modulus = cursor.read_uint_be(4), _read_sized_buffer(cursor)
+        exponent = cursor.read_uint_be(4)
+        modulus = _read_sized_buffer(cursor)
         key = RsaKey(int.from_bytes(modulus), exponent or 65_537) if size == 8 * len(modulus) else None
     elif kind == _ECC and scheme == _ECDSA and size in _CURVES and cursor.read_uint_be(2) == _NULL:
         x, y = (_read_sized_buffer(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
@@ -150,7 +155,8 @@ def _check_signature(quoted: HardwareEvidence) -> int:
     The TPM uses the same hash for the digest of the registers.
     """
     key, scheme, digest = _parse_attestation_key(quoted.key)
-    cursor, sha = ByteCursor(quoted.signature, "The signature"), _SHA2[digest]
+    cursor = ByteCursor(quoted.signature, "The signature")
+    sha = _SHA2[digest]
     if (cursor.read_uint_be(2), cursor.read_uint_be(2)) != (scheme, digest):
         raise InvalidEvidenceError(
             "signature", "The signature and the attestation key use different algorithms."
@@ -196,7 +202,9 @@ def _evaluate_tpm_vendor(
     The tier is 2 for a certified hardware TPM with a verifiable firmware version, 0 if its certificate is revoked, and
     1 otherwise.
     """
-    vendor, root, problem = _get_tpm_vendor(leaf), "", "It has no endorsement certificate."
+    vendor = _get_tpm_vendor(leaf)
+    root = ""
+    problem = "It has no endorsement certificate."
     try:
         if leaf:
             pool = CertificatePool((*quoted.certificates, *context.endorsements))

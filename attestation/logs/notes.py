@@ -131,7 +131,8 @@ class SignedNote:
         """
         if (line := self._find_signature_line(verifier, COSIGNATURE_KEY_TYPE)) is None:
             return None
-        at, signature = int.from_bytes(line.signature[:_TIME_BYTES]), line.signature[_TIME_BYTES:]
+        at = int.from_bytes(line.signature[:_TIME_BYTES])
+        signature = line.signature[_TIME_BYTES:]
         is_valid = 0 < at <= INT_MAX and verify_signature(
             verifier.key, _build_cosignature_message(self.text, at), signature
         )

@@ -48,9 +48,11 @@ class IncrementalMerkleTree:
 
         `count` must be a power of two, and the tree's current number of leaves must be a multiple of `count`.
         """
-        peak, below = root, self.size // count
+        peak = root
+        below = self.size // count
         while below & 1:
-            peak, below = hash_children(self._peaks.pop(), peak), below >> 1
+            peak = hash_children(self._peaks.pop(), peak)
+            below = below >> 1
         self._peaks.append(peak)
         self.size += count
 
@@ -84,7 +86,9 @@ def _find_sibling_ranges(index: int, size: int, *, to_leaf: bool) -> tuple[int, 
     If `to_leaf` is false, stop early at the largest subtree whose last leaf is `index`. Return the index of the first
     leaf in the subtree that was reached, and each sibling's range of leaf indices, deepest sibling first.
     """
-    first, end, siblings = 0, size, list[tuple[int, int]]()
+    first = 0
+    end = size
+    siblings = list[tuple[int, int]]()
     while end - first > 1 and (to_leaf or end != index + 1):
         middle = first + compute_left_subtree_size(end - first)
         siblings.append((middle, end) if index < middle else (first, middle))
@@ -136,7 +140,8 @@ def compute_roots_from_proof(
     before = after = path[0]
     for (begin, _), other in zip(siblings, path[1:], strict=True):
         if begin < old_size:
-            before, after = hash_children(other, before), hash_children(other, after)
+            before = hash_children(other, before)
+            after = hash_children(other, after)
         else:
             after = hash_children(after, other)
     return before, after

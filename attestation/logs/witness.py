@@ -78,9 +78,11 @@ def build_fork_proof(
         proof, old_root: the Merkle consistency proof between the two sizes, as for `compute_roots_from_proof`. These
             arguments are needed only if `new` is larger.
     """
-    first, second = previous.checkpoint, new.checkpoint
+    first = previous.checkpoint
+    second = new.checkpoint
     if first.size == second.size:
-        proof, old_root = (), second.root
+        proof = ()
+        old_root = second.root
     # The old root uses one line of the request, so readers couldn't verify a longer proof.
     roots = (
         compute_roots_from_proof(first.size, second.size, proof, old_root)

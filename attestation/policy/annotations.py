@@ -99,7 +99,8 @@ class AnnotationParser:
                         name, "annotation_unwanted", f"`@{name}` is not allowed on a permit rule"
                     )
             return RuleEffects()
-        mode, reason = self._parse_mode(), self._parse_reason()
+        mode = self._parse_mode()
+        reason = self._parse_reason()
         if mode is None:
             return RuleEffects()
         needs = (
@@ -213,10 +214,8 @@ def _is_valid_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
     column_parameter = "columns" if "columns" in parameters else "column"
     if column_parameter == "columns" and not all(str(parameters[column_parameter]).split("|")):
         return False
-    rows, names = (
-        parameters.get("rows"),
-        [parameters.get(name, "") for name in (column_parameter, "distinct")],
-    )
+    rows = parameters.get("rows")
+    names = [parameters.get(name, "") for name in (column_parameter, "distinct")]
     has_only_known_parameters = set(parameters) <= {"rows", column_parameter, "distinct"}
     return (
         has_only_known_parameters

@@ -59,7 +59,8 @@ def lint_classification(
         others: the other policies in the same epoch.
     """
     known = None if namespaces is None else frozenset(namespaces)
-    earlier, lint_warnings = _PrecedingEntries(), list[ClassificationWarning]()
+    earlier = _PrecedingEntries()
+    lint_warnings = list[ClassificationWarning]()
     for index, rule in enumerate(policy.assets):
         lint_warning = _check_unmatched_pattern(index, rule.pattern, known) or _check_shadowed_entry(
             index, earlier, rule, known
@@ -82,7 +83,9 @@ def _check_unmatched_pattern(
 ) -> ClassificationWarning | None:
     """Return a warning if `pattern` can't match any member's assets, or else `None`."""
     name = AssetName.from_id(pattern)
-    domain, has_path, dotted = name.member, "/" in pattern, "." in name.member
+    domain = name.member
+    has_path = "/" in pattern
+    dotted = "." in name.member
     hint = ""
     if domain == "*" or (dotted if namespaces is None else domain in namespaces):
         if has_path:

@@ -330,7 +330,8 @@ def _lint_count_obligation(
     if rule_obligation.entry is None or rule_obligation.obligation.code in VALUE_OBLIGATIONS:
         return
     position, entry = rule_obligation.entry
-    parameters, listed = rule_obligation.obligation.parameters, {column.name for column in entry.columns}
+    parameters = rule_obligation.obligation.parameters
+    listed = {column.name for column in entry.columns}
     grouping = _get_grouping_columns(rule_obligation.obligation)
     if rule_obligation.obligation.code == MIN_GROUP_ROWS and not grouping:
         description = (
@@ -371,5 +372,6 @@ def is_valid_min_count(parameters: Mapping[str, Parameter]) -> bool:
     """
     if set(parameters) != {"column", "least"}:
         return False
-    column, least = parameters["column"], parameters["least"]
+    column = parameters["column"]
+    least = parameters["least"]
     return isinstance(column, str) and isinstance(least, int) and least >= 1

@@ -512,10 +512,12 @@ class _RuleEvaluator:
 
     def _find_explicitly_exported_columns(self) -> set[int]:
         """Return the indices of the columns that an export setting allows to be exported despite having a class."""
-        export, notes = self._request.export, self._request.notes
+        export = self._request.export
+        notes = self._request.notes
         if export is None:
             return set()
-        settings, indexed_columns = get_export_settings(export), enumerate(self._columns)
+        settings = get_export_settings(export)
+        indexed_columns = enumerate(self._columns)
         if not export.any_column and not export.columns:
             # The allowlist is empty, so no column is permitted. The classes come from the inputs, whose data the step
             # may send elsewhere without Comity seeing it.
@@ -591,7 +593,8 @@ class _RuleEvaluator:
             return
         if export.any_column:
             return
-        settings, columns = get_export_settings(export), dict(enumerate(self._request.columns))
+        settings = get_export_settings(export)
+        columns = dict(enumerate(self._request.columns))
         builder.restrict_mode_to(OutcomeKind.RESTRICT)
         builder.causes.append(
             Cause(code="columns_listed") if export.columns else Cause(code="columns_unlisted")

@@ -86,7 +86,8 @@ def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
     Raises:
         `EngineError`: with the code `policy_stack_missing`, if the thread that runs Cedar can't be started.
     """
-    parsed_rules, assumptions = parse_rules(text), _LintAssumptions(PolicyNames())
+    parsed_rules = parse_rules(text)
+    assumptions = _LintAssumptions(PolicyNames())
     references = (
         reference
         for rule in parsed_rules.rules
@@ -139,7 +140,8 @@ def _lint_bypassable_column_rules(
     There is no warning if some rule on the `materialize` action reads `context.columns`, the number of declared
     columns. That rule can refuse an output that declares none.
     """
-    rules, positions = parsed_rules.rules, parsed_rules.positions
+    rules = parsed_rules.rules
+    positions = parsed_rules.positions
     is_checked = any(
         "materialize" in parsed.rule.actions and "columns" in parsed.rule.facts for parsed in rules
     )
@@ -183,7 +185,8 @@ def _lint_all_columns_withheld(
     The warning is placed at the last of those rules. A column counts as withheld only if some rule withholds it in
     every possible request. Rules without conditions are skipped, because a separate check warns about them.
     """
-    premises, purpose_columns = assumptions.published["include"], assumptions.names.named_columns
+    premises = assumptions.published["include"]
+    purpose_columns = assumptions.names.named_columns
     rules = [
         parsed
         for parsed in parsed_rules.rules
@@ -213,10 +216,8 @@ def _lint_all_columns_withheld(
                 f"`{asset.pattern}`: {subject} every column listed in the policy, so the output would have no"
                 " columns"
             )
-            token, hint = (
-                rules[max(withholding)].statement.effect,
-                "assign a different class to at least one column",
-            )
+            token = rules[max(withholding)].statement.effect
+            hint = "assign a different class to at least one column"
             problem = parsed_rules.positions.build_problem(token.offset, "nothing_left", message, hint)
             yield replace(problem, severity="warning")
 
@@ -282,7 +283,8 @@ class _RuleLinter:
         The rule is checked against all possible requests, and then against those that the policy's asset and column
         classes allow. The second check is skipped if the rule already has a warning about an unknown name.
         """
-        actions, effect = self._parsed_rule.rule.actions, self._parsed_rule.statement.effect
+        actions = self._parsed_rule.rule.actions
+        effect = self._parsed_rule.statement.effect
 
         def can_match(premises: _Premises) -> bool:
             return any(is_satisfiable(premises[action], self._parsed_rule.policy) for action in actions)
@@ -301,7 +303,8 @@ class _RuleLinter:
     # Names
 
     def _check_annotations(self) -> None:
-        statement, effects = self._parsed_rule.statement, self._parsed_rule.rule.effects
+        statement = self._parsed_rule.statement
+        effects = self._parsed_rule.rule.effects
         values = {entry.name.text: entry.value or entry.name for entry in statement.annotations}
         unknown_parameters = list(iter_unknown_parameters(self._parsed_rule.rule))
         for unknown in unknown_parameters:
@@ -397,7 +400,8 @@ class _RuleLinter:
 
     def _check_blanket_refusal(self) -> None:
         """Warn if the rule refuses every request, or every output with declared columns."""
-        rule, effect = self._parsed_rule.rule, self._parsed_rule.statement.effect
+        rule = self._parsed_rule.rule
+        effect = self._parsed_rule.statement.effect
         if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is OutcomeKind.DEFER:
             return
         if rule.effects.mode is OutcomeKind.REFUSE and "materialize" in rule.actions:
@@ -460,7 +464,8 @@ class _RuleLinter:
 
         Return `True` only for an invalid name, because such a name can never match.
         """
-        text, kinds = reference.text, reference.kinds
+        text = reference.text
+        kinds = reference.kinds
         if any(is_valid_name(kind, text) and self._names.has_name(kind, text) for kind in kinds):
             return False
         hint = next((hint for kind in kinds if (hint := self._names.suggest_name(kind, text))), "")
@@ -477,8 +482,10 @@ class _RuleLinter:
         return False
 
     def _check_like_pattern(self, part: Expression) -> bool:
-        name, pattern = get_attribute_name(part["like"]["left"]), parse_like_pattern(part)
-        token, text = self._tokens.find_token(part), "".join("*" if c is None else c for c in pattern)
+        name = get_attribute_name(part["like"]["left"])
+        pattern = parse_like_pattern(part)
+        token = self._tokens.find_token(part)
+        text = "".join("*" if c is None else c for c in pattern)
         if None not in pattern:
             message = "`like` without `*` matches only the exact string"
             self._warn(token, "like_without_wildcard", message, f'== "{text}" or like "{text}*"')
@@ -501,10 +508,8 @@ class _RuleLinter:
             for action in self._parsed_rule.rule.actions
         }
         if len(values) == 1 and None not in values:
-            message, limits = (
-                f"{_format_condition(atom)} is always {'true' if values.pop() else 'false'}",
-                self._explain_constant_condition(atom),
-            )
+            message = f"{_format_condition(atom)} is always {'true' if values.pop() else 'false'}"
+            limits = self._explain_constant_condition(atom)
             self._warn(
                 self._tokens.find_token(atom),
                 "comparison_constant",

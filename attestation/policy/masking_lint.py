@@ -69,7 +69,8 @@ def lint_value_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Ite
 
 
 def _lint_value_obligation(rule_obligation: RuleObligation, names: PolicyNames) -> Iterator[LintMessage]:
-    code, parameters = rule_obligation.obligation.code, rule_obligation.obligation.parameters
+    code = rule_obligation.obligation.code
+    parameters = rule_obligation.obligation.parameters
     try:
         _, amount = parse_obligation_option(code, parameters)
     except DecodeError as exc:
@@ -126,7 +127,8 @@ def list_obligation_columns(obligation: Obligation, entry: AssetRule | None) -> 
     If the obligation lists columns, those are returned. Otherwise, the result is the columns to which the policy entry
     assigns the class that the obligation targets.
     """
-    parameters, listed = obligation.parameters, entry.columns if entry is not None else ()
+    parameters = obligation.parameters
+    listed = entry.columns if entry is not None else ()
     columns_in_class = [
         unescape_column_name(column.name)
         for column in listed

@@ -279,13 +279,15 @@ def _build_rule_statement(text: str, tokens: list[Token]) -> RuleStatement:
     annotations: list[Annotation] = []
     i = 0
     while tokens[i].text == "@" and i + 2 < len(tokens):
-        name, value = tokens[i + 1], None
+        name = tokens[i + 1]
+        value = None
         i += 2
         if tokens[i].text == "(" and i + 3 < len(tokens):
             value = tokens[i + 1]
             i += 3
         annotations.append(Annotation(name, value))
-    start, end = tokens[0].offset, tokens[-1].end
+    start = tokens[0].offset
+    end = tokens[-1].end
     return RuleStatement(text[start:end], tuple(tokens), tuple(annotations), tokens[i])
 
 

@@ -60,7 +60,8 @@ class IntegerDomain:
         return IntegerDomain(remaining) if remaining else None
 
     def exclude_value(self, value: int) -> IntegerDomain | None:
-        below, above = self.narrow_to_range(maximum=value - 1), self.narrow_to_range(minimum=value + 1)
+        below = self.narrow_to_range(maximum=value - 1)
+        above = self.narrow_to_range(minimum=value + 1)
         remaining = (*(below.intervals if below else ()), *(above.intervals if above else ()))
         return IntegerDomain(remaining) if remaining else None
 

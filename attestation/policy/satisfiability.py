@@ -83,7 +83,8 @@ class RequestAssumptions:
 
     def _build_classified_state(self, rules: tuple[AssetRule, ...], index: int) -> DomainState:
         """Build the possible attribute values for assets whose first matching policy entry is `rules[index]`."""
-        rule, earlier = rules[index], tuple(entry.pattern for entry in rules[:index])
+        rule = rules[index]
+        earlier = tuple(entry.pattern for entry in rules[:index])
         classes = add_ancestor_classes((rule.data_class,))
         column_classes = self._inheritable_column_classes | {column.column_class for column in rule.columns}
         return {
@@ -355,7 +356,8 @@ class _ConditionWalker:
         right: Expression,
         expected: bool,  # noqa: FBT001
     ) -> DomainState | None:
-        one, other = self._compute_integer_range(state, left), self._compute_integer_range(state, right)
+        one = self._compute_integer_range(state, left)
+        other = self._compute_integer_range(state, right)
         if one is not None and other is not None:
             if operator == "==" and _are_equivalent(left, right):
                 return state if expected else None
@@ -440,7 +442,8 @@ class _ConditionWalker:
                     lambda d: d.constrain_emptiness(expected) if isinstance(d, SetDomain) else d,
                 )
             return self._narrow_by_boolean(state, expression, expected)
-        left, right = arguments["left"], arguments["right"]
+        left = arguments["left"]
+        right = arguments["right"]
         if operator == "containsAny" and get_attribute_name(right) in SET_ATTRIBUTES:
             left, right = right, left
         texts = _extract_string_literals(right)
@@ -578,7 +581,8 @@ def _narrow_by_range_comparison(
     right: tuple[Expression, tuple[int, int]],
     expected: bool,  # noqa: FBT001
 ) -> DomainState | None:
-    (one_least, one_most), (other_least, other_most) = left[1], right[1]
+    one_least, one_most = left[1]
+    other_least, other_most = right[1]
     if operator == "==":
         apart = one_most < other_least or other_most < one_least
         same = one_least == one_most == other_least == other_most
@@ -587,7 +591,8 @@ def _narrow_by_range_comparison(
     elif (one_least >= other_most) if expected else (one_most < other_least):
         return None
     narrowed_state: DomainState | None = state
-    (one, one_range), (other, other_range) = left, right
+    one, one_range = left
+    other, other_range = right
     for attr, value, is_left in ((one, other_range, True), (other, one_range, False)):
         if narrowed_state is not None and _get_state_key(attr) and value[0] == value[1]:
             bounded = partial(

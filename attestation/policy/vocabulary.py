@@ -180,7 +180,8 @@ def globs_overlap(one: Glob, other: Glob) -> bool:
         return ends_alike and (fewer[0].startswith(more[0]) or more[0].startswith(fewer[0]))
     if not fewer or len(more) == 1:
         return bool(fewer) and fewer == more
-    text, index = fewer[0], len(more[0])
+    text = fewer[0]
+    index = len(more[0])
     for middle in more[1:-1]:
         if (start := text.find(middle, index)) < 0:
             return False

@@ -116,7 +116,8 @@ class _ProofRecords:
 
         The version's own record may list fewer inputs, because its writer controls that list.
         """
-        intent, permit = self.get(version.intent, Intent), self.get(version.permit, Permit)
+        intent = self.get(version.intent, Intent)
+        permit = self.get(version.permit, Permit)
         records: dict[bytes, ReadableRecord] = {intent.id: intent, permit.id: permit}
         permitted = find_permitted_partition(version, records.get)
         return frozenset() if permitted is None else permitted.group.collect_input_ids()
@@ -194,7 +195,8 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
 
 def _verify_site_response(records: _ProofRecords, site: str, file: AggregatesFile) -> SiteResponse:
     question = records.question
-    version, offer = records.find_version(site, SITE_RESPONSES)[0], records.find_site_offer(site)
+    version = records.find_version(site, SITE_RESPONSES)[0]
+    offer = records.find_site_offer(site)
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
     )

@@ -79,7 +79,8 @@ class AcknowledgmentIndex:
 
         A revocation or suspension is queued when it arrives, and again if the record that it is about arrives later.
         """
-        new, self._pending = tuple(self._pending), {}
+        new = tuple(self._pending)
+        self._pending = {}
         return new
 
     def defer_until_subject_arrives(self, subject: bytes, adverse: AnyRecord) -> None:

@@ -117,7 +117,8 @@ class BallotTracker:
             return
         if not self.epoch.is_valid_ballot_statement(record):
             return
-        choice, before = BallotChoice(body.ballot, body.epoch), self.get_member_state(record.member)
+        choice = BallotChoice(body.ballot, body.epoch)
+        before = self.get_member_state(record.member)
         lock = before.lock
         if isinstance(body, Commit):
             commits = self._commits.setdefault(choice, {})

@@ -18,7 +18,8 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 DELETED: Final = "deleted"
-EXCHANGE, STORE = "exchange", "store"
+EXCHANGE = "exchange"
+STORE = "store"
 """The locations of a version's files: the copies for partners, and the writer's own store."""
 
 

@@ -381,10 +381,8 @@ def infer_input_validity(record_set: RecordSet, version: VersionRecord, now: int
     The result is inferred from the records that mark the version itself as tainted, so the inputs' own records don't
     have to be available.
     """
-    effects, inputs = (
-        compute_version_adverse_effects(record_set, version, now),
-        set(map(shorten_record_id, version.body.inputs)),
-    )
+    effects = compute_version_adverse_effects(record_set, version, now)
+    inputs = set(map(shorten_record_id, version.body.inputs))
     observations = record_set.get_all(effects.ids if effects is not None else (), Observation)
     taint_records = (
         r

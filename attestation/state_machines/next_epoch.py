@@ -88,7 +88,9 @@ def read_proposal(record_set: RecordSet, draft: VerifiedRecord[Epoch]) -> Propos
     Only the draft's author can withdraw the proposal or set its expiry.
     """
     latest_expiry = draft.body.started + SIGNING_S_MAX
-    until, reason, withdrawn = 0, "", False
+    until = 0
+    reason = ""
+    withdrawn = False
     declined: dict[str, str] = {}
     for record in sorted(
         record_set.list_comments(draft.id), key=lambda comment: (comment.header.at, comment.id)
@@ -100,7 +102,8 @@ def read_proposal(record_set: RecordSet, draft: VerifiedRecord[Epoch]) -> Propos
         if record.body.code == DECLINED and not is_author:
             declined[record.member] = comment_reason
         elif record.body.code == WITHDRAWN and is_author:
-            withdrawn, reason = True, comment_reason
+            withdrawn = True
+            reason = comment_reason
         elif record.body.code == PROPOSED and is_author:
             requested_expiry = record.body.parameters.get(UNTIL)
             until = max(until, requested_expiry) if isinstance(requested_expiry, int) else until
@@ -122,7 +125,8 @@ class EpochDrafts:
     def __init__(
         self, identity: SigningIdentity, record_set: RecordSet, earlier: Iterable[Signer] = ()
     ) -> None:
-        self._identity, self._certificate = replace(identity, authority=None), identity.authority
+        self._identity = replace(identity, authority=None)
+        self._certificate = identity.authority
         self._signers = {signer.key_id: signer for signer in (identity.signer, *earlier)}
         self._record_set = record_set
         self._drafts: dict[bytes, EpochDraft] = {}
@@ -146,7 +150,8 @@ class EpochDrafts:
             `VerificationError`, `DecodeError`: if the record can't follow the newest epoch, or its author isn't a
                 member.
         """
-        newest, known = self._record_set.newest_epoch, self._drafts.get(record.id)
+        newest = self._record_set.newest_epoch
+        known = self._drafts.get(record.id)
         keys = {signature.key for signature in record.signatures}
         if known is not None and keys <= {signature.key for signature in known.record.signatures}:
             return False
@@ -186,7 +191,8 @@ class EpochDrafts:
 
     def find_chosen_epoch(self) -> SignedRecord | None:
         """Return the draft that has become the next epoch through its signatures and any ballots, or `None`."""
-        newest, ballots = self._record_set.newest_epoch, self._record_set.ballots
+        newest = self._record_set.newest_epoch
+        ballots = self._record_set.ballots
         for draft in self._list_fully_signed():
             if not newest.has_ballots or ballots.get_quorum_commits(draft.verified.id):
                 return draft.record
@@ -208,7 +214,8 @@ class EpochDrafts:
           round.
         - If the proposed draft is withdrawn or expired, a quorum has already prepared it.
         """
-        epoch, ballots = self._record_set.epoch, self._record_set.ballots
+        epoch = self._record_set.epoch
+        ballots = self._record_set.ballots
         ready = {
             d.verified.id: d for d in self._list_fully_signed() if d.started <= now + VOTE_REQUEST_AHEAD_S
         }
@@ -217,7 +224,8 @@ class EpochDrafts:
         ballot_signer = self._find_ballot_signer()
         if ballot_signer is None:
             return None
-        member_state, prepared = ballots.get_member_state(self._identity.member), ballots.prepared
+        member_state = ballots.get_member_state(self._identity.member)
+        prepared = ballots.prepared
         committable = [
             choice
             for choice in prepared
@@ -254,7 +262,8 @@ class EpochDrafts:
         must be signed by one of this epoch's organization keys, and must be issued no earlier than the old key was
         first listed.
         """
-        epoch, member = self._record_set.epoch, self._identity.member
+        epoch = self._record_set.epoch
+        member = self._identity.member
         listed = epoch.get_ballot_key_id(member)
         if listed in self._signers:
             return self._signers[listed], b""
@@ -303,7 +312,8 @@ class EpochDrafts:
         later round, and can't go back to an earlier one. If the other members are too few for a quorum, the number
         skips ahead to a round in which a quorum can still vote.
         """
-        ballots, by_clock = self._record_set.ballots, self._compute_clock_ballot(now)
+        ballots = self._record_set.ballots
+        by_clock = self._compute_clock_ballot(now)
         last_ballots = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
         reached = last_ballots[ballots.epoch.quorum - 1]
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(last_ballots)
@@ -313,7 +323,8 @@ class EpochDrafts:
 
         Members take turns. An organization skips more of its turns as more of the rounds that it started fail.
         """
-        ballots, member = self._record_set.ballots, self._identity.member
+        ballots = self._record_set.ballots
+        member = self._identity.member
         pause = 1 << min(ballots.compute_backoff_exponent(member), BACKOFF_EXPONENT_MAX)
         is_turn = ballot // len(ballots.epoch.members) % pause == 0
         # Ballot numbers that are ahead of the clock don't grow over time, so no backoff is needed for them.

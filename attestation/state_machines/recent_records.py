@@ -63,7 +63,8 @@ class RecentRecords(OrderedDict[bytes, AnyRecord]):
 
     def evict_unused(self) -> list[AnyRecord]:
         """Remove and return the records that haven't been used since the last call."""
-        unused, self.used = [i for i in self if i not in self.used], set()
+        unused = [i for i in self if i not in self.used]
+        self.used = set()
         return [self._remove(record_id) for record_id in unused]
 
     def _remove(self, record_id: bytes) -> AnyRecord:

@@ -204,7 +204,8 @@ class RecordSet:
             `VerificationError`, `DecodeError`: if the record isn't the next epoch, if it lacks a required signature or
                 the required ballot votes, or if `FUTURE_EPOCHS_MAX` epochs are already waiting to start.
         """
-        chain, number = self.chain, record.header.number
+        chain = self.chain
+        number = record.header.number
         if number < len(chain) and chain[number].id == record.id:
             return chain[number]
         known_commits = self.ballots.get_quorum_commits(record.id) if chain else ()
@@ -615,7 +616,8 @@ class RecordSet:
 
     def drain_new_records(self) -> NewRecordIndex:
         """Return the records that were added since the last call, and start a new batch."""
-        news, self._new_records = self._new_records, NewRecordIndex()
+        news = self._new_records
+        self._new_records = NewRecordIndex()
         return news
 
     def _record_contradiction(self, verified: AnyRecord, other: bytes) -> None:
@@ -637,7 +639,8 @@ class RecordSet:
         """Return the queued pairs of contradictory records that have no proof yet, and clear the queue."""
         if not self._contradictions:
             return ()
-        pairs, self._contradictions = self._contradictions, {}
+        pairs = self._contradictions
+        self._contradictions = {}
         unproved = (
             pair
             for member in sorted(pairs)

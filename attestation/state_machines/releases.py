@@ -339,13 +339,12 @@ def iter_copy_decisions(
     for observation in filter_by_body_type(Observation, record_set.list_by_subject(materialization.id)):
         to = observation.body.parameters.get(MEMBER)
         if observation.body.claim == COPY_DECLINED and (member == EVERYBODY or to in (member, EVERYBODY)):
-            is_valid, checked_at = (
-                _is_not_revoked_or_suspended(record_set, observation, t),
-                observation.header.at,
-            )
+            is_valid = _is_not_revoked_or_suspended(record_set, observation, t)
+            checked_at = observation.header.at
         elif observation.header.outcome == "approved" and _is_release_to_member(observation, member):
             is_same_content = observation.body.shown == materialization.body.content.digest
-            is_valid, checked_at = is_same_content and _is_approval_valid(record_set, observation, t), t
+            is_valid = is_same_content and _is_approval_valid(record_set, observation, t)
+            checked_at = t
         else:
             continue
         if is_valid and observation.role == "subject":
@@ -432,7 +431,8 @@ def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member
 
     An organization consents by approving copies of the asset, or by waiving its right to consent.
     """
-    asset, state = version.body.asset, version.header.governance
+    asset = version.body.asset
+    state = version.header.governance
     approving = {
         record.member
         for record in iter_valid_release_approvals(
@@ -544,7 +544,8 @@ def _get_approver_classes(
     - The approver isn't approving their own work. Their credential chain must share no holder or key with the chain of
       the requester whose step wrote the version.
     """
-    state, intent = version.header.governance, record_set.get(version.body.intent, Intent)
+    state = version.header.governance
+    intent = record_set.get(version.body.intent, Intent)
     if credential is None or state is None or intent is None:
         return ()
     links = {link.id: link for link in get_credential_chain(credential, record_set)}

@@ -380,7 +380,8 @@ class Requester:
         stored = StoreOwnRecords((*event.offered, *unparked, event.intent))
         if event.request_count:
             # The process is starting and can't send yet. The timeout for votes starts when the request can be sent.
-            tracked.status, tracked.next_request_at = "held", now
+            tracked.status = "held"
+            tracked.next_request_at = now
             return (stored, WakeAt(now))
         if event.expects_evidence or event.expects_vouchers:
             tracked.awaits_vouchers = not event.expects_evidence
@@ -443,7 +444,9 @@ class Requester:
             vote_request,
             self._collect_relevant_record_ids(tracked, request_records),
         )
-        tracked.votes, tracked.declined, tracked.resent = {}, {}, {}
+        tracked.votes = {}
+        tracked.declined = {}
+        tracked.resent = {}
         tracked.newly_reachable = None
         tracked.request_count += 1
         tracked.requested_at, tracked.waits_until = now, now + compute_vote_timeout_s(tracked.attached)
@@ -573,11 +576,9 @@ class Requester:
         permit is delayed only if it relies on a suspect vote. The vote request is then resent to the members that
         haven't voted, for up to `REPLACEMENT_VOTES_WAIT_S` seconds after it was first sent.
         """
-        vote_request, epoch, votes = (
-            tracked.require_last_vote_request(),
-            self._record_set.epoch,
-            tuple(tracked.votes.values()),
-        )
+        vote_request = tracked.require_last_vote_request()
+        epoch = self._record_set.epoch
+        votes = tuple(tracked.votes.values())
         suspects = find_contradicted_voters(votes, epoch)
         has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
         if has_suspect_vote:
@@ -644,13 +645,15 @@ class Requester:
         )
         tracked.refusal = self._sign_intent_record(tracked, body, body.t)
         self._record_set.add_verified(tracked.refusal)
-        tracked.causes, tracked.needs = refused.causes, ()
+        tracked.causes = refused.causes
+        tracked.needs = ()
         stored = (*tracked.list_signed_votes(), tracked.refusal.record)
         return (StoreOwnRecords(stored), *self._set_status(tracked, "refused"))
 
     def _sign_intent_record(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
         """Sign a record about an intent, without adding it to the record set."""
-        intent, directory = tracked.intent, self._record_set.directory
+        intent = tracked.intent
+        directory = self._record_set.directory
         return self._identity.create_verified_record(
             directory, body, at, subject=(intent.id,), realm=intent.header.realm
         )
@@ -721,8 +724,10 @@ class Requester:
 
         An intent that is still collecting votes is reconsidered when that round of voting ends.
         """
-        reachable, new_records = set(members), self._record_set.drain_new_records()
-        tracked_intents, epoch = self.list_active_intents(), self._record_set.epoch.id
+        reachable = set(members)
+        new_records = self._record_set.drain_new_records()
+        tracked_intents = self.list_active_intents()
+        epoch = self._record_set.epoch.id
         self._turn += 1
         for number, tracked in enumerate(tracked_intents):
             # Always recheck one intent in rotation, because the passage of time also changes which records are valid.
@@ -751,7 +756,8 @@ class Requester:
         batch = select_next_batch(affected)
         effects: list[Effect] = [WakeAt(now)] if len(batch) < len(affected) else []
         for tracked in batch:
-            reachable, tracked.newly_reachable = tracked.newly_reachable, None
+            reachable = tracked.newly_reachable
+            tracked.newly_reachable = None
             if not tracked.request_count:
                 # Its first vote request is already due, or is waiting for hardware evidence.
                 continue

@@ -215,10 +215,8 @@ def _find_unlisted_columns(
     def get_listed_keys(source_governance: Governance) -> set[bytes]:
         return set(map(compute_column_key, get_policy_columns(source_governance, version.body.asset)))
 
-    current_keys, earlier_keys = (
-        get_listed_keys(governance),
-        get_listed_keys(earlier) if earlier is not None else set[bytes](),
-    )
+    current_keys = get_listed_keys(governance)
+    earlier_keys = get_listed_keys(earlier) if earlier is not None else set[bytes]()
     is_declared = any(group.columns for group in intent.body.classes if group.asset == version.body.asset)
     unlisted = {
         name
@@ -329,7 +327,9 @@ def _evaluate_version(
     The step is assumed to have all approvals, a launch ticket, and fresh attestation evidence. If a policy fails to
     evaluate, the result has no outcome for that policy.
     """
-    bundles, asset, state = governance.policies, version.body.asset, version.header.governance
+    bundles = governance.policies
+    asset = version.body.asset
+    state = version.header.governance
     if state is None:
         return []
     classifying_bundle = next(
@@ -369,7 +369,9 @@ def _build_policy_request(
     state: GovernanceState,
 ) -> PolicyRequest:
     """Build the Cedar evaluation request for an existing version, using the classes that one policy assigns."""
-    asset, columns, purpose = version.body.asset, version.body.content.columns, state.purpose
+    asset = version.body.asset
+    columns = version.body.content.columns
+    purpose = state.purpose
     links = tuple(get_credential_chain(intent.body.credential, record_set))
     labels = get_column_labels(governance, state.column_classes, columns, asset)
     classes = tuple(sorted(entry.name for entry in governance.taxonomy.classes))
@@ -377,7 +379,8 @@ def _build_policy_request(
     if governance.edition >= Edition.FOURTH:
         assumed = AssumedNeeds(reviews=frozenset((name, "") for name in classes))
         code = assumed.build_assumed_code_facts(version.member, state.owners)
-    rule, purpose_columns = bundle.find_asset_rule(asset), bundle.get_purpose_columns(purpose)
+    rule = bundle.find_asset_rule(asset)
+    purpose_columns = bundle.get_purpose_columns(purpose)
     class_by_column = (
         {column.name: column.column_class for column in rule.columns} if rule is not None else {}
     )

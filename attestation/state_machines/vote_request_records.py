@@ -347,7 +347,8 @@ def _select_reference_values(
     Values that match the step's software come first, followed by values for its kind of hardware. Among the hardware
     values, those with root certificates come first, and then the newest.
     """
-    evidence, publishers = _list_attestations(chosen), record_set.epoch.body.publishers
+    evidence = _list_attestations(chosen)
+    publishers = record_set.epoch.body.publishers
     published = [r for r in record_set.list_by_type(ReferenceValues) if r.member in publishers]
     software = [r for r in published if any(matches_software(r.body, body.context) for body in evidence)]
     kinds = {body.type for body in evidence}

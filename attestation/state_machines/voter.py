@@ -324,7 +324,9 @@ class Voter:
 
     def _sign_vote(self, context: EvaluationContext, evaluation: Evaluation) -> tuple[Effect, ...]:
         """Sign a vote and return the effects that store and send it, or decline if other members couldn't decode it."""
-        body, intent, t = build_vote_body(context, evaluation), context.intent, context.vote_request.body.t
+        body = build_vote_body(context, evaluation)
+        intent = context.intent
+        t = context.vote_request.body.t
         record = self._identity.create_record(
             "vote", body, at=t, subject=(intent.id,), realm=intent.header.realm
         )
@@ -338,7 +340,8 @@ class Voter:
 
 def build_vote_body(context: EvaluationContext, evaluation: Evaluation) -> Vote:
     """Build the vote body for `evaluation`. If it is too large, it refuses every output with `vote_large` instead."""
-    governance, vote_request = context.governance, context.vote_request.body
+    governance = context.governance
+    vote_request = context.vote_request.body
     body = Vote(
         salt=NO_SALT,
         intent=context.intent.id,

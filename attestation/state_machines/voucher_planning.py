@@ -192,7 +192,8 @@ class VoucherPlanner:
 
         The mapping is empty until the source coalition's policies have arrived.
         """
-        governance, to = self.lower.get_governance(), self.upper.epoch.coalition
+        governance = self.lower.get_governance()
+        to = self.upper.epoch.coalition
         if governance is None:
             return {}
         checker = VoucherChecker(self.lower, governance, self.identity.member, now)
@@ -202,7 +203,8 @@ class VoucherPlanner:
             objection = checker.find_objection(crossing, to)
             cause = objection.cause if objection else None
             vouchers = tuple(checker.vouchers.values())
-            versions, owners = crossing.versions, crossing.state.owners
+            versions = crossing.versions
+            owners = crossing.state.owners
             agreed = [
                 onward
                 for onward in destinations
@@ -248,7 +250,8 @@ class VoucherPlanner:
         Args:
             doubtful_vouchers: the IDs of vouchers that must also be revoked if one of their items has no check result.
         """
-        body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
+        body = Revocation(NO_SALT, "no_longer_vouched")
+        revocations = list[SignedRecord]()
         for voucher in iter_valid_vouchers(self.upper, self.identity.member, now):
             statement = voucher.record.body.statement
             checks = (checks_by_entry[entry] for entry in statement.entries if entry in checks_by_entry)
@@ -268,7 +271,8 @@ class VoucherPlanner:
 
         If there are too many small vouchers, all of them are replaced so that they are consolidated.
         """
-        member, lower = self.identity.member, self.lower.epoch.coalition
+        member = self.identity.member
+        lower = self.lower.epoch.coalition
         valid_checks = {entry: check for entry, check in checks_by_entry.items() if check.objection is None}
         existing = find_covering_vouchers(self.upper, ((member, lower, entry) for entry in valid_checks), now)
         batches = list(_batch_crossings(valid_checks))
@@ -284,10 +288,12 @@ class VoucherPlanner:
         return [self._build_pending_voucher(batch, now) for batch in batches]
 
     def _build_pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
-        epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
+        epoch = self.lower.epoch
+        onward = tuple(sorted(next(iter(batch.values())).onward))
         # The other members' clocks may be behind.
         expires_at = now + VOUCHER_S - VOTE_REQUEST_PAST_S
-        to, member = self.upper.epoch.coalition, self.identity.member
+        to = self.upper.epoch.coalition
+        member = self.identity.member
         statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), expires_at, onward)
         supporting_records = select_records_within_size(
             VOTE_REQUEST_BYTES_MAX, {record for check in batch.values() for record in check.vouchers}
@@ -326,7 +332,8 @@ class VoucherPlanner:
         published = {link.body.epoch: link.record for link in own}
         chain: list[SignedRecord] = []
         for state in self.lower.epochs.values():
-            epoch, before = state.verified.record.to_bytes(), state.body.previous
+            epoch = state.verified.record.to_bytes()
+            before = state.body.previous
             body = RecognizedEpoch(NO_SALT, epoch, tuple(commit.to_bytes() for commit in state.commits))
             subject = (before,) if before is not None else ()
             chain.append(
@@ -341,15 +348,21 @@ def _batch_crossings(checks_by_entry: Mapping[bytes, CrossingCheck]) -> Iterator
 
     All items in a batch may be forwarded to the same third coalitions, and together they fit in one network frame.
     """
-    batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
+    batch = dict[bytes, CrossingCheck]()
+    onward = frozenset[Destination]()
+    versions = 0
+    size = 0
     for entry, check in sorted(checks_by_entry.items(), key=lambda item: (sorted(item[1].onward), item[0])):
-        added_versions, added_bytes = len(check.crossing.versions), len(encode(check.crossing))
+        added_versions = len(check.crossing.versions)
+        added_bytes = len(encode(check.crossing))
         is_full = (
             versions + added_versions > VOUCHER_VERSIONS_MAX or size + added_bytes > VOTE_REQUEST_BYTES_MAX
         )
         if batch and (check.onward != onward or is_full):
             yield batch
-            batch, versions, size = {}, 0, 0
+            batch = {}
+            versions = 0
+            size = 0
         batch[entry], onward, versions, size = (
             check,
             check.onward,

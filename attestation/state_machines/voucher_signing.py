@@ -80,7 +80,10 @@ class VoucherChecker:
     """
 
     def __init__(self, record_set: RecordSet, governance: Governance, carrier: str, t: int) -> None:
-        self._record_set, self._governance, self._carrier, self._t = record_set, governance, carrier, t
+        self._record_set = record_set
+        self._governance = governance
+        self._carrier = carrier
+        self._t = t
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
         self._consent_cache: dict[tuple[str, Destination], bool] = {}
@@ -99,7 +102,8 @@ class VoucherChecker:
         - Some of the data may have come from a third coalition. Its owners consent if every voucher for that data
           allows forwarding it to `to`.
         """
-        record_set, governance = self._record_set, self._governance
+        record_set = self._record_set
+        governance = self._governance
         dependency_records, missing_ids = collect_lineage(crossing.versions, record_set.get)
         self.missing.update(missing_ids)
         permit_cache = PermitCheckCache(dependency_records)
@@ -223,11 +227,9 @@ class VoucherChecker:
         - The asset that the data was imported into.
         - The key under which to look up the data's voucher.
         """
-        upstream_crossings, to_visit, is_complete = (
-            list[tuple[str, str, VoucherKey | None]](),
-            list(versions),
-            True,
-        )
+        upstream_crossings = list[tuple[str, str, VoucherKey | None]]()
+        to_visit = list(versions)
+        is_complete = True
         seen: set[object] = set(versions)
         while to_visit:
             record = self._record_set.get(version := to_visit.pop(), MaterializationRecord)
@@ -278,7 +280,8 @@ def find_reason_to_decline(
     - Each version has the owners, classes, and restrictions that the voucher states.
     - All owners except the carrier consent to the transfer, and to any further forwarding that the voucher allows.
     """
-    governance, epoch = record_set.get_governance(), record_set.epoch
+    governance = record_set.get_governance()
+    epoch = record_set.epoch
     if governance is None:
         return DeclineFrame("governance_missing")
     if (statement.coalition, statement.epoch) != (epoch.coalition, epoch.id):

@@ -74,9 +74,12 @@ class CheckReporter:
         Raises:
             NodeUnavailable: if the node can't record a failed check. For a passed check, only a warning is logged.
         """
-        key, passed = evaluation.asset_key, evaluation.passed
-        only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)
-        name, checked_partition = self._get_check_name(context, evaluation), get_check_partition(evaluation)
+        key = evaluation.asset_key
+        passed = evaluation.passed
+        only_warns = evaluation.severity == dg.AssetCheckSeverity.WARN
+        asset = get_step_asset_id(context, key)
+        name = self._get_check_name(context, evaluation)
+        checked_partition = get_check_partition(evaluation)
         request = CheckRequest(
             asset, "", name, passed, checked_partition, severity="warn" if only_warns else "error"
         )
@@ -183,7 +186,8 @@ def log_unrecorded_check(context: StepExecutionContext, evaluation: dg.AssetChec
 
 def _is_for_older_materialization(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
     """Check whether a check evaluation targets a materialization that a newer materialization has superseded."""
-    target, partition = evaluation.target_materialization_data, get_check_partition(evaluation)
+    target = evaluation.target_materialization_data
+    partition = get_check_partition(evaluation)
     if target is None:
         return False
     newer = dg.AssetRecordsFilter(

@@ -58,7 +58,8 @@ def check_output_for_copies(
         WriteRefused: if classified values appear in an unnamed index or a column name, or if withheld values are mixed
             with other values.
     """
-    name, intent_before = "/".join(key.path), step.response.intent
+    name = "/".join(key.path)
+    intent_before = step.response.intent
 
     def extract_tables(value: object) -> object:
         if is_engine_output(step, context, key, value) and not isinstance(value, Query):
@@ -66,10 +67,8 @@ def check_output_for_copies(
 
             with step.tables.open_table(context, key) as target:
                 return load_comparison_sample(target)
-        manager, location = (
-            get_output_manager(context, output.output_name),
-            step.get_declared_location(context, key),
-        )
+        manager = get_output_manager(context, output.output_name)
+        location = step.get_declared_location(context, key)
         tables: dict[str | None, object] = {
             None: manager.described(value) if isinstance(manager, VerifyingIOManager) else value
         }

@@ -45,7 +45,8 @@ def build_dbt_guard(
 
     Call this in the dbt project's directory, as `dagster-dbt` does.
     """
-    assets, outputs = find_dbt_assets(definitions).values(), get_step_outputs_and_ancestors(context)[0]
+    assets = find_dbt_assets(definitions).values()
+    outputs = get_step_outputs_and_ancestors(context)[0]
     names = defaultdict[str, list[str]](list)
     for asset in assets:
         names[asset.id].append(asset.name)

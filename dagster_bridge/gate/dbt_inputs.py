@@ -48,14 +48,16 @@ def verify_dbt_inputs(
         `ReadRefused`: if a table violates its permit, differs from its record, or isn't the one that was recorded.
     """
     with ExitStack() as stack:
-        tables, uploaded = DbtTables(definitions, stack, context), list_uploaded_inputs(step, context, keys)
+        tables = DbtTables(definitions, stack, context)
+        uploaded = list_uploaded_inputs(step, context, keys)
         models = {tables.assets[key].name: tables.assets[key] for key in keys if key in tables.assets}
         inspection = _InputInspection(step, tables, context.log)
         names = [
             PartitionName(spec.asset, spec.partition) for spec in step.request.inputs if spec.asset in models
         ]
         for recorded in inspection.fetch_inputs(names):
-            asset, relation = models[recorded.asset], recorded.relation
+            asset = models[recorded.asset]
+            relation = recorded.relation
             if recorded.digest and (recorded.asset, recorded.partition) in step.reads:
                 continue
             is_suspect = relation is not None and not recorded.can_describe(
@@ -86,7 +88,8 @@ class _InputInspection:
 
     def _inspect_model(self, asset: DbtAsset, recorded: InputRelation) -> list[LiveTable]:
         """Check a model's tables, and return them if hashes prove all of those that the step is expected to read."""
-        built, target = recorded.relation, self.tables.find_target(asset, recorded.relation)
+        built = recorded.relation
+        target = self.tables.find_target(asset, recorded.relation)
         own = self.tables.open_table(asset, None, target)
         # If dbt didn't start, only the names can be compared.
         relation = get_manifest_relation(asset, own.relation.warehouse or (built.warehouse if built else ""))
@@ -118,14 +121,10 @@ class _InputInspection:
 
     def _inspect_table(self, table: LiveTable, recorded: InputRelation) -> bool:
         """Check one table, and return whether a hash shows that it is exactly what a governed build wrote."""
-        earlier, is_described = (
-            recorded.find_earlier_build(table.relation),
-            recorded.can_describe(table.relation),
-        )
-        name, expected = (
-            table.relation.name,
-            (earlier.digest if earlier else recorded.digest) if is_described else "",
-        )
+        earlier = recorded.find_earlier_build(table.relation)
+        is_described = recorded.can_describe(table.relation)
+        name = table.relation.name
+        expected = (earlier.digest if earlier else recorded.digest) if is_described else ""
         try:
             if table.description.error:
                 raise EngineFailedError(table.description.error)  # handled like a later failure

@@ -199,7 +199,8 @@ class EngineInput:
                 kind of digest suggests that an IO manager stores the data elsewhere, so the input is just left
                 unverified.
         """
-        name, node = self.name, self.context.job_def.asset_layer.get(self.key)
+        name = self.name
+        node = self.context.job_def.asset_layer.get(self.key)
         from comity.steps.engines.contents import measure_for_verification
 
         with (

@@ -50,10 +50,14 @@ class TableOutput(EngineOutput):
         self, step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
     ) -> None:
         super().__init__(step, list_asset_partitions(context, key), output.value)
-        self._step, self._context, self._key, self._output_name = step, context, key, output.output_name
+        self._step = step
+        self._context = context
+        self._key = key
+        self._output_name = output.output_name
 
     def apply_permit(self) -> None:
-        step, name = self._step, get_step_asset_id(self._context, self._key)
+        step = self._step
+        name = get_step_asset_id(self._context, self._key)
         if step.should_seal(name):
             text = (
                 f"The policy requires {name} to be sealed, but its database would store it unencrypted."
@@ -67,7 +71,8 @@ class TableOutput(EngineOutput):
         super().apply_permit()
 
     def publish(self) -> PublishResult:
-        step, query = self._step, cast("Query", self.value)
+        step = self._step
+        query = cast("Query", self.value)
         with defer_column_reports(self.permitted[0], step.exports.report_columns) as note:
             return step.tables.write_query_result(
                 self._context, self._key, query, self.permitted, step.response, note
@@ -78,7 +83,8 @@ class TableOutput(EngineOutput):
         return self._step.tables.check_after_execution(self._context, self._key, under_permit)
 
     def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
-        step, contents = self._step, super().measure_stored_partitions()
+        step = self._step
+        contents = super().measure_stored_partitions()
         step.register_output_location(
             self._context,
             self._key,

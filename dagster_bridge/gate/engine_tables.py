@@ -204,7 +204,8 @@ class EngineTables:
         """
         from comity.steps.engines.query_parsing import find_referenced_tables
 
-        graph, output_table = _get_full_asset_graph(context), self.get_table(context, key)
+        graph = _get_full_asset_graph(context)
+        output_table = self.get_table(context, key)
         same_connection: dict[str, Table] = {}
         for asset_key in graph.get_all_asset_keys():
             asset = "/".join(asset_key.path)
@@ -343,7 +344,8 @@ def require_uniform_restrictions(permitted: Sequence[PermittedOutput]) -> None:
 def _build_partition_filters(
     context: StepExecutionContext, key: dg.AssetKey, target: ConnectedTable
 ) -> dict[str, PartitionFilter]:
-    node, partitions = context.job_def.asset_layer.get(key), list_output_partitions(context, key)
+    node = context.job_def.asset_layer.get(key)
+    partitions = list_output_partitions(context, key)
     return {
         partition: get_partition_conditions(node, partition, target.table.partition_column)
         for partition in partitions

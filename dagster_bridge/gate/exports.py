@@ -107,7 +107,8 @@ def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, 
         if under_permit is None:
             continue
         if under_permit.permitted.export is None:
-            manager, is_unread = signs.managers.get(producer.key, ""), producer.key in signs.terminal_assets
+            manager = signs.managers.get(producer.key, "")
+            is_unread = producer.key in signs.terminal_assets
             step.exports.warn_if_undeclared_export(under_permit.permitted, scan, manager, is_unread=is_unread)
         elif not issubclass(producer.infer_value_type(), NON_DATA_TYPES):
             step.exports.warn_about_direct_writes(under_permit.permitted, scan)

@@ -407,7 +407,8 @@ class Gate:
         """Notify the node that a step failed, including any refusals that only this process or dbt knows about."""
         causes = get_failure_causes(error) if isinstance(error, GovernanceFailure) else []
         codes = [cause.code for cause in causes]
-        run, key = context.run_id, context.step.key
+        run = context.run_id
+        key = context.step.key
         if step is not None:
             step.report_failure(codes, step.dbt.list_stop_codes(codes) if step.dbt is not None else None)
             step.exports.report_blocking_personal_columns(causes)
@@ -491,7 +492,8 @@ class Gate:
 
         The tables are read-only under `comity dev`, and under a local node that has a policy.
         """
-        home, refuses = self.options.home, self.resolve_options(context).unbound.previews == "refuse"
+        home = self.options.home
+        refuses = self.resolve_options(context).unbound.previews == "refuse"
         is_local = isinstance(home, LocalNode) and home.ruled and refuses and not is_in_test_mode()
         return EngineTables(
             self.options.data, is_local or TRIAL_RESOURCE_KEY in context.job_def.resource_defs
@@ -679,10 +681,12 @@ class Gate:
         The step acts under the first of these that is set: `options.requester`, the preview's credential, the run's
         launch ticket, or the configured credential.
         """
-        request, requester = facts.request, options.requester
+        request = facts.request
+        requester = options.requester
         purpose = options.purpose.resolve((output.asset for output in request.outputs), request.purpose)
         if requester is not None:
-            credential, ticket = requester.credential, self._get_or_sign_ticket(requester, facts, purpose)
+            credential = requester.credential
+            ticket = self._get_or_sign_ticket(requester, facts, purpose)
         else:
             credential, ticket = select_credential_or_ticket(options.credential, request.ticket)
         return replace(

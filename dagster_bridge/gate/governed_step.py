@@ -244,7 +244,8 @@ class GovernedStep(StepLifecycle):
         The permit has separate terms for each partition, and this method returns those of one representative partition.
         It prefers a partition that has data withheld. Returns `None` if no partition is permitted.
         """
-        outputs, name = self._list_permitted_partitions(context, key), get_step_asset_id(context, key)
+        outputs = self._list_permitted_partitions(context, key)
+        name = get_step_asset_id(context, key)
         if not outputs:
             return None
         declared = next((output.columns for output in self.get_requested_outputs(name)), None) or ()
@@ -799,7 +800,8 @@ class GovernedStep(StepLifecycle):
 
     def _collect_input_facts(self, context: StepExecutionContext) -> None:
         """Collect what Dagster knows about each governed input, for the evidence that the node checks at the start."""
-        graph, lost = context.job_def.asset_layer.asset_graph, self._find_lost_writes(context)
+        graph = context.job_def.asset_layer.asset_graph
+        lost = self._find_lost_writes(context)
         outputs = context.assets_def.keys if context.assets_def is not None else ()
         for key in {*iter_op_input_keys(context), *find_input_keys(graph, outputs)}:
             if self.should_verify_input(name := get_step_asset_id(context, key)):
@@ -816,7 +818,8 @@ class GovernedStep(StepLifecycle):
         """Return the writes that a restore lost, or `None` if there was no restore."""
         if not self.response.restore_periods:
             return None
-        graph, response = context.job_def.asset_layer.asset_graph, self.response
+        graph = context.job_def.asset_layer.asset_graph
+        response = self.response
         return LostWrites(
             self.client, context.instance, graph, response.restore_periods, response.apart, self.may_govern
         )

@@ -83,7 +83,9 @@ def _verify_partitions(
     loader: AssetLoader, context: StepExecutionContext, key: dg.AssetKey, partitions: Sequence[str]
 ) -> bool:
     """Verify each partition that has data, and return whether a hash was compared for all partitions."""
-    config, hashed_count, error_name = context.run_config.get("resources"), 0, ""
+    config = context.run_config.get("resources")
+    hashed_count = 0
+    error_name = ""
     for partition in partitions:
         try:
             if loader.load_asset_value(key, partition_key=partition or None, resource_config=config):

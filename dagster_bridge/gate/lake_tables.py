@@ -55,7 +55,8 @@ def prepare_lake_outputs(
         return {}
     from comity.steps.lakes.writing import LakeOutput
 
-    output_context, outputs = build_output_context(context, output_name, None), dict[str, LakeOutput]()
+    output_context = build_output_context(context, output_name, None)
+    outputs = dict[str, LakeOutput]()
     with translate_store_errors(
         WriteRefused, f"Cannot start materializing {under_permit.permitted.asset}", lifecycle.response
     ):
@@ -64,10 +65,8 @@ def prepare_lake_outputs(
                 under_permit,
                 permitted=lifecycle.require_permitted_output(under_permit.permitted.asset, partition),
             )
-            open_lake, where = (
-                partial(open_lake_snapshot, manager, output_context, partition),
-                get_output_partition_filter(manager, output_context, partition),
-            )
+            open_lake = partial(open_lake_snapshot, manager, output_context, partition)
+            where = get_output_partition_filter(manager, output_context, partition)
             outputs[partition] = LakeOutput(lifecycle, partition_permit, open_lake, outputs.values(), where)
             outputs[partition].validate_before_write(get_lake_write_mode(manager, output_context))
     return outputs
@@ -81,7 +80,10 @@ class LakeInput:
     """
 
     def __init__(self, lifecycle: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
-        self._lifecycle, self._name, self._manager, self._context = lifecycle, name, manager, context
+        self._lifecycle = lifecycle
+        self._name = name
+        self._manager = manager
+        self._context = context
         self._hashed_tables: dict[str, LakeSnapshot] = {}
 
     def measure_partition(self, partition: str) -> MeasuredVersion | None:

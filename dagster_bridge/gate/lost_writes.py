@@ -49,9 +49,12 @@ class LostWrites:
         realm: str,
         may_govern: Callable[[frozenset[str]], bool],
     ) -> None:
-        self._client, self._instance, self._may_govern = client, instance, may_govern
+        self._client = client
+        self._instance = instance
+        self._may_govern = may_govern
         self._graph = getattr(graph, "source_asset_graph", graph)
-        self._periods, self._realm = periods, realm
+        self._periods = periods
+        self._realm = realm
         self._by_asset: dict[dg.AssetKey, list[dg.EventLogRecord]] = {}
 
     def has_rows_from_other_sql(self, key: dg.AssetKey) -> bool:
@@ -93,7 +96,8 @@ class LostWrites:
 
     def _iter_pages(self, selection: dg.AssetRecordsFilter, size: int) -> Iterator[list[dg.EventLogRecord]]:
         """Yield pages of materializations, without those of previews and isolated runs that the step can't read."""
-        cursor, has_more = None, True
+        cursor = None
+        has_more = True
         while has_more:
             events, cursor, has_more = self._instance.fetch_materializations(selection, size, cursor)
             yield [event for event in events if _get_metadata(event, REALM) in ("", self._realm)]

@@ -48,8 +48,11 @@ class ManagedOutput(SavedOutput):
         output: dg.Output[Any],
     ) -> None:
         super().__init__(step, list_asset_partitions(context, key), output.value)
-        self._step, self._context, self._key = step, context, key
-        self._manager, self._output = manager, output
+        self._step = step
+        self._context = context
+        self._key = key
+        self._manager = manager
+        self._output = output
 
     def apply_permit(self) -> None:
         """Apply the permit to the output's value, and collect the IDs of the people that its rows are about.
@@ -57,11 +60,14 @@ class ManagedOutput(SavedOutput):
         The IDs come from the column that the asset's `comity/subject` metadata specifies. Both steps are skipped if no
         IO manager receives the value.
         """
-        step, context, key = self._step, self._context, self._key
+        step = self._step
+        context = self._context
+        key = self._key
         self.under_permit = cast("OutputUnderPermit", step.get_output_permit(context, key))
         if self._manager is None:
             return
-        lakes, table = list(step.lakes.get(key, {}).values()), step.tables.get_table(context, key)
+        lakes = list(step.lakes.get(key, {}).values())
+        table = step.tables.get_table(context, key)
         value, summary = restrict_value_for_store(
             context, self._manager, self._output, self.permitted, self.under_permit, lakes
         )
@@ -123,7 +129,9 @@ class ManagedOutput(SavedOutput):
 
         If the output has both an IO manager and a declared location, the data in each must comply with the permit.
         """
-        location, summary, value_type = under_permit.location, self.value_summary, type(self.value)
+        location = under_permit.location
+        summary = self.value_summary
+        value_type = type(self.value)
         if summary is None:
             # No IO manager received a value, so the data can be inspected only at the declared location.
             if location is None:

@@ -54,7 +54,8 @@ def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str
     for output in context.step.step_outputs:
         if output.properties.asset_check_key is not None:
             continue
-        key, manager = output.properties.asset_key, get_output_manager(context, output.name)
+        key = output.properties.asset_key
+        manager = get_output_manager(context, output.name)
         name = (
             get_step_asset_id(context, key) if key is not None else f"the output of step {context.step.key}"
         )

@@ -180,14 +180,13 @@ class ProjectStores:
         if not verifies:
             return manager.load_input(context)
 
-        empty_partitions, media_types = set[str](), set[str]()
+        empty_partitions = set[str]()
+        media_types = set[str]()
         lake = LakeInput(step, name, manager, context)
 
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
-            lake_content, partition_context = (
-                lake.measure_partition(partition),
-                narrow_context_to_partition(context, partition),
-            )
+            lake_content = lake.measure_partition(partition)
+            partition_context = narrow_context_to_partition(context, partition)
             with translate_store_errors(ReadRefused, f"Cannot verify {name}", step.response):
                 has_digest = partial(step.fetch_recorded_media_type, name, partition)
                 measured, value = (
@@ -272,10 +271,8 @@ class ProjectStores:
             return output
         if engine_outputs.is_engine_output(step, context, key, output.value):
             return output
-        manager, under_permit = (
-            _get_storing_manager(context, key, output),
-            step.get_output_permit(context, key),
-        )
+        manager = _get_storing_manager(context, key, output)
+        under_permit = step.get_output_permit(context, key)
         if step.dbt is None and under_permit is not None:
             value_type: type[object] = NoneType if manager is None else output.value.__class__
             if not isinstance(manager, VerifyingIOManager):
@@ -291,7 +288,8 @@ class ProjectStores:
                 step.tables.check_table_of_returned_value(context, key, under_permit)
             return output
 
-        name, run_and_step = get_step_asset_id(context, key), (context.run_id, context.step.key)
+        name = get_step_asset_id(context, key)
+        run_and_step = (context.run_id, context.step.key)
         step.require_preview_isolation(name, f"its IO manager ({type(manager).__name__})")
         step.require_storable(context, output.output_name, key, has_value=True)
         under_permit = cast("OutputUnderPermit", under_permit)

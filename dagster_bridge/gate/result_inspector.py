@@ -78,7 +78,8 @@ class StepResultInspector:
             return
         if is_in_test_mode() or (self.step is None and evaluation.passed):
             return
-        graph, key = self.context.job_def.asset_layer.asset_graph, evaluation.asset_key
+        graph = self.context.job_def.asset_layer.asset_graph
+        key = evaluation.asset_key
         # If the list of governed assets is unreadable, assume that the asset may be governed.
         with contextlib.suppress(ConfigError):
             _, related_assets = collect_output_and_upstream_ids(graph, [key] if graph.has(key) else [], [key])
@@ -106,7 +107,8 @@ class StepResultInspector:
         If the step has a permit, the event is always refused. Otherwise, the event is accepted if the asset is
         ungoverned, the asset is in audit mode, or the node has no list of governed assets.
         """
-        step, name = self.step, get_step_asset_id(self.context, key)
+        step = self.step
+        name = get_step_asset_id(self.context, key)
         if step is not None and step.has_permit:
             is_output = key in dict(step.get_op_outputs(self.context)).values()
             advice = (

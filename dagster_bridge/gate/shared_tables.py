@@ -46,10 +46,8 @@ def load_partner_asset(
 
     A shared asset is also fetched from the partner's node if the project's exchange has no copy of it.
     """
-    name, metadata = (
-        get_step_asset_id(context.step_context, key),
-        get_asset_metadata(context.step_context, key),
-    )
+    name = get_step_asset_id(context.step_context, key)
+    metadata = get_asset_metadata(context.step_context, key)
     if _has_location(manager, context, name, metadata):
         try:
             return from_location()

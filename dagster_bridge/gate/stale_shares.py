@@ -55,7 +55,8 @@ def _was_written_here(context: StepExecutionContext, served: ServedAsset, projec
     run = context.instance.get_run_by_id(latest.run) if latest.run else None
     if run is None or not run.is_finished:
         return False
-    earlier, current = get_repository_label(run), get_repository_label(context.dagster_run)
+    earlier = get_repository_label(run)
+    current = get_repository_label(context.dagster_run)
     return earlier == current if earlier and current else run.tags.get(PROJECT_TAG) == project
 
 

@@ -58,7 +58,8 @@ def restrict_value_for_store(
         `UnwritableError`: if the value can't be restricted in the same way for all partitions, or doesn't fit the
             existing table. Also raised if a Delta or Iceberg table would retain older rows that violate the permit.
     """
-    value, had_data = output.value, may_retain_existing_files(manager, context, output)
+    value = output.value
+    had_data = may_retain_existing_files(manager, context, output)
     if value.__class__.__module__ == "builtins" and not (
         has_output_constraints(under_permit.permitted) or under_permit.requires_inspection
     ):
@@ -138,10 +139,8 @@ def _read_back_and_check(
     Raises the same errors as `measure_stored_partition`.
     """
     partition = under_permit.permitted.partition
-    input_context, paths = (
-        build_readback_context(context, value, partition),
-        get_partition_paths(manager, context),
-    )
+    input_context = build_readback_context(context, value, partition)
+    paths = get_partition_paths(manager, context)
     try:
         content, loaded = measure_with_manager(manager, input_context, lambda: summary.hashes)
         # A Spark DataFrame that is stored unevaluated may produce different rows each time.

@@ -85,10 +85,8 @@ def collect_output_subjects(
             raised for a pandas-on-Spark DataFrame. A DuckDB relation has to be converted to another type, so it raises
             if `preserve_type` is true.
     """
-    column, partitions = (
-        get_subject_column(get_asset_metadata(context, key)),
-        list_output_partitions(context, key),
-    )
+    column = get_subject_column(get_asset_metadata(context, key))
+    partitions = list_output_partitions(context, key)
     if not column:
         return value, {}
     from comity.steps.tables.arrow import convert_to_arrow, is_batch_reader, is_lazy_frame, is_table_source

@@ -167,7 +167,8 @@ class SampleIOManager(dg.IOManager):
     """
 
     def __init__(self, folder: Path, prerequisite: str = "") -> None:
-        self._folder, self._prerequisite = folder, prerequisite
+        self._folder = folder
+        self._prerequisite = prerequisite
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         raise NotImplementedError

@@ -23,7 +23,8 @@ def name_unrecorded_partitions(step: StepLifecycle | None) -> Generator[None]:
     try:
         yield
     except ReadRefused as exc:
-        asset, first = exc.details.get("input", ""), exc.details.get("partition")
+        asset = exc.details.get("input", "")
+        first = exc.details.get("partition")
         if step is None or not first or exc.codes != ["lineage_missing"] or has_member_prefix(asset):
             raise
         from comity.node.client.stored_data_client import StoredDataClient

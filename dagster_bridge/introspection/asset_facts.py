@@ -128,7 +128,9 @@ def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.Asse
     views read. Both sets are empty if the asset is not a dbt view.
     """
     full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
-    views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
+    views = set[dg.AssetKey]()
+    sources = set[dg.AssetKey]()
+    pending = {key}
     while pending:
         if _is_dbt_view(full_graph, view := pending.pop()):
             views.add(view)
@@ -207,7 +209,8 @@ def iter_output_specs(
     external_parents = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
     for key in keys:
         node = graph.get(key)
-        name, metadata = get_asset_id_from_graph(graph, key), node.metadata
+        name = get_asset_id_from_graph(graph, key)
+        metadata = node.metadata
         internal_parents = {parent for parent in node.parent_keys if parent in keys and parent != key}
         # `None` means all of the step's inputs.
         input_keys = (
@@ -222,7 +225,8 @@ def iter_output_specs(
             if input_keys is not None
             else None
         )
-        columns, notes = get_declared_column_names(metadata), build_column_annotations(metadata)
+        columns = get_declared_column_names(metadata)
+        notes = build_column_annotations(metadata)
         model_code = hash_dbt_model_code(metadata)
         external_effect = _has_external_effect(name, metadata)
         # Validate the metadata now, so that an invalid value stops the step before it sends an intent.

@@ -51,7 +51,8 @@ def find_missing_partitions(
     context: StepExecutionContext, spec: dg.AssetSpec, keys: set[str]
 ) -> MissingPartitions:
     """Return the partitions in `keys` that Dagster doesn't have, and that the current run won't materialize."""
-    instance, definition = context.instance, spec.partitions_def
+    instance = context.instance
+    definition = spec.partitions_def
     entry = next((record.asset_entry for record in instance.get_asset_records([spec.key])), None)
     is_selected = spec.key in context.job_def.asset_layer.executable_asset_keys
     if definition is None:
@@ -78,7 +79,8 @@ def _iter_defined_keys(definition: dg.PartitionsDefinition[Any], keys: set[str])
 
 
 def _list_run_partitions(run: dg.DagsterRun, definition: dg.PartitionsDefinition[Any]) -> Collection[str]:
-    first, last = run.tags.get(ASSET_PARTITION_RANGE_START_TAG), run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
+    first = run.tags.get(ASSET_PARTITION_RANGE_START_TAG)
+    last = run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
     if first and last:
         return definition.get_partition_keys_in_range(dg.PartitionKeyRange(first, last))
     return [run.tags.get(PARTITION_NAME_TAG, "")]

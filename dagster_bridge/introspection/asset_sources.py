@@ -34,7 +34,8 @@ def build_source_loaders(definitions: dg.Definitions, entry: Path) -> SourceLoad
     """Return a function for each asset that lists its source files. Assets with unreadable code are omitted."""
     sources: SourceLoaders = {}
     with contextlib.suppress(ConfigError):
-        code, load_project = ProjectCode(entry), cache(_load_dbt_project)
+        code = ProjectCode(entry)
+        load_project = cache(_load_dbt_project)
         resources = definitions.resources or {}
         for assets in iter_executable_assets(definitions):
             source = cache(partial(_list_definition_source, code, assets))
@@ -77,7 +78,8 @@ def _list_model_source(
         `ConfigError`: if the dbt project is unknown, or its files don't show everything that dbt compiles into the
             model.
     """
-    manifest, model = getattr(metadata.get(DBT_MANIFEST), "manifest", {}), metadata[DBT_ID]
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
+    model = metadata[DBT_ID]
     holders = (metadata.get("dagster_dbt/project"), *resources)
     folders = filter(None, (getattr(holder, "project_dir", None) for holder in holders))
     if model in manifest.get("nodes", ()):

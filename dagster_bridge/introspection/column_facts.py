@@ -64,7 +64,8 @@ def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotati
     Raises:
         `ConfigError`: if a dbt column's `meta.comity` doesn't specify a class.
     """
-    classes, sources = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    classes = defaultdict[str, set[str]](set)
+    sources = defaultdict[str, set[str]](set)
     for column in get_schema_columns(metadata):
         if CLASS_TAG in column.tags:
             classes[column.name].add(column.tags[CLASS_TAG])

@@ -21,7 +21,8 @@ def read_asset_declarations(assets: dg.AssetsDefinition) -> list[DbtDeclaration]
     metadata = next((spec.metadata for spec in assets.specs if get_dbt_manifest(spec.metadata)), None)
     if metadata is None:
         return []
-    manifest, translator = get_dbt_manifest(metadata), metadata.get(_TRANSLATOR)
+    manifest = get_dbt_manifest(metadata)
+    translator = metadata.get(_TRANSLATOR)
     keys = {spec.metadata.get(DBT_ID): spec.key for spec in assets.specs}
 
     def compute_name(node: Any) -> str:

@@ -36,7 +36,8 @@ def warn_if_dbt_2(log: dg.DagsterLogManager, executable: str) -> None:
 
 def is_in_this_environment(executable: str) -> bool:
     """Check whether an executable runs the dbt that is installed in this Python environment."""
-    path, folder = Path(shutil.which(executable) or executable), Path(sys.executable).parent
+    path = Path(shutil.which(executable) or executable)
+    folder = Path(sys.executable).parent
     with suppress(OSError), path.open("rb") as file:
         return path.parent == folder or file.read(_LAUNCHER_BYTES_MAX).startswith(
             b"#!" + bytes(folder / "python")

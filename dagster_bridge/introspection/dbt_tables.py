@@ -25,7 +25,9 @@ class DbtTables(LiveTables):
         self, definitions: dg.Definitions, stack: ExitStack, context: StepExecutionContext | None = None
     ) -> None:
         self.assets = find_dbt_assets(definitions)
-        self._definitions, self._stack, self._context = definitions, stack, context
+        self._definitions = definitions
+        self._stack = stack
+        self._context = context
         self._processes: dict[DbtSettings, InspectionProcess] = {}
         self._senders: dict[tuple[int, str], RequestSender] = {}
         self._by_name = {asset.name: asset for asset in self.assets.values()}

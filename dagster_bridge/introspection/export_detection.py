@@ -60,7 +60,8 @@ def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> s
     The guess is based on the asset's key, its Dagster group, and its dbt folder and schema.
     """
     node = context.job_def.asset_layer.asset_graph.get(key)
-    folder, schema = get_dbt_folder(model := get_dbt_node(node.metadata)), get_dbt_schema(model)
+    folder = get_dbt_folder(model := get_dbt_node(node.metadata))
+    schema = get_dbt_schema(model)
     return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
 
 
@@ -86,7 +87,8 @@ class ExportHints:
 
 def collect_export_hints(definitions: dg.Definitions) -> ExportHints:
     shared: Mapping[str, Any] = definitions.resources or {}
-    stores, consumed = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
+    stores = dict[dg.AssetKey, list[str]]()
+    consumed = set[dg.AssetKey]()
     for assets in iter_executable_assets(definitions):
         for spec in assets.specs:
             # An asset that reads its own earlier partitions is not its own downstream reader.
@@ -105,11 +107,14 @@ def find_step_export_signals(context: StepExecutionContext, keys: Iterable[dg.As
 
     Asset names are not considered here, because the node checks them itself.
     """
-    assets, graph, signals = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
+    assets = context.assets_def
+    graph = context.job_def.asset_layer.asset_graph
+    signals = dict[str, str]()
     if assets is None:
         return signals
     for key in keys:
-        node, manager_key = graph.get(key), assets.get_io_manager_key_for_asset_key(key)
+        node = graph.get(key)
+        manager_key = assets.get_io_manager_key_for_asset_key(key)
         manager = _get_configured_manager(context, manager_key)
         signal = detect_export(
             "",

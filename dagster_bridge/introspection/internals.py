@@ -335,7 +335,8 @@ def wrap_as_io_manager_errors(
     context: StepExecutionContext, output_name: str
 ) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that reports errors as IO manager errors, so that the step's retry policy applies."""
-    step, text = context.step.key, f"Error occurred while handling output {output_name!r}:"
+    step = context.step.key
+    text = f"Error occurred while handling output {output_name!r}:"
     return op_execution_error_boundary(
         DagsterExecutionHandleOutputError, lambda: text, context, step_key=step, output_name=output_name
     )

@@ -107,7 +107,8 @@ def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
     from comity.steps.lakes.writing import DROP_TABLE_ADVICE, WriteMode
 
     kind = get_lake_manager_kind(manager)
-    definition_metadata, config = _to_dict(context.definition_metadata), _to_dict(context.resource_config)
+    definition_metadata = _to_dict(context.definition_metadata)
+    config = _to_dict(context.resource_config)
     partition_setting = "partition_by" if kind == _POLARS else "partition_expr"
     partition_columns = definition_metadata.get(partition_setting) if context.has_asset_partitions else None
     columns: Any = (
@@ -118,10 +119,8 @@ def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
     keys: Any = ()
     if kind == _ICEBERG:
         output_metadata = _to_dict(context.output_metadata)
-        mode, new_schema = (
-            _unwrap_value(output_metadata.get("write_mode") or definition_metadata.get("write_mode")),
-            False,
-        )
+        mode = _unwrap_value(output_metadata.get("write_mode") or definition_metadata.get("write_mode"))
+        new_schema = False
         for options in (
             _to_dict(source.get("upsert_options"))
             for source in (definition_metadata, output_metadata)

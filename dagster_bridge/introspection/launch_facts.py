@@ -240,7 +240,8 @@ def _read_run_partitions(
                 # A run for a partition that can't exist would wait forever.
                 raise ConfigError(f"Partition {partition} does not exist.")
         return (partition,)
-    first, last = run.tags.get(ASSET_PARTITION_RANGE_START_TAG), run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
+    first = run.tags.get(ASSET_PARTITION_RANGE_START_TAG)
+    last = run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
     if first is None or last is None or definition is None:
         return ()
     with partition_loading_context(dynamic_partitions_store=instance):

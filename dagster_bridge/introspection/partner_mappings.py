@@ -81,7 +81,8 @@ def _explain_unsafe_mapping(
             f"{problem}. The partner asset's partitioning is unknown. A partner reports it only if they"
             " share the asset with you, write it with Dagster, and run Comity 0.6.0 or later"
         )
-    reader, source = graph.get(child).partitions_def, graph.get(parent).partitions_def
+    reader = graph.get(child).partitions_def
+    source = graph.get(parent).partitions_def
     if (
         reader is None
         or source is None
@@ -103,7 +104,8 @@ def _explain_unsafe_mapping(
 def _explain_unknown_partitioning_risk(
     graph: AssetGraph, child: dg.AssetKey, parent: dg.AssetKey, partitions: Collection[str]
 ) -> str:
-    reader, source = graph.get(child), graph.get(parent)
+    reader = graph.get(child)
+    source = graph.get(parent)
     mapping = graph.get_partition_mapping(child, parent)
     keys: Sequence[str] = (
         source.partitions_def.get_partition_keys() if source.partitions_def is not None else []

@@ -84,7 +84,8 @@ def clone_context_for_partition(
     """
     clone: Any = copy.copy(context)
     clone._resources_cm = None
-    clone._definition_metadata, clone._partition_key = metadata, partition
+    clone._definition_metadata = metadata
+    clone._partition_key = partition
     definition = clone._asset_partitions_def
     with partition_loading_context(dynamic_partitions_store=context.instance):
         keys = dg.PartitionKeyRange(partition, partition)
@@ -525,7 +526,8 @@ class _LoadOnlyManager(dg.IOManager):
     """A read-only wrapper around a project's IO manager that hands each load to a custom function."""
 
     def __init__(self, manager: dg.IOManager, load: LoadFunction) -> None:
-        self._manager, self._load = manager, load
+        self._manager = manager
+        self._load = load
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         raise NotImplementedError
@@ -601,7 +603,8 @@ def iter_sibling_op_inputs(
         inner = name
         while isinstance(node, dg.GraphDefinition):
             target = node.get_input_mapping(inner).maps_to
-            node, inner = node.node_named(target.node_name).definition, target.input_name
+            node = node.node_named(target.node_name).definition
+            inner = target.input_name
         if key not in loaded_here and not node.input_def_named(inner).dagster_type.is_nothing:
             yield key, partial(load, key, node.input_def_named(inner))
 

@@ -44,7 +44,8 @@ def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
     Returns `None` for other IO managers.
     """
     if is_database_manager(manager):
-        client, table = manager._db_client, manager._get_table_slice(context, context.upstream_output)  # noqa: SLF001
+        client = manager._db_client  # noqa: SLF001
+        table = manager._get_table_slice(context, context.upstream_output)  # noqa: SLF001
         with contextlib.suppress(ConfigError):
             return Table(f"{table.schema}.{table.table}", partial(client.connect, context, table))
     return None
@@ -75,7 +76,8 @@ def open_resource(scope: Any, path: str, instance: dg.DagsterInstance | None) ->
         elif key in scope.scoped_resources_builder.resource_instance_dict:
             resources = scope.scoped_resources_builder.build({key})
         else:
-            job, run = scope.job_def, scope.dagster_run
+            job = scope.job_def
+            run = scope.dagster_run
             config: dict[str, Any] = {}
             configs: list[Any] = [job.run_config, run.run_config]
             for run_config in filter(None, configs):

@@ -209,9 +209,11 @@ class _FunctionBody:
             return {Query}
         if name == "Output":
             args |= dict(zip(("value", "output_name"), call.args, strict=False))
-            target, expected = args.get("output_name"), self._producer.output.name
+            target = args.get("output_name")
+            expected = self._producer.output.name
         elif name == "MaterializeResult" and not call.args:
-            target, expected = args.get("asset_key"), self._producer.key.to_user_string()
+            target = args.get("asset_key")
+            expected = self._producer.key.to_user_string()
             args.setdefault("value", ast.Constant(None))
         else:
             return {object}

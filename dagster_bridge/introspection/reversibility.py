@@ -45,7 +45,8 @@ def collect_reversibility(
         asset_resources: Mapping[str, Any] = assets.resource_defs
         outputs = {output.name: output for output in assets.node_def.output_defs}
         for name, key in assets.keys_by_output_name.items():
-            output, path = outputs.get(name), "/".join(key.path)
+            output = outputs.get(name)
+            path = "/".join(key.path)
             if output is None or output.dagster_type.is_nothing:
                 # The asset's function writes the data directly, to an unknown location.
                 continue

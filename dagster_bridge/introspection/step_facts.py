@@ -86,7 +86,8 @@ def collect_step_facts(
     keys = _list_output_keys(context)
     partitions = tuple(str(key) for key in op_context.partition_keys) if context.has_partitions else ()
     graph = context.job_def.asset_layer.asset_graph
-    where, input_keys = f"step {context.step.key}", _collect_input_keys(context, keys)
+    where = f"step {context.step.key}"
+    input_keys = _collect_input_keys(context, keys)
     assets_def = context.assets_def
     selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
     resumes = list_reexecuted_runs(context.instance, context.dagster_run)
@@ -135,7 +136,8 @@ def _list_unloaded_inputs(context: StepExecutionContext) -> list[str]:
 
 def check_step_mappings(context: StepExecutionContext) -> None:
     """Reject a running step whose partition mappings could select the wrong partitions of a partner's asset."""
-    graph, keys = context.job_def.asset_layer.asset_graph, _list_output_keys(context)
+    graph = context.job_def.asset_layer.asset_graph
+    keys = _list_output_keys(context)
     if any(is_partitioned_partner_asset(graph, parent) for parent in find_input_keys(graph, keys)):
         partitions = dg.OpExecutionContext(context).partition_keys if context.has_partitions else ()
         require_safe_mappings(graph, keys, partitions)
@@ -167,7 +169,8 @@ def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterab
     """
     if context.node_handle.parent is None:
         return ()
-    run, unit = context.dagster_run, context.node_handle.root.name
+    run = context.dagster_run
+    unit = context.node_handle.root.name
     upstream_steps = {key for step_input in context.step.step_inputs for key in step_input.dependency_keys}
     upstream_in_graph = {key for key in upstream_steps if key.partition(".")[0] == unit}
     if run.step_keys_to_execute is not None and not upstream_in_graph.issubset(run.step_keys_to_execute):
@@ -213,7 +216,8 @@ def list_reexecuted_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tu
     The group consists of the original run and all of its re-executions, regardless of who launched them. Unfinished
     runs are excluded, because a re-execution must not take over work that another run is still doing.
     """
-    root, parent = run.root_run_id, run.parent_run_id
+    root = run.root_run_id
+    parent = run.parent_run_id
     if root is None or parent is None:
         return ()
     group = instance.get_runs(dg.RunsFilter(tags={_ROOT_TAG: root}), limit=RESUMED_MAX)

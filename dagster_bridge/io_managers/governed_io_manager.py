@@ -334,7 +334,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             values = _split_by_partition(context, name, obj, partitions)
             tables = {AssetPartition(tuple(asset), partition): value for partition, value in values.items()}
             if permitted_step is None:
-                store, folder = self._build_store(), _find_preview(context.step_context) or IN_PLACE
+                store = self._build_store()
+                folder = _find_preview(context.step_context) or IN_PLACE
                 store.write_ungoverned(tables, folder)
                 if folder == IN_PLACE:
                     store.primary_storage.warn_about_leftover_data(
@@ -560,7 +561,8 @@ def _find_ungoverned_version(asset: InputAsset[Any], partition: str, preview: st
 
 def _resolve_input_asset(store: Store, context: dg.InputContext) -> InputAsset[Any]:
     """Return the store's handle for the asset that an input refers to, based on the asset's definition metadata."""
-    upstream, key = context.upstream_output, context.asset_key
+    upstream = context.upstream_output
+    key = context.asset_key
     metadata: Mapping[str, Any] = upstream.definition_metadata if upstream is not None else {}
     return store.get_input_asset(get_asset_id(key, metadata), key.path, partners=is_partner_asset(metadata))
 
@@ -589,7 +591,8 @@ def _split_by_partition(
     if len(partitions) <= 1:
         return {partitions[0] if partitions else "": obj}
     if is_table_source(obj):
-        step, key = context.step_context, context.asset_key
+        step = context.step_context
+        key = context.asset_key
         partition_filters = {
             partition: read_column_declarations(step, key, partition).partition_filter
             for partition in partitions

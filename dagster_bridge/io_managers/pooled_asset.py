@@ -141,8 +141,10 @@ def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s:
             "Pooled queries cannot run in tests. Replace the asset with one that has the same name and"
             " returns sample data."
         )
-    gate, output = _require_production_gate(context), context.step.step_outputs[0]
-    key, manager = output.properties.asset_key, get_output_manager(context, output.name)
+    gate = _require_production_gate(context)
+    output = context.step.step_outputs[0]
+    key = output.properties.asset_key
+    manager = get_output_manager(context, output.name)
     is_standalone = (
         is_pooled_op(context.op_def)
         and len(context.step.step_outputs) == 1
@@ -158,7 +160,8 @@ def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s:
             f"The asset uses {type(manager).__name__}, but only Comity's IO managers can store pooled"
             " results. Set `io_manager_key` to a GovernedFilesIOManager or a GovernedDuckDBIOManager."
         )
-    options, attempt = gate.options, context.previous_attempt_count
+    options = gate.options
+    attempt = context.previous_attempt_count
     request = replace(
         request,
         purpose=options.purpose.resolve(

@@ -31,7 +31,8 @@ def encrypt_intermediate_value(step: StepLifecycle, value: object) -> object:
     """
     if not step.has_sealed_data:
         return value
-    plain, sealed = pickle.dumps(value), io.BytesIO()
+    plain = pickle.dumps(value)
+    sealed = io.BytesIO()
     salt = secrets.token_bytes(CONTENT_SALT_BYTES)
     create_sealing_writer(
         plain,

@@ -60,7 +60,8 @@ class FailFastClient(NodeClient):
 
     def __init__(self, client: NodeClient, breaker: CircuitBreaker) -> None:
         self._copy_settings(client)
-        self._breaker, self._probe = breaker, client.get_governed_assets
+        self._breaker = breaker
+        self._probe = client.get_governed_assets
 
     def _create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
         connection = super()._create_connection(timeout_s)

@@ -151,7 +151,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
         If the run was on hold, also log what it was waiting for, and notify the node that the run has ended.
         """
-        run, launcher = self._instance.get_run_by_id(run_id), self._get_governed_launcher()
+        run = self._instance.get_run_by_id(run_id)
+        launcher = self._get_governed_launcher()
         if run is None or run.status != dg.DagsterRunStatus.QUEUED or HOLD_TAG not in run.tags:
             return super().cancel_run(run_id)
         if run.tags[HOLD_TAG] == HELD:

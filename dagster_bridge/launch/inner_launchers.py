@@ -65,13 +65,12 @@ def _get_service_account(launcher: Any, run: dg.DagsterRun | None = None) -> str
     ):
         return ""
     if run is None:
-        namespace, pod = (
-            launcher.job_namespace,
-            dict[str, Any](launcher.run_k8s_config or {}).get("pod_spec_config", {}),
-        )
+        namespace = launcher.job_namespace
+        pod = dict[str, Any](launcher.run_k8s_config or {}).get("pod_spec_config", {})
     else:
         context = launcher.get_container_context_for_run(run)
-        namespace, pod = context.namespace, context.run_k8s_config.pod_spec_config
+        namespace = context.namespace
+        pod = context.run_k8s_config.pod_spec_config
     name = pod.get("serviceAccountName", pod.get("service_account_name", launcher.service_account_name))
     # Kubernetes falls back to a deprecated field.
     return f"{namespace}/{name or pod.get('service_account') or 'default'}"
@@ -81,7 +80,8 @@ class DelegatingRunLauncher(RunLauncher[Any]):
     """A run launcher that delegates to `inner`, except for the runs of code locations that have their own launcher."""
 
     def __init__(self, inner: RunLauncher[Any], by_location: Mapping[str, RunLauncher[Any]]) -> None:
-        self._inner, self._by_location = inner, by_location
+        self._inner = inner
+        self._by_location = by_location
         self._launchers = [inner, *(each for each in by_location.values() if each is not inner)]
         location = os.environ.get(LOCATION_VARIABLE)
         if location is not None and location not in by_location:

@@ -428,7 +428,8 @@ def _explain_unavailable(rows: list[PartnerAsset]) -> str:
 def _build_asset_spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
     partitions, partitioning_note = _define_partitions(asset, rows)
     newest = max(rows, key=lambda row: (row.made_at, row.generation))
-    governance, writer = newest.governance, AssetName.from_id(asset).member
+    governance = newest.governance
+    writer = AssetName.from_id(asset).member
     metadata: dict[str, Any] = {
         ASSET_KEY: asset,
         "comity/member": writer,

@@ -45,7 +45,8 @@ def _find_complete_partitions(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each partition of `child` that can run, with the partitions of `parent` that it reads."""
     graph = job.asset_layer.asset_graph
-    upstream, downstream = graph.get(parent).partitions_def, graph.get(child).partitions_def
+    upstream = graph.get(parent).partitions_def
+    downstream = graph.get(child).partitions_def
     mapping = graph.get_partition_mapping(child, parent)
     if downstream is None and isinstance(mapping, dg.AllPartitionMapping):
         # The loaded definitions may not include the newest partition keys, but the run reloads the definitions.

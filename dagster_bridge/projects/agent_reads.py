@@ -79,7 +79,9 @@ class ProjectSource:
             if not name.startswith("COMITY_")
         }
         definitions, _ = import_definitions(str(file), "", [str(root)])
-        self._root, self._definitions, self._graph = root, definitions, definitions.resolve_asset_graph()
+        self._root = root
+        self._definitions = definitions
+        self._graph = definitions.resolve_asset_graph()
         keys = self._graph.get_all_asset_keys()
         self._keys = {
             escape_asset_name(get_asset_id(key, self._graph.get(key).metadata)): key for key in keys
@@ -92,7 +94,8 @@ class ProjectSource:
 
     def release(self) -> None:
         """Close the Dagster instance and the project's resources."""
-        self._loader, self._first_loads = None, {}
+        self._loader = None
+        self._first_loads = {}
         self._exit_stack.close()
 
     def read(self, request: PartitionLookup) -> object | None:

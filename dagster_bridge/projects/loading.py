@@ -78,7 +78,8 @@ def import_definitions(file: str, module: str, search: Sequence[str]) -> tuple[d
 def _import_file(file: str) -> ModuleType:
     """Import a file as a module, using its full dotted name if it is in a package, and otherwise its path."""
     path = Path(file)
-    root, names = path.parent, [] if path.stem == "__init__" else [path.stem]
+    root = path.parent
+    names = [] if path.stem == "__init__" else [path.stem]
     while (root / "__init__.py").is_file():
         names.insert(0, root.name)
         root = root.parent

@@ -312,7 +312,8 @@ def _format_root_error(error: Any) -> str:
 
 def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any]:
     failure = event.step_failure_data
-    raised, error = failure.user_failure_data, failure.error
+    raised = failure.user_failure_data
+    error = failure.error
     metadata: dict[str, Any] = {key: entry.value for key, entry in raised.metadata.items()} if raised else {}
     coded_reasons = [*metadata.get("comity/causes", []), *metadata.get("comity/needs", [])]
     message = (raised.description if raised is not None else None) or _format_root_error(error)
@@ -331,7 +332,9 @@ def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -
 
 def main(request: Mapping[str, Any]) -> None:
     # Hide both the response pipe and the pipe from the parent process from the project's code.
-    responses, parent, run_requested = os.fdopen(os.dup(1), "w"), os.dup(0), threading.Event()
+    responses = os.fdopen(os.dup(1), "w")
+    parent = os.dup(0)
+    run_requested = threading.Event()
     os.register_at_fork(after_in_child=responses.close)
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

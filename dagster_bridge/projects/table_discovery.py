@@ -59,7 +59,8 @@ def discover_tables(
 
     If `instance` is given, the columns of earlier materializations are used as a fallback.
     """
-    graph, tables = definitions.resolve_asset_graph(), dict[str, ProjectAsset]()
+    graph = definitions.resolve_asset_graph()
+    tables = dict[str, ProjectAsset]()
     shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
         code = _scan_code_for_columns(assets)
@@ -101,12 +102,14 @@ def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -
 
     This parses every dbt model, so `comity init` skips it.
     """
-    graph, by_name = definitions.resolve_asset_graph(), {table.asset: table for table in tables}
+    graph = definitions.resolve_asset_graph()
+    by_name = {table.asset: table for table in tables}
     by_model: dict[str, Sequence[str]] = {}
     for key in graph.toposorted_asset_keys:
         if (table := by_name.get("/".join(key.path))) is None:
             continue
-        metadata, selected = graph.get(key).metadata, list[str]()
+        metadata = graph.get(key).metadata
+        selected = list[str]()
         if model := get_dbt_node(metadata):
             documented = _extract_schema_columns(metadata.get(COLUMN_SCHEMA))
             selected = list_selected_columns(get_dbt_manifest(metadata), model, by_model, documented)

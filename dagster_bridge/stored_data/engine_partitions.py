@@ -91,10 +91,8 @@ class EnginePartition(StoredPartition):
     def hash_if_deferred(self) -> None:
         if media_type := self.deferred_media_type:
             with self.table.open_partition(self.partition) as (target, partition_filter):
-                self.content, self.deferred_media_type = (
-                    measure_for_verification(target, partition_filter, media_type),
-                    "",
-                )
+                self.content = measure_for_verification(target, partition_filter, media_type)
+                self.deferred_media_type = ""
 
     def has_changed_since_opened(self, record: LatestRecord) -> bool:
         return not self.open(self.table, self.partition, record, avoids_charges=False).matches(record)

@@ -148,7 +148,8 @@ class LoadedPartition(_TablePartition):
             self.content.size,
         ) and content is not UNBOUND:
             raise build_unwritable_error(NOT_ENFORCEABLE, "The data changed while Comity was checking it.")
-        self.content, self.has_shape = content, True
+        self.content = content
+        self.has_shape = True
         return value
 
     @property

@@ -73,8 +73,10 @@ class DagsterProject(StoredProject):
     def __init__(
         self, options: SelectionOptions, definitions: dg.Definitions, root: Path, stack: contextlib.ExitStack
     ) -> None:
-        self.definitions, self._root = definitions, root
-        self.graph, self.gate = definitions.resolve_asset_graph(), find_gate_options(definitions)
+        self.definitions = definitions
+        self._root = root
+        self.graph = definitions.resolve_asset_graph()
+        self.gate = find_gate_options(definitions)
         get_name = partial(get_asset_id_from_graph, self.graph)
         self._nodes = {get_name(key): self.graph.get(key) for key in self.graph.get_all_asset_keys()}
         parents = {name: sorted(map(get_name, node.parent_keys)) for name, node in self._nodes.items()}
@@ -93,7 +95,8 @@ class DagsterProject(StoredProject):
         return collect_export_hints(self.definitions)
 
     def select_assets(self, skipped: list[SkippedAsset]) -> list[SelectedAsset]:
-        graph, data = self.graph, self.gate.data if self.gate is not None else dict[str, DataLocation]()
+        graph = self.graph
+        data = self.gate.data if self.gate is not None else dict[str, DataLocation]()
         selected = {key for _, keys in iter_asset_selections(graph, self.options.select) for key in keys}
         # Dagster's selections omit external assets.
         external = {
@@ -132,8 +135,10 @@ class DagsterProject(StoredProject):
         return {key: key in known or not known for key in defined}
 
     def open_partition(self, selected: SelectedPartition, *, is_inspection: bool) -> StoredPartition:
-        asset, partition = selected.asset, selected.partition
-        node, location = self._nodes[asset.name], self._locations[asset.name]
+        asset = selected.asset
+        partition = selected.partition
+        node = self._nodes[asset.name]
+        location = self._locations[asset.name]
         if isinstance(location, Table):
             table = DeclaredTable(self.definitions, node, location, self.instance)
             location = self._locations[asset.name] = table if table.contains_asset_data() else None

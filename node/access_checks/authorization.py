@@ -56,7 +56,8 @@ class AccessGrant(Generic[U_co]):
                 " the function that checks whether an operation"
                 " is allowed"
             )
-        self._request, self._call = request, get_current_call_token()
+        self._request = request
+        self._call = get_current_call_token()
 
     @property
     def request(self) -> AccessRequest[U_co]:

@@ -74,7 +74,8 @@ def list_copy_blockers(
     """
     ((_, version),) = request.versions
     if (blocker := _find_permanent_blocker(unmet)) is not None:
-        state, reason = _get_blocked_state(blocker), describe_unmet_condition(blocker)
+        state = _get_blocked_state(blocker)
+        reason = describe_unmet_condition(blocker)
         final_cause = explain_canceled_copy(
             version.body, request.receiver, state, reason, is_result=bool(request.results)
         )

@@ -108,7 +108,8 @@ def check_permit_still_has_quorum(request: AccessRequest[AccessKind]) -> Iterato
     """Yield an unmet condition if a permit loses its quorum once members proven to have voted twice are excluded."""
     for core, _, permit in request.permits:
         record_set = core.record_set
-        epoch, votes = record_set.epochs.get(permit.body.epoch), record_set.get_all(permit.body.votes, Vote)
+        epoch = record_set.epochs.get(permit.body.epoch)
+        votes = record_set.get_all(permit.body.votes, Vote)
         voters = (
             find_decisive_double_voters(votes, epoch, record_set.find_double_voters(epoch.id))
             if epoch is not None

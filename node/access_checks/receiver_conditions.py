@@ -58,7 +58,8 @@ def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[Unm
     until the writer runs `comity coalition leave`.
     """
     for core, version in request.versions:
-        asset, shared = version.body.asset, list_shareable_records(core, version, request.receiver)
+        asset = version.body.asset
+        shared = list_shareable_records(core, version, request.receiver)
         if len(shared) != 1:
             yield UnmetCondition(
                 explain_no_common_coalition(asset, request.receiver, [holder.name for holder, _ in shared]),
@@ -226,10 +227,8 @@ def check_query_response_receiver(request: AccessRequest[AccessKind]) -> Iterato
 
 def _explain_withheld_response(core: CoalitionCore, response: VersionRecord, receiver: str) -> str:
     for holder, counterpart in list_records_across_coalitions(core, response):
-        query, offer = (
-            find_originating_query(holder.record_set, counterpart),
-            find_originating_offer(holder.record_set, counterpart),
-        )
+        query = find_originating_query(holder.record_set, counterpart)
+        offer = find_originating_offer(holder.record_set, counterpart)
         if query is None or offer is None:
             continue
         if receiver != query.member:

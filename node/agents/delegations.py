@@ -89,7 +89,8 @@ class Agent:
         The agent's requests also count toward the limit of everyone who delegated its credential, directly or
         indirectly. The smallest remaining allowance applies.
         """
-        today, requests = get_start_of_day(self.core), get_agent_requests(self.core)
+        today = get_start_of_day(self.core)
+        requests = get_agent_requests(self.core)
         limited_links = (link for link in self.list_credential_chain() if link.requests_max)
         remaining = (
             max(0, link.requests_max - requests.count(link.subject, today)) for link in limited_links

@@ -58,7 +58,9 @@ def require_readable_sources(
         raise _build_refusal(agent, table, "a table that your credential doesn't allow you to read", hint)
     draft_read = _predict_read(agent, table, request, defaults) or _Read(set(), set())
     for asset, pairs in sorted(pairs_by_source.items()):
-        name, source_table, read = format_local_asset_name(agent.core, asset), None, None
+        name = format_local_asset_name(agent.core, asset)
+        source_table = None
+        read = None
         with suppress(RequestRefusedError):
             source_table = catalogue.require_queryable_table(agent, asset)
             read = _predict_read(agent, source_table, request, defaults)

@@ -110,7 +110,9 @@ class PermittedCall:
 
         The inputs, filter lists, execution mode, and coalitions must all be the same.
         """
-        core, defaults, intent_id = self.service.core, self.defaults(), bytes.fromhex(intent)
+        core = self.service.core
+        defaults = self.defaults()
+        intent_id = bytes.fromhex(intent)
         try:
             parts = coalition_drafts.draft_step_intents(core, add_filter_list_inputs(core, step), defaults)
         except RequestRefusedError:
@@ -153,7 +155,8 @@ class PermittedCall:
         Returns the decision and the list of tables in the extract. If a permit is reused, that list may include tables
         that weren't requested.
         """
-        request, member = self.request, self.agent.first_credential.member
+        request = self.request
+        member = self.agent.first_credential.member
         if not tables:
             return PermittedStep(
                 catalogue.build_base_step(request, [], context), StepResponse("", "execute")
@@ -174,14 +177,16 @@ class PermittedCall:
         step = await self._call_on_worker_thread(
             catalogue.build_extract_step, catalogue.build_base_step(request, tables, context), tables, member
         )
-        request.intents, request.opens = [], True
+        request.intents = []
+        request.opens = True
         served_runs = await self._call_on_worker_thread(self._list_served_runs)
         response = await self._submit_and_await_votes(replace(step, going=served_runs), deadline)
         return PermittedStep(step, response), tables
 
     def _list_served_runs(self) -> list[str]:
         """List the requests with this SQL that were served under outdated intents, which must not be resumed."""
-        requests, runs = get_agent_requests(self.service.core), list[str]()
+        requests = get_agent_requests(self.service.core)
+        runs = list[str]()
         for intent in set(self.outdated):
             served = requests.list_finished_under_intent(self.request.agent, intent)
             runs += [earlier.id for earlier in served if earlier.opens]
@@ -189,7 +194,9 @@ class PermittedCall:
 
     def _would_override_decline(self, intent: str) -> bool:
         """Check whether `intent` was approved for other SQL, and an approver has declined this request's SQL."""
-        statement, extracts, is_approved = self.request.statement, set[str](), False
+        statement = self.request.statement
+        extracts = set[str]()
+        is_approved = False
         digest = statement.compute_digest() if statement is not None else b""
         for core, intent_id in list_linked_intents(self.service.core, bytes.fromhex(intent)):
             record = core.record_set.get(intent_id, Intent)
@@ -205,7 +212,8 @@ class PermittedCall:
             `StaleDecisionError`: if the SQL was declined during the call.
             `RequestRefusedError`: `source_restricted`, or `request_over` if the request's own intent has failed.
         """
-        request, cores = self.request, self.service.core.coalitions
+        request = self.request
+        cores = self.service.core.coalitions
         if not extract.intent or request.statement is None:
             return
         self._require_readable_sources(tables)
@@ -242,7 +250,8 @@ class PermittedCall:
 
         As a side effect, earlier requests that read other versions of the same tables are added to `self.outdated`.
         """
-        request, now = self.request, self.service.core.clock.now()
+        request = self.request
+        now = self.service.core.clock.now()
         candidates = [
             earlier
             for earlier in get_agent_requests(self.service.core).list_with_reusable_permits(
@@ -285,7 +294,8 @@ class PermittedCall:
 
         Returns `None` if submitting that request again now would produce a different intent.
         """
-        tables_by_asset, intent = {table.asset: table for table in tables}, earlier.intents[0]
+        tables_by_asset = {table.asset: table for table in tables}
+        intent = earlier.intents[0]
         # After a restore, the node refuses to continue intents from before the restore.
         with suppress(RequestRefusedError):
             extract_tables = [
@@ -303,7 +313,8 @@ class PermittedCall:
 
     async def _submit_and_await_votes(self, step: StepRequest, deadline: float | None) -> StepResponse:
         def submit_and_save_request() -> StepResponse:
-            core, request = self.service.core, self.request
+            core = self.service.core
+            request = self.request
             response = decisions.submit_step(core, step, self.defaults())
             request.intents = [*request.intents, *filter(None, [response.intent])]
             get_agent_requests(core).save(request)
@@ -318,7 +329,8 @@ class PermittedCall:
         """
         if not response.intent:
             return response
-        intent, vote_deadline = bytes.fromhex(response.intent), trio.current_time() + VOTE_TIMEOUT_S
+        intent = bytes.fromhex(response.intent)
+        vote_deadline = trio.current_time() + VOTE_TIMEOUT_S
         while True:
             response = await self._call_on_worker_thread(_refresh_step_response, self.service.core, intent)
             is_voted = bool(response.needs or response.causes)
@@ -355,7 +367,8 @@ def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
         `StaleDecisionError`: if data was returned under the intent, and it would now be deferred or refused. The caller
             then submits a new intent, so that a served request is never recorded as waiting or blocked.
     """
-    response, is_stale = decisions.resolve_step_decision(core, intent), False
+    response = decisions.resolve_step_decision(core, intent)
+    is_stale = False
     linked = list_linked_intents(core, intent)
     if response.outcome == "defer" and "defer" in response.votes.values() and _has_served(core, intent):
         decisions.withdraw_undecided(linked)

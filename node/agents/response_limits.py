@@ -41,7 +41,8 @@ def fit_columns(table: AgentTable, bytes_max: int) -> AgentTable:
 
 def fit_all_tables(tables: Sequence[AgentTable]) -> list[AgentTable]:
     """Keep every table, and share the limit among their columns. A narrow table leaves its share to the others."""
-    fitted, remaining = dict[str, AgentTable](), BYTES_DEFAULT
+    fitted = dict[str, AgentTable]()
+    remaining = BYTES_DEFAULT
     for table in sorted(tables, key=measure_json):
         fitted[table.asset] = fit_columns(table, remaining // (len(tables) - len(fitted)))
         remaining -= measure_json(fitted[table.asset])

@@ -91,7 +91,8 @@ async def preview_result(
         `RequestRefusedError`: with the code `look_refused`, `not_found`, `agents_off`, `busy`, `data_unreadable`, or
             `runner_failed`.
     """
-    core, now = service.core, service.core.clock.now()
+    core = service.core
+    now = service.core.clock.now()
     try:
         record = decode_record(base64.b64decode(preview_request.record, validate=True))
     except (ValueError, DecodeError) as exc:
@@ -175,7 +176,8 @@ def _build_site_response_preview(
             for row in bins
             for group, text in zip(aggregates.headings[1:-1:2], row[1:-1:2], strict=True)
         ]
-        headings, note = ["figure", "group", "counts"], "These rounded counts would also be sent."
+        headings = ["figure", "group", "counts"]
+        note = "These rounded counts would also be sent."
         parts.append(
             ResultPreviewSection(
                 "rows", "Bins used to compute the medians", [note], headings, counts, {"rows": len(counts)}
@@ -199,10 +201,8 @@ def read_aggregate_table(
         `RequestRefusedError`: with the code `data_unreadable` if the file with the aggregates is missing or corrupt.
     """
     for core, version in list_records_across_coalitions(*grant.request.versions[0]):
-        stored_aggregates, question = (
-            pool_files.load_statistics(home, version.id),
-            find_originating_query(core.record_set, version),
-        )
+        stored_aggregates = pool_files.load_statistics(home, version.id)
+        question = find_originating_query(core.record_set, version)
         terms = find_terms_by_digest(core.record_set, question.body.terms) if question is not None else None
         if stored_aggregates is None or terms is None:
             continue
@@ -251,7 +251,8 @@ def _authorize_preview(core: CoalitionCore, record: SignedRecord, now: int) -> A
         )
     version = get_version_record(core, header.subject[0])
     may_view = credential is not None and list_viewer_authority_classes(core, version, credential)
-    request, is_fresh = build_view_request(core, version), abs(now - header.at) <= REQUEST_AGE_S_MAX
+    request = build_view_request(core, version)
+    is_fresh = abs(now - header.at) <= REQUEST_AGE_S_MAX
     count = len(
         core.store.find_by_subject(version.id, "observation", member=version.member, limit=OBSERVATIONS_MAX)
     )
@@ -282,8 +283,11 @@ def _build_preview_job(
     grant: AccessGrant[Literal["look"]], home: NodeDirectory, credential: bytes | None
 ) -> ResultPreviewJob:
     ((core, version),) = grant.request.versions
-    governance, body, state = require_governance(core), version.body, version.header.governance
-    results, stored = list_version_copy_statuses(core, version), _describe_stored_version(body, home)
+    governance = require_governance(core)
+    body = version.body
+    state = version.header.governance
+    results = list_version_copy_statuses(core, version)
+    stored = _describe_stored_version(body, home)
     earlier = chain(
         (result.last_approved for result in results if result.last_approved is not None),
         (

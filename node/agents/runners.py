@@ -133,10 +133,12 @@ class RunnerManager:
     """
 
     def __init__(self, home: NodeDirectory, config: Config) -> None:
-        self._home, self._config = home.path.absolute(), config
+        self._home = home.path.absolute()
+        self._config = config
         self._folder = home.extracts.absolute()
         self._runners: dict[str, _Runner] = {}
-        self.call_queue, self.home = AgentCallQueue(), home
+        self.call_queue = AgentCallQueue()
+        self.home = home
         self.has_data = bool(config.results_data or config.agents_data or config.agents_results)
 
     async def run(self) -> None:
@@ -210,11 +212,9 @@ class RunnerManager:
             self.stop_idle_runner(credential)
 
     def _create_runner(self, credential: str) -> _Runner:
-        config, is_preview, is_pool = (
-            self._config,
-            credential == PREVIEW_CLAIM,
-            credential == POOL_RUNNER_NAME,
-        )
+        config = self._config
+        is_preview = credential == PREVIEW_CLAIM
+        is_pool = credential == POOL_RUNNER_NAME
         locations = (*(config.results_data if is_preview or is_pool else ()), *config.agents_data)
         if not (locations or config.agents_results or is_pool or is_preview):
             hint = "The operator must set `data` under [agents] in node.toml and restart the node."
@@ -229,7 +229,8 @@ class RunnerManager:
         folder = self._folder / credential[:16]
         urls = list(filter(is_database_url, locations))
         data = [self._resolve_path(location) for location in dict.fromkeys(locations) if location not in urls]
-        python, limits = config.agents_python, (config.agents_seconds, config.agents_memory_mb)
+        python = config.agents_python
+        limits = (config.agents_seconds, config.agents_memory_mb)
         if is_preview:
             python = config.results_python or python
             limits = config.results_seconds or limits[0], config.results_memory_mb or limits[1]

@@ -104,7 +104,8 @@ class QueryTable:
 
     def get_column_classes(self, columns: Sequence[str]) -> dict[str, list[str]]:
         core, version = self.get_latest_record()
-        governance, state = require_governance(core), version.header.governance
+        governance = require_governance(core)
+        state = version.header.governance
         entries = (
             *(state.column_classes if state else ()),
             *pack_column_classes(governance, get_listed_column_classes(governance, self.asset)),
@@ -203,7 +204,8 @@ def find_agent_table(agent: Agent, asset: str) -> QueryTable | None:
 
 
 def find_latest_table(core: CoalitionCore, asset: str, realm: str) -> QueryTable | None:
-    cores, keys = list(core.coalitions), _list_partitions(core, asset, realm)
+    cores = list(core.coalitions)
+    keys = _list_partitions(core, asset, realm)
     versions = {
         key: version for key in keys if (version := find_latest_input_version(cores, asset, key, realm))
     }
@@ -221,10 +223,8 @@ def require_queryable_table(agent: Agent, asset: str) -> QueryTable:
         `RequestRefusedError`: with the code `table_unknown` if the asset does not exist or the agent's credential does
             not cover it, or `table_unusable` if it cannot be queried.
     """
-    name, keys = (
-        format_local_asset_name(agent.core, asset),
-        list_agent_partitions(agent, asset) if agent.can_read(asset) else [],
-    )
+    name = format_local_asset_name(agent.core, asset)
+    keys = list_agent_partitions(agent, asset) if agent.can_read(asset) else []
     if len(keys) > INPUTS_MAX and "" not in keys:
         message = (
             f"{name} cannot be queried because it has more than {INPUTS_MAX:,} partitions, which is the"
@@ -262,7 +262,8 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
     Raises:
         `RequestRefusedError`: with the code `table_unusable` if no extract can be created.
     """
-    asset, name = table.asset, format_local_asset_name(core, table.asset)
+    asset = table.asset
+    name = format_local_asset_name(core, table.asset)
     contents = [version.body.content for _, version in table.list_records()]
     problems = {
         "it is in audit mode, or no entry in the policy matches its name": not any(

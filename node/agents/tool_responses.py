@@ -111,10 +111,8 @@ def list_unmet_requirements(
 
 def _find_who_can_resolve(agent: Agent, need: CodedReason, assets: Sequence[str]) -> list[str]:
     if need.code == "approval":
-        required_class, own_subjects = (
-            str(need.parameters.get("class")),
-            {link.subject for link in agent.list_credential_chain()},
-        )
+        required_class = str(need.parameters.get("class"))
+        own_subjects = {link.subject for link in agent.list_credential_chain()}
         people = {
             credential.body.subject
             for core in agent.credentials
@@ -173,7 +171,8 @@ def build_agent_table(agent: Agent, table: QueryTable, response: ExplainResponse
 
 
 def _add_descriptions(core: CoalitionCore, table: QueryTable, entry: AgentTable) -> AgentTable:
-    description, recorded = find_description(core, table.asset), set(table.list_columns())
+    description = find_description(core, table.asset)
+    recorded = set(table.list_columns())
     # A database may change the case of a name, but a withheld column's description must not go to a similar name.
     folded = {name.casefold(): text for name, text in description.columns.items() if name not in recorded}
     columns: list[AgentColumn] = []
@@ -237,7 +236,8 @@ def explain_version_decision(core: CoalitionCore, version: bytes) -> WhyToolResp
     permitted = find_permitted_partition(record.body, core.record_set.get) if record is not None else None
     if record is None or permitted is None:
         return WhyToolResponse(message="This node has not received the records for the decision.")
-    intent, outcomes = permitted.intent, permitted.get_vote_outcomes(core.record_set.get)
+    intent = permitted.intent
+    outcomes = permitted.get_vote_outcomes(core.record_set.get)
     causes = select_causes_to_display(core, collect_outcome_causes(outcomes.values()))
     return WhyToolResponse(
         outcome="execute" if permitted.claim.mode is OutcomeKind.EXECUTE else "restrict",
@@ -262,7 +262,8 @@ def build_agent_lineage(agent: Agent, core: CoalitionCore, version: bytes) -> Li
     names = {row["actuation"]: format_local_asset_name(core, row["asset"]) for row in rows}
     origins: dict[str, AgentLineageEntry] = {}
     for row in sorted(rows, key=lambda row: (row["actuation"] != lineage["target"], -row["made_at"])):
-        name, state = names[row["actuation"]], row.get("governance")
+        name = names[row["actuation"]]
+        state = row.get("governance")
         if name not in origins and state is not None:
             requester = row.get("requester", row["member"])
             facts = (state["purpose"], state["data_classes"], state["owners"])
@@ -340,10 +341,8 @@ def _describe_materialized_columns(agent: Agent, job_result: JobResult, asset: s
     """Return the columns of a newly materialized version, with the classes that its record assigns to them."""
     version = bytes.fromhex(job_result.version)
     core = agent.core.coalitions.find_core_with_record(version, agent.core)
-    record, names = (
-        core.record_set.get(version, MaterializationRecord),
-        [name for name, _ in job_result.columns],
-    )
+    record = core.record_set.get(version, MaterializationRecord)
+    names = [name for name, _ in job_result.columns]
     classes = (
         QueryTable(asset, {"": InputVersion({core: record})}).get_column_classes(names)
         if record is not None

@@ -63,7 +63,8 @@ class UnreadableTables:
 
     def find_reason(self, table: QueryTable, credential: str) -> str:
         """Return why an agent can't read a table, as a clause, or an empty string if it probably can."""
-        reads, now = self._get_reads(table), table.get_latest_record()[0].clock.monotonic()
+        reads = self._get_reads(table)
+        now = table.get_latest_record()[0].clock.monotonic()
         for warning, reason in self._collect_warnings(table).items():
             if warning not in reads.disproved:
                 return reason
@@ -72,7 +73,8 @@ class UnreadableTables:
         return _TYPE_REASON if now < reads.hidden_until.get(credential, now) else ""
 
     def _get_reads(self, table: QueryTable) -> _Reads:
-        reads, versions = self._reads.get(table.asset), table.list_version_ids()
+        reads = self._reads.get(table.asset)
+        versions = table.list_version_ids()
         return reads if reads is not None and reads.versions == versions else _Reads(versions)
 
     def _collect_warnings(self, table: QueryTable) -> dict[object, str]:

@@ -119,9 +119,11 @@ class AccessControlMiddleware:
         """Reject a WebSocket connection. A client without a valid token gets 401 and learns nothing about the API."""
         caller = await self._identify_caller(scope)
         if isinstance(caller, RequestRefusedError):
-            status, problem = caller.status, ErrorResponse(caller.code, caller.message, caller.hint)
+            status = caller.status
+            problem = ErrorResponse(caller.code, caller.message, caller.hint)
         else:
-            status, problem = 404, ErrorResponse("not_found", "This API does not support WebSockets.")
+            status = 404
+            problem = ErrorResponse("not_found", "This API does not support WebSockets.")
         self._count_request(caller.name if isinstance(caller, Caller) else "", status)
         await send_problem_response(send, status, problem, "websocket.http.response")
 
@@ -188,7 +190,8 @@ class BodyReplayReceiver:
         self._receive = receive
 
     async def __call__(self) -> Message:
-        body, self._body = self._body, None
+        body = self._body
+        self._body = None
         if body is not None:
             return {"type": "http.request", "body": body, "more_body": False}
         return await self._receive()

@@ -119,7 +119,8 @@ class CatalogCall(PermittedCall):
         self.request.purpose = purpose or (purposes[0] if len(purposes) == 1 else "")
 
     async def assets(self, tool_arguments: forms.AssetsArguments) -> ToolResponse:
-        agent, member = self.agent, self.agent.first_credential.member
+        agent = self.agent
+        member = self.agent.first_credential.member
         self._set_purpose(tool_arguments.purpose)
         for service in self.at.service.list_all_services():
             await step_requests.fetch_latest_partner_versions(service)

@@ -105,7 +105,8 @@ async def call_tool(at: RequestContext, tool_request: ToolCallRequest) -> ToolRe
         )
         get_agent_requests(at.core).save(request)
         defaults = partial(step_requests.get_step_defaults, at.core, at.dependencies.config)
-        calls, is_counted = at.dependencies.runners.call_queue, tool_request.tool in ("query", "make")
+        calls = at.dependencies.runners.call_queue
+        is_counted = tool_request.tool in ("query", "make")
         return _ToolCall(
             at.service, calls, defaults, agent, request, is_counted, at=at, tickets=tool_request.tickets
         )
@@ -204,7 +205,9 @@ class _ToolCall(CatalogCall):
             self.request.statement = catalogue.build_salted_statement(
                 self.at.dependencies.home, tool_arguments.sql
             )
-            agent, parts, agent_tables = self.agent, list[tuple[ExplainResponse, list[str]]](), list[Any]()
+            agent = self.agent
+            parts = list[tuple[ExplainResponse, list[str]]]()
+            agent_tables = list[Any]()
             self._require_readable_sources(tables)
             if tables:
                 response, agent_tables = self._explain_tables(tables, parsed.context)
@@ -285,7 +288,8 @@ class _ToolCall(CatalogCall):
         return await self._call_on_worker_thread(narrow, self.at.core, decision, request.versions)
 
     def _add_decision_to_response(self, response: ToolResponse, step_response: StepResponse) -> ToolResponse:
-        core, intent = self.at.core, bytes.fromhex(step_response.intent)
+        core = self.at.core
+        intent = bytes.fromhex(step_response.intent)
         intent_record = core.coalitions.find_core_with_record(intent, core).record_set.get(intent, Intent)
         assets = [group.asset for group in intent_record.body.classes] if intent_record is not None else []
         outcome = tool_responses.to_tool_outcome(step_response)

@@ -75,10 +75,12 @@ async def list_missing_intents(
 @routes.post("/fetches", FetchRecordsResponse)
 async def fetch_records(at: CoalitionContextParam, body: FetchRecordsRequest) -> Response:
     """Fetch records and their dependencies from other members."""
-    ids, missing = [parse_record_id(text) for text in body.ids], 0
+    ids = [parse_record_id(text) for text in body.ids]
+    missing = 0
     deadline = trio.current_time() + FETCH_TIMEOUT_S
     for first in range(0, len(ids), FETCH_BATCH_SIZE):
-        batch, remaining_s = ids[first : first + FETCH_BATCH_SIZE], max(0.0, deadline - trio.current_time())
+        batch = ids[first : first + FETCH_BATCH_SIZE]
+        remaining_s = max(0.0, deadline - trio.current_time())
         missing += len(
             await at.service.fetch_missing_records(
                 partial(_find_missing_records, at.core, batch), remaining_s
@@ -120,7 +122,8 @@ async def _find_missing_intents(
         response = await _send_member_request(
             service, member, FetchFrame(tuple(sorted(unknown_ids)[:FETCH_IDS_MAX]))
         )
-        records, count = response.records if isinstance(response, RecordsFrame) else (), len(unknown_ids)
+        records = response.records if isinstance(response, RecordsFrame) else ()
+        count = len(unknown_ids)
         missing += await service.call(_verify_missing_intents, core, records, unknown_ids)
         if len(unknown_ids) == count:
             break
@@ -160,7 +163,8 @@ def _verify_missing_intents(
             record = verify_record(decode_record(data), core.record_set.directory)
         except (DecodeError, VerificationError):
             continue
-        header, body = record.header, record.body
+        header = record.header
+        body = record.body
         if record.id not in unknown_ids or not isinstance(body, Intent) or header.coalition != core.coalition:
             continue
         unknown_ids.remove(record.id)

@@ -142,7 +142,8 @@ routes = create_role_routes("bridge")
 @routes.post("/steps", StepResponse)
 async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
-    note_stop, assets = partial(note_stopped_step, at.core, "check", body.run, body.step), list[str]()
+    note_stop = partial(note_stopped_step, at.core, "check", body.run, body.step)
+    assets = list[str]()
     try:
         # A worker can't add entries about the assets outside its scope.
         await at.authorize_request(body)
@@ -175,7 +176,8 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         list_warnings, list_causes = check_suspect_inputs(
             at.core, at.dependencies.home, body, stops_on_loss=stops_on_loss
         )
-        warnings, causes = [*warnings, *list_warnings], [*causes, *list_causes]
+        warnings = [*warnings, *list_warnings]
+        causes = [*causes, *list_causes]
         if body.follows:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)
@@ -192,7 +194,8 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
     is_audit_mode, warnings, causes = await at.service.call(run_pre_submit_checks)
     body = replace(body, policies=[])
     if causes:
-        assets, cause = sorted({output.asset for output in body.outputs}), causes[0]
+        assets = sorted({output.asset for output in body.outputs})
+        cause = causes[0]
         refusal_report = RefusalRequest(body.run, body.step, assets, f"Comity: {cause.message}", [cause.code])
         await at.service.call(
             reported_refusals.remember_refusal_in_coalitions,
@@ -309,7 +312,8 @@ async def check_dbt_declarations(at: NodeContextParam, body: DbtDeclarationsRequ
         return [bundle.policy for core in cores for bundle in core.policies], recorded
 
     policies, recorded = await at.service.call(read_policies_and_recorded_sources)
-    member, others = at.dependencies.config.member, [*body.other_assets, *recorded]
+    member = at.dependencies.config.member
+    others = [*body.other_assets, *recorded]
     # Compare outside the worker thread, because votes wait for that thread.
     warnings = await trio.to_thread.run_sync(
         lambda: format_run_warnings(

@@ -32,7 +32,8 @@ async def request_challenges(
     When the challenges are for a TPM, the function waits for all connected members instead of f+1. A TPM challenge
     contains a secret that the TPM must decrypt, and a dishonest member could send a secret that can't be decrypted.
     """
-    core, challenges = service.core, list[VerifiedRecord[Challenge]]()
+    core = service.core
+    challenges = list[VerifiedRecord[Challenge]]()
     epoch = await service.call(lambda: core.record_set.epoch)
     with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
@@ -61,7 +62,8 @@ async def ensure_recent_challenges(service: CoalitionService) -> list[bytes]:
     All steps use the same challenges. If they are too old, or there are too few, new ones are requested from the other
     members first.
     """
-    core, recent = service.core, service.core.challenges
+    core = service.core
+    recent = service.core.challenges
 
     def compute_renewal_timeout_s() -> float:
         if not uses_challenges(core):

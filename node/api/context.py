@@ -276,7 +276,8 @@ async def fetch_lineage(service: CoalitionService, name: str, partition: str | N
 
 async def _build_node_context(request: Request) -> RequestContext:
     context: RequestContext = request.app.state.desk
-    worker, retry_header = request.scope["state"].get("worker"), request.headers.get(REPEATS_HEADER)
+    worker = request.scope["state"].get("worker")
+    retry_header = request.headers.get(REPEATS_HEADER)
     if worker is None and retry_header is None:
         return context
     return replace(

@@ -35,15 +35,15 @@ async def get_step_challenges(at: NodeContextParam, body: ChallengesRequest) -> 
     for core, coalition_intent in await at.service.call(list_linked_intents, at.core, intent):
         if not await at.service.call(evidence.supports_device_evidence, core):
             continue
-        service, key = (
-            at.service.get_service_for_core(core),
-            core.identity.signing_identity.signer.key_id.hex(),
-        )
+        service = at.service.get_service_for_core(core)
+        key = core.identity.signing_identity.signer.key_id.hex()
         if body.certificate:
             records = await request_challenges(service, ChallengeRequestFrame(body.certificate, body.key))
-            ids, wrapped = [record.id for record in records], [record.body.wrapped for record in records]
+            ids = [record.id for record in records]
+            wrapped = [record.body.wrapped for record in records]
         else:
-            ids, wrapped = await ensure_recent_challenges(service), []
+            ids = await ensure_recent_challenges(service)
+            wrapped = []
         tracked = await at.service.call(get_tracked_intent, core, coalition_intent)
         sources = sorted(
             digest.hex() for digest in evidence.collect_source_digests(tracked.intent.body.classes)

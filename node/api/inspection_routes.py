@@ -34,7 +34,8 @@ async def report_inspections(at: NodeContextParam, body: InspectionsRequest) -> 
     inspection_results.require_valid_request(body)
     await at.authorize_request(body)
     realm, reporter = (body.realm or at.worker.realm, at.worker.name) if at.worker else (body.realm, "")
-    response, finished = InspectionsResponse(), frozenset(body.finished_runs)
+    response = InspectionsResponse()
+    finished = frozenset(body.finished_runs)
     for first in range(0, len(body.results), RESULTS_PER_CALL):
         results = body.results[first : first + RESULTS_PER_CALL]
         part = await at.service.call(

@@ -46,7 +46,10 @@ async def request_launch_decisions(at: NodeContextParam, body: LaunchRequest) ->
     """Request decisions on a run's steps before the run is launched."""
     await at.authorize_request(body)
     launches.validate_launch_size(body)
-    service, core, config, repeats = at.service, at.core, at.dependencies.config, at.refused_repeats
+    service = at.service
+    core = at.core
+    config = at.dependencies.config
+    repeats = at.refused_repeats
     try:
         await prefetch_step_inputs(
             service, *(launches.build_step_request(body, unit) for unit in (*body.steps, *body.later))
@@ -116,7 +119,8 @@ def _find_coalitions_without_quorum(
     """Map each of the node's coalitions that has too few connected members to a cause that says so."""
     causes: dict[CoalitionCore, CodedReason] = {}
     for other in service.list_all_services():
-        core, epoch = other.core, other.core.record_set.epoch
+        core = other.core
+        epoch = other.core.record_set.epoch
         connected = other.get_connected_members()
         if is_held:
             connected = other.get_members_connected_before(core.clock.now() - PARTNER_STARTUP_S)

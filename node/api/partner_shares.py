@@ -70,7 +70,8 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
     for row in rows:
         if (row.out_of_date and not out_of_date) or (row.problem and not complete):
             continue
-        terms, is_first = by_asset.get(row.asset), not result or result[-1].asset != row.asset
+        terms = by_asset.get(row.asset)
+        is_first = not result or result[-1].asset != row.asset
         result.append(
             replace(
                 row,

@@ -144,7 +144,8 @@ def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing:
     If the partner no longer lists an asset, the asset is saved as unshared and with no recipients. The asset's entry is
     kept rather than deleted, because the partner may simply have lost its copy of the terms.
     """
-    known_listing, restores = core.partner_shares.by_node.get(node), len(core.restore_state.read_restores())
+    known_listing = core.partner_shares.by_node.get(node)
+    restores = len(core.restore_state.read_restores())
     if listing is known_listing and listing.restores == restores:
         return
     by_asset = {

@@ -105,7 +105,8 @@ async def list_offered_tables(at: NodeContextParam, request: Request) -> Respons
 async def create_pooled_query(at: NodeContextParam, body: PooledQueryRequest, request: Request) -> Response:
     """Sign a pooled query for the sites. Each site compiles the SQL itself."""
     await at.authorize_request(body)
-    core, config = (await _select_table_coalition(at, request, body.table)).core, at.dependencies.config
+    core = (await _select_table_coalition(at, request, body.table)).core
+    config = at.dependencies.config
     return await at.call_and_respond(
         lambda: listings.build_query_entry(
             core, requester.submit_query(core, body, get_step_defaults(core, config, at.workload_name))
@@ -161,7 +162,8 @@ async def update_offer(at: NodeContextParam, body: OfferChangeRequest, request: 
 @operator_routes.get("/offers", list[OwnOffer])
 async def list_own_offers(at: NodeContextParam, request: Request) -> Response:
     """List your organization's offers. The node checks each table against its definition again."""
-    site, entries = at.dependencies.site, list[OwnOffer]()
+    site = at.dependencies.site
+    entries = list[OwnOffer]()
     for core in await _select_requested_cores(at, request):
         for active_offer in await at.service.call(list_active_offers, core):
             check_result = await site.check_offered_table(at.service.get_service_for_core(core), active_offer)
@@ -181,7 +183,8 @@ async def list_pooled_queries(
     beginning: str = "",
 ) -> Response:
     """List all members' recent pooled queries and your site's responses. `beginning` filters by ID prefix."""
-    site, entries = at.dependencies.site, list[PooledQueryEntry]()
+    site = at.dependencies.site
+    entries = list[PooledQueryEntry]()
     for core in await _select_requested_cores(at, request):
         entry_generator = listings.load_query_entries(core, site.home, site.failures, limit, beginning)
         entries += await run_generator_incrementally(at.service, entry_generator)

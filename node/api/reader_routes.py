@@ -184,7 +184,8 @@ async def _build_page_response(
 @routes.get("/status", NodeStatus)
 async def get_node_status(at: CoalitionContextParam) -> Response:
     """Get the status of the node and its connections."""
-    connected, peer_connections = at.service.get_connected_members(), at.dependencies.get_peer_connections()
+    connected = at.service.get_connected_members()
+    peer_connections = at.dependencies.get_peer_connections()
     return await at.call_and_respond(
         build_status_with_health, at.core, connected, at.dependencies.get_listen_addresses(), peer_connections
     )
@@ -268,7 +269,9 @@ async def get_decision(at: CoalitionContextParam, decision: RecordId) -> Respons
 @routes.get("/workings/{named}", DecisionTraces)
 async def get_evaluation_traces(at: CoalitionContextParam, named: RecordId) -> Response:
     """Get the evaluation trace of one vote, or of all votes on a decision or intent."""
-    core, service, record_id = at.core, at.service, parse_record_id(named)
+    core = at.core
+    service = at.service
+    record_id = parse_record_id(named)
     await service.fetch_missing_records(
         partial(workings.list_records_to_fetch, core, record_id), FETCH_TIMEOUT_S
     )

@@ -117,7 +117,8 @@ def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> lis
         `RequestRefusedError`: with the code `coalition_missing` if several coalitions match equally well, or
             `governance_missing` if an unavailable coalition may have the share.
     """
-    asset, active_cores = resolve_asset_id(core, share_request.asset), core.coalitions.list_active_cores()
+    asset = resolve_asset_id(core, share_request.asset)
+    active_cores = core.coalitions.list_active_cores()
     if share_request.stop:
         core.coalitions.require_coalitions_available([asset])
         sharing_cores = (other for other in core.coalitions if asset in other.shares)
@@ -141,7 +142,8 @@ def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> lis
 
 
 async def _get_share_state(at: RequestContext, asset: str) -> ShareState:
-    files, peer_connections = at.dependencies.sharing.files, at.dependencies.get_peer_connections()
+    files = at.dependencies.sharing.files
+    peer_connections = at.dependencies.get_peer_connections()
     return await at.service.call(share_views.get_share_state, at.core, files, asset, peer_connections)
 
 
@@ -207,10 +209,8 @@ async def fetch_file_range(at: NodeContextParam, body: FetchRangeRequest) -> Res
     """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
     await at.authorize_request(parse_hex_id(body.intent, "intent"))
     held_permit, writer, range_request = await at.service.call(fetches.build_file_request, at.core, body)
-    service, store_terms = (
-        at.service.get_service_for_core(held_permit.core),
-        partial(_store_share_terms, at.with_core(held_permit.core), range_request.permit),
-    )
+    service = at.service.get_service_for_core(held_permit.core)
+    store_terms = partial(_store_share_terms, at.with_core(held_permit.core), range_request.permit)
     response = await _fetch_range_from_writer(service, writer, range_request, store_terms)
     if isinstance(response, ProblemFrame) and response.code == "fetch_refused":
         # A large step's records are bigger than a byte range, so send them only to a writer that may be missing them.

@@ -100,11 +100,13 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
 async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Response:
     """Look up where dbt models were built. Every worker sees the names and protections of all relations."""
     await at.authorize_request(RefusalRequest("", "", [], ""))
-    realm, permitted = body.realm or await at.service.call(get_default_environment, at.core), set[str]()
+    realm = body.realm or await at.service.call(get_default_environment, at.core)
+    permitted = set[str]()
     if at.worker is not None and body.intent and body.inputs:
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
         permitted = await at.service.call(list_input_assets, at.core, intent)
-    index, response = RelationIndex(at.core, realm), RelationsResponse()
+    index = RelationIndex(at.core, realm)
+    response = RelationsResponse()
 
     def describe(name: PartitionName) -> InputRelation | None:
         is_input = not body.realm and resolve_asset_id(at.core, name.asset) in permitted

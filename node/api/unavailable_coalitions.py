@@ -73,7 +73,9 @@ def list_partner_assets_with_cache(core: CoalitionCore, home: NodeDirectory) -> 
     This lets pipeline definitions that refer to such an asset still load, so that their other steps can run. The asset
     itself cannot be read.
     """
-    rows, cores, path = list_all_partner_assets(core), core.coalitions, home.partner_assets
+    rows = list_all_partner_assets(core)
+    cores = core.coalitions
+    path = home.partner_assets
     if not cores.has_multiple:
         return rows
     cached_rows: list[PartnerAsset] = []

@@ -232,10 +232,8 @@ def _compare_with_published(
     core = next(cores_with_policy, cores[0])
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
     published_policy = _get_epoch_policies(core, core.record_set.epoch.body).get(source.name, empty)
-    problem, fix = (
-        f"The policy in {texts.path} has unpublished changes",
-        f"Run `{_format_publish_command(core)}`",
-    )
+    problem = f"The policy in {texts.path} has unpublished changes"
+    fix = f"Run `{_format_publish_command(core)}`"
     if not core.is_sole_member:
         fix += " if the changes have not been proposed yet, and ask your partners to sign them"
     return _UnpublishedEdit(

@@ -45,8 +45,11 @@ class UploadReceiver:
     """Stores and checks uploads for all of a node's coalitions. One file is checked at a time, to bound memory."""
 
     def __init__(self, files: SharedFileStore, home: NodeDirectory, config: Config) -> None:
-        self._files, self._home, self._harmless = files, home, config.shares_harmless
-        self._process, self._process_lock = create_file_check_process(), trio.Lock()
+        self._files = files
+        self._home = home
+        self._harmless = config.shares_harmless
+        self._process = create_file_check_process()
+        self._process_lock = trio.Lock()
         self._upload_locks = WeakValueDictionary[Upload, trio.Lock]()
         self._last_used_at = 0.0
 
@@ -78,7 +81,8 @@ class UploadReceiver:
         Raises:
             `RequestRefusedError`: if the file can't be stored or checked, or violates its permit.
         """
-        files, self._last_used_at = self._files, trio.current_time()
+        files = self._files
+        self._last_used_at = trio.current_time()
         # Otherwise, another request could change the file between its check and its renaming.
         lock = self._upload_locks.setdefault(upload, trio.Lock())
         async with lock:
@@ -124,7 +128,8 @@ class UploadReceiver:
     async def _check_file(
         self, service: CoalitionService, received: ReceivedFile, permitted: PermittedOutput
     ) -> tuple[CheckLevel, CheckedFile | None]:
-        is_full, header = self._files.requires_full_check, received.header
+        is_full = self._files.requires_full_check
+        header = received.header
         if not _needs_check(permitted):
             return "not_needed", None
         if not self._files.can_check:

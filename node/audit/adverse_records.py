@@ -99,11 +99,15 @@ class AdverseFinding:
 
     def format_sentence(self, history: GovernanceHistory) -> str:
         """Describe the finding in a sentence that starts with a lowercase letter."""
-        body, header, messages = self.record.body, self.record.header, history.wording
-        reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
+        body = self.record.body
+        header = self.record.header
+        messages = history.wording
+        reason = getattr(body, "reason", "")
+        since = getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
-        event, has_reason = "withdrawn" if is_withdrawn else self.what, reason not in ("", "withdrawn")
+        event = "withdrawn" if is_withdrawn else self.what
+        has_reason = reason not in ("", "withdrawn")
         return messages(
             "adverse.sentence",
             record=_describe_record(self.target, history),
@@ -119,7 +123,9 @@ class AdverseFinding:
 
 
 def _describe_record(record: StoredRecord, history: GovernanceHistory) -> str:
-    kind, short_id, messages = record.header.kind, record.id.hex()[:16], history.wording
+    kind = record.header.kind
+    short_id = record.id.hex()[:16]
+    messages = history.wording
     if kind == "credential":
         return messages("record.credential", holder=history.describe_credential_holder(record.id)[0])
     if kind == "offer":
@@ -164,7 +170,8 @@ class AdverseRecordFinder:
     """
 
     def __init__(self, history: GovernanceHistory, lookup_related_records: RelatedRecordLookup) -> None:
-        self._history, self._lookup_related_records = history, lookup_related_records
+        self._history = history
+        self._lookup_related_records = lookup_related_records
         self._directory: KeyDirectory | None = None
         self._verified_authorities: dict[bytes, AnyRecord] = {}
         self._findings_by_record: dict[bytes, list[AdverseFinding]] = {}
@@ -231,7 +238,8 @@ class AdverseRecordFinder:
                 permit, [group], verified_records.get, self._history.build_epoch_governance(permit.epoch)
             )
         ):
-            asset, signers = unescape_asset_names(row["asset"]), " ".join(row["signers"])
+            asset = unescape_asset_names(row["asset"])
+            signers = " ".join(row["signers"])
             yield self._history.wording(
                 "name.voucher",
                 name=row["name"],
@@ -266,7 +274,8 @@ class AdverseRecordFinder:
 
     def _iter_valid_objections(self, record: StoredRecord) -> Iterator[AdverseFinding]:
         for objection in self._lookup_related_records(record.id):
-            adverse, target = self._verify_stored_record(objection), self._verify_stored_record(record)
+            adverse = self._verify_stored_record(objection)
+            target = self._verify_stored_record(record)
             if adverse is None or target is None:
                 continue
             kind = objection.header.kind

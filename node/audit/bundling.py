@@ -43,7 +43,9 @@ class ReportBundleBuilder:
     def __init__(
         self, store: HistoryReader, history: GovernanceHistory, fetch: Callable[[Sequence[bytes]], None]
     ) -> None:
-        self._store, self._history, self._fetch = store, history, fetch
+        self._store = store
+        self._history = history
+        self._fetch = fetch
         self.unprovable: set[bytes] = set()
         self.fetch_count = 0
         stored = {
@@ -99,7 +101,9 @@ class ReportBundleBuilder:
         If the needed records include votes, they also include the taxonomy and policies under which those votes were
         cast.
         """
-        records, missing, size = RecordsById(), set[bytes](), 0
+        records = RecordsById()
+        missing = set[bytes]()
+        size = 0
 
         def add_with_dependencies(record_ids: Iterable[bytes]) -> None:
             nonlocal size
@@ -129,7 +133,8 @@ class ReportBundleBuilder:
     def _iter_dependency_closure(
         self, targets: Iterable[bytes], skipped: Any
     ) -> Iterator[tuple[bytes, StoredRecord | None]]:
-        find, unprovable = self._store.find, self.unprovable
+        find = self._store.find
+        unprovable = self.unprovable
         if unprovable or skipped:
 
             def find_unless_excluded(record_id: bytes) -> StoredRecord | None:

@@ -66,7 +66,8 @@ def compute_log_verdict(
         checker.check_headers(rows)
         add_late_records(checker.verdict, folder, audit, checker.verdict.marks)
     add_witness_confirmation(checker.verdict, folder, audit)
-    derived, claimed = checker.verdict.coverage, audit.coverage
+    derived = checker.verdict.coverage
+    claimed = audit.coverage
     missing = list(dict.fromkeys((*derived.missing, *claimed.missing)))
     unlisted_count = sum(max(part.missing_count - len(part.missing), 0) for part in (derived, claimed))
     checker.verdict.coverage = msgspec.structs.replace(
@@ -84,11 +85,16 @@ def compute_log_verdict(
 
 class _LogChecker:
     def __init__(self, folder: Path, audit: ReportStatement, roots: Roots) -> None:
-        self._folder, self._audit, self.manifest = folder, audit, audit.log or LogManifest()
-        self._since, self._before = audit.question.since, audit.question.before
+        self._folder = folder
+        self._audit = audit
+        self.manifest = audit.log or LogManifest()
+        self._since = audit.question.since
+        self._before = audit.question.before
         self._wording = audit.wording
-        self.verdict, self._records = LogVerdict(words=audit.wording), dict[bytes, StoredRecord]()
-        self.marks, self._rule_positions = self.verdict.marks, dict[bytes, int]()
+        self.verdict = LogVerdict(words=audit.wording)
+        self._records = dict[bytes, StoredRecord]()
+        self.marks = self.verdict.marks
+        self._rule_positions = dict[bytes, int]()
         self._add_finding = self.verdict.coverage.add_finding
         self._history = GovernanceHistory(
             self._records.get, audit.member, audit.made, names=audit.question.names, format_version=audit.v
@@ -148,7 +154,9 @@ class _LogChecker:
         A node can start a new log, for example after it is restored from a backup. Each new log must begin exactly
         where the previous one ended.
         """
-        verdict, records, wording = self.verdict, list(self.verdict.records.values()), self._wording
+        verdict = self.verdict
+        records = list(self.verdict.records.values())
+        wording = self._wording
         controls = filter_control_records(self._records.values(), self._history)
         begins = {c.body.parameters.get("log"): c for c in controls if c.body.claim == "log_begins"}
         referenced_logs = (
@@ -213,7 +221,9 @@ class _LogChecker:
         # A node retains few checkpoints, so use the times of its own intents to narrow the lower bound. An intent may
         # have been fetched back from a partner after a data loss, so only a checkpoint proves that a log entry already
         # existed.
-        rule_positions, latest, last_intent_times = set(self._rule_positions.values()), 0, dict[int, int]()
+        rule_positions = set(self._rule_positions.values())
+        latest = 0
+        last_intent_times = dict[int, int]()
         last = max(rule_positions, default=0)
         for position, _, header in takewhile(
             lambda entry: entry[0] <= last, read_record_headers(self._folder, self.manifest)
@@ -242,7 +252,9 @@ class _LogChecker:
 
         If the report was generated without filters, also use those headers to check that no report row is missing.
         """
-        verdict, total, wording = self.verdict, self.manifest.size, self._wording
+        verdict = self.verdict
+        total = self.manifest.size
+        wording = self._wording
         if self.manifest.headers is None:
             verdict.add_doubt(wording("doubt.no_headers"), "enforced", "whole")
             return
@@ -261,7 +273,8 @@ class _LogChecker:
                 wording("proof.existed", count=begin.place, at=format_utc_timestamp(begin.at), source=who)
             )
         prunings = PruningTracker(filter_control_records(verdict.records.values(), self._history), wording)
-        has_begun, pruned = False, 0
+        has_begun = False
+        pruned = 0
         for position, record, header in read_record_headers(self._folder, self.manifest):
             if header is None:
                 pruned += prunings.count_missing_record(position, record, verdict.coverage)
@@ -289,8 +302,10 @@ def add_late_records(
     `verdict` is the result of checking an audit report's log. A record is late if a signed checkpoint shows that the
     log still lacked the record more than `LATE_S` seconds after the record's own timestamp.
     """
-    manifest, ordered = audit.log or LogManifest(), sorted(marks, key=lambda mark: mark.place)
-    positions, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]
+    manifest = audit.log or LogManifest()
+    ordered = sorted(marks, key=lambda mark: mark.place)
+    positions = [mark.place for mark in ordered]
+    latest = [0, *accumulate((mark.at for mark in ordered), max)]
     keys = {
         record.header.key
         for record in verdict.iter_observations("log_begins")
@@ -315,7 +330,9 @@ def add_late_records(
             database.executemany(
                 "DELETE FROM late WHERE ? < place AND id = ?", read_record_ids(folder, manifest)
             )
-        verdict.late, verdict.late_count, verdict.own_late_count = [], 0, 0
+        verdict.late = []
+        verdict.late_count = 0
+        verdict.own_late_count = 0
         for (encoded,) in database.execute("SELECT said FROM late ORDER BY place"):
             late = msgspec.json.decode(encoded, type=LateRecord)
             verdict.late_count += 1

@@ -104,7 +104,9 @@ def check_log_continuity(
         ConfigError: if the two reports cannot be compared.
     """
     earlier_verdict = _compute_earlier_verdict(verdict, audit, earlier, progress)
-    manifest, coverage, count = audit.log or LogManifest(), verdict.coverage, verdict.coverage.missing_count
+    manifest = audit.log or LogManifest()
+    coverage = verdict.coverage
+    count = verdict.coverage.missing_count
     for log in earlier_verdict.logs:
         roots = (
             compute_merkle_roots(folder, manifest, log.origin, [log.size])
@@ -122,7 +124,8 @@ def check_log_continuity(
             coverage.add_finding(
                 f"This report's timeline is missing {description}, which is in the earlier report."
             )
-    size, made_at = earlier.manifest.size, earlier.audit.made
+    size = earlier.manifest.size
+    made_at = earlier.audit.made
     add_late_records(verdict, folder, audit, [*verdict.marks, LogTimestamp(size, made_at)])
     if coverage.missing_count > count:
         return False
@@ -189,10 +192,8 @@ def _add_discontinuity_findings(
     The affected records are listed only if both reports include the IDs of all log records. A report in the short
     format omits the older IDs.
     """
-    add_finding, text = (
-        verdict.coverage.add_finding,
-        f"The log {log.origin} does not continue from the earlier report",
-    )
+    add_finding = verdict.coverage.add_finding
+    text = f"The log {log.origin} does not continue from the earlier report"
     later = next((later for later in verdict.logs if later.origin == log.origin), None)
     if manifest.subtrees or earlier.manifest.subtrees:
         add_finding(
@@ -268,7 +269,8 @@ def _explain_discontinuity(
     )
     for record in begins:
         parameters = record.body.parameters
-        backup, restored = get_int_parameter(parameters, "backup"), get_int_parameter(parameters, "restored")
+        backup = get_int_parameter(parameters, "backup")
+        restored = get_int_parameter(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
             verdict.restores += [
                 restore

@@ -68,10 +68,8 @@ def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, by
     """Yield the path and contents of the audit report files for each taxonomy and policy in `records`."""
     for record in records:
         if record.header.kind in POLICY_RECORD_KINDS:
-            name, value = (
-                _format_policy_path(record.header.kind, record.header.body.digest),
-                to_json_value(record.body),
-            )
+            name = _format_policy_path(record.header.kind, record.header.body.digest)
+            value = to_json_value(record.body)
             if rules := value.pop("rules", ""):
                 yield f"{name}.cedar", rules.encode()
             if record.header.kind == "policy":

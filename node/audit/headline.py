@@ -123,15 +123,18 @@ def _list_lagging_witnesses(audit: ReportStatement, verdict: LogVerdict) -> list
 
     The node may have shown these members a different history.
     """
-    until, last = verdict.confirmation.until, audit.question.before - 1
+    until = verdict.confirmation.until
+    last = audit.question.before - 1
     return [member for member in verdict.confirmation.members if until.get(member, 0) < last]
 
 
 def _build_witnessed_result(
     audit: ReportStatement, verdict: LogVerdict, objections: list[str]
 ) -> HeadlineResult:
-    until, last = verdict.confirmation.until, audit.question.before - 1
-    latest, wording = max(until.values(), default=0), audit.wording
+    until = verdict.confirmation.until
+    last = audit.question.before - 1
+    latest = max(until.values(), default=0)
+    wording = audit.wording
     if objections:
         return HeadlineResult(wording, "witnessed", is_yes=False, reasons=objections)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
@@ -140,7 +143,8 @@ def _build_witnessed_result(
             text += " " + wording("headline.not_cosigned", names=", ".join(lagging))
         return HeadlineResult(wording, "witnessed", is_yes=True, reasons=[text], until=latest)
     if _is_self_reported(verdict):
-        text, latest = wording("headline.one_member"), 0
+        text = wording("headline.one_member")
+        latest = 0
     elif latest:
         text = wording("headline.rest_unconfirmed")
     elif until:
@@ -190,7 +194,9 @@ def describe_limitations(audit: ReportStatement, verdict: LogVerdict) -> Iterato
 
 def describe_log_evidence(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """Yield sentences that describe how much of an audit report's log is proved, and by whom."""
-    manifest, confirmation, wording = audit.log or LogManifest(), verdict.confirmation, audit.wording
+    manifest = audit.log or LogManifest()
+    confirmation = verdict.confirmation
+    wording = audit.wording
     if not verdict.logs:
         yield wording("proof.no_log")
         return

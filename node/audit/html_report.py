@@ -122,16 +122,16 @@ def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerd
 
 
 def _render_summary(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
-    question, wording = audit.question, audit.wording
-    member, coalition = _escape(audit.member), _escape(audit.coalition)
+    question = audit.question
+    wording = audit.wording
+    member = _escape(audit.member)
+    coalition = _escape(audit.coalition)
     signed = wording(
         "page.signed", member=member, at=_render_time(format_utc_timestamp(audit.made)), coalition=coalition
     )
     yield f'<p class="by">{signed}</p>'
-    since, until = (
-        _render_time(format_utc_timestamp(question.since)),
-        _render_time(format_utc_timestamp(question.before - 1)),
-    )
+    since = _render_time(format_utc_timestamp(question.since))
+    until = _render_time(format_utc_timestamp(question.before - 1))
     yield f"<p>{wording('page.period' if question.since else 'page.open_period', since=since, until=until)}</p>"
     yield _render_list(describe_filters(audit))
     yield f'<p class="{_TONE_CSS_CLASSES[headline.tone]}">'
@@ -147,7 +147,8 @@ def _render_summary(audit: ReportStatement, verdict: LogVerdict, headline: Headl
 def _render_reasons_and_findings(
     audit: ReportStatement, verdict: LogVerdict, headline: Headline
 ) -> Iterator[str]:
-    coverage, wording = verdict.coverage, audit.wording
+    coverage = verdict.coverage
+    wording = audit.wording
     if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
         yield f"<h2>{wording('page.more_reasons')}</h2>{_render_list(more)}"
     if coverage.missing_count:
@@ -223,8 +224,11 @@ def _render_outcome_totals(audit: ReportStatement, tally: RowTally) -> Iterator[
 
 def _render_status_totals(tally: RowTally) -> Iterator[str]:
     """Yield the totals by status, and then by outcome and status, so that no blocked row counts as just permitted."""
-    wording, counts = tally.wording, tally.count_by_status() or {}
-    heading, meaning, rows = wording("totals.status"), wording("page.meaning"), wording("page.rows")
+    wording = tally.wording
+    counts = tally.count_by_status() or {}
+    heading = wording("totals.status")
+    meaning = wording("page.meaning")
+    rows = wording("page.rows")
     lines = [
         (_render_status(name, wording), wording(f"status.{name}"), f"{count:,}")
         for name, count in counts.items()
@@ -249,7 +253,8 @@ def _render_status_totals(tally: RowTally) -> Iterator[str]:
 
 
 def _render_count_table(tally: RowTally, requirement: Requirement) -> str:
-    counts, wording = tally.groups[requirement.by, requirement.outcomes], tally.wording
+    counts = tally.groups[requirement.by, requirement.outcomes]
+    wording = tally.wording
     if not counts:
         return f"<p>{wording('page.no_such_rows')}</p>"
     largest_groups = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
@@ -281,14 +286,16 @@ def _render_chart(tally: RowTally) -> Iterator[str]:
     bars = {name: Counter[str]() for name in days}
     for (day, series), count in tally.days.items():
         bars.setdefault(day[:length], Counter())[series] += count
-    largest_total, width = max(bar.total() for bar in bars.values()), 840 / max(len(bars), 14)
+    largest_total = max(bar.total() for bar in bars.values())
+    width = 840 / max(len(bars), 14)
     yield f'<svg viewBox="0 0 900 190" role="img" aria-label="{tally.wording("page.chart_label")}">'
     yield (
         f'<text x="46" y="18" text-anchor="end">{largest_total:,}</text><text x="46" y="170"'
         ' text-anchor="end">0</text>'
     )
     for number, (name, bar) in enumerate(bars.items()):
-        x, y = 54 + number * width, 170.0
+        x = 54 + number * width
+        y = 170.0
         for series in (series for series in (*OUTCOMES, *STATUSES, "") if bar[series]):
             label = series or tally.wording("totals.no_status")
             height = 160 * bar[series] / largest_total
@@ -305,13 +312,15 @@ def _render_chart(tally: RowTally) -> Iterator[str]:
 
 
 def _render_template_requirements(tally: RowTally) -> Iterator[str]:
-    template, wording = tally.template, tally.wording
+    template = tally.template
+    wording = tally.wording
     if template is None:
         return
     yield _render_section(
         wording("page.demands"), wording("page.demands_intro", source=_escape(template.source))
     )
-    applies, omitted = _escape(template.applies), _escape(template.leaves_out)
+    applies = _escape(template.applies)
+    omitted = _escape(template.leaves_out)
     yield f"<p>{wording('page.leaves_out', applies=applies, omitted=omitted)}</p>"
     lines = (
         (
@@ -341,7 +350,8 @@ def _render_policies(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
 
 
 def _render_operator_claims(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    coverage, wording = audit.coverage, audit.wording
+    coverage = audit.coverage
+    wording = audit.wording
     yield _render_section(wording("page.claims"), wording("page.claims_intro"))
     notes = (
         *coverage.uncovered,
@@ -353,7 +363,8 @@ def _render_operator_claims(audit: ReportStatement, verdict: LogVerdict) -> Iter
 
 
 def _render_decisions(tally: RowTally) -> Iterator[str]:
-    shown, wording = tally.select_displayed_rows(), tally.wording
+    shown = tally.select_displayed_rows()
+    wording = tally.wording
     yield f"<h2>{wording('page.decisions')}</h2>"
     if len(shown) < tally.rows:
         yield f"<p>{wording('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"

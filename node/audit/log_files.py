@@ -167,7 +167,8 @@ class CheckpointKeys:
         stolen = {(report.member, subject) for report in reports for subject in report.header.subject}
         self.certificates = [node.body for node in nodes]
         self.own = [node.body for node in nodes if node.member == member]
-        own, known = {body.key for body in self.own}, {body.key for body in self.certificates}
+        own = {body.key for body in self.own}
+        known = {body.key for body in self.certificates}
         valid_nodes = (
             node for node in nodes if node.body.key not in own and (node.member, node.id) not in stolen
         )
@@ -256,7 +257,8 @@ def read_record_ids(
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the position and record ID of each entry that a report lists for the given logs (default: all logs)."""
     for origin in origins or manifest.logs:
-        path, runs = folder / manifest.get_file_path(origin, "ids"), list(manifest.iter_listed_ranges(origin))
+        path = folder / manifest.get_file_path(origin, "ids")
+        runs = list(manifest.iter_listed_ranges(origin))
         *offsets, count = accumulate(map(len, runs), initial=0)
         if path.stat().st_size != count * DIGEST_BYTES:
             raise build_folder_error(
@@ -279,9 +281,11 @@ def compute_merkle_roots(
     - The size is beyond the end of the log.
     - The size falls inside a range of entries for which the report has only a Merkle subtree root, not the record IDs.
     """
-    tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
+    tree = IncrementalMerkleTree()
+    roots = dict.fromkeys(sizes, b"")
     subtrees = {subtree.first: subtree for subtree in manifest.subtrees.get(origin, ())}
-    ids, size = read_record_ids(folder, manifest, origin), manifest.logs[origin]
+    ids = read_record_ids(folder, manifest, origin)
+    size = manifest.logs[origin]
     while True:
         if tree.size in roots:
             roots[tree.size] = tree.compute_root()
@@ -302,7 +306,9 @@ def read_record_headers(
     """
     if manifest.headers is None:
         return
-    lines, positions, count = read_base64_lines(folder / HEADERS_FILE), range(*manifest.headers), 0
+    lines = read_base64_lines(folder / HEADERS_FILE)
+    positions = range(*manifest.headers)
+    count = 0
     for position, record in read_record_ids(folder, manifest, within=positions):
         count += 1
         yield position, record, decode_header_summary(record, next(lines, b""))

@@ -67,21 +67,30 @@ class LogWriter:
         earlier: EarlierReport | None,
         progress: OnProgress,
     ) -> None:
-        question, coverage = audit.question, audit.coverage
-        self._audit, self._earlier, self._newest_rules_position = audit, earlier, 0
-        self._sources, self._question, self._coverage, self._progress = context, question, coverage, progress
-        store, member, since, before = context.store, context.history.member, question.since, question.before
+        question = audit.question
+        coverage = audit.coverage
+        self._audit = audit
+        self._earlier = earlier
+        self._newest_rules_position = 0
+        self._sources = context
+        self._question = question
+        self._coverage = coverage
+        self._progress = progress
+        store = context.store
+        member = context.history.member
+        since = question.since
+        before = question.before
         self.scan = scan = (PeriodScan if earlier else StoreScan)(store, since, before)
         self._certificates = store.list_governance_records("node_certificate")
-        node, timeline_entries = context.signing.read_config().node, list[tuple[int, bytes]]()
-        keys, log_starting_keys = (
-            {compute_key_id(e.body.key) for e in self._certificates if e.body.node == node},
-            set[bytes](),
-        )
+        node = context.signing.read_config().node
+        timeline_entries = list[tuple[int, bytes]]()
+        keys = {compute_key_id(e.body.key) for e in self._certificates if e.body.node == node}
+        log_starting_keys = set[bytes]()
         for record, header, position, is_numbered in scan.iter_checked_records(
             coverage.add_finding, progress
         ):
-            kind, is_in_period = header.kind, since <= header.at < before
+            kind = header.kind
+            is_in_period = since <= header.at < before
             if belongs_in_timeline(kind, header.subject):
                 self._newest_rules_position = max(
                     self._newest_rules_position, position or 0 if kind in ("epoch", "owner_policy") else 0
@@ -121,7 +130,9 @@ class LogWriter:
 
     def write(self, folder: Path, checkpoint_result: CheckpointResponse, *, with_headers: bool) -> None:
         """Write an audit report's `log` folder, and add a manifest of its files to the report's `statement.json`."""
-        scan, marks, checkpoint_positions = self.scan, list[LogTimestamp](), set[int]()
+        scan = self.scan
+        marks = list[LogTimestamp]()
+        checkpoint_positions = set[int]()
         witnesses = sorted({key for rows in scan.cosignatures.values() for key, _ in rows})
         self._audit.log = manifest = LogManifest(
             logs=scan.logs,
@@ -186,10 +197,8 @@ class LogWriter:
         """
         period = self._question.since, self._question.before
         begin, end = find_period_bounds(marks, *period, size)
-        firsts, ends = (
-            [begin.place, *self.scan.period_leaf_bounds],
-            [end, *(position + 1 for position in self.scan.period_leaf_bounds)],
-        )
+        firsts = [begin.place, *self.scan.period_leaf_bounds]
+        ends = [end, *(position + 1 for position in self.scan.period_leaf_bounds)]
         for trusted in ([mark for mark in marks if mark.member], [mark for mark in marks if mark.witness]):
             begin, end = find_period_bounds(trusted, *period, size)
             # Don't extend a short report to position 0, or it would include all history before the first cosignature.
@@ -232,11 +241,9 @@ class LogWriter:
         - The report includes the entry's record header.
         - The report's timeline of events uses the entry.
         """
-        first, size, header_range = (
-            manifest.compute_log_offsets()[origin],
-            manifest.logs[origin],
-            range(*manifest.headers or (0, 0)),
-        )
+        first = manifest.compute_log_offsets()[origin]
+        size = manifest.logs[origin]
+        header_range = range(*manifest.headers or (0, 0))
         cuts = {
             *roots_at,
             header_range.start,
@@ -253,7 +260,8 @@ class LogWriter:
                         yield Subtree(index, count, scan.compute_subtree_root(first + index, count).hex())
 
     def _write_leaves(self, folder: Path, manifest: LogManifest) -> None:
-        header_range, known = range(*manifest.headers or (0, 0)), {record.id for record in self._records}
+        header_range = range(*manifest.headers or (0, 0))
+        known = {record.id for record in self._records}
         store = self._sources.store
         with (folder / HEADERS_FILE).open("wb") as headers, (folder / OBSERVATIONS_FILE).open("wb") as bodies:
             for record, data in self._write_ids(folder, manifest, header_range):
@@ -294,13 +302,12 @@ class LogWriter:
                             )
 
     def _write_bundles(self, folder: Path, manifest: LogManifest, *, with_names: bool) -> None:
-        sources, question = self._sources, self._question
+        sources = self._sources
+        question = self._question
         records = [record for record in self._records if record.header.kind != "epoch"]
         if not with_names:
-            nodes, controls = (
-                {node.id for node in self._certificates},
-                filter_control_records(records, sources.history),
-            )
+            nodes = {node.id for node in self._certificates}
+            controls = filter_control_records(records, sources.history)
             records = [
                 *controls,
                 *(record for record in records if _is_free_of_personal_names(record, nodes)),

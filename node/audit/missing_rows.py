@@ -91,12 +91,12 @@ class _MissingRowFinder:
     def __init__(
         self, database: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]
     ) -> None:
-        self._execute, self._audit, self.without_version = database.execute, audit, 0
+        self._execute = database.execute
+        self._audit = audit
+        self.without_version = 0
         self.without_permit = 0
-        since, before = (
-            format_utc_timestamp(audit.question.since),
-            format_utc_timestamp(audit.question.before),
-        )
+        since = format_utc_timestamp(audit.question.since)
+        before = format_utc_timestamp(audit.question.before)
         for row in rows:
             database.executemany("INSERT OR IGNORE INTO shown VALUES (?)", zip(_iter_covered_ids(row)))
             if row.member == audit.member and since <= row.asked_at < before:
@@ -110,7 +110,8 @@ class _MissingRowFinder:
             self._execute("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", (name, intent, at, description))
 
     def check_record(self, record: bytes, header: HeaderSummary) -> None:
-        kind, subject = header.kind, b"".join(header.subject[:1]).hex()
+        kind = header.kind
+        subject = b"".join(header.subject[:1]).hex()
         if kind == "permit":
             # A permit that the node replaced with a narrower one has no row. The narrower permit is dated one second
             # later.
@@ -128,7 +129,8 @@ class _MissingRowFinder:
             self._require_row(f"{header.outcome} {subject}", wording.describe_record(header, record))
 
     def check_observation(self, record: bytes, header: HeaderSummary, body: bytes) -> None:
-        observation, wording = build_stored_record(record, header, (b"", b"", body)), self._audit.wording
+        observation = build_stored_record(record, header, (b"", b"", body))
+        wording = self._audit.wording
         description = wording.describe_record(header, record)
         if observation is None:
             description = wording("finding.body_missing", record=description, file=OBSERVATIONS_FILE)

@@ -59,7 +59,8 @@ class OutOfDateVersions:
         The columns are the asset's name, the number of versions, who had them, how many copies were deleted, and how
         many of the writer's own files were deleted.
         """
-        versions_by_asset, wording = defaultdict[tuple[str, str], set[str]](set), self._wording
+        versions_by_asset = defaultdict[tuple[str, str], set[str]](set)
+        wording = self._wording
         for version in self._holders:
             versions_by_asset[
                 self._asset_and_writer.get(version, (wording("out_of_date.unknown_asset"), ""))
@@ -71,10 +72,8 @@ class OutOfDateVersions:
                 {wording("name.every_member") if holder == "*" else holder for holder in holders}
             )
             copied = versions & self._versions_by_event["copied_copy"]
-            deleted_copies, own_deletions = (
-                copied & self._versions_by_event["deleted_copy"],
-                len(versions & self._versions_by_event["deleted"]),
-            )
+            deleted_copies = copied & self._versions_by_event["deleted_copy"]
+            own_deletions = len(versions & self._versions_by_event["deleted"])
             copies = wording(
                 "out_of_date.fraction" if copied else "out_of_date.no_copies",
                 part=len(deleted_copies),

@@ -56,7 +56,10 @@ class GovernanceHistory:
         self, find: RecordFinder, member: str, now: int, *, names: bool, format_version: int = NEWEST_FORMAT
     ) -> None:
         self.format_version = format_version
-        self.find, self.member, self.now, self.names = find, member, now, names
+        self.find = find
+        self.member = member
+        self.now = now
+        self.names = names
         self.epochs: dict[bytes, Epoch] = {}
         self.policy_records: dict[tuple[str, bytes], StoredRecord] = {}
         self._numbers: dict[bytes, int] = {}
@@ -81,7 +84,8 @@ class GovernanceHistory:
 
         The supporting records are taxonomies, policies, and commits (members' final votes for a new epoch).
         """
-        self._chain, self._states = list(epochs), ()
+        self._chain = list(epochs)
+        self._states = ()
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
         self._rules.clear()
@@ -113,7 +117,8 @@ class GovernanceHistory:
             KeyError: if the epoch, its taxonomy, or one of its policies is not available.
         """
         states = self._get_epoch_states()[: self._numbers[epoch] + 1]
-        body, edition = states[-1].body, Edition.FOURTH
+        body = states[-1].body
+        edition = Edition.FOURTH
         policies = {digest: self.policy_records["policy", digest].body for digest in body.policies}
         bundles = tuple(
             CompiledPolicy(i, policy, compile_rules(policy.rules), edition) for i, policy in policies.items()

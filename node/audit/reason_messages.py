@@ -43,9 +43,11 @@ def describe_report_reason(
         text = (_describe_cause(wording, reason, by_rule) or reason.code.replace("_", " ")).rstrip(".")
         text = wording("term.rule", text=text, rule=reason.rule) if reason.rule else text
     elif isinstance(reason, Need):
-        label, text = "need", unescape_asset_names(_describe_need(wording, reason))
+        label = "need"
+        text = unescape_asset_names(_describe_need(wording, reason))
     else:
-        label, text = "obligation", unescape_asset_names(_describe_obligation(wording, reason))
+        label = "obligation"
+        text = unescape_asset_names(_describe_obligation(wording, reason))
     return wording(f"term.{label}", text=(text or reason.code).rstrip("."))
 
 
@@ -82,10 +84,8 @@ def _describe_subject(wording: Wording, parameters: Parameters) -> str:
 
 
 def _describe_need(wording: Wording, need: Need) -> str:
-    text, phrases = (
-        _fill_template(wording.sections["need"].get(need.code, ""), need.parameters),
-        wording.sections["term"],
-    )
+    text = _fill_template(wording.sections["need"].get(need.code, ""), need.parameters)
+    phrases = wording.sections["term"]
     reviewer = "".join(
         _fill_template(phrases[name], need.parameters) for name in ("reviewer_member", "reviewer_class")
     )
@@ -93,7 +93,8 @@ def _describe_need(wording: Wording, need: Need) -> str:
 
 
 def _describe_obligation(wording: Wording, obligation: Obligation) -> str:
-    code, template = obligation.code, wording.sections["obligation"].get(obligation.code, "")
+    code = obligation.code
+    template = wording.sections["obligation"].get(obligation.code, "")
     parameters = {
         name: unescape_column_name(value)
         if name in ("column", "distinct") and isinstance(value, str)

@@ -92,7 +92,8 @@ class ReportContext:
                     "problem": "the operator's node is not responding",
                 }
 
-        partners, restores = sorted(members[-1] - {own}), read_restores(self.signing.home)
+        partners = sorted(members[-1] - {own})
+        restores = read_restores(self.signing.home)
         check_partner_votes(coverage, partners, request_vote_page, since, before, restores)
 
     def sign_report(self, folder: Path, statement: FolderStatement) -> None:
@@ -101,7 +102,8 @@ class ReportContext:
         Raises:
             ConfigError: if the store has no certificate for the node key.
         """
-        home, config = self.signing.home, self.signing.read_config()
+        home = self.signing.home
+        config = self.signing.read_config()
         seed = load_seed(home.get_key_path(NODE_KEY))
         signer = SigningKey.from_seed(seed)
         certificates = (
@@ -183,11 +185,9 @@ def open_report_context(signing: SigningContext, *, names: bool) -> Generator[Re
     Raises:
         ConfigError, StoreError: if the node directory or its store cannot be read.
     """
-    config, coalition, node = (
-        signing.read_config(),
-        signing.read_coalition_id(),
-        AuditClient(signing.create_reader_client()),
-    )
+    config = signing.read_config()
+    coalition = signing.read_coalition_id()
+    node = AuditClient(signing.create_reader_client())
 
     def fetch_records(ids: Sequence[bytes]) -> None:
         # A failed fetch is not fatal, because rows indicate when their records are missing.

@@ -121,9 +121,12 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
         if audit.log
         else None
     )
-    checker, tally = _RowChecker(folder, roots, audit, verdict), RowTally(audit.question, audit.v)
-    csv_hash, jsonl_hash = hashlib.sha256(encode_csv_header(audit)), hashlib.sha256()
-    total, seen = sum(audit.totals.values()), set[int]()
+    checker = _RowChecker(folder, roots, audit, verdict)
+    tally = RowTally(audit.question, audit.v)
+    csv_hash = hashlib.sha256(encode_csv_header(audit))
+    jsonl_hash = hashlib.sha256()
+    total = sum(audit.totals.values())
+    seen = set[int]()
     for _, record_rows in groupby(read_report_rows(folder, audit), key=lambda row: row.record):
         rows = list(record_rows)
         if (key := hash(rows[0].record)) in seen:
@@ -168,7 +171,8 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
 
 
 def _verify_html_page(folder: Path, checked: ReportCheckResult, tally: RowTally, verdict: LogVerdict) -> None:
-    audit, epochs = checked.audit, [epoch.body for epoch in checked.proof.epochs]
+    audit = checked.audit
+    epochs = [epoch.body for epoch in checked.proof.epochs]
     derived = {
         "coalition": epochs[-1].coalition_name,
         "epochs": list_policy_paths_by_epoch(epochs, tally.epochs),
@@ -186,7 +190,8 @@ def _verify_html_page(folder: Path, checked: ReportCheckResult, tally: RowTally,
 
 def _describe_first_difference(path: Path, derived: Iterable[bytes]) -> str:
     """Describe the first line where a file differs from the `derived` bytes, quoting both versions."""
-    lines, section = (line for part in derived for line in part.splitlines(keepends=True)), ""
+    lines = (line for part in derived for line in part.splitlines(keepends=True))
+    section = ""
     with path.open("rb") as file:
         for number, expected in enumerate(chain(lines, [b""]), 1):
             if path.name == HTML_FILE and (heading := re.search(b"<h2>(.*?)</h2>", expected)):
@@ -216,11 +221,14 @@ class _RowChecker:
         # Take revocations from the log too, because a row's bundle could omit one.
         timeline = verdict.records.values() if verdict and audit.has_frozen_wording else ()
         self._revocations = [record for record in timeline if record.header.kind in REVOKING_KINDS]
-        self._folder, self._roots = folder, roots
+        self._folder = folder
+        self._roots = roots
         self.result = ReportCheckResult(audit, read_verified_bundle(folder, PROOF_FILE, roots), verdict)
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
-        self._bundle_name, self._records, self._targets = "", RecordsById(), list[StoredRecord]()
+        self._bundle_name = ""
+        self._records = RecordsById()
+        self._targets = list[StoredRecord]()
         self._find_related = self._find_adverse = row_sources.index_by_subject(())
         self._history = GovernanceHistory(
             self._records.get, audit.member, audit.made, names=audit.question.names, format_version=audit.v
@@ -233,7 +241,8 @@ class _RowChecker:
 
         A row that cites no bundle is accepted only if the report marks it as unverified.
         """
-        bundle, record = rows[0].bundle, rows[0].record
+        bundle = rows[0].bundle
+        record = rows[0].record
         if not bundle:
             unproved = self.result.audit.wording("own.unproved")
             if any(row.bundle or unproved not in row.own_word for row in rows):
@@ -244,7 +253,8 @@ class _RowChecker:
             return
         if bundle != self._bundle_name:
             self._load_bundles(bundle)
-        audit, row_source = self.result.audit, self._load_row_source(rows[0])
+        audit = self.result.audit
+        row_source = self._load_row_source(rows[0])
         current_rows = row_source.derive_rows(self._history, self._findings)
         if audit.v == 1:
             self._match_rows(rows, rows_v1.derive_v1_rows(row_source, self._history, self._findings))
@@ -272,7 +282,8 @@ class _RowChecker:
 
         An example is a second HTML page. Only the files listed in the report's `statement.json` are considered.
         """
-        audit, manifest = self.result.audit, self.result.audit.log or LogManifest()
+        audit = self.result.audit
+        manifest = self.result.audit.log or LogManifest()
         for path in sorted(self._files):
             is_unread = path not in self.derived_files
             if is_unread and (number := re.match(r"bundles/(\d+)", path)):

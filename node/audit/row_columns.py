@@ -25,10 +25,8 @@ def describe_enforcement(content: Content, wording: Wording) -> str:
     """Return how a permit was enforced on a database table, or an empty string for any other content."""
     if not (enforcement := get_enforcement_mode(content.media_type)):
         return ""
-    dialect, contents = (
-        re.search(r"dialect=([\w.-]+)", content.media_type),
-        wording("engine.columns_and_hash"),
-    )
+    dialect = re.search(r"dialect=([\w.-]+)", content.media_type)
+    contents = wording("engine.columns_and_hash")
     if content.bound_by == "nothing":
         contents = wording("engine.only_columns" if content.columns else "engine.nothing")
     return wording(
@@ -98,7 +96,9 @@ def find_version_classes(history: GovernanceHistory, epoch: bytes, version: Stor
 
     If the version's record lists no columns, assume that it may contain any column.
     """
-    asset, columns, state = version.body.asset, version.body.content.columns, version.header.governance
+    asset = version.body.asset
+    columns = version.body.content.columns
+    state = version.header.governance
     classes = history.find_asset_classes(epoch, asset, columns) - {PLAIN}
     if state is None:
         return classes

@@ -34,10 +34,8 @@ class RowTally:
     """Running counts of an audit report's rows, together with the rows to display on its HTML page."""
 
     def __init__(self, query: ReportQuery, format_version: int) -> None:
-        self._uses_returned_columns, self.wording = (
-            format_version >= RETURNED_COLUMNS_FORMAT,
-            load_wording(format_version),
-        )
+        self._uses_returned_columns = format_version >= RETURNED_COLUMNS_FORMAT
+        self.wording = load_wording(format_version)
         self.template = load_templates(format_version).get(query.template)
         requirements = (
             *DEFAULT_GROUPINGS,
@@ -55,10 +53,8 @@ class RowTally:
         self.by_outcome_and_status = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = self.unconfirmed_deliveries = 0
-        self._query, self._period = (
-            query,
-            (format_utc_timestamp(query.since), format_utc_timestamp(query.before)),
-        )
+        self._query = query
+        self._period = (format_utc_timestamp(query.since), format_utc_timestamp(query.before))
         self.out_of_date = OutOfDateVersions(self.wording)
         self._display_candidates: dict[bool, list[ReportRow]] = {True: [], False: []}
 

@@ -42,7 +42,8 @@ def encode_delivery_details(row: ReportRow) -> bytes:
     if row.uploaded_bytes is None:
         return b""
     try:
-        salt, digest = bytes.fromhex(row.delivery_salt), bytes.fromhex(row.uploaded_sha256)
+        salt = bytes.fromhex(row.delivery_salt)
+        digest = bytes.fromhex(row.uploaded_sha256)
         return encode(Delivery(salt, row.destination, digest, row.uploaded_bytes))
     except (ValueError, LocalProtocolError):
         return b""

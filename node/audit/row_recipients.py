@@ -16,7 +16,8 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names
 def set_recipient_fields(row: ReportRow, record: StoredRecord, details: bytes, wording: Wording) -> None:
     """Fill in a `recipient_changed` row from the encoded change, if that is what the node signed."""
     change = read_recipient_change(record.body, details)
-    row.recipient, row.rows_made = "", 0
+    row.recipient = ""
+    row.rows_made = 0
     if change is None:
         row.text = wording("recipients.no_details")
         return
@@ -36,7 +37,8 @@ def find_basis(row: ReportRow, member: str) -> str:
 
 
 def _classify_row(row: ReportRow, member: str) -> How | None:
-    is_own, is_written = row.member == member, bool(row.decision and row.versions)
+    is_own = row.member == member
+    is_written = bool(row.decision and row.versions)
     if row.outcome == "copied":
         return "copy" if is_own else "forward"
     if is_own and row.outcome == DELIVERY_OUTCOME:

@@ -80,15 +80,14 @@ def collect_intent_records(
     `find_adverse` is a callback that returns the records that revoke, invalidate, or otherwise count against a given
     record. The callback must not return any other records.
     """
-    member, needed, votes, decision_times = (
-        intent.header.member,
-        list[StoredRecord](),
-        list[StoredRecord](),
-        list[int](),
-    )
+    member = intent.header.member
+    needed = list[StoredRecord]()
+    votes = list[StoredRecord]()
+    decision_times = list[int]()
     discards: dict[tuple[bytes, str], list[StoredRecord]] = {}
     for record in find_related(intent.id):
-        kind, body = record.header.kind, record.body
+        kind = record.header.kind
+        body = record.body
         if kind == "vote" and body.intent == intent.id:
             votes.append(record)
         elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):

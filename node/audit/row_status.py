@@ -55,7 +55,8 @@ def set_decision_status(row: ReportRow, use: PermitUse, wording: Wording) -> lis
 def _choose_status(row: ReportRow, use: PermitUse, wording: Wording) -> tuple[str, str]:
     """Return a decision row's status, and a sentence that explains it if the rest of the row doesn't."""
     if row.versions:
-        count, total = len(use.permitted & use.written), len(use.permitted)
+        count = len(use.permitted & use.written)
+        total = len(use.permitted)
         status = "adopted" if use.is_adoption else "written" if count == total else "partly written"
         return status, wording("use.partitions", count=count, total=total) if count < total else ""
     if not use.permitted:

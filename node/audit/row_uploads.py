@@ -19,9 +19,12 @@ def set_upload_fields(
     row: ReportRow, history: GovernanceHistory, inputs: Iterable[StoredRecord]
 ) -> list[str]:
     """Add the classes and declared recipients of the exports in `inputs`, and return sentences for the row's text."""
-    classes, recipients, undeclared = set[str](), set[str](), set[str]()
+    classes = set[str]()
+    recipients = set[str]()
+    undeclared = set[str]()
     for version in inputs:
-        epoch, asset = history.find_version_epoch(version), version.body.asset
+        epoch = history.find_version_epoch(version)
+        asset = version.body.asset
         if not history.is_export(epoch, asset):
             continue
         classes |= find_contained_classes(history, epoch, version) - {PLAIN}

@@ -46,13 +46,11 @@ class ReportWriter:
         history: GovernanceHistory,
         bundler: ReportBundleBuilder,
     ) -> None:
-        self.folder, self.audit, self.store, self.history, self.bundler = (
-            folder,
-            audit,
-            store,
-            history,
-            bundler,
-        )
+        self.folder = folder
+        self.audit = audit
+        self.store = store
+        self.history = history
+        self.bundler = bundler
         history.format_version = audit.v
         self.tally = RowTally(audit.question, audit.v)
         self._batch: list[tuple[RowSource, list[ReportRow], list[bytes]]] = []
@@ -70,7 +68,8 @@ class ReportWriter:
         `candidates` contains the records to consider for rows: intents, and events such as the release or deletion of a
         version.
         """
-        query, store = self.audit.question, self.store
+        query = self.audit.question
+        store = self.store
         total = store.count("intent", query.since, query.before)
         for name in ("policies", "bundles")[: 1 + with_bundles]:
             (self.folder / name).mkdir()
@@ -121,7 +120,9 @@ class ReportWriter:
         if not self._batch:
             return
         self._batches += 1
-        name, fetches, proved = f"{self._batches:04}", self.bundler.fetch_count, set[bytes]()
+        name = f"{self._batches:04}"
+        fetches = self.bundler.fetch_count
+        proved = set[bytes]()
         for part, (targets, bundle_records) in enumerate(self.bundler.iter_bundles(list(self._targets))):
             proved.update(bundle_records)
             self._write_policy_files(bundle_records.values())
@@ -133,7 +134,8 @@ class ReportWriter:
             self.history, lambda i: [e for e in self._find_adverse(i) if e.id in self._targets]
         )
         for row_source, initial_rows, targets in self._batch:
-            rows, is_proved = initial_rows, with_bundles and self.bundler.unprovable.isdisjoint(targets)
+            rows = initial_rows
+            is_proved = with_bundles and self.bundler.unprovable.isdisjoint(targets)
             inputs = (
                 row_source.root.body.collect_input_ids() if row_source.root.header.kind == "intent" else ()
             )
@@ -152,7 +154,9 @@ class ReportWriter:
                 self.tally.add_row(finalize_row(self.audit, row, name if is_proved else "", rows_withheld))
                 csv_file.write(encode_csv_row(self.audit, row))
                 jsonl_file.write(encode_jsonl_row(self.audit, row))
-        self._batch, self._targets, self.store.cache = [], {}, {}
+        self._batch = []
+        self._targets = {}
+        self.store.cache = {}
 
     def _rederive_rows(
         self,
@@ -166,7 +170,9 @@ class ReportWriter:
         `proved` contains the IDs of the records that an outside verifier will have, and the rows are derived from only
         those records. If `proved` is `None`, all stored records are used.
         """
-        assets, chosen, find = {row.asset for row in rows}, set(map(get_row_key, rows)), self.store.find
+        assets = {row.asset for row in rows}
+        chosen = set(map(get_row_key, rows))
+        find = self.store.find
 
         def find_proved(record_id: bytes) -> StoredRecord | None:
             return find(record_id) if proved is None or record_id in proved else None
@@ -200,7 +206,8 @@ def _list_bundle_targets(row_source: RowSource, rows: list[ReportRow], store: Hi
     Exporting a record automatically includes everything that the record depends on. A decision depends on its intent,
     so the ID of a decided intent is left out of the result.
     """
-    chosen, root = {escape_asset_name(row.asset) for row in rows}, row_source.root
+    chosen = {escape_asset_name(row.asset) for row in rows}
+    root = row_source.root
     related = [r for r in row_source.related if r.header.kind != "actuation" or r.body.asset in chosen]
     observations = (row_source.workload_observations.get(record.id, ()) for record in related)
     related += {record.id: record for records in observations for record in records}.values()

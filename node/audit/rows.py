@@ -227,7 +227,8 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
         people = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
         sentences = [wording(f"result.{row.outcome}", who=people, version=version, to=recipient), row.text]
     elif row.recipient:
-        people, is_copy = ", ".join(row.approved_by), row.outcome == "copied"
+        people = ", ".join(row.approved_by)
+        is_copy = row.outcome == "copied"
         event = "row.copied" if is_copy else "row.copies_approved"
         event = "row.fetched" if is_first_fetch(row, wording) else event
         sentences = [

@@ -178,7 +178,8 @@ class RowSource:
         """Add to `row` any problems, such as revocations, found with the `records` that the row depends on."""
         if adverse := findings.find_adverse_records(records, at):
             row.found_since = tuple(dict.fromkeys(finding.format_report_entry() for finding in adverse))
-            wording, shown = history.wording, adverse[:DESCRIBED_FINDINGS_MAX]
+            wording = history.wording
+            shown = adverse[:DESCRIBED_FINDINGS_MAX]
             texts = [wording("adverse.in_row", finding=finding.format_sentence(history)) for finding in shown]
             omitted = len(adverse) - len(shown)
             _append_row_text(row, *texts, wording("row.more_findings", count=omitted) if omitted else "")
@@ -258,12 +259,10 @@ class IntentRowBuilder:
     def __init__(
         self, row_source: RowSource, history: GovernanceHistory, findings: AdverseRecordFinder
     ) -> None:
-        self.row_source, self.intent, self.history, self.findings = (
-            row_source,
-            row_source.root,
-            history,
-            findings,
-        )
+        self.row_source = row_source
+        self.intent = row_source.root
+        self.history = history
+        self.findings = findings
         by_kind: dict[str, list[StoredRecord]] = {}
         for record in sorted(row_source.related, key=lambda record: (record.header.at, record.id)):
             by_kind.setdefault(record.header.kind, []).append(record)
@@ -326,7 +325,8 @@ class IntentRowBuilder:
 
         The row doesn't yet list approvers, written versions, or problems such as revocations.
         """
-        intent, header = self.intent.body, self.intent.header
+        intent = self.intent.body
+        header = self.intent.header
         asked_at = format_utc_timestamp(header.at)
         row = ReportRow(
             at=asked_at,
@@ -357,7 +357,8 @@ class IntentRowBuilder:
     def _build_decision_row(
         self, index: int, group: PartitionGroup, decision: StoredRecord, results: list[StoredRecord]
     ) -> ReportRow:
-        row, evidence_ids = self.build_base_row(index, group, decision), self.get_evidence_ids(decision)
+        row = self.build_base_row(index, group, decision)
+        evidence_ids = self.get_evidence_ids(decision)
         row.columns_withheld = tuple(map(unescape_column_name, row.columns_withheld))
         approvals = [
             response
@@ -417,8 +418,11 @@ class IntentRowBuilder:
         self, row: ReportRow, index: int, decision: StoredRecord, versions: list[StoredRecord]
     ) -> None:
         """Replace the classes that an output could have with those of its versions, and fill in an upload's fields."""
-        history, epoch, groups = self.history, decision.body.epoch, self.intent.body.classes
-        group, claim = groups[index], self._claims.get((decision.id, index))
+        history = self.history
+        epoch = decision.body.epoch
+        groups = self.intent.body.classes
+        group = groups[index]
+        claim = self._claims.get((decision.id, index))
         if claim is None:
             return
         records = map(history.find, group.collect_input_ids().union(*(v.body.inputs for v in versions)))
@@ -464,7 +468,8 @@ class IntentRowBuilder:
 
         If a table was only checked for compliance, nothing was withheld from it, so `columns_withheld` is cleared.
         """
-        wording, forbidden = self.history.wording, row.columns_withheld
+        wording = self.history.wording
+        forbidden = row.columns_withheld
         absent = wording("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
         for content in contents:
             if enforcement := describe_enforcement(content, wording):
@@ -477,11 +482,9 @@ class IntentRowBuilder:
         self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
     ) -> None:
         """Add to `row` the code authors and code reviewers that the votes took into account."""
-        history, key, votes = (
-            self.history,
-            decision.id if decision is not None else b"",
-            self._get_votes(decision),
-        )
+        history = self.history
+        key = decision.id if decision is not None else b""
+        votes = self._get_votes(decision)
         row.code_digest = (group.source or b"").hex()
         if group.source and key not in self._code:
             evidence = (history.find(i) for vote in votes for i in self.get_evidence_ids(vote) or ())
@@ -523,7 +526,8 @@ class IntentRowBuilder:
     def _build_undecided_row(
         self, index: int, group: PartitionGroup, declines: list[StoredRecord]
     ) -> ReportRow:
-        row, is_revoked = self.build_base_row(index, group, None), self.findings.is_revoked
+        row = self.build_base_row(index, group, None)
+        is_revoked = self.findings.is_revoked
         self._add_approvers_and_decliners(
             row,
             [response for response in self.responses if _is_approval(response) and not is_revoked(response)],
@@ -569,11 +573,9 @@ class IntentRowBuilder:
 
         The new row takes its classes and its epoch from the same asset's next row in time order.
         """
-        at, who, is_approval = (
-            format_utc_timestamp(response.header.at),
-            (self.history.describe_approver(response),),
-            _is_approval(response),
-        )
+        at = format_utc_timestamp(response.header.at)
+        who = (self.history.describe_approver(response),)
+        is_approval = _is_approval(response)
         is_waiting = is_active and rows[-1].outcome == "declined"
         base_row = rows[-1] if is_waiting else next((row for row in rows if row.at >= at), rows[-1])
         row = msgspec.structs.replace(
@@ -588,12 +590,14 @@ class IntentRowBuilder:
             row.votes = row.causes = row.columns_withheld = row.obligations = ()
             row.versions = row.taken_back = row.found_since = row.vouched_by = row.classes_left = ()
             row.workloads = row.images = row.written_by = row.stop_causes = row.stops = ()
-            row.partitions_withheld, row.rows_made = 0, 0
+            row.partitions_withheld = 0
+            row.rows_made = 0
             row.decision = row.own_word = row.text = row.status = row.delivery = ""
             _append_row_text(row, "" if is_approval else self.format_decline_reason(response))
         if (removal_epoch := self.history.find_key_removal_epoch(response)) is not None:
             _append_row_text(row, self.history.wording("row.void_answer", epoch=removal_epoch))
-        earlier_findings, row.found_since = row.found_since, ()
+        earlier_findings = row.found_since
+        row.found_since = ()
         self.row_source.add_findings(row, [response], response.header.at, self.history, self.findings)
         row.found_since = sort_unique((*earlier_findings, *row.found_since))
         return row
@@ -652,7 +656,8 @@ class IntentRowBuilder:
 
         The records checked are the intent, the intent's credential, ticket, and inputs, and any `extra_records`.
         """
-        history, intent = self.history, self.intent
+        history = self.history
+        intent = self.intent
         own = map(history.find, (intent.body.credential, *intent.header.subject))
         inputs = _iter_versions_and_credentials(history, map(history.find, group.collect_input_ids()))
         # A vote request also cites the inputs of the intent's other assets, which don't concern this row.
@@ -735,7 +740,8 @@ class IntentRowBuilder:
             row.declared_recipient = self.history.find_declared_recipient(epoch, group.asset)
 
     def _add_inputs(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
-        names, classes = set[str](), set[str]()
+        names = set[str]()
+        classes = set[str]()
         for version in group.collect_input_ids():
             record = self.history.find(version)
             if record is None or not isinstance(record.body, MaterializationRecord):
@@ -818,7 +824,9 @@ def build_copy_row(
     `COPY_EVENT_OUTCOMES` lists the event types. `row_source` contains the record of the event, along with a version of
     the asset concerned.
     """
-    root, header, wording = row_source.root, row_source.root.header, history.wording
+    root = row_source.root
+    header = row_source.root.header
+    wording = history.wording
     event = _classify_copy_event(root, history)
     outcome = "copied" if event == "fetched" else event
     who = history.describe_approver(root) or history.describe_signer(root)
@@ -853,7 +861,8 @@ def build_copy_row(
             row.own_word = wording("own.fetched", member=header.member, marker=wording("own.fetched_marker"))
         row.approved_by = sort_unique(map(history.describe_approver, row_source.list_approvals()))
     elif outcome == "deleted":
-        is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
+        is_own = root.body.parameters.get("place") == STORE
+        files = root.body.parameters.get("files")
         action = wording("row.deleted_files", count=files) if files else wording("row.found_no_file")
         row.recipient, row.own_word = (
             "" if is_own else EVERYBODY,

@@ -173,7 +173,8 @@ def verify_folder_statement(folder: Path, roots: Roots) -> tuple[FolderStatement
             " Specify a directory created by `comity audit` or `comity usage`."
         )
     proof = read_verified_bundle(folder, PROOF_FILE, roots)
-    signed, data = proof.targets[0], read_file(folder / STATEMENT_FILE, BUNDLE_BYTES_MAX)[0]
+    signed = proof.targets[0]
+    data = read_file(folder / STATEMENT_FILE, BUNDLE_BYTES_MAX)[0]
     if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
         raise build_folder_error(f"{STATEMENT_FILE} is not the statement that was signed{_CONVERSION_HINT}")
     statement = decode_report_json(data, FolderStatement, STATEMENT_FILE)

@@ -142,10 +142,12 @@ def check_partner_votes(
     """Add a finding for each intent that other members voted on during the period but that the store lacks."""
     missing: dict[str, tuple[MissingIntent, list[str]]] = {}
     for member in members:
-        cursor, vote_count = "", 0
+        cursor = ""
+        vote_count = 0
         for _ in range(PAGES_MAX):
             page = fetch_page(member, since, before, cursor)
-            cursor, vote_count = page["next"], vote_count + page["votes"]
+            cursor = page["next"]
+            vote_count = vote_count + page["votes"]
             for intent in page["missing"]:
                 missing.setdefault(intent["intent"], (intent, []))[1].append(member)
             if page["problem"]:

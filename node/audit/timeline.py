@@ -102,7 +102,8 @@ def build_timeline(
             credential or certificate under which the item was signed, and any record that the item revokes or suspends.
         arrivals: when each record entered the node's log, by hex record ID.
     """
-    controls, wording = [record for record in records if is_control_record(record, history)], history.wording
+    controls = [record for record in records if is_control_record(record, history)]
+    wording = history.wording
     events = [*_iter_log_events(controls, wording), *_iter_revocation_events(records, history, since, before)]
     changes = list(_iter_audit_mode_changes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditModeScope()), *changes], changes, strict=False):
@@ -148,7 +149,8 @@ def build_timeline(
 
 def _describe_arrival_window(arrival: ArrivalWindow, signed_at: int, wording: Wording) -> str:
     """Describe when a rule change reached the node, which is the earliest that it could take effect there."""
-    absent_at, present_at = format_utc_timestamp(arrival.lacked), format_utc_timestamp(arrival.held)
+    absent_at = format_utc_timestamp(arrival.lacked)
+    present_at = format_utc_timestamp(arrival.held)
     if not arrival.held:
         return wording("timeline.arrival_unknown")
     is_bounded = signed_at < arrival.lacked <= arrival.held
@@ -177,7 +179,8 @@ def is_control_record(record: StoredRecord, history: GovernanceHistory) -> bool:
 
 def _iter_log_events(controls: Sequence[StoredRecord], wording: Wording) -> Iterator[TimelineEvent]:
     for control in controls:
-        claim, values = control.body.claim, control.body.parameters
+        claim = control.body.claim
+        values = control.body.parameters
         if claim == "log_begins":
             by_cause = wording.sections["log_begins"]
             yield _build_event(control, claim, by_cause.get(values.get("cause"), by_cause["start"]))
@@ -186,10 +189,8 @@ def _iter_log_events(controls: Sequence[StoredRecord], wording: Wording) -> Iter
         if claim == "records_lost":
             yield _build_event(control, claim, _describe_record_loss(control, wording))
         if claim == "pruned":
-            count, limit = (
-                get_int_parameter(values, "records"),
-                format_utc_timestamp(get_int_parameter(values, "before")),
-            )
+            count = get_int_parameter(values, "records")
+            limit = format_utc_timestamp(get_int_parameter(values, "before"))
             yield _build_event(control, claim, wording("timeline.pruned", before=limit, count=count))
 
 
@@ -215,9 +216,12 @@ def _iter_incomplete_intervals(
     pruned = 0
     # For each log: the last time up to which it is known to be complete, and the start time of the next log.
     ends: dict[object, tuple[int, int]] = {}
-    log, last = None, 0
+    log = None
+    last = 0
     for control in controls:
-        claim, values, at = control.body.claim, control.body.parameters, control.header.at
+        claim = control.body.claim
+        values = control.body.parameters
+        at = control.header.at
         pruned = max(pruned, get_int_parameter(values, "before" if claim == "pruned" else "pruned"))
         if values.get("earlier"):
             yield (
@@ -233,9 +237,11 @@ def _iter_incomplete_intervals(
                 HeadlineCaveat(_describe_record_loss(control, wording)),
             )
         if claim == "log_begins":
-            backup, restored = get_int_parameter(values, "backup"), get_int_parameter(values, "restored")
+            backup = get_int_parameter(values, "backup")
+            restored = get_int_parameter(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
-            log, when = values.get("log"), format_utc_timestamp(at)
+            log = values.get("log")
+            when = format_utc_timestamp(at)
             if restored:
                 doubt = HeadlineCaveat(_describe_restore(control, wording))
                 yield min(backup, restored, at), max(backup, restored, at), doubt
@@ -258,10 +264,8 @@ def _iter_audit_mode_changes(
 
     A long setting is split across several records. In that case, the pair contains the last of them.
     """
-    records, earlier = (
-        [control for control in controls if control.body.claim == "audit_mode"],
-        AuditModeScope(),
-    )
+    records = [control for control in controls if control.body.claim == "audit_mode"]
+    earlier = AuditModeScope()
     for record, mode in zip(
         records, parse_audit_mode_records(r.body.parameters for r in records), strict=True
     ):
@@ -288,7 +292,8 @@ def _iter_audit_mode_intervals(
     earliest = dict(zip((control.id for control in reversed(controls)), backwards, strict=True))
     for (record, mode), (end, _) in zip(changes, [*changes[1:], (None, None)], strict=False):
         if mode != AuditModeScope():
-            first, last = earliest[record.id], latest[end.id] if end is not None else before
+            first = earliest[record.id]
+            last = latest[end.id] if end is not None else before
             text = wording(
                 "doubt.audit_mode" if end is not None else "doubt.audit_mode_open",
                 first=format_utc_timestamp(first),
@@ -299,7 +304,8 @@ def _iter_audit_mode_intervals(
 
 
 def _describe_audit_mode_assets(mode: AuditModeScope, wording: Wording) -> str:
-    pattern_text, follows_exception = "", False
+    pattern_text = ""
+    follows_exception = False
     for pattern in map(unescape_asset_names, mode.patterns[:LISTED_ITEMS_MAX]):
         is_exception = pattern.startswith("!")
         if pattern_text:
@@ -372,7 +378,8 @@ def _iter_revocation_events(
             # Without the target, nobody can tell whether the record is valid. List it anyway, or deleting the target
             # would hide the record.
             for record in (record for record in adverse if record.authority is None):
-                kind, short = record.header.kind, subject.hex()[:16]
+                kind = record.header.kind
+                short = subject.hex()[:16]
                 text = history.wording("timeline.unknown_target", member=record.member, kind=kind, id=short)
                 yield _build_event(record, kind, text)
         elif target.header.kind != "intent":

@@ -160,9 +160,12 @@ def find_usage_disputes(
             materialization record.
     """
     own = {line.get_key(): line for line in compute_usage_lines(store, history, usage.since, usage.before)}
-    reported, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
+    reported = {line.get_key(): line for line in lines}
+    disputed = list[Dispute]()
+    requested = 0
     for key in sorted(own.keys() | reported.keys()):
-        local_line, line = own.get(key), reported.get(key)
+        local_line = own.get(key)
+        line = reported.get(key)
         local_versions = dict(local_line.records) if local_line is not None else {}
         listed_versions = dict(line.records) if line is not None else {}
         reasons = dict(_iter_disputed_versions(store, history.member, key, listed_versions, local_versions))
@@ -208,7 +211,8 @@ def _iter_disputed_versions(
         if len(store.cache) > CACHED_RECORDS_MAX:
             store.cache.clear()
         versions_per_intent[intent] += 1
-        version, intent_record = store.find(parse_record_id(version_id)), store.find(parse_record_id(intent))
+        version = store.find(parse_record_id(version_id))
+        intent_record = store.find(parse_record_id(intent))
         if version is not None:
             is_version = (
                 isinstance(version.body, MaterializationRecord) and version.header.outcome == "promoted"

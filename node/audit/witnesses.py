@@ -24,8 +24,12 @@ def check_witness_cosignatures(
     verdict: LogVerdict, audit: ReportStatement, unknown_signers: Collection[str]
 ) -> None:
     """Add to `verdict` the keys that have cosigned the log, and a note for each witness that should have but didn't."""
-    manifest, before, log = audit.log or LogManifest(), audit.question.before, verdict.logs[-1]
-    latest, first, wording = audit.made + COSIGNED_AHEAD_S, manifest.size - log.size, audit.wording
+    manifest = audit.log or LogManifest()
+    before = audit.question.before
+    log = verdict.logs[-1]
+    latest = audit.made + COSIGNED_AHEAD_S
+    first = manifest.size - log.size
+    wording = audit.wording
     for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
         verdict.add_doubt(wording("doubt.cosigned_ahead", name=name))
     verdict.witnesses = _summarize_witnesses(mark for mark in verdict.marks if mark.at <= latest)
@@ -82,7 +86,8 @@ def add_witness_confirmation(
     The trusted witnesses are the coalition's members and the keys in `named`, which the person verifying the report
     specifies.
     """
-    manifest, marks_by_witness = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)
+    manifest = audit.log or LogManifest()
+    marks_by_witness = defaultdict[str, list[LogTimestamp]](list)
     for mark in verdict.marks:
         if name := _get_trusted_witness_name(mark, verdict, audit, named):
             marks_by_witness[name].append(mark)

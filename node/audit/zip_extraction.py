@@ -183,7 +183,8 @@ def _list_file_entries(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
 
 
 def _validate_entry_name(entry: ZipInfo) -> PurePosixPath:
-    name, extra = entry.orig_filename.replace("\\", "/"), memoryview(entry.extra)
+    name = entry.orig_filename.replace("\\", "/")
+    extra = memoryview(entry.extra)
     if _PATH_TRAVERSAL.search(name):
         raise _build_unsafe_entry_error(name, "points outside the extraction directory")
     if name.count("/") > DEPTH_MAX:

@@ -207,7 +207,8 @@ class _TlsConnection(http.client.HTTPSConnection):
         super().__init__(
             address.host, address.port, timeout=min(CONNECT_TIMEOUT_S, timeout_s), context=address.context
         )
-        self._address, self._timeout_s = address, timeout_s
+        self._address = address
+        self._timeout_s = timeout_s
 
     def connect(self) -> None:
         try:
@@ -254,7 +255,8 @@ class WorkerAccess:
         )
         try:
             parts = urlsplit(self.node)
-            host, port = parts.hostname, parts.port
+            host = parts.hostname
+            port = parts.port
         except ValueError as exc:
             raise ConfigError(error_message) from exc
         rest = (parts.username, parts.password, parts.path.strip("/"), parts.query, parts.fragment)

@@ -380,9 +380,11 @@ class JobProcess:
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
-        self._command, self._environment = command, environment
+        self._command = command
+        self._environment = environment
         self._process: subprocess.Popen[bytes] | None = None
-        self._lock, self._is_shut_down = threading.RLock(), False
+        self._lock = threading.RLock()
+        self._is_shut_down = False
 
     def run_job(self, job: object, timeout_s: float, is_canceled: Callable[[], bool]) -> JobResult:
         """Send a job to the subprocess and wait for the result. Kill the process as soon as `is_canceled` returns true.
@@ -428,7 +430,9 @@ class JobProcess:
     def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
         self.start()
         process: Any = self._process
-        unsent, received, deadline = memoryview(line + b"\n"), bytearray(), time.monotonic() + timeout_s
+        unsent = memoryview(line + b"\n")
+        received = bytearray()
+        deadline = time.monotonic() + timeout_s
         os.set_blocking(process.stdin.fileno(), False)
         with selectors.DefaultSelector() as selector:
             selector.register(process.stdout, selectors.EVENT_READ)
@@ -458,7 +462,8 @@ class JobProcess:
     def close(self) -> int | None:
         """Kill the subprocess and return its exit status, or `None` if there is no process."""
         with self._lock:
-            process, self._process = self._process, None
+            process = self._process
+            self._process = None
             if process is None:
                 return None
             with contextlib.suppress(OSError), process:

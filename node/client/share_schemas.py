@@ -141,7 +141,8 @@ def list_unrecorded_columns(
 
     The result is empty for a record without columns.
     """
-    listed, levels = set(map(str.casefold, recorded)), set(map(str.casefold, index))
+    listed = set(map(str.casefold, recorded))
+    levels = set(map(str.casefold, index))
     rest = list(dropwhile(lambda name: name.casefold() in levels and name.casefold() not in listed, columns))
     return [name for name in rest or columns if listed and name.casefold() not in listed]
 

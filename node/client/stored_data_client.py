@@ -61,7 +61,8 @@ class StoredDataClient(DerivedClient):
     def __init__(self, client: NodeClient, credential: str = "") -> None:
         super().__init__(client)
         self._client = client
-        self.credential, self.realm = credential, ""
+        self.credential = credential
+        self.realm = ""
         self.restore_periods: list[tuple[int, int]] = []
 
     def list_latest_records(

@@ -64,7 +64,8 @@ class ClassUses:
 
 
 def collect_data_class_uses(source: PolicySource, others: Sequence[Policy]) -> ClassUses:
-    policy, values = source.policy, source.lines.document.values
+    policy = source.policy
+    values = source.lines.document.values
     texts = (source.lines.source_rules, *(other.rules for other in others))
     ruled = {"internal", "outgoing"}.union(*(collect_names_in_rules(text, "data class") for text in texts))
     if any(other.tables for other in (policy, *others)):
@@ -87,7 +88,8 @@ def collect_data_class_uses(source: PolicySource, others: Sequence[Policy]) -> C
 
 
 def collect_column_class_uses(source: PolicySource, others: Sequence[Policy]) -> ClassUses:
-    values, assigned = source.lines.document.values, list[ClassUse]()
+    values = source.lines.document.values
+    assigned = list[ClassUse]()
     texts = (source.lines.source_rules, *(other.rules for other in others))
     ruled = {PLAIN, PERSONAL}.union(*(collect_names_in_rules(text, "column class") for text in texts))
     ruled.update(name for text in texts for name in re.findall(r"\bclass *= *(\w+)", text))
@@ -110,7 +112,8 @@ def collect_column_class_uses(source: PolicySource, others: Sequence[Policy]) ->
 
 def find_misspelled_classes(source: PolicySource, others: Sequence[Policy]) -> list[ClassTypo]:
     """Return the likely misspelled classes in a policy file. `others` are the other policies of the same epoch."""
-    data, columns = collect_data_class_uses(source, others), collect_column_class_uses(source, others)
+    data = collect_data_class_uses(source, others)
+    columns = collect_column_class_uses(source, others)
     data.ruled.update((EXCEPTION, RETIRED, UNREVIEWED))
     recognized: list[ClassUse] = [
         (("recognises", position, "classes"), name)

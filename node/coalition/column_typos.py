@@ -82,10 +82,13 @@ def list_dbt_columns(
 
     Parsing SQL is slow, so a model's SQL is read only if its policy entry lists columns.
     """
-    index, positions = PolicyEntryIndex(source.policy.assets, member), find_entries_with_columns(source)
-    by_id, known = {table.id: table for table in tables}, list[KnownColumns]()
+    index = PolicyEntryIndex(source.policy.assets, member)
+    positions = find_entries_with_columns(source)
+    by_id = {table.id: table for table in tables}
+    known = list[KnownColumns]()
     for table in tables:
-        asset, selected = index.to_asset_id(table.asset), [WILDCARD]
+        asset = index.to_asset_id(table.asset)
+        selected = [WILDCARD]
         if table.sql and table.settings and index.find_matching_entry(asset) in positions:
             selected = find_selected_columns(table.sql, table.settings.adapter, {})
         names = {*table.columns, *selected} - {WILDCARD}
@@ -101,12 +104,14 @@ def find_entries_with_columns(source: PolicySource) -> set[int]:
 
 def find_misspelled_columns(source: PolicySource, known: Iterable[KnownColumns]) -> list[FileWarning]:
     """Return a warning, with the likely intended name, for each misspelled column in a policy."""
-    policy, by_entry = _parse(source), _group_by_entry(source, known)
+    policy = _parse(source)
+    by_entry = _group_by_entry(source, known)
     typos: list[tuple[KeyPath, str, str]] = []
     for position, entry in enumerate(policy.assets):
         if not (settings := _list_entry_columns(entry)):
             continue
-        columns, is_exact = _ColumnMatcher(by_entry[position]), not has_wildcard(entry.pattern)
+        columns = _ColumnMatcher(by_entry[position])
+        is_exact = not has_wildcard(entry.pattern)
         declared = _ColumnMatcher(
             [*by_entry[position], KnownColumns("", settings.get("columns", ()))]
             if entry.columns
@@ -217,7 +222,8 @@ class _ColumnMatcher:
         """
         listed = {name.casefold() for name in names}
         for name in dict.fromkeys(names):
-            text, is_wildcard = name.removeprefix(WILDCARD), name.startswith(WILDCARD)
+            text = name.removeprefix(WILDCARD)
+            is_wildcard = name.startswith(WILDCARD)
             if name.casefold() in self._valid:
                 continue
             if (is_class_list or is_wildcard) and list_possibly_personal_columns("people", [text]):
@@ -225,7 +231,8 @@ class _ColumnMatcher:
             columns = self._columns
             if is_wildcard:
                 words = split_into_words(text)
-                text, columns = "_".join(words), self._list_endings(len(words))
+                text = "_".join(words)
+                columns = self._list_endings(len(words))
                 if text.casefold() in columns:
                     continue
             # A name that the setting already lists is not what the author meant to write.
@@ -252,8 +259,10 @@ def _is_misspelling(name: str, column: str, *, is_complete: bool) -> bool:
 
     Unless `is_complete` is set, `name` may be a real column, so only differences that are rarely intentional count.
     """
-    words, column_words = re.findall(r"[^\W_]+", name), re.findall(r"[^\W_]+", column)
-    typed, intended = "".join(words), "".join(column_words)
+    words = re.findall(r"[^\W_]+", name)
+    column_words = re.findall(r"[^\W_]+", column)
+    typed = "".join(words)
+    intended = "".join(column_words)
     if typed == intended:
         return bool(typed)
     if len(intended) < _LETTERS_MIN:

@@ -175,7 +175,8 @@ class CompiledSettings:
             `ConfigError`: if the linter finds an error in a setting.
         """
         problems = list(parse_rules(policy.rules).problems if self.by_start_line else ())
-        text, entries = policy.rules.split("\n"), policy.list_entries()
+        text = policy.rules.split("\n")
+        entries = policy.list_entries()
         first = {setting.position: at for at, setting in reversed(self.by_start_line.items())}
         # Lint time grows with the number of (rule, entry) pairs, so lint each generated rule against only its own
         # entry.
@@ -270,7 +271,10 @@ def _normalize_setting_values(value: Mapping[str, Any] | tuple[str, ...] | Group
 
 class _EntryCompiler:
     def __init__(self, result: CompiledSettings, entry: AssetRule, settings: Sequence[EntrySetting]) -> None:
-        self._result, self._entry, self._settings, self._document = result, entry, settings, result.document
+        self._result = result
+        self._entry = entry
+        self._settings = settings
+        self._document = result.document
         classes = {column.column_class for column in entry.list_column_classes()}
         self._dropped = AssetProtections.from_rules(
             result.source_rules, entry, build_example_asset_ids(entry.pattern)[0], classes
@@ -333,7 +337,8 @@ class _EntryCompiler:
 
         Any matching columns in the entry's explicit `columns` list get the class too.
         """
-        entry, key = self._entry, compute_policy_column_key(name)
+        entry = self._entry
+        key = compute_policy_column_key(name)
         is_wildcard = name.startswith(WILDCARD)
         listed = {
             c
@@ -442,10 +447,8 @@ class _EntryCompiler:
 
     def _iter_obligations(self, setting: EntrySetting) -> Iterator[str]:
         if setting.verb == "min_group":
-            group, names = (
-                next(iter(setting.values.values())),
-                list(map(escape_column_for_rule, setting.columns)),
-            )
+            group = next(iter(setting.values.values()))
+            names = list(map(escape_column_for_rule, setting.columns))
             joined = "|".join(name.replace("|", "_x007C_") for name in names)
             by = {"columns": joined} if names[1:] else {"column": names[0]}
             distinct = {"distinct": escape_column_for_rule(group.distinct)} if group.distinct else {}

@@ -62,7 +62,8 @@ def propose_epoch(core: CoalitionCore, request: ProposalRequest) -> EpochProposa
     """
     _require_reason_code(request.reason)
     draft, *others = (_decode_base64_record(text) for text in (request.draft, *request.records))
-    members, own_member = core.record_set.epoch.members, core.identity.member
+    members = core.record_set.epoch.members
+    own_member = core.identity.member
     if (request.until or request.reason) and draft.header.member != own_member:
         raise RequestRefusedError(
             "proposal_foreign",
@@ -110,8 +111,10 @@ def list_proposals(core: CoalitionCore) -> list[EpochProposal]:
 
 def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
     """Summarize an epoch proposal, including which members have signed it and which have declined it."""
-    newest, status = core.record_set.newest_epoch, read_proposal(core.record_set, draft.verified)
-    body, own_member = draft.verified.body, core.identity.member
+    newest = core.record_set.newest_epoch
+    status = read_proposal(core.record_set, draft.verified)
+    body = draft.verified.body
+    own_member = core.identity.member
     signed = list_signing_members(draft.record, newest.body, body)
     missing = list_pending_signers(newest.body, body, draft.record)
     is_over = status.withdrawn or core.clock.now() >= status.until
@@ -155,7 +158,8 @@ def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -
 
     The text is empty if this node has not received all of the policies yet.
     """
-    old, new = _collect_policy_parts(core, before), _collect_policy_parts(core, after)
+    old = _collect_policy_parts(core, before)
+    new = _collect_policy_parts(core, after)
     if old is None or new is None:
         return ""
     changed = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
@@ -173,7 +177,8 @@ def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object
         record = core.record_set.find_by_body_digest("policy", digest)
         if not has_body_type(record, Policy):
             return None
-        policy, name = record.body, record.header.name
+        policy = record.body
+        name = record.header.name
         for rule in split_rule_statements(policy.rules).statements:
             ids = (annotation.value for annotation in rule.annotations if annotation.name.text == "id")
             rule_id = next((token.text.strip('"') for token in ids if token is not None), "")

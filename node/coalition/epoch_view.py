@@ -203,7 +203,8 @@ def _decode_record_body(record: SignedRecord, body_type: type[B]) -> B:
     try:
         return decode_body(record, body_type)
     except DecodeError as exc:
-        kind, member = record.header.kind, record.header.member
+        kind = record.header.kind
+        member = record.header.member
         raise ConfigError(f"Can't read {kind} record {record.id.hex()[:16]} from {member}: {exc}") from exc
 
 
@@ -264,7 +265,8 @@ def _summarize_recognition(entry: Recognition) -> JsonObject:
 
 
 def _summarize_rule(parsed_rule: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
-    rule, effects = parsed_rule.rule, parsed_rule.rule.effects
+    rule = parsed_rule.rule
+    effects = parsed_rule.rule.effects
     return {
         "id": rule.id,
         "mode": "permit" if rule.effect == "permit" else effects.mode.value,
@@ -401,10 +403,8 @@ def _diff_entries(
 
     If `text` is set, it is the name of the only field that is compared in each entry.
     """
-    old_by_key, new_by_key = (
-        {entry[key_field]: entry for entry in old},
-        {entry[key_field]: entry for entry in new},
-    )
+    old_by_key = {entry[key_field]: entry for entry in old}
+    new_by_key = {entry[key_field]: entry for entry in new}
 
     def get_compared_value(entry: JsonObject) -> Any:
         return entry[text] if text else {name: value for name, value in entry.items() if name != key_field}

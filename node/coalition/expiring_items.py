@@ -78,7 +78,8 @@ def list_expiring_items(core: CoalitionCore, *, for_renewal: bool = False) -> li
         for_renewal: whether to prepare the list for renewing items. If so, each item includes its signed record, and
             the organization's reviews of any other code are listed too.
     """
-    member, record_set = core.identity.member, core.record_set
+    member = core.identity.member
+    record_set = core.record_set
     assets_by_subject = _map_subjects_to_assets(core)
     records: list[AnyRecord] = [
         r
@@ -178,10 +179,8 @@ def find_expiring_items(
         for group in groups.values()
         if (last := _find_longest_valid_record(core, group)) is not None
     ]
-    current_records, keys = (
-        [last for last, _ in latest_by_group],
-        cache(partial(_collect_key_revocations, core)),
-    )
+    current_records = [last for last, _ in latest_by_group]
+    keys = cache(partial(_collect_key_revocations, core))
     superseded = _find_superseded_credentials(core, current_records)
     newest = {
         _compute_warning_key(last): last.id
@@ -350,11 +349,9 @@ def _is_superseded_by_later_review(
     use matter. Renewal is unnecessary if each of those digests also appears in a record that has the same signer and
     expires later.
     """
-    in_use, expiry, header = (
-        assets_by_subject.keys() & last.header.subject,
-        compute_expiry_time(core, last),
-        last.header,
-    )
+    in_use = assets_by_subject.keys() & last.header.subject
+    expiry = compute_expiry_time(core, last)
+    header = last.header
     same = (
         other for other in others if (other.header.key, other.header.outcome) == (header.key, header.outcome)
     )
@@ -460,7 +457,8 @@ def _describe_record(
     record: AnyRecord, assets_by_subject: dict[bytes, str]
 ) -> tuple[ExpiringItemKind, str, str]:
     """Return the item kind, display name, and description for an expiring record."""
-    body, strip_prefix = record.body, partial(_strip_spiffe_prefix, record.member)
+    body = record.body
+    strip_prefix = partial(_strip_spiffe_prefix, record.member)
     if isinstance(body, NodeCertificate):
         return "certificate", strip_prefix(body.node), f"the certificate for {strip_prefix(body.node)}"
     if isinstance(body, Credential):
@@ -625,7 +623,8 @@ def iter_expiring_recognitions(core: CoalitionCore) -> Iterator[ExpiringItem]:
     remedy = "change its `until` date under [[recognises]] in the policy, then publish the policy"
     recognitions = (entry for bundle in core.policies for entry in bundle.policy.recognises)
     for entry in (entry for entry in recognitions if entry.not_after):
-        name, times = entry.name, (entry.made, entry.not_after)
+        name = entry.name
+        times = (entry.made, entry.not_after)
         item = ExpiringItem(
             _compute_item_id(entry.coalition, name, entry.not_after),
             "recognition",

@@ -370,7 +370,8 @@ def _read_recognitions(
     """
     by_coalition: dict[bytes, Recognition] = {}
     for index, entry in enumerate(entries):
-        key, path = ("recognises", index), folder / entry.roots
+        key = ("recognises", index)
+        path = folder / entry.roots
         try:
             roots = parse_roots(_read_content(path, ROOTS_BYTES_MAX, texts), str(path))
         except ConfigError as exc:

@@ -63,7 +63,8 @@ class DeclarationChecker:
         member: str | None,
         other_assets: Collection[str] = (),
     ) -> None:
-        self._policy, self._tables = policy, {table.id: table for table in tables}
+        self._policy = policy
+        self._tables = {table.id: table for table in tables}
         self._index = PolicyEntryIndex(policy.assets, member)
         self._positions = {table.id: self._find_position(table.asset) for table in tables}
         self._matched = set(self._positions.values())
@@ -113,7 +114,8 @@ class DeclarationChecker:
             return None
         # The class of a table that has no records can take effect only in the models that read the table.
         for target in [table.id] if table.is_built or (is_governed_source and not column) else table.readers:
-            position, asset = self._positions.get(target), self._tables.get(target, table).asset
+            position = self._positions.get(target)
+            asset = self._tables.get(target, table).asset
             if position is None:
                 reason = f"no policy pattern matches {self._index.to_asset_id(asset)}"
                 return (
@@ -150,7 +152,8 @@ class DeclarationChecker:
         return None
 
     def _has_column_class(self, model: str, column: str, name: str) -> bool:
-        position, keys = self._positions[model], compute_matching_keys(escape_column_name(column))
+        position = self._positions[model]
+        keys = compute_matching_keys(escape_column_name(column))
         own = () if position is None else self._policy.assets[position].list_column_classes()
         return (
             any((name, key) in self._shared_keys for key in keys)
@@ -189,7 +192,8 @@ class DeclarationChecker:
     def _check_built_table(
         self, table: DbtDeclaration, unused: dict[str, list[int]]
     ) -> Iterator[tuple[int, str, str, str]]:
-        entries, current = self._policy.assets, self._positions[table.id]
+        entries = self._policy.assets
+        current = self._positions[table.id]
         names = {asset.rpartition("/")[2] for asset in (table.asset, *table.former_assets)}
         is_settled = current is not None and not has_wildcard(entries[current].pattern)
         lost: list[int | None] = []

@@ -231,7 +231,8 @@ class AssetProposal:
 
         Return an empty string for an asset that is not an export.
         """
-        asset, columns = self.table.asset, ", ".join(self.exposed_columns)
+        asset = self.table.asset
+        columns = ", ".join(self.exposed_columns)
         if not self.export_reason:
             return ""
         if self.is_closed and self.table.tableless:
@@ -438,7 +439,8 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
     Returns copies of the assets' policy proposals, with `exposed_columns` and `downstream_exports` filled in.
     """
     by_asset = {proposal.table.asset: proposal for proposal in proposals}
-    exposed_columns, downstream_exports = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
+    exposed_columns = dict[str, tuple[str, ...]]()
+    downstream_exports = defaultdict[str, list[str]](list)
     listed_keys = _compute_listed_keys(proposals)
     for export in (proposal for proposal in proposals if proposal.export_reason):
         nearest = [export, *_find_ancestors(export, by_asset, stop_at_known=True)]
@@ -484,7 +486,8 @@ def _find_ancestors(
 
     With `stop_at_known`, the search does not continue past an asset whose columns are known.
     """
-    queue, seen = [proposal], {proposal.table.asset}
+    queue = [proposal]
+    seen = {proposal.table.asset}
     for ancestor in queue:
         new = (
             []
@@ -584,7 +587,8 @@ def _format_entries(
     if is_closed:
         # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
         notable = [p for p in notable if p.is_outgoing or p.local_names or p.is_exempt_package_model]
-    covered, outside = {proposal.table.asset for proposal in notable}, set(external).difference(written)
+    covered = {proposal.table.asset for proposal in notable}
+    outside = set(external).difference(written)
     outgoing = {proposal.table.asset for proposal in notable if proposal.is_outgoing}
     export_folders = _list_export_folders(outgoing, {*written, *outside}) if is_closed else set[str]()
     paths = (
@@ -612,7 +616,8 @@ def _format_entries(
             f"{_format_basic_entry(exports, 'outgoing')}"
         )
         covered.add(exports)
-    last, comment = len(entries), _UNREVIEWED_COMMENT
+    last = len(entries)
+    comment = _UNREVIEWED_COMMENT
     for path in (path for path in others if path not in covered):
         if reason := suggest_export(path) if is_closed else "":
             entries.append(
@@ -630,7 +635,8 @@ def _format_entries(
         else:
             entries.append(_format_basic_entry(path))
     if len(entries) > ENTRIES_MAX:
-        omitted, retained = len(entries) - ENTRIES_MAX, [entries[last - 1]] if last > ENTRIES_MAX else []
+        omitted = len(entries) - ENTRIES_MAX
+        retained = [entries[last - 1]] if last > ENTRIES_MAX else []
         entries[ENTRIES_MAX - len(retained) :] = [
             *retained,
             f"# {omitted} more assets have no entry because the policy has reached its entry limit.\n",
@@ -641,10 +647,12 @@ def _format_entries(
 def _format_many_exports(exports: Iterable[AssetProposal], paths: Iterable[str]) -> list[str]:
     """Format entries for the exports that no export folder in `paths` covers, with one comment for each reason."""
     folders = tuple(path.removesuffix("**") for path in paths if path.endswith("**") and suggest_export(path))
-    entries, reason = list[str](), ""
+    entries = list[str]()
+    reason = ""
     for export in sorted(exports, key=lambda proposal: proposal.export_reason):
         if not export.table.asset.startswith(folders):
-            is_first, reason = export.export_reason != reason, export.export_reason
+            is_first = export.export_reason != reason
+            reason = export.export_reason
             comment = f"# Each of the following assets is probably an export ({_sanitize_comment(reason)}).\n"
             entries.append(
                 (comment if is_first else "") + _format_basic_entry(export.table.asset, "outgoing")
@@ -667,7 +675,8 @@ def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> 
     paths = [(AssetName.from_id(entry.pattern).path, entry) for entry in policy.list_entries()]
     entry_paths = {path for path, _ in paths}
     wildcard_entries = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
-    entries, added = list[str](), list[AssetProposal]()
+    entries = list[str]()
+    added = list[AssetProposal]()
     for table in tables:
         asset, proposal = escape_asset_pattern(f"*/{table.asset}"), proposals.get(table.asset)
         entry = next((entry for pattern, entry in wildcard_entries if matches_pattern(pattern, asset)), None)
@@ -736,7 +745,8 @@ def _list_folder_paths(
     """
     with_external = {folder for name in external for folder in _list_folders(name)}
     external_parents = {"".join(_list_folders(name)[-1:]) for name in external}
-    exports, others = set[str](), set[str]()
+    exports = set[str]()
+    others = set[str]()
     outermost = set[str]()
     for name in written:
         folders = _list_folders(name)

@@ -81,10 +81,8 @@ def parse_invitation_code(pasted: str) -> InvitationCode:
     Raises:
         `RequestRefusedError`: with the code `code_wrong` if the invitation code is truncated, mistyped, or unreadable.
     """
-    text, retry_hint = (
-        _normalize_pasted_code(pasted),
-        "Copy the entire code and try again. This attempt did not use up the invitation.",
-    )
+    text = _normalize_pasted_code(pasted)
+    retry_hint = "Copy the entire code and try again. This attempt did not use up the invitation."
     length_match = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
     if not text.startswith(PREFIX):
         raise RequestRefusedError(

@@ -121,7 +121,8 @@ class InvitationServer:
             (None, b"", read_card(self.home.card).addresses)
         ]
         if (inviting_coalition := self.coalitions.get(coalition)) is not None:
-            transport, service = inviting_coalition.transport, inviting_coalition.service
+            transport = inviting_coalition.transport
+            service = inviting_coalition.service
             peers = await service.call(build_peer_list, service.core, inviting_coalition.addresses())
             direct = transport.get_connected_peers().difference(
                 transport.get_relayed_peers(), service.former_peers
@@ -192,11 +193,10 @@ class InvitationServer:
         The invitation stays open for longer if the invitee has signed the draft epoch and is waiting to be admitted.
         """
         inviting_coalition = self.coalitions.get(invitation.coalition)
-        via, inviting_coalition = (
-            invitation.via if inviting_coalition else None,
-            inviting_coalition or next(iter(self.coalitions.values())),
-        )
-        clock, folder = inviting_coalition.service.core.clock, InvitationFolder.from_key(self.home, key)
+        via = invitation.via if inviting_coalition else None
+        inviting_coalition = inviting_coalition or next(iter(self.coalitions.values()))
+        clock = inviting_coalition.service.core.clock
+        folder = InvitationFolder.from_key(self.home, key)
         async with trio.open_nursery() as nursery:
             self._open_invitations[key] = via, nursery.cancel_scope
             handler = partial(self._handle_message, key, clock.now)
@@ -217,7 +217,8 @@ class InvitationServer:
 
     async def _is_pending(self, folder: InvitationFolder) -> bool:
         with suppress(ComityError, OSError):
-            invitation, offer = folder.read(Invitation), folder.read(InvitationOffer)
+            invitation = folder.read(Invitation)
+            offer = folder.read(InvitationOffer)
             request = invitation.request if invitation else None
             if request and offer and request.signature and not request.ended:
                 return await self._get_draft_status(offer, parse_card(request.newcomer.card)) is not None
@@ -246,14 +247,13 @@ class InvitationServer:
         The first card that is received uses up the invitation code.
         """
         # Check the lock first, because the command exits only after it has proposed the draft.
-        has_command, invitation, offer = (
-            folder.is_command_running,
-            folder.read(Invitation),
-            folder.read(InvitationOffer),
-        )
+        has_command = folder.is_command_running
+        invitation = folder.read(Invitation)
+        offer = folder.read(InvitationOffer)
         if invitation is None:
             return InviterResponse("withdrawn")
-        stored_request, is_open = invitation.request, has_command and now < invitation.until
+        stored_request = invitation.request
+        is_open = has_command and now < invitation.until
         if stored_request is None:
             stored_request = InviteeRequest(request.newcomer, edition=request.edition) if is_open else None
         elif (
@@ -285,7 +285,8 @@ class InvitationServer:
         offered_file = parse_coalition_file(offer.file)
         if offered_file.draft is None or offered_file.coalition is None:
             return None
-        draft, is_chosen = offered_file.draft.id, False
+        draft = offered_file.draft.id
+        is_chosen = False
         if (inviting_coalition := self.coalitions.get(offered_file.coalition.hex())) is not None:
             core = inviting_coalition.service.core
             epoch_proposals, is_chosen = await inviting_coalition.service.call(

@@ -40,9 +40,13 @@ def find_masked_tests(
     """Yield the column, message, and hint for each of a table's tests that a mask would fail."""
     for mask in (obligation for obligation in obligations if obligation.code == FIXED):
         columns = set(map(str.casefold, list_target_columns(table, rule, mask)))
-        kind, value, fix = "not_null", "NULL", 'set a value, as in mask = { email = "hidden" }'
+        kind = "not_null"
+        value = "NULL"
+        fix = 'set a value, as in mask = { email = "hidden" }'
         if "value" in mask.parameters:
-            kind, value, fix = "unique", "one value", "use `pseudonymize` instead"
+            kind = "unique"
+            value = "one value"
+            fix = "use `pseudonymize` instead"
         for test in tests:
             if (test.model, test.kind) == (table.id, kind) and test.column.casefold() in columns:
                 message = (

@@ -60,7 +60,8 @@ def list_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
 def _read_coalition_files(
     home: NodeDirectory,
 ) -> tuple[dict[NodeDirectory, CoalitionFile], dict[NodeDirectory, ConfigError]]:
-    files, errors = dict[NodeDirectory, CoalitionFile](), dict[NodeDirectory, ConfigError]()
+    files = dict[NodeDirectory, CoalitionFile]()
+    errors = dict[NodeDirectory, ConfigError]()
     for directory in home.list_coalitions_including_damaged():
         try:
             files[directory] = read_coalition_file(directory.coalition)

@@ -161,7 +161,8 @@ def _suggest_path(
     if not any(path) or path[-1] in known.get((path[:-1], (), not wildcard), ()):
         return ""
     for position, part in enumerate(path):
-        before, after = path[:position], path[position + 1 :]
+        before = path[:position]
+        after = path[position + 1 :]
         choices = {
             candidate: full_path
             for candidate in known.get((before, after, not wildcard), ())
@@ -182,8 +183,10 @@ def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None)
     epoch = epoch or file.latest_epoch_or_draft
     if epoch is None:
         return []
-    policies, members = get_epoch_policies(file, epoch), decode_epoch(epoch).members
-    names, classes = [member.id for member in members], _list_class_names(get_epoch_taxonomy(file, epoch))
+    policies = get_epoch_policies(file, epoch)
+    members = decode_epoch(epoch).members
+    names = [member.id for member in members]
+    classes = _list_class_names(get_epoch_taxonomy(file, epoch))
     for name, body in policies.items():
         others = [other for other in policies.values() if other is not body]
         findings = lint_classification(body, _collect_namespaces(members), others)
@@ -224,11 +227,9 @@ def lint_epoch_rules(file: CoalitionFile) -> list[FileWarning]:
     epoch = file.latest_epoch_or_draft
     if epoch is None:
         return []
-    policies, taxonomy, body = (
-        get_epoch_policies(file, epoch),
-        get_epoch_taxonomy(file, epoch),
-        decode_epoch(epoch),
-    )
+    policies = get_epoch_policies(file, epoch)
+    taxonomy = get_epoch_taxonomy(file, epoch)
+    body = decode_epoch(epoch)
     warnings: list[FileWarning] = []
     for name, policy in policies.items():
         names = PolicyNames.from_policy(
@@ -272,7 +273,8 @@ def _check_approval_classes(
     for index, release in enumerate(policy.releases):
         for name in release.approvals:
             if name not in classes:
-                key, message = ("releases", index, "approvals"), f"unknown authority class {name}"
+                key = ("releases", index, "approvals")
+                message = f"unknown authority class {name}"
                 yield build_key_warning(
                     document, key, "name_unpublished", message, suggest_closest_name(name, classes)
                 )

@@ -90,10 +90,12 @@ def draft_next_epoch(
             " first."
         )
     newest = file.epochs[-1]
-    before, number = decode_epoch(newest), newest.header.number + 1
+    before = decode_epoch(newest)
+    number = newest.header.number + 1
     entries = _build_member_entries(file, identity, changes)
     next_members = _compute_next_members(before, changes)
-    taxonomy, policies = changes.get("taxonomy"), changes.get("policies") or ()
+    taxonomy = changes.get("taxonomy")
+    policies = changes.get("policies") or ()
     epoch_fields: dict[str, Any] = {
         "salt": NO_SALT,
         "started": max(now, before.started),
@@ -157,7 +159,8 @@ def _compute_next_members(before: Epoch, changes: EpochChanges) -> list[str]:
         `ConfigError`: if a new member already belongs, or if the departing organization is not a member or is the last
             one.
     """
-    current, leaving = {member.id for member in before.members}, changes.get("without", "")
+    current = {member.id for member in before.members}
+    leaving = changes.get("without", "")
     joining = {card.member for card in changes.get("cards", ())}
     if duplicates := joining & current:
         raise ConfigError(f"{min(duplicates)} is already a member.")
@@ -308,7 +311,8 @@ def update_card_key(current_file: CoalitionFile, newer_file: CoalitionFile, card
     The new key can be trusted because the organization signed the newer epoch with one of its previous keys. If the key
     on the card never belonged to the organization, the card is returned unchanged, so that a later check rejects it.
     """
-    before, after = current_file.get_member_keys(card.member), newer_file.get_member_keys(card.member)
+    before = current_file.get_member_keys(card.member)
+    after = newer_file.get_member_keys(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:
         return card
     return replace(card, organization_key=next((key for key in after if key not in before), after[0]))

@@ -64,7 +64,8 @@ def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
     The record is valid for as long as the node's certificate. If `addresses` is empty, the previously published
     addresses are withdrawn.
     """
-    identity, now = core.identity.signing_identity, core.clock.now()
+    identity = core.identity.signing_identity
+    now = core.clock.now()
     certificate = core.record_set.get(identity.authority, NodeCertificate)
     if (
         certificate is None
@@ -77,7 +78,8 @@ def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
     if not addresses:
         if published is None or published.body.not_after <= now:
             return
-        addresses, until = published.body.addresses, now
+        addresses = published.body.addresses
+        until = now
     if published is None or (published.body.addresses, published.body.not_after) != (addresses, until):
         body = Address(salt=NO_SALT, addresses=addresses, not_after=until)
         # The current time serves as the record number, because even a node that was restored from a backup has not used

@@ -113,12 +113,15 @@ def compare_with_dbt(
     Raises:
         `ConfigError`: if the project's `meta.comity` declares anything other than a data class.
     """
-    policy, tables = source.policy, project.tables
-    document, entries = source.lines.document, PolicyEntryIndex(policy.list_entries(), member)
+    policy = source.policy
+    tables = project.tables
+    document = source.lines.document
+    entries = PolicyEntryIndex(policy.list_entries(), member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
     differences: list[PolicyDbtDifference] = []
     for table in tables:
-        declared, asset = _read_declared_classes(table), entries.to_asset_id(table.asset)
+        declared = _read_declared_classes(table)
+        asset = entries.to_asset_id(table.asset)
         index = entries.find_matching_entry(asset)
         if index is not None:
             governed[index].append(table)
@@ -209,9 +212,11 @@ def _find_class_differences(
     `columns` list.
     """
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
-    key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
+    key = ("assets", index, "columns")
+    listed = {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
-        dbt_class, policy_class = declared.get(column), listed.get(escape_column_name(column))
+        dbt_class = declared.get(column)
+        policy_class = listed.get(escape_column_name(column))
         label = format_model_label(table.id, column)
         if policy_class is not None:
             if dbt_class not in (None, policy_class):

@@ -61,7 +61,8 @@ class PolicyEditor:
 
     def _copy_classes_to_all_assets(self, data_class: str) -> None:
         """Add the names in `[column_classes.DATA_CLASS]` to an existing `[column_classes]` table."""
-        shared, header = self.document.values["column_classes"], "\n[column_classes]\n"
+        shared = self.document.values["column_classes"]
+        header = "\n[column_classes]\n"
         for name, columns in shared[data_class].items():
             if name not in shared:
                 self._replace_text(self.document.text.replace(header, f"{header}{name} = []\n", 1))
@@ -125,10 +126,8 @@ class PolicyEditor:
         if key in self.document.values["assets"][position]:
             self._replace_text(set_toml_value(self.document, ("assets", position, key), value))
             return
-        lines, below = (
-            self.document.text.split("\n"),
-            self.document.find_key_line(("assets", position, "data_class")) or 0,
-        )
+        lines = self.document.text.split("\n")
+        below = self.document.find_key_line(("assets", position, "data_class")) or 0
         self._replace_text("\n".join([*lines[:below], f"{key} = {value}", *lines[below:]]))
 
     def _ensure_exact_entry(self, asset: str) -> int:
@@ -136,19 +135,15 @@ class PolicyEditor:
 
         If a wildcard entry matches the asset, the new entry is inserted above it and copies its settings.
         """
-        position, exact_pattern = (
-            self._find_entry_index(asset),
-            quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}"),
-        )
+        position = self._find_entry_index(asset)
+        exact_pattern = quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}")
         if position is None:
             self._replace_text(
                 f'{self.document.text.rstrip()}\n\n[[assets]]\npattern = {exact_pattern}\ndata_class = "internal"\n'
             )
             return len(self.document.values["assets"]) - 1
-        lines, first = (
-            self.document.text.split("\n"),
-            (self.document.find_key_line(("assets", position)) or 1) - 1,
-        )
+        lines = self.document.text.split("\n")
+        first = (self.document.find_key_line(("assets", position)) or 1) - 1
         if not lines[first].lstrip().startswith("[["):
             raise ConfigError(
                 f"Can't edit {self.document.source} automatically. Give each asset entry its own [[assets]]"

@@ -65,7 +65,8 @@ def require_known_classes(
         `ConfigError`: if the file assigns a class that no rule or other setting refers to, or a class that looks like a
             misspelling of another.
     """
-    policies, active = (source.policy, *others), list(active_policies)
+    policies = (source.policy, *others)
+    active = list(active_policies)
     entries = [entry for policy in active for entry in policy.list_entries()]
     data_classes = {entry.data_class for entry in entries}
     column_classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
@@ -92,7 +93,8 @@ def _list_sealed_and_released_classes(policy: Policy) -> list[str]:
 
 
 def _require_referenced_classes(source: PolicySource, classes: ClassUses, published: Collection[str]) -> None:
-    uses, referenced = [*classes.selected, *classes.assigned], classes.ruled
+    uses = [*classes.selected, *classes.assigned]
+    referenced = classes.ruled
     counts = Counter(name.partition("/")[0] for _, name in uses)
     for key, name in (use for use in uses if use[1] not in referenced):
         parent_classes = {known for known in referenced if is_class_within(name, known)}
@@ -113,7 +115,8 @@ def require_effective_settings(
     Raises:
         `ConfigError`: if a setting would have no effect.
     """
-    document, entries = source.lines.document, source.policy.list_entries()
+    document = source.lines.document
+    entries = source.policy.list_entries()
     classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
 
     @cache
@@ -141,7 +144,8 @@ def _find_shadowing_entry(entries: Sequence[AssetRule], position: int) -> AssetR
 
 def _require_unshadowed_entries(source: PolicySource) -> None:
     """Reject a policy entry that is shadowed by an earlier entry with a different data class or allowlist."""
-    entries, document = source.policy.assets, source.lines.document
+    entries = source.policy.assets
+    document = source.lines.document
     for position, entry in enumerate(entries):
         first = _find_shadowing_entry(entries, position)
         if first is None:
@@ -175,10 +179,8 @@ def _require_column_not_dropped(
     entry = entries[setting.position]
     if entry.export is not None:
         return
-    dropped, listed = (
-        get_dropped_classes(setting.position),
-        {column.name.casefold() for column in entry.columns},
-    )
+    dropped = get_dropped_classes(setting.position)
+    listed = {column.name.casefold() for column in entry.columns}
     columns_in_class = (
         c.name for other in entries for c in other.list_column_classes() if c.column_class in setting.classes
     )
@@ -194,7 +196,8 @@ def _require_column_not_dropped(
             is_dropped = any(_is_column_dropped(asset, name) for asset in assets)
             cause = f"inherits {origins[0] if origins else 'a class from an input or its definition'}"
         else:
-            is_dropped, cause = bool(origins), f"may inherit {''.join(origins[:1])}"
+            is_dropped = bool(origins)
+            cause = f"may inherit {''.join(origins[:1])}"
         if is_dropped and (origins or name in setting.columns):
             allowed_columns = dict.fromkeys(
                 column for asset in assets for column in asset.permitted.filter_allowed_columns(asset.written)

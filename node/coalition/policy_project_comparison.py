@@ -59,7 +59,9 @@ class ProjectComparison:
     def __init__(
         self, source: PolicySource, tables: Sequence[ProjectAsset], external: Collection[str], member: str
     ) -> None:
-        self._policy, self._document, self._member = source.policy, source.lines.document, member
+        self._policy = source.policy
+        self._document = source.lines.document
+        self._member = member
         self._source = source
         self._tables = {table.asset: table for table in tables}
         self.ids = {name: f"{member}/{escape_asset_name(name)}" for name in (*self._tables, *external)}
@@ -130,10 +132,8 @@ class ProjectComparison:
 
     def _find_stale_entries(self) -> Iterator[FileWarning]:
         for position in filter(self._is_protective_entry, self._stale_entries):
-            entry, hint = (
-                self._stale_entries[position],
-                "update the pattern, or remove the entry if the asset was deleted",
-            )
+            entry = self._stale_entries[position]
+            hint = "update the pattern, or remove the entry if the asset was deleted"
             if renamed := self._likely_renames.get(position):
                 hint = f"likely renamed to {renamed}; {hint}"
             message = (
@@ -174,9 +174,11 @@ class ProjectComparison:
 
         The score is 0 if there is no evidence of a rename.
         """
-        table, old = self._tables[name], AssetName.from_id(entry.pattern).unescaped_path
+        table = self._tables[name]
+        old = AssetName.from_id(entry.pattern).unescaped_path
         # A shared folder is not evidence of a rename, so only the last segments are compared.
-        old_leaf, new_leaf = old.rpartition("/")[2], name.rpartition("/")[2]
+        old_leaf = old.rpartition("/")[2]
+        new_leaf = name.rpartition("/")[2]
         similarity = SequenceMatcher(None, old_leaf, new_leaf).ratio()
         allowlist = entry.export.columns if entry.export else ()
         has_columns = bool(allowlist) and len(
@@ -236,7 +238,8 @@ class ProjectComparison:
         If the asset's columns are unknown, it is assumed to have the columns of its inputs.
         """
         # Use an explicit stack, because a chain of assets can be longer than Python's recursion limit.
-        stack, entered = [asset], set[str]()
+        stack = [asset]
+        entered = set[str]()
         while stack:
             table = self._tables[stack[-1]]
             if table.asset in self._personal_columns:
@@ -267,7 +270,8 @@ class ProjectComparison:
 
         An export stores only the personal columns that are listed in `keep_personal`.
         """
-        entry, names = self._entries.get(asset), self._personal_columns.get(asset, set())
+        entry = self._entries.get(asset)
+        names = self._personal_columns.get(asset, set())
         return filter_listed_columns(names, entry.export.personal) if entry and entry.export else names
 
     # Undecided columns
@@ -278,10 +282,8 @@ class ProjectComparison:
             entry = self._entries[name]
             if entry is None or entry.export is None or entry.export.any_column:
                 continue
-            export_settings, personal = (
-                get_export_settings(entry.export),
-                set(map(fold_case, self._trace_personal_columns(name))),
-            )
+            export_settings = get_export_settings(entry.export)
+            personal = set(map(fold_case, self._trace_personal_columns(name)))
             undecided: list[str] = []
             for column in table.columns or [column for column in table.selected if column != "*"]:
                 encoded_name = escape_column_name(column)

@@ -134,7 +134,8 @@ class AssetProtections:
     @classmethod
     def from_rules(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> AssetProtections:
         """Compute the effects of Cedar `rules` on an asset whose columns may have any of the given `classes`."""
-        protections, classes = cls(entry), sorted(classes)
+        protections = cls(entry)
+        classes = sorted(classes)
         premises = {action: RequestAssumptions(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
         for parsed_rule, patterns in _parse_forbid_rules(rules):
@@ -150,7 +151,8 @@ class AssetProtections:
             "name": TextDomain("asset", only=frozenset([asset])),
             "column_class": TextDomain("column class"),
         }
-        state, effects = {**premises.initial_states[1], **known}, parsed_rule.rule.effects
+        state = {**premises.initial_states[1], **known}
+        effects = parsed_rule.rule.effects
         if not is_satisfiable_in_state(state, premises, parsed_rule.policy):
             return
         for name in (*classes, "") if premises.action == "include" else ("",):
@@ -171,7 +173,8 @@ class AssetProtections:
     def is_dropped(self, name: str) -> bool:
         export = self.entry.export
         if export is not None and not name.startswith(WILDCARD):
-            export_settings, classes = get_export_settings(export), get_column_classes(self.entry, name)
+            export_settings = get_export_settings(export)
+            classes = get_column_classes(self.entry, name)
             if not export_settings.is_allowlisted(name):
                 return True
             if export_settings.allows_classified_column(name, classes):
@@ -225,7 +228,8 @@ class AssetProtections:
         `other` contains the asset's protections under that policy. The export protections are the allowlist, the checks
         for personal columns, and the PII scan of values.
         """
-        export, weaker = self.entry.export, other.entry.export
+        export = self.entry.export
+        weaker = other.entry.export
         if export is None:
             return
         if self._allowlist is not None and other._allowlist is None:
@@ -361,10 +365,12 @@ def _is_at_least_as_strict(obligation: Obligation, required: Obligation) -> bool
     """Compare two obligations. Comity can't interpret the parameters of a custom obligation, so those must be equal."""
     if obligation.code != required.code:
         return False
-    parameters, needed = dict(obligation.parameters), dict(required.parameters)
+    parameters = dict(obligation.parameters)
+    needed = dict(required.parameters)
     satisfied: list[str] = []
     if name := _THRESHOLDS.get(required.code):
-        minimum, before = parameters.get(name), needed.get(name)
+        minimum = parameters.get(name)
+        before = needed.get(name)
         if isinstance(minimum, int) and isinstance(before, int) and minimum >= before:
             satisfied.append(name)
     if required.code == MIN_GROUP_ROWS and "distinct" not in needed:
@@ -387,7 +393,8 @@ class PolicyComparison:
     """
 
     def __init__(self, before: Policy, after: Policy) -> None:
-        self.before, self.after = before, after
+        self.before = before
+        self.after = after
         entries = (*before.list_entries(), *after.list_entries())
         self.classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
         self.classes.update(
@@ -403,7 +410,8 @@ class PolicyComparison:
 
     def _find_first_allowlist(self, asset: str) -> tuple[str, ...]:
         """Return the new allowlist of an export that was waiting for its first one, or else an empty tuple."""
-        old, new = self.before.find_entry(asset), self.after.find_entry(asset)
+        old = self.before.find_entry(asset)
+        new = self.after.find_entry(asset)
         if not (old and old.export and new and new.export) or is_retired(old):
             return ()
         return (
@@ -494,7 +502,8 @@ class PolicyComparison:
 
     def _diff_protections(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
         renamed = renamed or asset
-        entry, counterpart = policy.find_entry(asset), other.find_entry(renamed)
+        entry = policy.find_entry(asset)
+        counterpart = other.find_entry(renamed)
         if entry is None:
             return []
         phrases = [GOVERN_PHRASE] if counterpart is None else []

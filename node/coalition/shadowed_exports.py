@@ -34,7 +34,8 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
         assets: the IDs of known assets. The warning lists those that are shadowed, in addition to the earlier entry's
             pattern.
     """
-    policy, earlier = source.policy, list[str]()
+    policy = source.policy
+    earlier = list[str]()
     for position, entry in enumerate(policy.assets):
         if not is_export_entry(entry):
             is_covered = any(

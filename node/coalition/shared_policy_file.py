@@ -102,7 +102,8 @@ def compiles_to_policy(source: PolicySource, policy: Policy) -> bool:
 def _with_sorted_lists(entry: AssetRule) -> AssetRule:
     if entry.export is None:
         return entry
-    columns, withheld = tuple(sorted(entry.export.columns)), tuple(sorted(entry.export.withheld))
+    columns = tuple(sorted(entry.export.columns))
+    withheld = tuple(sorted(entry.export.withheld))
     return replace(entry, export=replace(entry.export, columns=columns, withheld=withheld))
 
 

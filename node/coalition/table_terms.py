@@ -75,7 +75,8 @@ def parse_pooled_tables(document: TomlDocument, entries: Sequence[TableEntry]) -
 
 
 def _parse_table_terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerms:
-    columns, original_names = dict[str, Column](), dict[str, str]()
+    columns = dict[str, Column]()
+    original_names = dict[str, str]()
     for role, name in (*product(["keys"], entry.keys), *product(["measures"], entry.measures)):
         try:
             if name.casefold() == (entry.person or "").casefold():
@@ -246,7 +247,8 @@ def lint_pooled_tables(
     """
     released = [[release.data_class for release in other.releases] for other in policies if other.releases]
     for index, terms in enumerate(policy.tables):
-        key, approval = ("tables", index), terms.approval
+        key = ("tables", index)
+        approval = terms.approval
         for name in (name for name in terms.askers if members and name not in members):
             yield ClassificationWarning(
                 (*key, "askers"),

@@ -36,7 +36,8 @@ class AssetTypoDetector:
 
     def iter_warnings(self, asset: str) -> Iterator[str]:
         for typed, intended in self._iter_corrections(asset):
-            matched_entry, entry = self._policy.find_entry(asset), self._policy.find_entry(intended)
+            matched_entry = self._policy.find_entry(asset)
+            entry = self._policy.find_entry(intended)
             if entry is None or entry is matched_entry:
                 continue
             if matched_entry is not None and typed in split_asset_name(matched_entry.pattern):
@@ -75,7 +76,8 @@ def is_one_edit_apart(one: str, other: str) -> bool:
 
 def is_name_mistyped(name: str, other: str) -> bool:
     """Check whether `name` differs from `other` by a single typo rather than on purpose."""
-    typed, intended = _normalize_name(name), _normalize_name(other)
+    typed = _normalize_name(name)
+    intended = _normalize_name(other)
     return (
         name != other
         and (typed == intended or is_one_edit_apart(typed, intended))
@@ -99,7 +101,8 @@ def _is_mistyped(name: str, other: str) -> bool:
     The caller has already found that the names become equal if at most one letter is deleted from each. Differences in
     numbers or in short suffixes such as `_a` are treated as intentional.
     """
-    typed, intended = _normalize_name(name), _normalize_name(other)
+    typed = _normalize_name(name)
+    intended = _normalize_name(other)
     if typed == intended:
         return re.findall(r"\d+", name) == re.findall(r"\d+", other)
     if len(intended) < _LETTERS_MIN:

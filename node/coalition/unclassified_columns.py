@@ -125,7 +125,8 @@ def find_dbt_classification_gaps(
     Raises:
         `ConfigError`: if the models have a dependency cycle, or a column's `meta.comity` doesn't specify a class.
     """
-    entries, by_id = PolicyEntryIndex(policy.list_entries(), member), {table.id: table for table in tables}
+    entries = PolicyEntryIndex(policy.list_entries(), member)
+    by_id = {table.id: table for table in tables}
     try:
         order = list(TopologicalSorter({table.id: table.parents for table in tables}).static_order())
     except CycleError as exc:
@@ -135,7 +136,8 @@ def find_dbt_classification_gaps(
     classified: dict[str, set[bytes]] = {}
     policy_classified = index_classified_columns(policy.list_entries())
     for table in (by_id[table_id] for table_id in order):
-        asset, traced = entries.to_asset_id(table.asset), table.load_columns()
+        asset = entries.to_asset_id(table.asset)
+        traced = table.load_columns()
         index = entries.find_matching_entry(asset)
         listed = entries.rules[index].columns if index is not None else ()
         entry_classes = entries.rules[index].column_classes if index is not None else ()

@@ -38,7 +38,8 @@ async def _fetch_sql_statement(service: CoalitionService, intent: bytes) -> SqlS
     intent_record = await service.call(lambda: core.record_set.get(intent, Intent))
     if intent_record is None or intent_record.body.run.orchestrator != ORCHESTRATOR:
         return None
-    digest, requests = intent_record.body.code.digest, core.coalitions.agent_requests
+    digest = intent_record.body.code.digest
+    requests = core.coalitions.agent_requests
     if intent_record.member == core.identity.member:
         if requests is None:
             return None

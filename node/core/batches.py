@@ -47,7 +47,8 @@ def split_into_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
     for record in records:
         if batch and size + len(record) > FRAME_RECORDS_BYTES_MAX:
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(record)
         size += len(record) + 8
     if batch:

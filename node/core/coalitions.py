@@ -272,7 +272,8 @@ class CoreRegistry(Generic[C]):
 
         The removal is confirmed once this organization marks the coalition as left on its own node.
         """
-        member, epochs = core.identity.member, list(core.record_set.epochs.values())
+        member = core.identity.member
+        epochs = list(core.record_set.epochs.values())
         if self.get_membership_status(core) != "left" or core.has_left():
             return False
         following_epochs = [later for before, later in pairwise(epochs) if member in before.members]

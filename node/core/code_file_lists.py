@@ -51,7 +51,8 @@ def store_file_lists(core: BaseCore, sources: SourceManifest, assets: Mapping[st
         sources: the manifest of source files that was sent with a request to the node. It contains the lists.
         assets: the assets whose lists to store. Maps each asset's name in the manifest to its full ID.
     """
-    store, digests = core.store, sources.compute_digests(assets)
+    store = core.store
+    digests = sources.compute_digests(assets)
     new = [
         name for name, source in digests.items() if store.find(AssetSourceRow, assets[name], source) is None
     ]

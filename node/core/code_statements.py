@@ -69,7 +69,8 @@ def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: 
 
     Withdrawn statements are not sent, because a member may not have received the withdrawal yet.
     """
-    record_set, now = core.record_set, core.clock.now()
+    record_set = core.record_set
+    now = core.clock.now()
     usable = {
         record.id: record.record
         for record in records

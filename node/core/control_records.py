@@ -47,7 +47,8 @@ def iter_control_records(store: Store, claim: ControlClaim) -> Iterator[tuple[in
     after = 0
     while page := store.list_rows_by_subject(compute_control_subject(claim), after):
         for record in page:
-            header, body = record.read_header(), record.read_body(Observation)
+            header = record.read_header()
+            body = record.read_body(Observation)
             if header and header.key in store.node_keys and body and body.claim == claim:
                 yield record.row_number, header.at, body
         after = page[-1].row_number

@@ -294,7 +294,8 @@ class CoalitionCore(BaseCore):
     def switch_to_latest_certificate(self) -> None:
         """Start signing under the newest valid certificate for this node's key, so that a renewal needs no restart."""
         self._has_new_certificate = False
-        identity, record_set = self.identity, self.record_set
+        identity = self.identity
+        record_set = self.record_set
         valid = (
             r
             for r in list_valid_certificates(record_set, self.clock.now())
@@ -340,7 +341,8 @@ class CoalitionCore(BaseCore):
             self.switch_to_latest_certificate()
         if not self.is_disk_reverted:
             self._publish_pending_records()
-        outgoing, self.outbox = self.outbox, []
+        outgoing = self.outbox
+        self.outbox = []
         return outgoing
 
     def _publish_pending_records(self) -> None:
@@ -353,7 +355,8 @@ class CoalitionCore(BaseCore):
           being stored in batches, the acknowledgment is delayed until after the last batch.
         - Records about invalidated versions. Each call publishes only a few of these.
         """
-        signing_identity, now = self.identity.signing_identity, self.clock.now()
+        signing_identity = self.identity.signing_identity
+        now = self.clock.now()
         pending = (
             *_sign_contradiction_proofs(self.record_set, signing_identity, now),
             *(
@@ -695,7 +698,8 @@ class CoalitionCore(BaseCore):
 
     def _store_intent_status(self, intent: bytes, status: str) -> None:
         """Store an intent's status, so that it remains available after the intent is evicted from memory."""
-        row, tracked = self.store.get_intent(intent), self.requester.peek(intent)
+        row = self.store.get_intent(intent)
+        tracked = self.requester.peek(intent)
         if row is None or row.status == status:
             return
         if self._status_counts is not None:
@@ -731,7 +735,8 @@ class CoalitionCore(BaseCore):
         self.waiting_at_startup = frozenset(row.intent for row in waiting_rows)
         count = 0
         for past in load_undecided_intents(self.store, self.record_set, self.identity.signing_identity):
-            offered, vote_requests = tuple(record.record for record in past.offered), past.vote_requests
+            offered = tuple(record.record for record in past.offered)
+            vote_requests = past.vote_requests
             last = max(vote_requests, default=0)
             self.dispatch_requester_event(
                 IntentFiled(past.intent.record, offered, last, len(vote_requests), past.state.together)
@@ -802,7 +807,8 @@ def _sign_contradiction_proofs(
     """
     proofs: list[SignedRecord] = []
     for contradiction in prove_contradictions(record_set, signing_identity, now):
-        one, other = contradiction.first.id.hex(), contradiction.second.id.hex()
+        one = contradiction.first.id.hex()
+        other = contradiction.second.id.hex()
         if contradiction.proof is None:
             log.error("contradicts_itself", accused=contradiction.first.member, one=one, other=other)
         else:

@@ -100,10 +100,8 @@ def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) ->
         `DecodeError`: if the request is malformed.
     """
     # Most notes are identical to this node's, and need no verification.
-    certificates, notes = (
-        list_node_certificates(core),
-        sorted(set(frame.seen).difference(list_cosigned_notes(core))),
-    )
+    certificates = list_node_certificates(core)
+    notes = sorted(set(frame.seen).difference(list_cosigned_notes(core)))
     others = filter(None, (verify_checkpoint(note, certificates) for note in notes))
     _publish_log_fork_proofs(
         core,
@@ -146,11 +144,9 @@ def _cosign_checkpoint(
     new = verify_checkpoint(request.note, list_valid_node_certificates(core, peer))
     if new is None or core.is_disk_reverted:
         return b""
-    previous, now, signer = (
-        _find_last_cosigned_checkpoint(core, new, certificates),
-        core.clock.now(),
-        core.identity.signing_identity.signer,
-    )
+    previous = _find_last_cosigned_checkpoint(core, new, certificates)
+    now = core.clock.now()
+    signer = core.identity.signing_identity.signer
     if previous is None and len(core.store.find_all(CosignedCheckpointRow, peer)) >= LOGS_MAX:
         return b""
     if not can_cosign(previous.checkpoint if previous is not None else None, request, new.checkpoint):

@@ -34,15 +34,20 @@ _DEPENDENT_KINDS: Final = frozenset(name for name, kind in KINDS.items() if kind
 
 async def run_evidence_fetching(service: CoalitionService) -> None:
     """Fetch the missing dependencies of new records, and of all records when a departure is proposed."""
-    core, incomplete = service.core, deque[int](maxlen=RECHECKED_ROWS_MAX)
+    core = service.core
+    incomplete = deque[int](maxlen=RECHECKED_ROWS_MAX)
     checked = max(0, await service.call(core.store.get_last_row_number) - RECHECKED_ROWS_MAX)
-    nodes, departures, retry_at = service.get_connected_nodes(), set[bytes](), 0.0
+    nodes = service.get_connected_nodes()
+    departures = set[bytes]()
+    retry_at = 0.0
     while True:
         await trio.sleep(PULL_EVERY_S)
         if core.is_sole_member:
             continue
-        earlier_departures, departures = departures, await service.call(_find_departure_drafts, core)
-        earlier_nodes, nodes = nodes, service.get_connected_nodes()
+        earlier_departures = departures
+        departures = await service.call(_find_departure_drafts, core)
+        earlier_nodes = nodes
+        nodes = service.get_connected_nodes()
         if departures - earlier_departures:
             checked = 0
             incomplete.clear()

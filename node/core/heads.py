@@ -126,7 +126,8 @@ def find_readable_head(core: BaseCore, head: Head) -> Head | None:
     The result can be older than `head` if a partner approves each version before sharing it. Returns `None` if that
     partner has not yet approved any version for this organization.
     """
-    record_set, member = core.record_set, core.identity.member
+    record_set = core.record_set
+    member = core.identity.member
     is_copy = record_set.epoch.find_asset_writer(head.asset) != member
     version = record_set.get(head.actuation, MaterializationRecord) if is_copy else None
     if version is None:
@@ -231,10 +232,12 @@ def _can_be_head(
         return False
     if record_set.epoch.find_asset_writer(body.asset) != record.member:
         return False
-    permit, intent = record_set.get(body.permit, Permit), record_set.get(body.intent, Intent)
+    permit = record_set.get(body.permit, Permit)
+    intent = record_set.get(body.intent, Intent)
     if permit is None or intent is None:
         return False
-    permit_body, intent_body = permit.body, intent.body
+    permit_body = permit.body
+    intent_body = intent.body
     return (
         permit.member == intent.member == record.member
         and permit_body.intent == intent.id

@@ -12,7 +12,8 @@ from comity.protocol.bodies.governance import PublicKey
 
 class _GuardedKey:
     def __init__(self, key: Signer, check: Callable[[], None]) -> None:
-        self._key, self._check = key, check
+        self._key = key
+        self._check = check
         self.public_key: PublicKey = key.public_key
         self.key_id: bytes = key.key_id
 

@@ -77,7 +77,8 @@ class IntentState:
 
 def decode_intent_state(state: bytes) -> IntentState:
     """Decode an `IntentState` from the bytes in an intent's database row."""
-    ticket, rest = state[:DIGEST_BYTES], state[DIGEST_BYTES:]
+    ticket = state[:DIGEST_BYTES]
+    rest = state[DIGEST_BYTES:]
     if not rest:
         return IntentState(ticket)
     stored = msgspec.json.decode(rest, type=list[Any] | dict[str, Any])

@@ -55,11 +55,14 @@ def build_invalidation_records(
     Nothing is signed until the node has the current taxonomy and policies, which it needs in order to evaluate a report
     that a version is incorrect.
     """
-    to_recheck, record_set, store = core.versions_to_recheck, core.record_set, core.store
+    to_recheck = core.versions_to_recheck
+    record_set = core.record_set
+    store = core.store
     if not to_recheck or record_set.get_governance() is None:
         return []
     records: list[SignedRecord] = []
-    identity, now = core.identity.signing_identity, core.clock.now()
+    identity = core.identity.signing_identity
+    now = core.clock.now()
     invalidated, derived = to_recheck.pop_batch(record_set, store)
     for version in invalidated:
         heads = list_effective_heads(core, version.body.asset, version.body.partition, version.header.realm)
@@ -111,7 +114,8 @@ def _iter_origin_validity(
     A table's previous version can also act as an input, because the new version may retain its rows. In that case, the
     previous version is yielded too if it is out of date.
     """
-    now, others = core.clock.now(), core.coalitions.list_other_cores(core)
+    now = core.clock.now()
+    others = core.coalitions.list_other_cores(core)
     if (before := find_retained_rows_source(core, version)) is not None and is_version_out_of_date(
         core.record_set, before, now
     ):
@@ -145,7 +149,8 @@ def propagate_invalidation(core: BaseCore, version: VerifiedRecord[Materializati
     The version itself may also be recorded in those coalitions. If it failed verification in this coalition, a failure
     report is published in each of them too.
     """
-    slot, now = get_version_slot(version), core.clock.now()
+    slot = get_version_slot(version)
+    now = core.clock.now()
     if (
         slot is None
         or not core.coalitions.has_multiple
@@ -188,7 +193,8 @@ def sign_out_of_date_report(core: BaseCore, version: VerifiedRecord[Materializat
 def _sign_failed_verification(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord], check: Cause
 ) -> SignedRecord:
-    body, realm = Verification(salt=NO_SALT, checks=(check,)), version.header.realm
+    body = Verification(salt=NO_SALT, checks=(check,))
+    realm = version.header.realm
     return core.identity.signing_identity.create_record(
         "verification", body, core.clock.now(), subject=(version.id,), outcome="failed", realm=realm
     )
@@ -227,7 +233,8 @@ def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[Materializa
             )
             active_failures = _exclude_withdrawn_reports(core, failed)
             if active_failures and len(known) < len(failed) and not _exclude_withdrawn_reports(other, known):
-                body, now = msgspec.structs.replace(active_failures[0].body, salt=NO_SALT), core.clock.now()
+                body = msgspec.structs.replace(active_failures[0].body, salt=NO_SALT)
+                now = core.clock.now()
                 report = other.identity.signing_identity.create_record(
                     "observation",
                     body,

@@ -47,7 +47,8 @@ def determine_loss_start_time(core: CoalitionCore) -> int:
     Records can be lost through a restore from backup or a power failure. Call this function before the node writes any
     new records.
     """
-    store, coalition = core.store, core.coalition
+    store = core.store
+    coalition = core.coalition
     loss = store.find(RecordLossRow, coalition)
     if loss is None or loss.incarnation != store.incarnation:
         # An earlier release didn't record the incarnation, and may have written records since the store was copied.
@@ -75,7 +76,8 @@ def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor 
     # After a disk is reverted, the recovered records belong in the log of the node's next key.
     if not core.node_versions.get(peer) or core.is_disk_reverted:
         return None
-    incarnation, since = core.store.incarnation, determine_loss_start_time(core)
+    incarnation = core.store.incarnation
+    since = determine_loss_start_time(core)
     progress = core.store.find(RecoveryProgressRow, core.coalition, peer)
     if progress is None or progress.incarnation != incarnation:
         return HistoryCursor(since=since, at=core.clock.now() + MARGIN_S)

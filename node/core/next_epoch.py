@@ -101,7 +101,8 @@ class EpochChooser:
 
     def advance_ballots(self, voter: Voter, accept_epoch: Callable[[SignedRecord], object]) -> None:
         """Publish any votes on the next epoch that this node is due to cast, and accept the epoch once it is chosen."""
-        core, now = self._core, self._core.clock.now()
+        core = self._core
+        now = self._core.clock.now()
         while True:
             chosen = self._machine.find_chosen_epoch()
             if chosen is not None:
@@ -145,7 +146,8 @@ class EpochChooser:
           this timeout, the node could never vote to remove an unresponsive member.
         """
         core = self._core
-        epoch, copied = core.record_set.epoch, core.store.copied_at
+        epoch = core.record_set.epoch
+        copied = core.store.copied_at
         if not copied or epoch.body.started > copied + VOTE_REQUEST_AHEAD_S:
             return True
         recalled = core.store.find(BallotRecoveryRow, core.coalition)

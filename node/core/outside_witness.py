@@ -60,7 +60,9 @@ class OutsideWitness:
     def __init__(self, core: CoalitionCore, key: str, url: str, monitor: str) -> None:
         # Some witness lists give the key the type of a log key, but cosignatures use their own key type.
         self._key = replace(parse_verifier(key), type=COSIGNATURE_KEY_TYPE)
-        self._core, self._url, self._monitor = core, url, monitor or url
+        self._core = core
+        self._url = url
+        self._monitor = monitor or url
         self._threads = trio.CapacityLimiter(THREADS_MAX)
         self._is_first_request = True
         self.name = self._key.name
@@ -71,7 +73,8 @@ class OutsideWitness:
         request: AddCheckpointRequest | None,
         old_root: bytes,  # noqa: ARG002
     ) -> WitnessReply | str:
-        reply, deadline = WitnessReply(), trio.current_time() + TIMEOUT_S
+        reply = WitnessReply()
+        deadline = trio.current_time() + TIMEOUT_S
         if request is not None:
             response = await self._call_endpoint(self._url, "add-checkpoint", request.to_bytes(), deadline)
             if isinstance(response, str):
@@ -115,7 +118,8 @@ class OutsideWitness:
         self, prefix: str, path: str, body: bytes | None, deadline: float
     ) -> tuple[int, bytes] | str:
         """Call one of the witness's HTTP endpoints, and return the status and body, or an error message."""
-        url, sockets = urlsplit(prefix), list[socket.socket | None]()
+        url = urlsplit(prefix)
+        sockets = list[socket.socket | None]()
         try:
             route = build_http_route(url._replace(path=f"{url.path.rstrip('/')}/{path}"), TIMEOUT_S)
         except ConfigError as exc:
@@ -139,7 +143,8 @@ def _send_http_request(
     caller can close the socket from another thread. Closing the HTTP connection object would not be enough, because
     that object drops its reference to the socket while the final response is being read.
     """
-    connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
+    connection = route.connection
+    headers = {"User-Agent": f"comity/{__version__}", **route.headers}
     try:
         connection.connect()
         sockets.append(connection.sock)

@@ -84,11 +84,11 @@ class NodeLog:
     """
 
     def __init__(self, identity: NodeIdentity, store: Store, clock: Clock) -> None:
-        self._identity, self._store, self._clock = identity, store, clock
-        self._signing_identity, self._coalition = (
-            identity.signing_identity,
-            identity.signing_identity.coalition or b"",
-        )
+        self._identity = identity
+        self._store = store
+        self._clock = clock
+        self._signing_identity = identity.signing_identity
+        self._coalition = identity.signing_identity.coalition or b""
         self.logs = store.find_all(LogRow, self._coalition)
         self.problems: dict[str, str] = {}
         self.witnesses: Callable[[], dict[str, str]] = dict
@@ -156,7 +156,9 @@ class NodeLog:
                 [stored.note] if (stored := self.get_latest_checkpoint()) is not None else [], certificates
             )
             return
-        store, now, identity = self._store, self._clock.now(), self._signing_identity
+        store = self._store
+        now = self._clock.now()
+        identity = self._signing_identity
         if len(list_control_records(store, "log_begins")) > len(self.logs):
             raise StoreError(
                 "The store was modified and is missing a log that this node started. Restore the node from"
@@ -209,19 +211,18 @@ class NodeLog:
         """
         if not self.origin or self.is_disk_reverted:
             return False
-        before, size, moment, now = (
-            self.get_latest_checkpoint(),
-            self.size,
-            self._clock.monotonic(),
-            self._clock.now(),
-        )
+        before = self.get_latest_checkpoint()
+        size = self.size
+        moment = self._clock.monotonic()
+        now = self._clock.now()
         if before is not None and before.size >= size:
             self._up_to_date_at = now
             return False
         if not at_once and self._signed_at is not None and moment < self._signed_at + SIGN_EVERY_S:
             return False
         with self._store.open_batch(durable=True):
-            signer, root = self._signing_identity.signer, self._get_merkle_tree().compute_root(0, size)
+            signer = self._signing_identity.signer
+            root = self._get_merkle_tree().compute_root(0, size)
             self._signed_at = moment
             if not root:
                 log.error("log_damaged", log=self.origin)
@@ -252,10 +253,8 @@ class NodeLog:
 
     def needs_cosignature(self, witness: str) -> bool:
         """Check whether `witness` has yet to cosign the latest checkpoint."""
-        newest, cosigned = (
-            self.get_latest_checkpoint(),
-            self._store.find(WitnessCosignatureRow, self.origin, witness),
-        )
+        newest = self.get_latest_checkpoint()
+        cosigned = self._store.find(WitnessCosignatureRow, self.origin, witness)
         return newest is not None and (cosigned is None or cosigned.size != newest.size)
 
     def build_cosign_request(self, witness: str) -> tuple[AddCheckpointRequest, bytes] | None:
@@ -264,14 +263,13 @@ class NodeLog:
         Returns the request and the log's root hash at the size that the witness last saw, or `None` if the store lacks
         any of the required data.
         """
-        newest, cosigned = (
-            self.get_latest_checkpoint(),
-            self._store.find(WitnessCosignatureRow, self.origin, witness),
-        )
+        newest = self.get_latest_checkpoint()
+        cosigned = self._store.find(WitnessCosignatureRow, self.origin, witness)
         if newest is None or (note := _try_parse_note(newest.note)) is None:
             return None
         old = self._witness_sizes.get(witness, cosigned.size if cosigned is not None else 0)
-        old, hash_of = old if 0 <= old <= newest.size else 0, self._get_merkle_tree().compute_root
+        old = old if 0 <= old <= newest.size else 0
+        hash_of = self._get_merkle_tree().compute_root
         proof = tuple(build_consistency_proof(old, newest.size, hash_of))
         request = AddCheckpointRequest(old, proof, SignedNote(note.text, note.lines[:1]).to_bytes())
         return (request, hash_of(0, old)) if all(proof) else None
@@ -314,7 +312,8 @@ class NodeLog:
 
     def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: WitnessReply) -> str:
         """Verify and store a witness's cosignature. Return an error message if it is invalid, or an empty string."""
-        full_note, size = _try_parse_note(sent.note.to_bytes() + reply.lines), sent.checkpoint.size
+        full_note = _try_parse_note(sent.note.to_bytes() + reply.lines)
+        size = sent.checkpoint.size
         # Reuse the sent text, because an empty line in the response would make part of the signatures parse as the
         # note's text.
         note = SignedNote(sent.note.text, full_note.lines if full_note is not None else ())
@@ -354,14 +353,13 @@ class NodeLog:
         """
         signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]
-        keys, current_key = (
-            [certificate.key for certificate in certificates],
-            self._signing_identity.signer.public_key,
-        )
+        keys = [certificate.key for certificate in certificates]
+        current_key = self._signing_identity.signer.public_key
         for signed_note in own:
             if not self.origin or self.is_disk_reverted or self._is_consistent_with(signed_note.checkpoint):
                 continue
-            origin, key = signed_note.checkpoint.origin, signed_note.certificate.key
+            origin = signed_note.checkpoint.origin
+            key = signed_note.certificate.key
             is_earlier_log = (
                 origin < self.origin if key == current_key else current_key in keys[keys.index(key) :]
             )
@@ -397,7 +395,8 @@ class NodeLog:
         )
 
     def _report_lost_records(self, checkpoint: Checkpoint) -> None:
-        origin, size = checkpoint.origin, checkpoint.size
+        origin = checkpoint.origin
+        size = checkpoint.size
         reported_losses = (
             control.parameters for control in list_control_records(self._store, "records_lost")
         )

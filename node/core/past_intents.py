@@ -133,7 +133,8 @@ def load_finished_intent(
 
 def _load_valid_votes(tracked: TrackedIntent, store: Store, record_set: RecordSet) -> dict[str, VoteRecord]:
     """Load the valid votes on an intent's last vote request, keyed by member."""
-    vote_request, intent = tracked.ask, tracked.intent
+    vote_request = tracked.ask
+    intent = tracked.intent
     epoch = record_set.epochs.get(vote_request.body.epochs[0].epoch) if vote_request is not None else None
     if vote_request is None or epoch is None:
         return {}
@@ -150,7 +151,8 @@ def _find_undecided_reasons(
     tracked: TrackedIntent, record_set: RecordSet
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """Return why an intent's last vote request reached no decision, as causes and unmet requirements (needs)."""
-    vote_request, votes = tracked.ask, tuple(tracked.votes.values())
+    vote_request = tracked.ask
+    votes = tuple(tracked.votes.values())
     if vote_request is None or not votes:
         return (), ()
     result = tally_votes(

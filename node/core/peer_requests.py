@@ -252,11 +252,13 @@ def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     appended to the `incarnation` field, which normally contains just the store's ID. This works because peers of every
     Comity version echo that field in their next request.
     """
-    incarnation, states = core.store.incarnation, tuple(core.record_set.epochs.values())
+    incarnation = core.store.incarnation
+    states = tuple(core.record_set.epochs.values())
     count = request.incarnation[len(incarnation) :] if request.incarnation.startswith(incarnation) else b""
     first = min(int.from_bytes(count), len(states))
     page: list[bytes] = []
-    next_index, size = first, 0
+    next_index = first
+    size = 0
     for state in states[first:]:
         records = [record.to_bytes() for record in (*state.commits, state.verified.record)]
         size += sum(map(len, records))
@@ -337,7 +339,8 @@ def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement |
     - People were asked to approve or review the intent.
     - Every table that the SQL reads is an input of the intent in this coalition, so the SQL reveals no other tables.
     """
-    tracked, requests = core.requester.get_tracked_intent(intent), core.coalitions.agent_requests
+    tracked = core.requester.get_tracked_intent(intent)
+    requests = core.coalitions.agent_requests
     if tracked is None or requests is None:
         return None
     body = tracked.intent.body

@@ -146,7 +146,8 @@ class PeerTracker:
 
     async def watch(self, transport: Transport, own_name: PeerName) -> None:
         """Track every connect and disconnect until canceled. `own_name` is the name of this node."""
-        self._transport, self._own_name = transport, own_name
+        self._transport = transport
+        self._own_name = own_name
         while True:
             async with transport.subscribe() as events:
                 # Nodes that disconnected before this subscription started produce no event.

@@ -166,7 +166,8 @@ def _applies_to_credential(
         target: the credential that `record` refers to.
         link: the other credential, which may be affected.
     """
-    at, issued = record.header.at, link.header.at
+    at = record.header.at
+    issued = link.header.at
     if restores[-1].is_before_record(link.record) or issued > at:
         return False
     if record.body.reason in _KEY_COMPROMISE_REASONS:
@@ -248,7 +249,8 @@ class RestoreState:
         This applies `infer_revocation_status` to the records of all of the node's coalitions. If one of those
         coalitions is unavailable, the last saved status is used.
         """
-        core, restores = self._core, self.read_restores()
+        core = self._core
+        restores = self.read_restores()
         if not restores or credential.member != core.identity.member:
             return ""
         if (

@@ -177,7 +177,8 @@ class CoalitionService:
 
         def run_and_drain() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
             try:
-                result, own_messages = function(*args, **kwargs), _drain_and_vote_if_sole_member(self.core)
+                result = function(*args, **kwargs)
+                own_messages = _drain_and_vote_if_sole_member(self.core)
                 # Draining one core may create work for the cores after it.
                 others = (
                     other

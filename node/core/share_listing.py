@@ -50,7 +50,8 @@ def build_shares_page(
 
 
 def _build_terms_page(listed: Iterator[ShareTerms], revision: bytes) -> SharesFrame:
-    page, size = list[ShareTerms](), 0
+    page = list[ShareTerms]()
+    size = 0
     for terms in listed:
         if len(page) == SHARED_SLOTS_MAX or size > PARTITIONING_BYTES_MAX:
             return SharesFrame(terms=tuple(page), revision=revision, has_more=True)

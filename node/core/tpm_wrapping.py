@@ -13,7 +13,8 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.identifiers import sha256
 
 SECRET_BYTES_MAX: Final = 32
-_RSA_BITS, _EXPONENT = 2048, 65_537
+_RSA_BITS = 2048
+_EXPONENT = 65_537
 _SHA256: Final = b"\0\x0b"
 _IDENTITY: Final = b"IDENTITY\0"
 
@@ -46,7 +47,8 @@ def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
     name = _SHA256 + sha256(key)
     # CFB mode is built from single blocks, because its import path differs between versions of `cryptography`.
     blocks = Cipher(algorithms.AES(_derive_key(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305
-    plaintext, ciphertext = _prefix_with_length(secret), b""
+    plaintext = _prefix_with_length(secret)
+    ciphertext = b""
     for at in range(0, len(plaintext), 16):
         stream = blocks.update(ciphertext[-16:] or bytes(16))
         ciphertext += bytes(a ^ b for a, b in zip(plaintext[at : at + 16], stream, strict=False))
@@ -69,7 +71,8 @@ def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
         and key.modulus & 1
         and key.exponent == _EXPONENT
     ):
-        seed, scheme = os.urandom(32), padding.OAEP(padding.MGF1(SHA256()), SHA256(), _IDENTITY)
+        seed = os.urandom(32)
+        scheme = padding.OAEP(padding.MGF1(SHA256()), SHA256(), _IDENTITY)
         return seed, rsa.RSAPublicNumbers(key.exponent, key.modulus).public_key().encrypt(seed, scheme)
     if isinstance(key, EcKey):
         ephemeral_key = ec.generate_private_key(ec.SECP256R1())
@@ -77,7 +80,8 @@ def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
             ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ephemeral_key.curve, key.point)
         )
         point = ephemeral_key.public_key().public_numbers()
-        x, y = point.x.to_bytes(32), point.y.to_bytes(32)
+        x = point.x.to_bytes(32)
+        y = point.y.to_bytes(32)
         return sha256(b"\0\0\0\1" + shared + _IDENTITY + x + key.point[1:33]), _prefix_with_length(
             x
         ) + _prefix_with_length(y)

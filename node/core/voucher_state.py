@@ -92,10 +92,8 @@ class VoucherState:
             versions: the asset versions whose inputs to check. Versions that other organizations wrote are skipped.
             keys: additional inputs to check, each identified by the lookup key of the voucher that it needs.
         """
-        reasons, recognized = (
-            {key: self._missing_reasons.get(key[2]) for key in keys},
-            get_active_recognitions(core),
-        )
+        reasons = {key: self._missing_reasons.get(key[2]) for key in keys}
+        recognized = get_active_recognitions(core)
         own = {(v.body.intent, v.body.asset) for v in versions if v.member == core.identity.member}
         for intent_id, asset in own if recognized else ():
             if (intent := core.record_set.get(intent_id, Intent)) is not None:
@@ -123,7 +121,8 @@ def list_recognized_source_cores(core: C) -> list[C]:
     organization has left it, or if a successor has replaced it. The list is empty if either is true of the given
     coalition.
     """
-    recognized, cores = get_active_recognitions(core), core.coalitions
+    recognized = get_active_recognitions(core)
+    cores = core.coalitions
     other_cores = (
         cores.list_other_cores(core) if recognized and cores.get_membership_status(core) == "member" else ()
     )
@@ -169,7 +168,9 @@ def find_owners_without_consent(
     upstream versions that this organization wrote. It skips any upstream version that was already sent to `recipient`,
     the partner that would receive the data.
     """
-    record_set, stack, seen = core.record_set, [newest], {newest.id}
+    record_set = core.record_set
+    stack = [newest]
+    seen = {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
     while stack:
         version = stack.pop()
@@ -206,7 +207,8 @@ def _has_owner_consent(
     all owners in the other coalition. A placeholder counts as consenting if there are valid vouchers from that
     coalition.
     """
-    now, keys = core.clock.now(), collect_voucher_keys(intent, [group])
+    now = core.clock.now()
+    keys = collect_voucher_keys(intent, [group])
     if is_placeholder_owner(owner):
         return (
             is_placeholder_owner(owner, core.coalition)

@@ -124,8 +124,11 @@ class WitnessTask:
     def __init__(
         self, service: CoalitionService, outside: Sequence[Witness] = (), *, by_partners: bool = False
     ) -> None:
-        self._service, self._core, self._log = service, service.core, service.core.log
-        self._outside, self._by_partners = outside, by_partners
+        self._service = service
+        self._core = service.core
+        self._log = service.core.log
+        self._outside = outside
+        self._by_partners = by_partners
         self._started_at = self._core.clock.monotonic()
         self._responded: set[str] = set()
         self._requested_at: dict[str, float] = {}
@@ -156,7 +159,8 @@ class WitnessTask:
 
     def list_witness_names(self) -> list[str]:
         """List the names of all witnesses, whether or not they are reachable. This runs in the worker thread."""
-        now, own = self._core.clock.now(), self._core.identity.member
+        now = self._core.clock.now()
+        own = self._core.identity.member
         valid_certificates = (
             record
             for s in self._list_witness_services()
@@ -201,7 +205,8 @@ class WitnessTask:
         if it has nothing to cosign, so that the two nodes can compare the checkpoints that they have seen.
         """
         self._sign_checkpoint_if_due()
-        now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()
+        now = self._core.clock.monotonic()
+        due = list[tuple[Witness, bool]]()
         for witness in self._list_reachable_witnesses():
             # Retry quickly after startup, when a peer may not have the certificate for a new key yet.
             at = self._requested_at.get(witness.name)
@@ -286,7 +291,9 @@ class WitnessTask:
 
     async def _exchange_checkpoint(self, witness: Witness, *, send_checkpoint: bool) -> None:
         """Send the latest checkpoint to a witness, retrying once if the witness knows an unexpected log size."""
-        name, call, core = witness.name, self._service.call, self._core
+        name = witness.name
+        call = self._service.call
+        core = self._core
         for _ in range(2):
             request, old_root = (
                 await call(self._log.build_cosign_request, name) if send_checkpoint else None

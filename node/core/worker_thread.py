@@ -67,7 +67,8 @@ class WorkerThread:
     def __init__(self, name: str, report_duration: Callable[[float], None] = lambda _: None) -> None:
         self._report_duration = report_duration
         self._lanes: dict[object, deque[_QueuedCall]] = {}
-        self._condition, self._is_closed = threading.Condition(), False
+        self._condition = threading.Condition()
+        self._is_closed = False
         self._pending_by_lane = Counter[object]()
         self._blocked_callers = defaultdict[object, trio.lowlevel.ParkingLot](trio.lowlevel.ParkingLot)
         previous_stack_size = threading.stack_size(STACK_BYTES)

@@ -166,6 +166,7 @@ def parse_index_header(prefix: bytes) -> IndexHeader | None:
 
 def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
     """Check whether an index contains a data subject, using a binary search."""
-    offsets, subject_hash = range(index.find(b"\n") + 1, len(index), HASH_BYTES), hash_subject(key, text)
+    offsets = range(index.find(b"\n") + 1, len(index), HASH_BYTES)
+    subject_hash = hash_subject(key, text)
     first = bisect.bisect_left(offsets, subject_hash, key=lambda offset: index[offset : offset + HASH_BYTES])
     return any(index[offset : offset + HASH_BYTES] == subject_hash for offset in offsets[first : first + 1])

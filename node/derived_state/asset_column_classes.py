@@ -20,9 +20,11 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
     """Return the classes of the requested columns, and of those that a policy or record lists, in all coalitions."""
     if len(request.columns) > COLUMNS_MAX:
         raise RequestRefusedError("form_invalid", f"Specify at most {COLUMNS_MAX:,} columns.", 422)
-    asset, requested = resolve_asset_id(core, request.asset), set(map(escape_column_name, request.columns))
+    asset = resolve_asset_id(core, request.asset)
+    requested = set(map(escape_column_name, request.columns))
     by_coalition: list[set[tuple[str, str]]] = []
-    recorded, has_partners = set[tuple[str, str]](), False
+    recorded = set[tuple[str, str]]()
+    has_partners = False
     plain_by_policy: list[set[str]] = []
     for coalition in core.coalitions.list_active_cores():
         governance = require_governance(coalition)

@@ -58,7 +58,8 @@ def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Crede
 
     The fallback is the node's newest credential for automated jobs that has expired but has not been revoked.
     """
-    automations, now = _get_automation_credentials(core), core.clock.now()
+    automations = _get_automation_credentials(core)
+    now = core.clock.now()
     expired = (r for r in automations.default_candidates if r.body.not_after <= now)
     in_use = core.record_set.get(get_default_credential_id(core), Credential)
     return in_use or next((record for record in expired if not get_revocation_status(core, record)), None)
@@ -164,7 +165,8 @@ _credential_cache: Final[WeakKeyDictionary[CoalitionCore, _AutomationCredentials
 
 
 def _get_automation_credentials(core: CoalitionCore) -> _AutomationCredentials:
-    state, identity = core.record_set.state, core.identity
+    state = core.record_set.state
+    identity = core.identity
     cached = _credential_cache.get(core, _AutomationCredentials())
     if cached.count != state.count("credential"):
         own = [r for r in core.record_set.list_by_type(Credential) if r.member == identity.member]
@@ -199,7 +201,8 @@ def _find_latest_valid_credential(
     A credential with an authority class that is not in the taxonomy would be refused, so it is chosen only as a last
     resort.
     """
-    now, revoked = core.clock.now(), _get_automation_credentials(core).revoked
+    now = core.clock.now()
+    revoked = _get_automation_credentials(core).revoked
     governance = core.record_set.get_governance()
     known_classes = (
         {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()

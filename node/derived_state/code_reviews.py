@@ -76,7 +76,8 @@ _CHANGE_KINDS: Final = ("changed", "added", "removed")
 
 def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> CredentialChain | str:
     """Return a credential's delegation chain if it is currently valid, or else a message that explains why not."""
-    links, governance = get_credential_chain(credential, core.record_set), core.record_set.get_governance()
+    links = get_credential_chain(credential, core.record_set)
+    governance = core.record_set.get_governance()
     if governance is None:
         return "this node has not received the active policy yet"
     if state := next(filter(None, (get_revocation_status(core, link) for link in links)), ""):
@@ -158,9 +159,11 @@ def diff_file_lists(
     """Return the paths that differ between two versions of source code, or `None` if either file list is unknown."""
     if old is None or new is None:
         return None
-    before, after = read_file_digests(core, old, new), read_file_digests(core, new, old)
+    before = read_file_digests(core, old, new)
+    after = read_file_digests(core, new, old)
     changed = sorted(path for path in before.keys() & after.keys() if before[path] != after[path])
-    added, removed = sorted(after.keys() - before.keys()), sorted(before.keys() - after.keys())
+    added = sorted(after.keys() - before.keys())
+    removed = sorted(before.keys() - after.keys())
     more = sum(len(paths[PATHS_MAX:]) for paths in (changed, added, removed))
     return CodeChanges(
         changed=changed[:PATHS_MAX], added=added[:PATHS_MAX], removed=removed[:PATHS_MAX], more=more
@@ -248,7 +251,8 @@ class CodeReviewState:
 
         `chain` is the signer's chain of credentials. Returns an empty string if the record would be valid.
         """
-        credential, intent = chain.subject_credential, self.intent
+        credential = chain.subject_credential
+        intent = self.intent
         if not self._covers_asset(chain):
             return (
                 f"the credential for {credential.subject} does not cover {unescape_asset_names(self.asset)}"
@@ -411,7 +415,8 @@ def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
     has been submitted for it.
     """
     unreviewed: dict[str, CodedReason] = {}
-    at, realm = intent.header.at, intent.header.realm
+    at = intent.header.at
+    realm = intent.header.realm
     undecided = (
         tracked.intent
         for tracked in core.requester.list_active_intents()

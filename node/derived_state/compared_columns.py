@@ -47,7 +47,8 @@ def collect_columns_to_compare(core: CoalitionCore, intent: bytes) -> ComparedCo
     Raises:
         `RequestRefusedError`: with the code `not_found`, if the intent is unknown.
     """
-    linked, classes = list_linked_intents(core, intent), defaultdict[str, list[ComparedClass]](list)
+    linked = list_linked_intents(core, intent)
+    classes = defaultdict[str, list[ComparedClass]](list)
     tables = set[tuple[str, tuple[str, ...]]]()
     for coalition, intent_id in linked:
         tracked = get_tracked_intent(coalition, intent_id)
@@ -95,7 +96,8 @@ def _may_have_class_column(asset: str, columns: Sequence[str], compared: Compare
 def _iter_classes_to_compare(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedGroup
 ) -> Iterator[ComparedClass]:
-    governance, asset = require_governance(core), output.group.asset
+    governance = require_governance(core)
+    asset = output.group.asset
     upgrade = format_upgrade_hint(core.name) if governance.edition < Edition.FIFTH else ""
     classified = defaultdict[str, set[bytes]](set)
     for (name, _), keys in unpack_column_classes(governance, output.claim.state.column_classes).items():
@@ -125,7 +127,8 @@ def _collect_inheritable_classes(
 
     The result has the form `{class: {input asset: column keys}}`, where a column's key is a hash of its name.
     """
-    governance, asset = require_governance(core), output.group.asset
+    governance = require_governance(core)
+    asset = output.group.asset
     keys_read = {
         label: {ANY_INPUT: keys} for label, keys in get_pattern_column_classes(governance, asset).items()
     }

@@ -117,7 +117,10 @@ def build_decline_causes(rows: Iterable[DeclinedApproval]) -> list[CodedReason]:
 
 
 def _build_decline_cause(row: DeclinedApproval) -> CodedReason:
-    subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
+    subject = row["by"]
+    classes = ", ".join(row["classes"])
+    member = row["member"]
+    reason = row["reason"]
     # The reason is arbitrary text from its author, so quote it to show where it ends.
     reason_text = quote_if_needed(reason) if reason else "no reason was given"
     return CodedReason(

@@ -13,7 +13,8 @@ from comity.node.store.state_rows import DescriptionRow
 
 
 def save_description(core: CoalitionCore, description: AssetDescription) -> None:
-    asset, description = resolve_asset_id(core, description.asset), description.truncate()
+    asset = resolve_asset_id(core, description.asset)
+    description = description.truncate()
     stored = find_description(core, asset)
     if (stored.text, stored.columns) != (description.text, description.columns):
         row = DescriptionRow(asset, core.clock.now(), msgspec.json.encode(description))

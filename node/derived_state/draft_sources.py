@@ -82,7 +82,8 @@ def _list_columns(version: Version) -> list[str]:
 
 
 def _iter_direct_sources(draft: DraftSource, intent: VerifiedRecord[Intent]) -> Iterator[DraftSource | None]:
-    core, requests = draft.core, draft.core.coalitions.agent_requests
+    core = draft.core
+    requests = draft.core.coalitions.agent_requests
     request = (
         requests.get(intent.body.run.run) if requests and intent.member == core.identity.member else None
     )
@@ -133,7 +134,8 @@ def find_newly_protected_draft_columns(
     """Return a draft's columns whose source columns `governance` would withhold from its writer, or would mask."""
     columns = set[str]()
     for source in filter(None, iter_draft_sources(core, version)):
-        asset, source_columns = source.version.body.asset, source.version.body.content.columns
+        asset = source.version.body.asset
+        source_columns = source.version.body.content.columns
         if not governance.is_governed(asset):
             continue
         extract = build_extract_id(version.member, asset)

@@ -193,10 +193,8 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
         key: label[1] for label, keys in sorted(classified.items()) if label[0] == PERSONAL for key in keys
     }
     own_keys = classified[PERSONAL, permitted.group.asset]
-    group, all_settings = (
-        permitted.group,
-        list(map(get_export_settings, governance.list_exports(permitted.group.asset))),
-    )
+    group = permitted.group
+    all_settings = list(map(get_export_settings, governance.list_exports(permitted.group.asset)))
     # Another coalition may withhold a column that this policy's entry allows to be exported.
     withheld = [
         name
@@ -232,10 +230,8 @@ def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutp
     allowlists = {
         asset: governance.get_export_allowlist(asset) if governance is not None else None for asset in terms
     }
-    review, shared_in = (
-        build_review_command(core),
-        [] if core.is_sole_member else [quote_for_shell(core.name)],
-    )
+    review = build_review_command(core)
+    shared_in = [] if core.is_sole_member else [quote_for_shell(core.name)]
     filled = {
         asset: replace(
             export,
@@ -287,7 +283,8 @@ def list_closed_input_assets(
     An asset is listed only if this is true of all of its versions in `inputs`. The allowlist may come from any
     coalition in which the version is recorded.
     """
-    closed, others = set[str](), set[str]()
+    closed = set[str]()
+    others = set[str]()
     for version_core, version in inputs:
         counterparts = [
             (version_core, version),

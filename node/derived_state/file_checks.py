@@ -59,7 +59,8 @@ def find_mismatch(
         return Mismatch("was uploaded under another start record")
     if not marker.file:
         return None
-    file, content = msgspec.json.decode(marker.file, type=CheckedFile), version.content
+    file = msgspec.json.decode(marker.file, type=CheckedFile)
+    content = version.content
     if (file.media_type, file.size) != (get_transfer_media_type(version), (version.shared or content).size):
         return Mismatch("has another format or size than its record states")
     recorded = list(map(unescape_column_name, content.columns))
@@ -105,10 +106,8 @@ def list_unchecked_partitions(
     requires_full_check: bool,
 ) -> list[str]:
     """List the partitions whose latest file lacks the check that the node's settings call for."""
-    lacking, is_closed = (
-        ("none", "basic") if requires_full_check else ("none",),
-        is_closed_export(core, asset),
-    )
+    lacking = ("none", "basic") if requires_full_check else ("none",)
+    is_closed = is_closed_export(core, asset)
     # Loading thousands of records would delay votes, so skip the versions whose uploads were all checked.
     is_checked = dict[tuple[str, int], bool]()
     for marker in core.coalitions.node_state.find_all(FileCheckRow, asset):

@@ -94,7 +94,8 @@ def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], re
             restore.
     """
     if stale := find_filter_list_gap(core, lists, realm):
-        name, gap = format_local_asset_name(core, stale[0]), stale[1]
+        name = format_local_asset_name(core, stale[0])
+        gap = stale[1]
         message = f"The list {name} may have changed without being recorded: {gap.message}"
         raise RequestRefusedError("input_without_lineage", message, 409, gap.advice)
     restore = core.restore_state.find_unconfirmed_restore()

@@ -32,7 +32,8 @@ def format_version_label(core: CoalitionCore, version: Version) -> str:
 
 
 def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: GapReason) -> RecordGap:
-    name, other = format_local_asset_name(core, view.body.asset), format_local_asset_name(core, source)
+    name = format_local_asset_name(core, view.body.asset)
+    other = format_local_asset_name(core, source)
     message = (
         f"{format_version_label(core, view)} is a view, and its source {other} {_OVERWRITE_PHRASES[change]}."
     )
@@ -50,7 +51,8 @@ def describe_unreadable_facts(core: CoalitionCore, version: Version, kind: GapKi
 
 
 def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> RecordGap:
-    asset, label = version.body.asset, format_version_label(core, version)
+    asset = version.body.asset
+    label = format_version_label(core, version)
     name = format_local_asset_name(core, asset)
     rebuild = f"Materialize {label} again, or if it is an external asset, run `comity adopt {quote_for_shell(name)}`."
     if kind == "unrecorded_write":

@@ -53,7 +53,8 @@ def collect_known_relations(
     """Yield `None` after each record that is loaded, so that votes aren't delayed, and then the response."""
     response = KnownRelations()
     for row in list(core.coalitions.node_state.find_all(RelationRow, realm)):
-        build, asset = msgspec.json.decode(row.build, type=RelationBuild), AssetName.from_id(row.asset).path
+        build = msgspec.json.decode(row.build, type=RelationBuild)
+        asset = AssetName.from_id(row.asset).path
         response.relations.append(build.relation)
         if EXPORT_PROTECTION in build.protections and is_in_scope(asset):
             response.exports.append(_describe_export(core, row, build))

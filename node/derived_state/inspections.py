@@ -141,7 +141,8 @@ def _is_about_latest_version(core: CoalitionCore, asset: str, row: InspectionRow
 
 
 def _convert_row(row: InspectionRow) -> InspectionEntry:
-    details, status = msgspec.json.decode(row.details, type=InspectionDetails), STATUSES_BY_RANK[row.rank]
+    details = msgspec.json.decode(row.details, type=InspectionDetails)
+    status = STATUSES_BY_RANK[row.rank]
     return {
         "status": status,
         "label": INSPECTION_LABELS[status],

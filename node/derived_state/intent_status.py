@@ -250,7 +250,8 @@ def has_conflicting_outputs(
         items = ((group.asset, item) for group in intent.classes for item in group.items)
         return {(asset, item.partition, item.generation if by_generation else 0) for asset, item in items}
 
-    old_slots, new_slots = get_output_slots(old.body), get_output_slots(new.body)
+    old_slots = get_output_slots(old.body)
+    new_slots = get_output_slots(new.body)
     has_code_changed = old.body.code.digest != new.body.code.digest
     return old.header.realm == new.header.realm and (
         old_slots == new_slots or (has_code_changed and bool(old_slots & new_slots))
@@ -278,7 +279,8 @@ def find_replacement_intent(core: CoalitionCore, intent: VerifiedRecord[Intent])
 def _list_intents_in_same_run(
     core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Intent]]:
-    row, run = core.store.get_intent(intent.id), intent.body.run.run
+    row = core.store.get_intent(intent.id)
+    run = intent.body.run.run
     if not run:
         return []
     if row is not None:

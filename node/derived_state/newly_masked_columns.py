@@ -39,7 +39,8 @@ def find_newly_masked_columns(
         for sentence in policy.sentences.values()
     ):
         return ()
-    permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
+    permit = record_set.get(version.body.permit, Permit)
+    intent = record_set.get(version.body.intent, Intent)
     # No step can read a version whose lineage is incomplete anyway.
     if permit is None or intent is None:
         return ()

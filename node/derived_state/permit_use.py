@@ -83,7 +83,8 @@ def is_permit_invalidated(
         return True
     if statements == statements_known:
         return False
-    before, after = evaluate_vote_request(voter_context), evaluate_vote_request(context)
+    before = evaluate_vote_request(voter_context)
+    after = evaluate_vote_request(context)
     if isinstance(before, EvaluationFault) or isinstance(after, EvaluationFault):
         return True
     permitted = [claim.index for claim in permit.body.claims]

@@ -76,7 +76,8 @@ def explain_query_declined(core: CoalitionCore, question: PooledQueryRecord) -> 
 
     The reason reveals nothing private, because every member could derive it.
     """
-    body, now = question.body, core.clock.now()
+    body = question.body
+    now = core.clock.now()
     if core.identity.member not in body.sites:
         return "the query is addressed to other sites"
     offer = get_latest_offers(core.record_set, body.table).get(core.identity.member)
@@ -93,7 +94,8 @@ def explain_query_declined(core: CoalitionCore, question: PooledQueryRecord) -> 
 
 def explain_query_invalid(core: CoalitionCore, question: PooledQueryRecord) -> str:
     """Explain why a pooled query is invalid at every site, or return an empty string if it is valid."""
-    body, now = question.body, core.clock.now()
+    body = question.body
+    now = core.clock.now()
     if reason := explain_why_inactive(core.record_set, question, now):
         return reason
     if question.header.at > now + VOTE_REQUEST_AHEAD_S:
@@ -113,7 +115,8 @@ def _explain_credential_problem(core: CoalitionCore, question: PooledQueryRecord
 
     Returns an empty string if the credential allows that step.
     """
-    body, governance = question.body, require_governance(core)
+    body = question.body
+    governance = require_governance(core)
     links = {link.id: link for link in get_credential_chain(body.credential, core.record_set)}
     chain = verify_credential_chain(
         body.credential, links, governance.epoch, governance.taxonomy, core.clock.now()

@@ -101,7 +101,8 @@ def _select_partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, in
     domains = {
         domain for member in members if member.id != core.identity.member for domain in member.namespaces
     }
-    omitted, realm = dict[str, int](), get_default_environment(core)
+    omitted = dict[str, int]()
+    realm = get_default_environment(core)
     for domain in sorted(domains):
         heads_per_asset = iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition)
         assets = sorted(

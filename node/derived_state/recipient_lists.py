@@ -106,7 +106,8 @@ def iter_pending_forwards(core: CoalitionCore) -> Iterator[PendingForward]:
     The recipients are those that the partner's node last reported. The need for consent follows from this node's own
     records and recipient lists.
     """
-    own_member, members = core.identity.member, core.record_set.epoch.members.keys()
+    own_member = core.identity.member
+    members = core.record_set.epoch.members.keys()
     if own_member not in members:
         return
     for asset, terms in index_share_terms([core.partner_shares]).items():
@@ -191,7 +192,8 @@ def _find_unknown_owners(core: CoalitionCore) -> set[str]:
     That information can be lost through a restore from backup or a corrupted file. A partner is omitted from the result
     once it has sent the information again.
     """
-    stored, restores = core.partner_shares, len(core.restore_state.read_restores())
+    stored = core.partner_shares
+    restores = len(core.restore_state.read_restores())
     if not restores and not stored.was_damaged:
         return set()
     current = {

@@ -271,7 +271,8 @@ def _iter_changed_sources(
 
     The reason is the source's own gap, or `view_source` if the source has a newer version or no record.
     """
-    pending, seen = [(core, version)], set[bytes]()
+    pending = [(core, version)]
+    seen = set[bytes]()
     while pending:
         coalition, view = pending.pop()
         if view.id in seen or not (sources := _find_direct_sources(coalition, view, known)):

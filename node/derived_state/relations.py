@@ -60,7 +60,8 @@ class RelationIndex:
     """The relations of one environment, loaded for one request."""
 
     def __init__(self, core: CoalitionCore, realm: str) -> None:
-        self._core, self._realm = core, realm
+        self._core = core
+        self._realm = realm
         self._versions: dict[bytes, ReplacedVersion | None] = {}
 
     @cached_property
@@ -75,7 +76,8 @@ class RelationIndex:
 
     def describe_outputs(self, names: Sequence[str]) -> RelationsResponse:
         """Return what dbt needs in order to decide whether these assets may be built into their relations."""
-        core, audit_mode = self._core, self._core.read_audit_mode()
+        core = self._core
+        audit_mode = self._core.read_audit_mode()
         writes = [
             RelationWrite(AssetName.from_id(asset).path, build)
             for asset, builds in self._builds.items()
@@ -109,7 +111,8 @@ class RelationIndex:
         asset = resolve_asset_id(self._core, name.asset)
         if (latest := ReplacedVersion.find(self._core, asset, name.partition, self._realm)) is None:
             return None
-        relation, builds = find_version_relation(*latest.records[0]), self._builds[asset]
+        relation = find_version_relation(*latest.records[0])
+        builds = self._builds[asset]
         # An earlier release may have saved one table under several keys. Its latest build describes it.
         builds = dict(sorted(builds.items(), key=lambda item: -self._get_generation(item[0])))
         current = next(

@@ -79,7 +79,8 @@ def explain_lost_protections(core: CoalitionCore, version: Version, other: Other
     """Return a clause that says what a version exposes that is protected in another share, or `""` if nothing."""
     if not (lost := list(_iter_lost_protections(core, version, other))):
         return ""
-    asset, old_name = version.body.asset, _get_path(other.asset)
+    asset = version.body.asset
+    old_name = _get_path(other.asset)
     return (
         f"your own policy ({other.own.name}) has no entry for {_get_path(asset)}, which lacks these protections of the"
         f" share {old_name}: {format_truncated_list(lost)}. {_describe_fix(other.own, asset, old_name)}, and"
@@ -88,7 +89,8 @@ def explain_lost_protections(core: CoalitionCore, version: Version, other: Other
 
 
 def _iter_lost_protections(core: CoalitionCore, version: Version, other: OtherShare) -> Iterator[str]:
-    records, columns = dict(list_records_across_coalitions(core, version)), list_shared_columns(core, version)
+    records = dict(list_records_across_coalitions(core, version))
+    columns = list_shared_columns(core, version)
     # Only the own coalition's record has the column classes that the own policy assigned upstream.
     holder = other.own if other.own in records else core
     find_required = partial(
@@ -131,7 +133,8 @@ def _has_similar_columns(columns: tuple[str, ...], others: tuple[str, ...]) -> b
 
 def _filter_singled_out(other: OtherShare, version: Version, columns: tuple[str, ...]) -> tuple[str, ...]:
     """Return the columns that another share's policy classifies or lists under `withhold`."""
-    governance, state = other.governance, version.header.governance
+    governance = other.governance
+    state = version.header.governance
     labels = get_column_labels(governance, state.column_classes if state else (), columns, other.asset)
     listed = [
         *(name for export in governance.list_exports(other.asset) for name in export.withheld),
@@ -141,7 +144,8 @@ def _filter_singled_out(other: OtherShare, version: Version, columns: tuple[str,
 
 
 def _load_share(own: CoalitionCore, governance: Governance, asset: str) -> OtherShare:
-    records, heads = own.record_set, own.store.list_heads(asset, coalition=own.coalition, limit=1)
+    records = own.record_set
+    heads = own.store.list_heads(asset, coalition=own.coalition, limit=1)
     version = records.get(heads[0].actuation, MaterializationRecord) if heads else None
     if version is not None and not _has_explicit_entry(governance, asset):
         # Removing or retiring the old name's entry isn't a decision about the new name.
@@ -157,7 +161,8 @@ def _load_share(own: CoalitionCore, governance: Governance, asset: str) -> Other
 
 def _may_have_other_rules(other: OtherShare, governance: Governance, asset: str) -> bool:
     """Check whether another share has a different entry than `asset`, or may be mentioned in a Cedar rule."""
-    entries, leaf = other.governance.list_asset_rules(other.asset), other.asset.rpartition("/")[2]
+    entries = other.governance.list_asset_rules(other.asset)
+    leaf = other.asset.rpartition("/")[2]
     if [entry.pattern for entry in entries] != [
         entry.pattern for entry in governance.list_asset_rules(asset)
     ]:

@@ -121,7 +121,9 @@ class ReplacedVersion:
     def iter_unassigned_classes(self) -> Iterator[ColumnAnnotationSpec]:
         """Yield the column classes that the records list, but that the current policies don't assign."""
         for core, version in self.records:
-            governance, state, body = require_governance(core), version.header.governance, version.body
+            governance = require_governance(core)
+            state = version.header.governance
+            body = version.body
             recorded = get_column_labels(
                 governance, state.column_classes if state else (), body.content.columns, body.asset
             )

@@ -36,7 +36,8 @@ def find_restored_lists(
     if not permits or not permits[0][0].restore_state.read_restores():
         return {}
     core, first_intent, _ = permits[0]
-    names, outputs = set[str](), set[str]()
+    names = set[str]()
+    outputs = set[str]()
     for _, intent, permit in permits:
         outputs.update(group.asset for group in intent.body.classes)
         for claim in permit.body.claims:

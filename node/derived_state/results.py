@@ -62,10 +62,8 @@ def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
     The approval is needed before a version is released to a partner. It can be required by a policy, or by an offer of
     a table for pooled queries. Past policies and offers count as well as current ones.
     """
-    own_member, policies = (
-        core.record_set.epoch.members.get(core.identity.member),
-        core.record_set.list_by_type(Policy),
-    )
+    own_member = core.record_set.epoch.members.get(core.identity.member)
+    policies = core.record_set.list_by_type(Policy)
     classes = {r.data_class for policy in policies for r in policy.body.releases if r.each_version}
     offers = (offer for offer in core.record_set.list_by_type(Offer) if offer.member == core.identity.member)
     has_offer_approvals = any(list_required_approvals(core.record_set, offer) for offer in offers)
@@ -123,7 +121,8 @@ def list_shareable_records(
     Each coalition is paired with the version's materialization record in that coalition. The recipient, `member`, is
     either a member ID or `EVERYBODY`. For a member ID, only the first suitable coalition is returned.
     """
-    records, present = list_records_across_coalitions(core, version), core.coalitions.list_active_cores()
+    records = list_records_across_coalitions(core, version)
+    present = core.coalitions.list_active_cores()
     if member != EVERYBODY:
         shared = (
             (coalition_core, counterpart)
@@ -223,7 +222,8 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
     A version is outdated if something relevant, such as the rules or a filter list, has changed since its permit was
     issued. Every coalition in which the version is recorded is checked.
     """
-    records, lists_seen = list_records_across_coalitions(core, version), set[str]()
+    records = list_records_across_coalitions(core, version)
+    lists_seen = set[str]()
     extract_lists = {name for record in records for name in _get_extract_filter_lists(*record)}
     for coalition_core, counterpart in records:
         if reason := explain_outdated_permit(coalition_core, counterpart) or explain_changed_filter_list(
@@ -284,7 +284,8 @@ def explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
     The possible reasons are a missing permit, an invalidated version or input, a restore from backup, and a change of
     rules.
     """
-    record_set, state = core.record_set, version.header.governance
+    record_set = core.record_set
+    state = version.header.governance
     permit = record_set.get(version.body.permit, Permit)
     vote_request = record_set.get(permit.body.ask, VoteRequest) if permit is not None else None
     if permit is None or vote_request is None or state is None:
@@ -298,7 +299,8 @@ def explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
             "this node was later restored from a backup and may have lost the record of a decline or a"
             " newer copy"
         )
-    permit_epoch, current_epoch = record_set.epochs[permit.body.epoch].body, record_set.epoch.body
+    permit_epoch = record_set.epochs[permit.body.epoch].body
+    current_epoch = record_set.epoch.body
     if (set(permit_epoch.policies), permit_epoch.taxonomy) != (
         set(current_epoch.policies),
         current_epoch.taxonomy,
@@ -329,7 +331,8 @@ def explain_changed_filter_list(
         input_lists: An output parameter. The names of the filter lists that are found among the inputs in the version's
             lineage are added to this set.
     """
-    pending, seen = [(version, _get_applied_filter_lists(version) | extract_lists)], set[bytes]()
+    pending = [(version, _get_applied_filter_lists(version) | extract_lists)]
+    seen = set[bytes]()
     while pending:
         reader, names = pending.pop()
         inputs = core.record_set.get_all(reader.body.inputs if names else (), MaterializationRecord)
@@ -340,10 +343,8 @@ def explain_changed_filter_list(
             }:
                 names = names - applied
                 input_lists |= applied
-                name, table = (
-                    format_local_asset_name(core, input_version.body.asset),
-                    format_local_asset_name(core, reader.body.asset),
-                )
+                name = format_local_asset_name(core, input_version.body.asset)
+                table = format_local_asset_name(core, reader.body.asset)
                 if any(
                     _has_filter_list_changed(input_version, new)
                     for _, new in _find_latest_version(core, input_version.body.asset, version.header.realm)

@@ -31,7 +31,8 @@ def get_revocation_status(core: CoalitionCore, target: AnyRecord) -> RevocationS
     A restore from backup can lose revocations. After a restore, a credential therefore also counts as revoked or
     suspended if the equivalent credential in another coalition is.
     """
-    credential_chain, now = collect_author_credentials([target], core.record_set.get), core.clock.now()
+    credential_chain = collect_author_credentials([target], core.record_set.get)
+    now = core.clock.now()
     adverse = core.record_set.list_adverse_records({target.id})
     kinds = {
         record.header.kind

@@ -69,7 +69,8 @@ def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) 
     The search covers only the same environment, and only the `KEYS_MAX` version numbers that are closest to the given
     version's.
     """
-    body, slot = version.body, (version.member, version.body.asset, version.body.partition)
+    body = version.body
+    slot = (version.member, version.body.asset, version.body.partition)
     generations = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
     ids = (
         other
@@ -118,7 +119,8 @@ def iter_permitted_inputs(
     The coalition is the one that has the input's record. If `among` is given, inputs from the intent's own coalition
     are yielded only if their IDs are in `among`. Inputs from other coalitions are always yielded.
     """
-    ids, origins = set[bytes](), set[bytes]()
+    ids = set[bytes]()
+    origins = set[bytes]()
     for permitted_class in classes:
         ids.update(
             permitted_class.group.inputs,

@@ -123,8 +123,10 @@ def build_step_response(
     Raises:
         `RequestRefusedError`: `not_found` if this node has no such intent.
     """
-    tracked, row = get_tracked_intent(core, intent), core.store.get_intent(intent)
-    votes, realm = _summarize_votes(core, tracked), tracked.intent.header.realm
+    tracked = get_tracked_intent(core, intent)
+    row = core.store.get_intent(intent)
+    votes = _summarize_votes(core, tracked)
+    realm = tracked.intent.header.realm
     state = decode_intent_state(row.state if row is not None else b"")
     common: dict[str, Any] = {
         "intent": intent.hex(),

@@ -81,13 +81,15 @@ def list_permit_stops(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> li
 
 def iter_stops_without_message(core: CoalitionCore, since: int = 0) -> Iterator[tuple[int, RefusalRequest]]:
     """Yield the time and a report of each listed stop whose message the node never had or has lost, newest first."""
-    last_day, runs_with_message = core.clock.now() // DAY_S, {report.run for _, report in core.refusals}
+    last_day = core.clock.now() // DAY_S
+    runs_with_message = {report.run for _, report in core.refusals}
     days = range(last_day, max(since // DAY_S - 1, last_day - RETAINED_DAYS), -1)
     entries = (
         entry for day in days for entry in sorted(iter_stopped_steps(core, day), key=lambda entry: -entry.at)
     )
     for entry in islice(entries, SEARCHED_ENTRIES_MAX):
-        kind, run = entry.kind, entry.runs[0]
+        kind = entry.kind
+        run = entry.runs[0]
         is_earlier_block = (kind.stage, kind.status) == ("step", "blocked") and entry.at < core.clock.started
         if (kind.stage in ("check", "wait") or is_earlier_block) and run not in runs_with_message:
             names = format_truncated_list([format_local_asset_name(core, asset) for asset in kind.assets])

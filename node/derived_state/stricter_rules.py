@@ -53,7 +53,8 @@ def _find_newly_dropped_and_replaced(
     The first tuple has the columns that would now be dropped. The second has those that would now be masked,
     pseudonymized, or generalized. Both are empty unless `epoch` is the ID of the current epoch.
     """
-    governance, record = record_set.get_governance(), record_set.get(version, MaterializationRecord)
+    governance = record_set.get_governance()
+    record = record_set.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
     return find_newly_withheld_columns(record_set, governance, record), find_newly_masked_columns(
@@ -68,10 +69,8 @@ def describe_newly_withheld_columns(
 
     The columns come from `find_outdated_columns`. If there are none, the message is empty.
     """
-    record, columns = (
-        core.record_set.get(version, MaterializationRecord),
-        find_outdated_columns(core, version, output_columns),
-    )
+    record = core.record_set.get(version, MaterializationRecord)
+    columns = find_outdated_columns(core, version, output_columns)
     if record is None or not columns:
         return ""
     asset_label = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
@@ -117,7 +116,8 @@ def _compare_with_current_rules(
 ) -> AddedRestrictions | None:
     """Return what the current rules add to a version's permit, or `None` if the node doesn't have that permit."""
     record_set = core.record_set
-    permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
+    permit = record_set.get(version.body.permit, Permit)
+    intent = record_set.get(version.body.intent, Intent)
     if permit is None or intent is None or permit.body.epoch not in record_set.epochs:
         return None
     return find_added_restrictions(record_set, require_governance(core), version, intent, permit)

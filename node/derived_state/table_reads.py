@@ -18,7 +18,8 @@ def find_undeclared_assets(core: CoalitionCore, request: TableReadRequest) -> Ta
     Raises:
         `RequestRefusedError`: if an unavailable coalition may govern the table, or the locations can't be read.
     """
-    audit_mode, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in request.outputs]
+    audit_mode = core.read_audit_mode()
+    outputs = [resolve_asset_id(core, name) for name in request.outputs]
     if all(map(audit_mode.covers, outputs)):
         return TableReadResponse([])
     assets = core.coalitions.node_state.find_assets_by_dataset(

@@ -94,7 +94,8 @@ def list_unconfirmed_approver_causes(
     """Return an extra cause if a step needs approvals and an approver's credential is unconfirmed after a restore."""
     if not approval_classes or core.restore_state.find_unconfirmed_restore() is None:
         return []
-    now, credentials = core.clock.now(), core.record_set.list_by_type(Credential)
+    now = core.clock.now()
+    credentials = core.record_set.list_by_type(Credential)
     approvers = (
         link.id for link in credentials if "approve" in link.body.actions and now < link.body.not_after
     )

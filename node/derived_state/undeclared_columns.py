@@ -292,7 +292,8 @@ def compute_column_classes(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> ColumnsByLabel:
     """Return the column classes that a version passes on to downstream tables under the current policies."""
-    governance, state = core.record_set.get_governance(), version.header.governance
+    governance = core.record_set.get_governance()
+    state = version.header.governance
     if governance is None or state is None:
         return defaultdict(set)
     intent = core.record_set.get(version.body.intent, Intent)
@@ -326,7 +327,8 @@ def build_classified_keys(
     This function is for outputs that declare no columns. Both sets are read from `state`, the part of the permit that
     lists the classified columns.
     """
-    input_keys, output_keys = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
+    input_keys = defaultdict[str, set[bytes]](set)
+    output_keys = defaultdict[str, set[bytes]](set)
     for (name, origin), keys in unpack_column_classes(
         governance, () if group.columns else state.column_classes
     ).items():

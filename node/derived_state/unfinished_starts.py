@@ -22,7 +22,8 @@ LATER_INTENTS_MAX: Final = 16
 
 def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
     """Check whether a step that may have overwritten a version has started, and has recorded no result."""
-    body, own_intent = version.body, core.record_set.get(version.body.intent, Intent)
+    body = version.body
+    own_intent = core.record_set.get(version.body.intent, Intent)
     since = own_intent.header.at if own_intent is not None else version.header.at
     slot = (version.header.realm, body.asset, body.partition, body.generation)
     ignored = {body.intent, except_intent}
@@ -61,7 +62,8 @@ def iter_unfinished_starts(
         items = (item for group in intent.body.classes if group.asset == asset for item in group.items)
         if not any(item.partition == partition and item.generation > generation for item in items):
             continue
-        started, finished = list[VerifiedRecord[Start]](), set[bytes]()
+        started = list[VerifiedRecord[Start]]()
+        finished = set[bytes]()
         for record in list_intent_execution_records(core, intent.id):
             if record.body.asset != asset:
                 continue

@@ -92,7 +92,8 @@ def _build_taint_entry(record: AnyRecord, subject_id: str, subject_kind: str) ->
 
 
 def _format_taint_message(record: AnyRecord, subject_id: str, subject_kind: str, since: int) -> str:
-    record_id, at = shorten_record_id(record.id), format_utc_timestamp(record.header.at)
+    record_id = shorten_record_id(record.id)
+    at = format_utc_timestamp(record.header.at)
     if record.header.kind == "observation":
         input_text = f"its input {subject_id}" if subject_id else "an input"
         state = "is out of date" if is_out_of_date_report(record.body) else "was invalidated or tainted"

@@ -34,7 +34,8 @@ def select_recordable_withheld_columns(
 def _iter_known_column_names(
     core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes]
 ) -> Iterator[Sequence[str]]:
-    group, governance = permitted.group, core.record_set.get_governance()
+    group = permitted.group
+    governance = core.record_set.get_governance()
     yield group.columns
     yield [note.name for note in group.column_notes]
     if governance is not None:

@@ -75,10 +75,8 @@ def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
     )
     homes: list[tuple[NodeDirectory, NodeDirectoryOptions]] = []
     for member, port in zip(folder.members, find_free_ports(len(folder.members)), strict=True):
-        listen, namespaces = (
-            f"/ip4/{LOOPBACK}/tcp/{port}",
-            (OUTSIDE_DOMAIN,) if member == folder.first_member else (),
-        )
+        listen = f"/ip4/{LOOPBACK}/tcp/{port}"
+        namespaces = (OUTSIDE_DOMAIN,) if member == folder.first_member else ()
         settings = NodeDirectoryOptions(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
         homes.append((member.home, settings))
     file, _ = create_coalition(coalition_spec, homes)

@@ -186,7 +186,8 @@ def start_webserver(processes: DevProcesses, port: int) -> str:
         `ChildProcessFailedError`: if the webserver doesn't respond.
     """
     folder = processes.folder
-    location, log = folder.location, folder.logs / "webserver.log"
+    location = folder.location
+    log = folder.logs / "webserver.log"
     argv = build_lifeline_command(
         sys.executable, "-m", "dagster", "dev", "-f", str(location), "-h", "127.0.0.1", "-p", str(port)
     )
@@ -208,7 +209,8 @@ def start_webserver(processes: DevProcesses, port: int) -> str:
 
 
 def _build_dagster_env(folder: DevFolder) -> dict[str, str]:
-    home, instance = str(folder.first_member.home.path), str(folder.dagster_home)
+    home = str(folder.first_member.home.path)
+    instance = str(folder.dagster_home)
     return build_child_env(COMITY_HOME=home, DAGSTER_HOME=instance, DAGSTER_DISABLE_TELEMETRY="1")
 
 

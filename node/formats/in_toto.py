@@ -94,7 +94,8 @@ def _build_resource_descriptor(record: bytes, version: MaterializationRecord) ->
 
 
 def _build_provenance_statement(records: RecordReader, version: ExportedVersion) -> Json:
-    body, intent = version.materialization, version.permitted.intent
+    body = version.materialization
+    intent = version.permitted.intent
     node = records.get_body(version.header.authority or b"", NodeCertificate).node
     return {
         "_type": "https://in-toto.io/Statement/v1",

@@ -100,7 +100,8 @@ def build_governance_facet(
             outputs, in which each item is a group of partitions that are decided together.
         rule_messages: The human-readable message of each rule, keyed by rule ID.
     """
-    header, decision_body = records.get_header(decision), records.get_decision(decision)
+    header = records.get_header(decision)
+    decision_body = records.get_decision(decision)
     intent = records.get_body(decision_body.intent, Intent)
     claim, index = (None, output) if isinstance(output, int) else (output.claim, output.claim.index)
     votes = get_outcomes_by_member(index, map(records.find, decision_body.votes))
@@ -185,7 +186,8 @@ def list_lineage_versions(bundle: Bundle, records: RecordReader) -> list[Exporte
             " an asset instead."
         )
     versions: list[ExportedVersion] = []
-    queue, seen = list(targets), set(targets)
+    queue = list(targets)
+    seen = set(targets)
     for version_id in queue:
         materialization = records.get_body(version_id, MaterializationRecord)
         permitted = find_permitted_partition(materialization, records.find)

@@ -140,7 +140,8 @@ class RunEventBuilder:
 
         The start ID identifies the record that the node signed when work on the partition began.
         """
-        after, member = b"", self._records.get_header(permit).member
+        after = b""
+        member = self._records.get_header(permit).member
         while page := self.store.find_by_subject(
             permit, "actuation", member=member, execution=True, after=after
         ):
@@ -164,10 +165,8 @@ class RunEventBuilder:
 
     def _build_run(self, start: bytes, partition: str) -> _LineageRun:
         start_body = self._records.get_body(start, Start)
-        intent, permit = (
-            self._records.get_body(start_body.intent, Intent),
-            self._records.get_body(start_body.permit, Permit),
-        )
+        intent = self._records.get_body(start_body.intent, Intent)
+        permit = self._records.get_body(start_body.permit, Permit)
         permitted = next(iter_permitted_partitions(intent, permit, start_body.asset, partition), None)
         if permitted is None:
             raise DecodeError(
@@ -308,7 +307,8 @@ class RunEventBuilder:
     def _build_output_dataset(
         self, realm: str, materialization_id: bytes, version: MaterializationRecord
     ) -> Json:
-        content, asset = version.content, _build_default_dataset(realm, version.asset)
+        content = version.content
+        asset = _build_default_dataset(realm, version.asset)
         facets = {
             "version": _build_standard_facet(
                 "1-0-1", "DatasetVersionDatasetFacet", datasetVersion=materialization_id.hex()

@@ -70,10 +70,14 @@ def _build_prov_element(kind: str, name: str, label: str, **attributes: str | in
 
 
 def _iter_prov_statements(records: RecordReader, version: ExportedVersion) -> Iterator[Json]:
-    body, header, requester_id = version.materialization, version.header, version.permitted.intent.requester
+    body = version.materialization
+    header = version.header
+    requester_id = version.permitted.intent.requester
     governance_facet = build_governance_facet(records, body.permit, version.permitted, {}, body)
-    entity, permit = f"record:{version.id.hex()}", f"record:{body.permit.hex()}"
-    activity, member = f"work:{version.id.hex()}", f"member:{header.member}"
+    entity = f"record:{version.id.hex()}"
+    permit = f"record:{body.permit.hex()}"
+    activity = f"work:{version.id.hex()}"
+    member = f"member:{header.member}"
     requester = f"requester:{quote(requester_id.removeprefix('spiffe://'))}"
     yield _build_prov_element(
         "Entity",

@@ -26,7 +26,9 @@ IDLE_S: Final = 600.0
 
 
 def main(args: Sequence[str]) -> int:
-    action, home, lock = args[0], Path(args[1]), int(args[2])
+    action = args[0]
+    home = Path(args[1])
+    lock = int(args[2])
 
     def report_status(**fields: Any) -> None:
         print(json.dumps(fields), flush=True)  # noqa: T201

@@ -138,7 +138,8 @@ def _remove_review_rules(policy: Policy) -> Policy:
 
     On a developer's local node, such rules could never be met, because nobody reviews the code or vouches for the data.
     """
-    rules, sentences = policy.rules, dict(policy.sentences)
+    rules = policy.rules
+    sentences = dict(policy.sentences)
     for parsed_rule in reversed(parse_rules(rules).rules):
         if any(need.code in (CODE_REVIEW, VOUCHER) for need in parsed_rule.rule.effects.needs):
             tokens = parsed_rule.statement.tokens

@@ -45,7 +45,8 @@ class SignedAuditMode:
     """
 
     def __init__(self, home: NodeDirectory) -> None:
-        self.home, self.signed = home, AuditModePatterns()
+        self.home = home
+        self.signed = AuditModePatterns()
         self.synced_state: object = None
 
     def __call__(self) -> AuditModePatterns:
@@ -78,7 +79,8 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
     mode = core.callbacks.read_audit_mode
     if not isinstance(mode, SignedAuditMode):
         return
-    requested, cores = mode.read_requested_patterns(), core.coalitions.list_active_cores()
+    requested = mode.read_requested_patterns()
+    cores = core.coalitions.list_active_cores()
     today = core.clock.now() // DAY_S
     state = (requested, today, [(core.record_set.epoch.number, len(core.policies)) for core in cores])
     if governed is None and state == mode.synced_state:
@@ -96,7 +98,8 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
                 earlier if all(_is_logged(coalition, earlier) for coalition in cores) else AuditModePatterns()
             )
         else:
-            signed, home = requested, mode.home
+            signed = requested
+            home = mode.home
             is_first = home.audit_mode_file.exists() and not (home.governed.exists() or read_restores(home))
             for coalition in filter(_can_sign_audit_mode, core.coalitions):
                 _sign_audit_mode(
@@ -106,7 +109,8 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
                 )
         for audit_mode in (coalition.callbacks.read_audit_mode for coalition in core.coalitions):
             if isinstance(audit_mode, SignedAuditMode):
-                audit_mode.signed, audit_mode.synced_state = signed, state
+                audit_mode.signed = signed
+                audit_mode.synced_state = state
     content = {**(governed or governed_file), "signed": list(mode.signed.patterns)}
     if (governed or governed_file) and content != governed_file:
         with invalidate_on_error(mode.home.governed):
@@ -153,7 +157,9 @@ def _sign_audit_mode(core: CoalitionCore, requested: AuditModePatterns, *, is_fi
     """
     if not is_first and _is_logged(core, requested) and not _needs_daily_signature(core, requested):
         return
-    store, now, newest = core.store, core.clock.now(), core.log.get_latest_checkpoint()
+    store = core.store
+    now = core.clock.now()
+    newest = core.log.get_latest_checkpoint()
     # Turning the clock back must not shorten the recorded time in audit mode.
     latest = max(now, newest.at if newest else 0, *(row.updated for row in store.list_observations()))
     extra_parameters = ({"latest": latest} if latest > now else {}) | ({"earlier": 1} if is_first else {})

@@ -121,7 +121,8 @@ def write_backup(
     if target.exists():
         _require_readable_coalitions(home, target)
     require_no_device(target)
-    started_at, sealing_files = now(), build_sealing_backup_files(home, renew=new_secret)
+    started_at = now()
+    sealing_files = build_sealing_backup_files(home, renew=new_secret)
     with _create_temp_sibling_directory(target) as folder, _translate_os_errors(target, "written"):
         # Copy the small files first, because a running node may change them during the backup.
         small_files = {
@@ -249,7 +250,9 @@ def _write_archive(draft: Path, manifest: Manifest, paths: dict[str, Path]) -> N
 
 def _add_to_archive(archive: tarfile.TarFile, name: str, size: int, at: int, source: IO[bytes]) -> None:
     header = tarfile.TarInfo(name)
-    header.size, header.mode, header.mtime = size, OWNER_ONLY, at
+    header.size = size
+    header.mode = OWNER_ONLY
+    header.mtime = at
     archive.addfile(header, source)
 
 

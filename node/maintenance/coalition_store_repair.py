@@ -307,10 +307,8 @@ def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
             request.size,
             request.media_type,
         )
-        causes, has_passed = (
-            list(map(convert_cause_to_reason, verdict.body.checks)),
-            verdict.header.outcome == "passed",
-        )
+        causes = list(map(convert_cause_to_reason, verdict.body.checks))
+        has_passed = verdict.header.outcome == "passed"
         materializations.record_counterpart_discard(
             other.core,
             DiscardRequest(*content, causes, request.partition, request.rows, passed=has_passed),
@@ -369,7 +367,8 @@ def _repair_checks(core: CoalitionCore) -> None:
                     last := _find_latest_unmatched_result(observations, counterpart_checks.get(check, []))
                 ) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
-                    partition, passed = counterpart.body.partition, last.header.outcome == "passed"
+                    partition = counterpart.body.partition
+                    passed = last.header.outcome == "passed"
                     record_check_result(
                         other,
                         CheckRequest(

@@ -74,10 +74,10 @@ def run_doctor(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]
     if not coalitions:
         return _run_coalition_checks(home, clock, environment)
     entries = list(coalitions.values())
-    names, active = (
-        {coalition_home: get_coalition_label(entry, entries) for coalition_home, entry in coalitions.items()},
-        filter_active_coalitions(entries),
-    )
+    names = {
+        coalition_home: get_coalition_label(entry, entries) for coalition_home, entry in coalitions.items()
+    }
+    active = filter_active_coalitions(entries)
     available = [
         coalition_home
         for coalition_home, entry in coalitions.items()
@@ -191,7 +191,8 @@ def _merge_health_problems(context: DoctorContext, findings: list[DoctorFinding]
     """
     problems: list[HealthProblem] = context.responses.get("status", {}).get("problems", [])
     if not context.is_responding:
-        now, ignored = context.clock.now(), read_expiry_dismissals(context.home)
+        now = context.clock.now()
+        ignored = read_expiry_dismissals(context.home)
         due = (expiring for expiring in list_expiring_tokens(context.home, "") if expiring.is_due(now))
         problems = [
             build_expiry_problem(expiring, now, context.home)

@@ -119,7 +119,9 @@ def _iter_policy_exports(file: CoalitionFile, member: str) -> Iterator[_ExportPa
 
 def _intersect_patterns(one: str, other: str) -> str:
     """Return the pattern of the assets that match both of two overlapping patterns."""
-    left, right, common = one.split("/"), other.split("/"), list[str]()
+    left = one.split("/")
+    right = other.split("/")
+    common = list[str]()
     for index, (first, second) in enumerate(zip(left, right, strict=False)):
         if "**" in (first, second):
             return "/".join(common + (right if first == "**" else left)[index:])

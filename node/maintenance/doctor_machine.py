@@ -210,10 +210,8 @@ def check_ports(context: DoctorContext) -> Iterator[DoctorFinding]:
     if context.config is None:
         yield build_skipped_finding("port", "Requires valid settings.")
         return
-    listen, outbound_only_text = (
-        context.config.listen,
-        "The node opens no port for other nodes and makes only outbound connections.",
-    )
+    listen = context.config.listen
+    outbound_only_text = "The node opens no port for other nodes and makes only outbound connections."
     if context.is_up and not context.is_responding:
         yield build_skipped_finding("port", "The node is running but not responding.")
         return

@@ -132,7 +132,8 @@ def check_epoch(context: DoctorContext) -> list[DoctorFinding]:
     number = len(file.epochs) - 1
     if context.is_responding:
         status = context.responses["status"]
-        node_epoch, node_epoch_id = int(status["epoch"]), str(context.responses["coalition"]["epoch_id"])
+        node_epoch = int(status["epoch"])
+        node_epoch_id = str(context.responses["coalition"]["epoch_id"])
         if status["coalition"] != file.coalition.hex():
             return [
                 build_error_finding(
@@ -148,7 +149,8 @@ def check_epoch(context: DoctorContext) -> list[DoctorFinding]:
         stored = read_latest_epoch(path, file.coalition) if path is not None and path.exists() else None
         if stored is None:
             return [build_skipped_finding("epoch", "The store contains no epoch yet, or can't be read.")]
-        node_epoch, node_epoch_id = stored[0], stored[1].hex()
+        node_epoch = stored[0]
+        node_epoch_id = stored[1].hex()
     if node_epoch == number and node_epoch_id != newest.id.hex():
         text = (
             f"The coalition file and the node have different versions of epoch {number}. One of them has"
@@ -195,7 +197,8 @@ def check_peers(context: DoctorContext) -> Iterator[DoctorFinding]:
             yield build_warning_finding("peer", misbehavior["two_histories"], export, about=member["member"])
         if member["self"] and not member["problem"]:
             continue
-        name, since = member["member"], member["since"]
+        name = member["member"]
+        since = member["since"]
         if member["problem"]:
             command = member["cure"] or ("" if member["self"] else "comity node status")
             yield build_warning_finding("peer", member["problem"], command, about=name)
@@ -260,7 +263,8 @@ def check_quorum(context: DoctorContext) -> list[DoctorFinding]:
 def check_log_witnesses(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the disk wasn't reverted, and report how much of the node's log the witnesses have cosigned."""
     log = context.responses.get("status", {}).get("log")
-    path, key = context.store_path, context.keys.get(NODE_KEY)
+    path = context.store_path
+    key = context.keys.get(NODE_KEY)
     if (
         log["set_back"]
         if log
@@ -447,10 +451,8 @@ def check_shares(context: DoctorContext) -> Iterator[DoctorFinding]:
     except NodeError as exc:
         yield build_skipped_finding("shares", f"Can't list the shares: {exc}")
         return
-    is_required, command = (
-        context.config.check_shares == "required",
-        f"comity share --home {context.home.quoted_path}",
-    )
+    is_required = context.config.check_shares == "required"
+    command = f"comity share --home {context.home.quoted_path}"
     yield from (build_warning_finding("shares", text) for share in shares for text in share.warnings)
     if not all(share.can_check for share in shares):
         effect = "rejects restricted files" if is_required else "shares files without checking them"

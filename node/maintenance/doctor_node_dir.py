@@ -228,7 +228,8 @@ def check_tokens(context: DoctorContext) -> list[DoctorFinding]:
             else context.start_command
         )
         return [build_error_finding("tokens", exc, fix_command)]
-    config, folder = context.config, context.home.path
+    config = context.config
+    folder = context.home.path
     try:
         if config is not None:
             read_secret(folder, config.notify_secret_file)
@@ -316,7 +317,8 @@ def check_coalition_file(context: DoctorContext) -> list[DoctorFinding]:
 
 def check_membership(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the latest epoch lists this organization with the key that is on its card."""
-    file, config = context.file, context.config
+    file = context.file
+    config = context.config
     if file is None or config is None:
         return [build_skipped_finding("membership", "Requires valid settings and an established coalition.")]
     body = decode_epoch(file.epochs[-1])
@@ -352,7 +354,8 @@ def check_membership(context: DoctorContext) -> list[DoctorFinding]:
 
 def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Config) -> bool:
     """Check whether the organization lacks a node key with which it can vote on configuration changes."""
-    epoch, member = context.epoch, config.member
+    epoch = context.epoch
+    member = config.member
     listed_key = get_ballot_key(decode_epoch(file.epochs[-1]), member)
     node_key = context.keys.get(NODE_KEY)
     known = {node.key for entry in file.members if entry.id == member for node in entry.nodes}
@@ -367,7 +370,8 @@ def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Confi
 
 def check_certificate(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the node's certificate matches its keys, is currently valid, and doesn't expire soon."""
-    file, config = context.file, context.config
+    file = context.file
+    config = context.config
     if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= context.keys.keys():
         return [
             build_skipped_finding(

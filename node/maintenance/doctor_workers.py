@@ -71,7 +71,8 @@ def _check_worker_port(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def _check_worker_certificate(context: DoctorContext) -> Iterator[DoctorFinding]:
-    config, home = context.config, context.home
+    config = context.config
+    home = context.home
     if config is None or not (config.workers_certificate_file or home.worker_server.exists()):
         # The node generates its own certificate at startup.
         return

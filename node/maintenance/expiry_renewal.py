@@ -60,7 +60,8 @@ def sign_renewals(
     """
     signed: list[tuple[ExpiringItem, SignedRecord, int]] = []
     certificates = load_member_records(signing, "node_certificate", identity.member)
-    node_key, consents = read_card(signing.home.card).node_key, [e for e in items if e.kind == "consent"]
+    node_key = read_card(signing.home.card).node_key
+    consents = [e for e in items if e.kind == "consent"]
     for item in sorted(items, key=lambda item: item.kind != "certificate"):
         if item.kind == "consent":
             continue
@@ -95,10 +96,8 @@ def sign_renewals(
 
 
 def _decode_own_record(signing: SigningContext, item: ExpiringItem) -> SignedRecord:
-    record, file = (
-        parse_signed_record(base64.b64decode(item.record), item.what),
-        signing.read_coalition_file(),
-    )
+    record = parse_signed_record(base64.b64decode(item.record), item.what)
+    file = signing.read_coalition_file()
     member = signing.read_config().member
     is_own = (
         record.header.key in map(compute_key_id, file.get_member_keys(member))
@@ -157,10 +156,8 @@ def _sign_extended_consents(
     The consents are part of a signed record called the owner policy. Return the newly signed owner policy, and the new
     expiry time for each data class.
     """
-    body, expiry_times = (
-        decode_expected_body(record, OwnerPolicy, "an owner policy"),
-        {e.name: compute_next_expiry(e) for e in items},
-    )
+    body = decode_expected_body(record, OwnerPolicy, "an owner policy")
+    expiry_times = {e.name: compute_next_expiry(e) for e in items}
     consents = tuple(
         msgspec.structs.replace(consent, until=expiry_times.get(consent.data_class, consent.until))
         for consent in body.consents
@@ -176,7 +173,8 @@ def _sign_extended_consents(
 def _sign_successor(
     identity: SigningIdentity, record: SignedRecord, expires_at: int, not_before: int = 0
 ) -> SignedRecord:
-    body, header = decode_body(record), record.header
+    body = decode_body(record)
+    header = record.header
     changes: dict[str, Any] = {"salt": NO_SALT, "not_after": expires_at}
     if hasattr(body, "not_before"):
         changes["not_before"] = max(not_before, now() - CLOCK_SKEW_S)
@@ -241,7 +239,8 @@ def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> t
     credential = signing.load_credential(
         max(usable_credentials, key=lambda row: row["not_after"])["credential"]
     )
-    identity, limits = signing.load_holder_identity(key, credential), decode_credential_body(credential)
+    identity = signing.load_holder_identity(key, credential)
+    limits = decode_credential_body(credential)
     if record.header.key != identity.signer.key_id or not has_valid_signature(
         record, _build_key_directory(signing, original_credential)
     ):

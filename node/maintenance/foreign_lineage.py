@@ -36,11 +36,9 @@ def sign_lineage_links(
             organization.
         `StoreError`: if either node directory has no store.
     """
-    member, current_file, old_file = (
-        signing.read_config().member,
-        signing.read_coalition_file(),
-        read_coalition_file(old.coalition),
-    )
+    member = signing.read_config().member
+    current_file = signing.read_coalition_file()
+    old_file = read_coalition_file(old.coalition)
     if old_file.coalition is None or old_file.coalition == current_file.coalition:
         raise ConfigError(
             f"{old.path} belongs to the same coalition as this node, so there is no lineage to import."

@@ -85,7 +85,8 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
             signatures.
         `NodeStartingError`: if the records were saved, but the node didn't finish starting in time.
     """
-    file, old_card = finalize_draft_if_signed(read_coalition_file(path)), read_card(signing.home.card)
+    file = finalize_draft_if_signed(read_coalition_file(path))
+    old_card = read_card(signing.home.card)
     signing = signing.with_coalition(file.coalition)
     require_unique_coalition_name(signing.home, file)
     is_new = signing.home not in signing.home.list_coalitions_including_damaged()

@@ -311,7 +311,8 @@ def _find_unused_workload_credentials(
     A reissued credential would become its workload's newest, and so the one that the node uses.
     """
     trusted = {worker.name for worker in list_trusted_workloads(signing.home)}
-    dismissed, unused = read_expiry_dismissals(signing.home), set[bytes]()
+    dismissed = read_expiry_dismissals(signing.home)
+    unused = set[bytes]()
     for name, records in load_workload_credentials(signing, member, node_keys).items():
         is_retired = name not in trusted and records[-1].id.hex() in dismissed
         unused.update(record.id for record in (records if is_retired else records[:-1]))
@@ -425,7 +426,8 @@ def _install_staged_keys(home: NodeDirectory, names: Sequence[str], theft: KeyTh
     if names:
         _update_retained_ballot_keys(home, theft)
     for name in names:
-        new, old = _get_staged_key_path(home, name, theft), home.get_key_path(name)
+        new = _get_staged_key_path(home, name, theft)
+        old = home.get_key_path(name)
         # Remove the old public key file first. A key can be loaded without its public key file, but not with another
         # key's.
         get_public_key_path(old).unlink(missing_ok=True)
@@ -445,7 +447,8 @@ def _classify_active_records(signing: SigningContext, member: str) -> ActiveReco
       certificate authorizes.
     - `void`: Records signed with an organization key that has since been removed.
     """
-    file, directory = signing.read_coalition_file(), KeyDirectory()
+    file = signing.read_coalition_file()
+    directory = KeyDirectory()
     for epoch in file.epochs:
         directory.add_member_keys(decode_epoch(epoch).members)
     records = [
@@ -523,7 +526,8 @@ def has_dropped_key(home: NodeDirectory) -> bool:
     """Check whether the organization key in the node directory was once valid, but no coalition lists it anymore."""
     path = home.get_key_path(ORGANIZATION_KEY)
     with suppress(ConfigError):
-        key, member = load_public_key(get_public_key_path(path)), read_card(home.card).member
+        key = load_public_key(get_public_key_path(path))
+        member = read_card(home.card).member
         files = [
             read_coalition_file(coalition_home.coalition)
             for coalition_home in home.list_coalitions_including_damaged()

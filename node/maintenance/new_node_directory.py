@@ -100,7 +100,8 @@ def create_node_directory(
     Raises:
         `ConfigError`: for the same reasons as `validate_new_node_directory`.
     """
-    config, notes = validate_new_node_directory(home, options), list[str]()
+    config = validate_new_node_directory(home, options)
+    notes = list[str]()
     addresses = (
         parse_card_addresses(options.addresses)
         if options.addresses

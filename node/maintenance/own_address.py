@@ -71,7 +71,8 @@ def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) 
         `ConfigError`: if a value is invalid, the port can't be opened, or the node is running. Nothing is changed in
             these cases.
     """
-    config, card = read_config(home.config), read_card(home.card)
+    config = read_config(home.config)
+    card = read_card(home.card)
     try:
         default_listen = derive_listen_address(values) if values else config.listen
         new_listen = Config(

@@ -47,7 +47,8 @@ def build_proposal_files(core: CoalitionCore, file: CoalitionFile) -> dict[bytes
 
 
 def _build_file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: EpochDraft) -> CoalitionFile:
-    body, invitee_records = draft.verified.body, core.epoch_chooser.get_invitee_records(draft.record.id)
+    body = draft.verified.body
+    invitee_records = core.epoch_chooser.get_invitee_records(draft.record.id)
     records = {
         record.id: record
         for record in (*file.records, *invitee_records, *core.record_set.list_governing_records(body))

@@ -100,7 +100,9 @@ def plan_pruning(
 ) -> PruningPlan:
     """Find the records older than `before` that the node no longer needs, without changing anything."""
     needed = _find_needed_record_ids(store, before, progress)
-    newest, now, plan = store.find_latest_rows(), SystemClock().now(), PruningPlan(before)
+    newest = store.find_latest_rows()
+    now = SystemClock().now()
+    plan = PruningPlan(before)
     for done, (row, record) in enumerate(store.iter_records()):
         if done % 1_000 == 0:
             progress("looking for old records", done)
@@ -202,7 +204,10 @@ def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes
     If any retained version has had to wait for export approval, at least `ROLLBACK_DEPTH_MAX` versions are retained.
     The reason is that an older version may still be waiting, or may be the last one that was approved.
     """
-    valid_count, version, seen, has_results = 0, newest, 0, False
+    valid_count = 0
+    version = newest
+    seen = 0
+    has_results = False
     while version and (valid_count < VALID_VERSIONS_RETAINED or (has_results and seen <= ROLLBACK_DEPTH_MAX)):
         yield version
         record = try_decode_record(store.get(version), MaterializationRecord)

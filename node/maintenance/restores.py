@@ -141,8 +141,10 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
     restores = read_restores(home)
     if not restores:
         return RestoreReport()
-    config, last = read_config(home.config), find_unconfirmed_restore(restores)
-    record_sets, read_errors = list[tuple[JoinedCoalition, RecordSet]](), list[str]()
+    config = read_config(home.config)
+    last = find_unconfirmed_restore(restores)
+    record_sets = list[tuple[JoinedCoalition, RecordSet]]()
+    read_errors = list[str]()
     for membership in list_memberships(home):
         try:
             record_sets.append((membership, _load_record_set(membership, config)))
@@ -201,7 +203,8 @@ def _load_record_set(membership: JoinedCoalition, config: Config) -> RecordSet:
 
     Any revocations and suspensions of those credentials are loaded too.
     """
-    file, record_set = membership.file, RecordSet(ENGINES, validates=False)
+    file = membership.file
+    record_set = RecordSet(ENGINES, validates=False)
     for epoch in file.epochs:
         record_set.adopt_epoch(epoch, None, file.get_records_by_kind("commit"))
     record_set.admit(record for record in file.records if record.header.kind != "epoch")
@@ -231,7 +234,9 @@ def _get_credential_state_after_restore(
     The status `waits` means that the credential is unusable until the operator confirms the restore. The other statuses
     are `revoked` and `suspended`.
     """
-    links, at, last = get_credential_chain(record.id, record_set), now(), find_unconfirmed_restore(restores)
+    links = get_credential_chain(record.id, record_set)
+    at = now()
+    last = find_unconfirmed_restore(restores)
     against = [
         adverse.body
         for link in links
@@ -293,7 +298,8 @@ def format_revocation_command(home: NodeDirectory, affected: AffectedCredential)
 
 def check_restore(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Run the doctor check that warns about an unconfirmed restore and everything that it has put on hold."""
-    home, pending = NodeDirectory(context.home.path), None
+    home = NodeDirectory(context.home.path)
+    pending = None
     with suppress(ComityError):
         pending = build_restore_report(home)
     if pending is None:

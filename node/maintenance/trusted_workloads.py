@@ -64,8 +64,10 @@ class WorkloadCredentials:
     """
 
     def __init__(self, signing: SigningContext, file: CoalitionFile) -> None:
-        card, taxonomy = read_card(signing.home.card), get_epoch_taxonomy(file, file.epochs[-1])
-        self.signing, self.name = signing, file.name
+        card = read_card(signing.home.card)
+        taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
+        self.signing = signing
+        self.name = file.name
         self.classes = {
             entry.name
             for entry in (taxonomy.classes if taxonomy is not None else ())
@@ -78,7 +80,8 @@ class WorkloadCredentials:
     def get_status(self, workload: str) -> CredentialStatus:
         if not (records := self.records.get(workload)):
             return CredentialStatus(self.name)
-        record, body = records[-1], decode_credential_body(records[-1])
+        record = records[-1]
+        body = decode_credential_body(records[-1])
         is_revoked = record.id in self.revoked or record.header.key not in self._issuing_keys
         state: CredentialState = (
             "revoked" if is_revoked else "active" if now() < body.not_after else "expired"
@@ -118,7 +121,8 @@ def save_workload(
             Also raised if another command changes or revokes the workload before this one finishes.
         `NodeError`: if the node rejects a credential. Running the command again completes the change.
     """
-    previous, coalitions = find_worker(signing.home, worker.name), list_workload_credentials(signing)
+    previous = find_worker(signing.home, worker.name)
+    coalitions = list_workload_credentials(signing)
     stored = previous.trust if previous and previous.trust and not previous.trust.is_pending else None
     has_new_lifetime = stored is None or stored.days != trust.days
     has_new_terms = has_new_lifetime or not (

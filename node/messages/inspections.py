@@ -36,7 +36,8 @@ def describe_findings(result: InspectionEntry) -> str:
 
 def describe_worst_partition(inspection: AssetInspection, now: int) -> str:
     """Summarize the results of an asset's partitions in one sentence."""
-    worst, counts = inspection["worst"], inspection["partitions"]
+    worst = inspection["worst"]
+    counts = inspection["partitions"]
     return (
         f"Worst inspection result: {worst['label']}, in {counts[worst['status']]} of {sum(counts.values())} inspected"
         f" partitions, such as {quote_if_needed(worst['partition'])} ({format_age(worst['at'], now)})."

@@ -101,7 +101,8 @@ def format_obligation(code: str, parameters: Parameters) -> str:
 
     Return an empty string if the code has no template or a required parameter is missing.
     """
-    entry, parameters = find_catalog_entry(code, "obligation"), restore_column_names(parameters)
+    entry = find_catalog_entry(code, "obligation")
+    parameters = restore_column_names(parameters)
     if code in VALUE_OBLIGATIONS:
         return escape_inline(describe_value_obligation(code, parameters))
     if code == "min_group_rows" and "columns" in parameters:

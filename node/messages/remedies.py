@@ -45,7 +45,8 @@ def _collect_placeholder_values(
     The result has one special key, `--asset`. Wherever a command has the `--asset` option, this key supplies the
     option's argument, which is the step's output asset.
     """
-    asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
+    asset = str(parameters.get("asset", ""))
+    partition = str(parameters.get("partition", ""))
     outputs = [str(output["asset"]) for output in intent_view.get("assets", ())]
     values = {
         "ASSET": asset,

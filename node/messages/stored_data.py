@@ -70,11 +70,9 @@ def iter_inspection_lines(explanation: WhyResponse) -> Iterator[str]:
         yield f"The latest version was recorded for {quote_if_needed(relation)}."
     if level := explanation.get("share_check"):
         yield describe_share_check(level)
-    result, overall, now = (
-        explanation.get("inspection"),
-        explanation.get("asset_inspection"),
-        explanation["now"],
-    )
+    result = explanation.get("inspection")
+    overall = explanation.get("asset_inspection")
+    now = explanation["now"]
     if result and not any(w["code"] == "inspection_failed" for w in explanation.get("warnings", ())):
         yield f"Inspected {format_age(result['at'], now)}: {result['label']}."
     if result and result["unchecked"]:

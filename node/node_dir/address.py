@@ -43,13 +43,16 @@ def parse_listen_address(text: str) -> str:
     """
     host_port_match = _HOST_PORT_PATTERN.fullmatch(text)
     if host_port_match is not None:
-        host, port = host_port_match[1] or host_port_match[2], host_port_match[3]
+        host = host_port_match[1] or host_port_match[2]
+        port = host_port_match[3]
         kind = _get_host_kind(host)
     else:
         multiaddr_match = _MULTIADDR_PATTERN.fullmatch(text)
         if multiaddr_match is None:
             raise ValueError(f"{text!r} is not a valid address; expected {ADDRESS_FORMAT}")
-        kind, host, port = multiaddr_match[1], multiaddr_match[2], multiaddr_match[3]
+        kind = multiaddr_match[1]
+        host = multiaddr_match[2]
+        port = multiaddr_match[3]
     if int(port) > PORT_MAX:
         raise ValueError(f"{text!r}: the port must be at most {PORT_MAX}")
     if not _is_valid_host(kind, host):

@@ -799,7 +799,8 @@ def iter_settings() -> Iterator[Setting]:
                 example=_PEERS_EXAMPLE,
             )
             continue
-        spec, (*table_path, key) = get_toml_fields(Config)[setting.name], _get_toml_key_path(setting.name)
+        spec = get_toml_fields(Config)[setting.name]
+        *table_path, key = _get_toml_key_path(setting.name)
         annotations = get_args(spec.value_type)
         example = next(
             (annotation.value for annotation in annotations if isinstance(annotation, _ExampleValue)),

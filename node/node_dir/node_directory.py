@@ -245,7 +245,8 @@ class NodeDirectory:
         Normally, the whole node directory is hidden. If it already contains other files, such as a project, only the
         new subdirectories are hidden.
         """
-        is_unused, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
+        is_unused = self.is_unused()
+        folders = (self.keys, self.tokens, self.logs)
         for folder in folders:
             folder.mkdir(mode=0o700, exist_ok=True)
         for folder in (self.path,) if is_unused else folders:

@@ -121,7 +121,8 @@ class OidcProvider:
         Endpoint discovery runs first, so that a browser is never sent to an unreachable address.
         """
         self.read_client_secret()
-        endpoints, config = self.discover_endpoints(), self.config
+        endpoints = self.discover_endpoints()
+        config = self.config
         scopes = dict.fromkeys(("openid", *config.login_scopes))
         if endpoints.scopes_supported is not None and "offline_access" not in endpoints.scopes_supported:
             scopes.pop("offline_access", None)
@@ -172,11 +173,9 @@ class OidcProvider:
         self._exchange_grant(user, grant, {"sub": user.subject})
 
     def _exchange_grant(self, user: OidcUser, grant: dict[str, str], expected: dict[str, str]) -> None:
-        endpoints, config, secret = (
-            self._endpoints or self.discover_endpoints(),
-            self.config,
-            self.read_client_secret(),
-        )
+        endpoints = self._endpoints or self.discover_endpoints()
+        config = self.config
+        secret = self.read_client_secret()
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         if secret and "client_secret_basic" in endpoints.token_endpoint_auth_methods_supported:
             client = f"{quote(config.login_client_id, safe='')}:{quote(secret, safe='')}"

@@ -37,7 +37,9 @@ def _execute_request(p11: Any, request: dict[str, Any]) -> dict[str, Any]:
             f"{len(slots)} tokens match this key address. Add token= or serial= to select one of these"
             " PKCS#11 devices."
         )
-    token, kind, pin = slots[0].get_token(), p11.ObjectClass, request["pin"]
+    token = slots[0].get_token()
+    kind = p11.ObjectClass
+    pin = request["pin"]
     key_attributes = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
     key_attributes = {name: value for name, value in key_attributes.items() if value}
     if request["message"] is None:

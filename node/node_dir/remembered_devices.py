@@ -122,7 +122,8 @@ def _get_confirmation_path(home: NodeDirectory, entry: RememberedDevice) -> Path
     Return `None` if the file would be inside the node directory, or if no location is available.
     """
     with suppress(ConfigError):
-        folder, home_path = get_state_root().with_name("comity-keys"), home.path.resolve()
+        folder = get_state_root().with_name("comity-keys")
+        home_path = home.path.resolve()
         # Check the unresolved path too, because the node could replace one of its own directories with a symlink.
         if not any(parent.resolve() == home_path for parent in (*folder.parents, *folder.resolve().parents)):
             return folder / sha256(os.fsencode(home_path) + b"\0" + msgspec.json.encode(entry)).hex()

@@ -101,7 +101,8 @@ class SharedFileStore:
 
     def __init__(self, root: Path, bytes_max: int, *, requires_full_check: bool = False) -> None:
         self.requires_full_check = requires_full_check
-        self._root, self._bytes_max = root, bytes_max
+        self._root = root
+        self._bytes_max = bytes_max
         self._lock = threading.RLock()
         self._used_bytes: int | None = None
 
@@ -283,7 +284,8 @@ def read_range(header: bytes, paths: Sequence[Path], offset: int, length: int) -
     for path in paths:
         with path.open("rb", buffering=0) as file:
             parts.append(os.pread(file.fileno(), length, offset))
-        offset, length = 0, length - len(parts[-1])
+        offset = 0
+        length = length - len(parts[-1])
     return b"".join(parts)
 
 
@@ -314,10 +316,8 @@ def _read_sealed_digest(file: BinaryIO) -> str:
 
 
 def _compute_unsealed_digest(file: BinaryIO, *, salted: bool) -> str:
-    remaining, hasher = (
-        file.seek(0, os.SEEK_END) - (sealing.CONTENT_SALT_BYTES if salted else 0),
-        hashlib.sha256(),
-    )
+    remaining = file.seek(0, os.SEEK_END) - (sealing.CONTENT_SALT_BYTES if salted else 0)
+    hasher = hashlib.sha256()
     file.seek(0)
     while chunk := file.read(max(0, min(remaining, _HASH_CHUNK_BYTES))):
         hasher.update(chunk)

@@ -79,7 +79,9 @@ class SigningDevice:
     """
 
     def __init__(self, address: str, folder: Path | None = None, public: PublicKey | None = None) -> None:
-        self.address, self.folder, self._public = address, folder or Path.cwd(), public
+        self.address = address
+        self.folder = folder or Path.cwd()
+        self._public = public
         self._pin: str | None = None
         self._is_checked = False
         self._failure: ComityError | None = None
@@ -88,10 +90,8 @@ class SigningDevice:
         self._command_args: list[str] = []
         if scheme.lower() == "pkcs11":
             path, _, query = rest.partition("?")
-            self._path, self._query = (
-                _parse_pkcs11_attributes(path, ";", _PKCS11_PATH_ATTRIBUTES),
-                _parse_pkcs11_attributes(query, "&", _PKCS11_QUERY_ATTRIBUTES),
-            )
+            self._path = _parse_pkcs11_attributes(path, ";", _PKCS11_PATH_ATTRIBUTES)
+            self._query = _parse_pkcs11_attributes(query, "&", _PKCS11_QUERY_ATTRIBUTES)
             self.name = f"pkcs11:{path}"
             is_complete = bool(self._query.get("module-path"))
         else:
@@ -230,11 +230,9 @@ class SigningDevice:
             return os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
 
     def _wait_for_process(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
-        limit, started_at, is_shown = (
-            os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S),
-            time.monotonic(),
-            False,
-        )
+        limit = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S)
+        started_at = time.monotonic()
+        is_shown = False
         if not re.fullmatch(r"[1-9][0-9]{0,5}", limit):
             raise ConfigError(f"{TIMEOUT_VARIABLE} must be a whole number of seconds from 1 to 999999.")
         while (waited := time.monotonic() - started_at) < int(limit):

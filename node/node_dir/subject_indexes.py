@@ -62,7 +62,8 @@ def write_index_chunk(home: NodeDirectory, request: IndexPartRequest) -> bool:
         `ConfigError`: if the file cannot be written.
     """
     digest = parse_hex_id(request.digest, "digest")
-    path, end = home.get_subject_index_path(digest), request.offset + len(request.data)
+    path = home.get_subject_index_path(digest)
+    end = request.offset + len(request.data)
     if not 0 <= request.offset < end <= request.size <= INDEX_BYTES_MAX:
         raise RequestRefusedError(
             "form_invalid",
@@ -168,7 +169,8 @@ def compare_indexes(home: NodeDirectory, old: bytes, new: bytes) -> tuple[int, b
 
     The result is `None` if either index cannot be read, or if they were built with different keys.
     """
-    old_header, new_header = read_index_header(home, old), read_index_header(home, new)
+    old_header = read_index_header(home, old)
+    new_header = read_index_header(home, new)
     if old_header is not None and new_header is not None and old_header.check == new_header.check:
         with contextlib.suppress(OSError, ValueError):
             return _compare_entries(home.get_subject_index_path(old), home.get_subject_index_path(new))
@@ -182,7 +184,8 @@ def _count_entries(path: Path) -> int:
 
 @lru_cache(maxsize=COMPARISONS_CACHED)
 def _compare_entries(old: Path, new: Path) -> tuple[int, bytes]:
-    kept, missing = 0, hashlib.sha256()
+    kept = 0
+    missing = hashlib.sha256()
     for old_hashes, new_hashes in zip(_iter_entry_groups(old), _iter_entry_groups(new), strict=True):
         remaining = set(new_hashes)
         lost = [entry for entry in old_hashes if entry not in remaining]
@@ -226,7 +229,8 @@ def load_filter_list_values(
             " cannot be looked up"
         )
     offsets = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
-    hashes, spellings = bytearray(), bytearray()
+    hashes = bytearray()
+    spellings = bytearray()
     for at in offsets:
         is_spelling = data.startswith(NORMALIZED_ENTRY_SUFFIX, at + LIST_HASH_BYTES)
         (spellings if is_spelling else hashes).extend(data[at : at + LIST_HASH_BYTES])

@@ -84,7 +84,8 @@ def ensure_server_certificate_files(home: NodeDirectory, config: Config, now: in
     if config.workers_certificate_file:
         return home.path / config.workers_certificate_file, home.path / config.workers_key_file
     path = home.worker_server
-    issuer, names = _load_or_create_ca(home, now), list_server_hostnames(config)
+    issuer = _load_or_create_ca(home, now)
+    names = list_server_hostnames(config)
     if not _is_certificate_current(path, issuer, names, now):
         write_file(path, _issue_server_pem(issuer, names, now))
     return path, path

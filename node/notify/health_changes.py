@@ -33,7 +33,8 @@ class HealthChangeDetector:
     def detect_change(self, problems: list[HealthProblem], now: float) -> list[HealthProblem] | None:
         """Return all persistent health problems if they differ from the last ones reported, or `None` otherwise."""
         keys = [(problem["check"], problem["about"]) for problem in problems]
-        self._since, self._polled_at = {key: self._since.get(key, now) for key in keys}, now
+        self._since = {key: self._since.get(key, now) for key in keys}
+        self._polled_at = now
         persistent = [
             problem
             for problem, key in zip(problems, keys, strict=True)

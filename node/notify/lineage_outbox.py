@@ -114,7 +114,8 @@ def save_dataset_locations(
         for output_request, output_response in zip(
             (request, *request.also), (response, *response.also), strict=False
         ):
-            location, record = output_request.dataset, bytes.fromhex(output_response.actuation)
+            location = output_request.dataset
+            record = bytes.fromhex(output_response.actuation)
             version = core.coalitions.find_core_with_record(record, core).record_set.get(
                 record, MaterializationRecord
             )
@@ -158,7 +159,9 @@ def record_step_failure(core: CoalitionCore, request: FailureRequest) -> Failure
 
 
 def _add_failure(core: CoalitionCore, starts: list[bytes], codes: list[str]) -> None:
-    store, last, now = core.store, get_end_position(core), core.clock.now()
+    store = core.store
+    last = get_end_position(core)
+    now = core.clock.now()
     with store.open_batch():
         store.save(
             StepFailureRow(core.coalition, last.failures, last.records, now, pack(starts), pack(codes))

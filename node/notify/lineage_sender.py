@@ -57,7 +57,8 @@ class LineageSender:
 
         The task signals through `task_status` that it has started, as soon as the queue of unsent events exists.
         """
-        core, call = self._service.core, self._service.call
+        core = self._service.core
+        call = self._service.call
         sent = await call(outbox.get_sent_position, core)
         task_status.started()
         while True:
@@ -69,10 +70,8 @@ class LineageSender:
                 continue
             pending, next_position = await trio.to_thread.run_sync(outbox.read_next_unsent, core, sent, last)
             namespace = f"{core.identity.member}/{core.name}"
-            find_location, rule_messages = (
-                partial(find_dataset_location, core),
-                await call(core.get_rule_explanations),
-            )
+            find_location = partial(find_dataset_location, core)
+            rule_messages = await call(core.get_rule_explanations)
             event_builder = RunEventBuilder(
                 core.store, namespace, find_location, self._get_version_environment, rule_messages
             )
@@ -94,7 +93,9 @@ class LineageSender:
 
     async def _deliver(self, body: bytes) -> None:
         """Post an event, retrying until the endpoint accepts it or rejects it permanently."""
-        pause, rejections, host = PAUSE_S_MIN, 0, self._endpoint.host
+        pause = PAUSE_S_MIN
+        rejections = 0
+        host = self._endpoint.host
         while (failure := await self._endpoint.try_post(body)) is not None:
             rejections += 0 < failure.status <= HTTPStatus.INTERNAL_SERVER_ERROR
             if failure.status in _INVALID_EVENT_STATUSES or rejections >= REJECTIONS_MAX:
@@ -110,7 +111,8 @@ def _iter_encoded_events(
 ) -> Iterator[bytes]:
     sources: dict[bytes, Iterator[Json]]
     if isinstance(pending, StepFailureRow):
-        starts, codes = msgspec.msgpack.decode(pending.starts), msgspec.msgpack.decode(pending.codes)
+        starts = msgspec.msgpack.decode(pending.starts)
+        codes = msgspec.msgpack.decode(pending.codes)
         sources = {start: event_builder.iter_failure_events(start, pending.at, codes) for start in starts}
     else:
         sources = {record: event_builder.iter_record_events(record) for record in pending}

@@ -327,7 +327,8 @@ class Notifier:
                     await self.watch.wait_for_change(POLL_INTERVAL_S_MAX, changed)
 
     async def _queue_notifications(self, webhook: Webhook) -> None:
-        core, changes = self.service.core, self._changes
+        core = self.service.core
+        changes = self._changes
         snapshot = await self.service.call(
             capture_snapshot, core, changes.reported_intents, changes.known_invalid
         )
@@ -347,7 +348,8 @@ class Notifier:
 
     def _count_brief_holds_as_voting(self, snapshot: NotificationSnapshot) -> NotificationSnapshot:
         """Give reachable members time to vote. They can't vote for a moment while a new policy takes effect."""
-        reachable, now = self.service.get_reachable_members(), trio.current_time()
+        reachable = self.service.get_reachable_members()
+        now = trio.current_time()
         held = {
             key
             for key, row in snapshot.waiting.items()
@@ -366,7 +368,8 @@ class Notifier:
         The payload also includes every field that the other event types have, so that receivers can parse all events in
         the same way.
         """
-        core, member = self.service.core, self.config.member
+        core = self.service.core
+        member = self.config.member
         row: dict[str, Json] = dict.fromkeys(
             ("intent", "standing", "requester", "purpose", "realm", "run"), ""
         )
@@ -380,7 +383,8 @@ class Notifier:
         version = row.get("version")
         if isinstance(version, str):
             # For a result that awaits approval, the row contains only the version's ID.
-            fragment, version = f"result/{version}", None
+            fragment = f"result/{version}"
+            version = None
         elif version is not None:
             fragment = f"why/{version['actuation']}"
         else:

@@ -13,7 +13,8 @@ HASH_CHUNK_BYTES: Final = 4 * 1_048_576
 
 def compute_digest_and_size(file: IO[bytes]) -> tuple[str, int]:
     """Read the rest of a file or pipe, and return the hex SHA-256 hash and the size of the bytes read."""
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     while chunk := file.read(HASH_CHUNK_BYTES):
         digest.update(chunk)
         size += len(chunk)

@@ -59,7 +59,8 @@ def build_http_route(url: SplitResult, timeout_s: float, ca_file: str = "") -> H
     Raises:
         `ConfigError`: if the environment specifies a proxy that is not in the format `http://HOST:PORT`.
     """
-    host, port = url.hostname or "", url.port or _DEFAULT_PORTS[url.scheme]
+    host = url.hostname or ""
+    port = url.port or _DEFAULT_PORTS[url.scheme]
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
     proxy = find_environment_proxy(url.scheme, host, port)
     if url.scheme == "https":
@@ -86,7 +87,8 @@ def send_http_request(
         ConnectionError: if there is no complete response. The message includes no header values.
         `ConfigError`: if the proxy or `ca_file` is invalid.
     """
-    route, sockets = build_http_route(url, timeout_s, ca_file), list[socket.socket | None]()
+    route = build_http_route(url, timeout_s, ca_file)
+    sockets = list[socket.socket | None]()
     defaults = {"Accept": "application/json", "User-Agent": "comity"}
     timer = threading.Timer(timeout_s, lambda: shut_down_sockets(route.connection.sock, *sockets))
     timer.start()

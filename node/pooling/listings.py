@@ -88,7 +88,8 @@ def describe_job_failure(result: JobResult) -> str:
 def describe_own_offer(
     core: CoalitionCore, home: NodeDirectory, offer: OfferRecord, check_result: JobResult
 ) -> OwnOffer:
-    request, table = pool_files.load_offer_details(home, offer.id), offer.body.table
+    request = pool_files.load_offer_details(home, offer.id)
+    table = offer.body.table
     problems = [*filter(None, [describe_job_failure(check_result)]), *check_result.misfits]
     if check_result.lacks_memory:
         consequence = "no responses are sent" if offer.body.cut else "only count ranges are sent"
@@ -98,7 +99,8 @@ def describe_own_offer(
         )
     source = (request.asset or request.file) if request is not None else ""
     entry = _build_offer_entry(core, offer)
-    rows, persons = check_result.rows_made, check_result.persons
+    rows = check_result.rows_made
+    persons = check_result.persons
     offered = OwnOffer(
         table, core.name, source, entry, problems, rows, persons, request, check_result.assumptions
     )
@@ -138,7 +140,8 @@ def load_query_entries(
 
 
 def build_query_entry(core: CoalitionCore, query: PooledQueryRecord) -> PooledQueryEntry:
-    body, is_own = query.body, query.member == core.identity.member
+    body = query.body
+    is_own = query.member == core.identity.member
     pooled = next(iter_own_query_versions(core, query, POOLED), None)
     return PooledQueryEntry(
         question=query.id.hex(),

@@ -81,7 +81,8 @@ def submit_query(
     Raises:
         `RequestRefusedError`: `question_refused`, or another code if the credential or purpose is invalid.
     """
-    offering_sites, now = list(get_latest_offers(core.record_set, request.table)), core.clock.now()
+    offering_sites = list(get_latest_offers(core.record_set, request.table))
+    now = core.clock.now()
     if not offering_sites:
         raise _build_query_refusal(
             f"No site offers the table {request.table}.",
@@ -150,7 +151,8 @@ async def fetch_site_response(
     The result includes the file of aggregates only if the caller is a step with a permit. That step's intent must also
     list the site's response as an input.
     """
-    core, epoch = service.core, await service.call(lambda: service.core.record_set.epoch)
+    core = service.core
+    epoch = await service.call(lambda: service.core.record_set.epoch)
     offline = sorted(epoch.members.keys() - service.get_connected_members() - {core.identity.member})
     if request.site in offline:
         return CollectResponse("offline")

@@ -75,7 +75,9 @@ class Site:
     """
 
     def __init__(self, runners: RunnerManager, nursery: trio.Nursery) -> None:
-        self._runners, self._nursery, self.home = runners, nursery, runners.home
+        self._runners = runners
+        self._nursery = nursery
+        self.home = runners.home
         self._lock = trio.Lock()
         self._tasks: dict[bytes, _ResponseTask] = {}
         self._stamps: dict[bytes, str] = {}
@@ -203,7 +205,8 @@ class Site:
             else:
                 if (task_status := await self._wait_for_response(service, query, request.pooled)) is None:
                     return SiteResponseFrame("working")
-                status, is_in_history = task_status, task_status.state in ("ready", "left")
+                status = task_status
+                is_in_history = task_status.state in ("ready", "left")
             if status.version is None or not is_in_history:
                 return status.to_refusal_frame()
             return await service.call(site_responses.release_response, core, self.home, query, status.version)
@@ -268,7 +271,9 @@ class Site:
     async def _compute_until_settled(
         self, service: CoalitionService, query: PooledQueryRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
-        core, conflicts, tries = service.core, False, 0
+        core = service.core
+        conflicts = False
+        tries = 0
         while True:
             plan = await service.call(
                 site_responses.plan_response, core, self.home, query, pooled, conflicts=conflicts
@@ -285,7 +290,8 @@ class Site:
                 return ResponseStatus("waits", status.reason or "the table keeps changing")
             if (failure := await self._compute_response(service, query, plan)) is not None:
                 return failure
-            conflicts, tries = False, tries + 1
+            conflicts = False
+            tries = tries + 1
 
     async def _compute_response(
         self, service: CoalitionService, query: PooledQueryRecord, job: SiteResponseJob
@@ -332,13 +338,16 @@ class Site:
 
     async def run_background_tasks(self, service: CoalitionService) -> None:
         """Prepare responses to new queries and periodically check the offered data, until canceled."""
-        core, last_row, next_check_at = service.core, 0, trio.current_time() + POLL_INTERVAL_S
+        core = service.core
+        last_row = 0
+        next_check_at = trio.current_time() + POLL_INTERVAL_S
         while True:
             await trio.sleep(PULL_EVERY_S)
             if not await service.call(lambda: core.record_set.state.count("offer")):
                 continue
             if is_due := trio.current_time() >= next_check_at:
-                last_row, next_check_at = 0, trio.current_time() + POLL_INTERVAL_S
+                last_row = 0
+                next_check_at = trio.current_time() + POLL_INTERVAL_S
                 await service.run_and_log_errors("this node", partial(self._check_offered_data, service))
             if row_ids := await service.call(_list_open_query_rows, core, last_row):
                 last_row = row_ids[-1]

@@ -125,7 +125,8 @@ def plan_response(
     Raises:
         `RequestRefusedError`: if the offered data can't be read.
     """
-    status, offer = get_response_status(core, home, query), offers.find_own_offer(core, query.body.table)
+    status = get_response_status(core, home, query)
+    offer = offers.find_own_offer(core, query.body.table)
     if status.state == "declined" or offer is None:
         return status
     if (response := status.version) is None:
@@ -159,7 +160,8 @@ def _check_daily_limit(
 
     The site counts by the timestamps of its own records, because a requester can backdate a query.
     """
-    today, limit = get_start_of_day(core), offer.body.questions_per_day
+    today = get_start_of_day(core)
+    limit = offer.body.questions_per_day
     if len(core.store.list_row_numbers("question", today - QUERY_OPEN_S_MAX, 0)) <= limit:
         return None
     requester_queries = iter_pooled_queries(core, since=today - QUERY_OPEN_S_MAX, requester=query.member)
@@ -182,7 +184,8 @@ def _build_response_job(
     offer: OfferRecord,
     previous: VersionRecord | None,
 ) -> SiteResponseJob:
-    data, let_go = offers.resolve_data_for_offer(core, home, offer), False
+    data = offers.resolve_data_for_offer(core, home, offer)
+    let_go = False
     stored = pool_files.load_statistics(home, previous.id) if previous is not None else None
     if previous is not None and stored is not None and stored.stamp == data.stamp:
         let_go = is_suppression_override_approved(

@@ -88,7 +88,8 @@ class AgentController:
         If the controller acts for a person, the agent's credential must have been delegated from that person's key,
         directly or indirectly. Otherwise, the result is `None`.
         """
-        coalition, parent_id = bytes.fromhex(row["coalition"]), row["under"]
+        coalition = bytes.fromhex(row["coalition"])
+        parent_id = row["under"]
         if self._delegator is None:
             return replace(self._organization, coalition=coalition)
         while parent_id:
@@ -176,7 +177,8 @@ class AgentController:
         Each requested purpose and numeric limit must be allowed by at least one credential. An asset pattern only has
         to be partly allowed. Return the limits with their asset patterns fully qualified.
         """
-        member, domains = rows[0]["member"], self.signing.read_member_domains()
+        member = rows[0]["member"]
+        domains = self.signing.read_member_domains()
         reads = [
             qualify_asset_pattern(text, member=member, domains=domains, of_everybody=True)
             for text in limits.reads
@@ -234,7 +236,8 @@ class AgentController:
         The replacement can't be valid for longer than the signer's own credential. Return the signer's identity and the
         adjusted credential contents.
         """
-        coalition, signing = bytes.fromhex(row["coalition"]), self._get_coalition_signing(row)
+        coalition = bytes.fromhex(row["coalition"])
+        signing = self._get_coalition_signing(row)
         if not row["under"]:
             return replace(self._organization, coalition=coalition), body
         delegator = decode_credential_body(signing.load_credential(row["under"]))

@@ -75,7 +75,8 @@ def build_intent_for_display(
         ConfigError: if the record is not an intent.
     """
     if details is None:
-        details, said = said, None
+        details = said
+        said = None
     if details is None or record is None or said is not None:
         raise TypeError("build_intent_for_display() takes a record, and either `details` or `said`")
     body = decode_intent_body(record)

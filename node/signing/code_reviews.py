@@ -252,10 +252,8 @@ def _find_checkout_sources(
             selection.checkout, requested_paths, selection.files
         ):
             # The code may specify only the last part of the asset name, or no name at all.
-            start, digest = (
-                requested_paths[0].partition("*")[0] if requested_paths is not exact else "",
-                source.digest,
-            )
+            start = requested_paths[0].partition("*")[0] if requested_paths is not exact else ""
+            digest = source.digest
             for name in source.assets or requested_paths:
                 asset = AssetName(writer, escape_asset_name(start + name.removeprefix(start)))
                 pattern = (
@@ -287,7 +285,8 @@ def _build_command_source(selection: CodeSelection) -> CheckoutSource:
     from comity.steps.exec.command_measurement import hash_source_for_review
 
     try:
-        (file,), arguments = selection.files, shlex.split(selection.command)
+        (file,) = selection.files
+        arguments = shlex.split(selection.command)
     except ValueError:
         raise ConfigError(
             "Pass --command exactly as you would type it in a shell, and specify the command's intent file"
@@ -412,13 +411,16 @@ def build_signing_plan(
         else load_credentials_for_run(signing, options.credential)
     )
     _require_eligible_credential(credentials[0], options)
-    holder, plan = signing.load_holder_identity(options.key, credentials[0]), SigningPlan()
-    selected_intent, contexts = _find_selected_intent(signing, selection), _list_signing_contexts(signing)
+    holder = signing.load_holder_identity(options.key, credentials[0])
+    plan = SigningPlan()
+    selected_intent = _find_selected_intent(signing, selection)
+    contexts = _list_signing_contexts(signing)
     intent_details = (
         selected_intent[1] if selected_intent is not None and _is_agent_sql(selected_intent[1]) else None
     )
     if selected_intent is not None and intent_details is not None:
-        contexts, asset_sources = [selected_intent[0]], []
+        contexts = [selected_intent[0]]
+        asset_sources = []
     else:
         if selected_intent is not None:
             assets = dict.fromkeys(group["asset"] for group in selected_intent[1]["body"]["classes"])
@@ -501,7 +503,8 @@ def _require_eligible_credential(credential: SignedRecord, options: StatementOpt
       of credential can report such a review.
     """
     body = decode_credential_body(credential)
-    is_ci, is_review = body.subject_kind == "automation", options.claim == REVIEWED
+    is_ci = body.subject_kind == "automation"
+    is_review = options.claim == REVIEWED
     if is_review and body.subject_kind == "agent":
         raise ConfigError(
             f"{body.subject} is an agent, and agents can't review code. Ask a person to review it."
@@ -563,7 +566,8 @@ def sign_and_deliver_statements(
     Raises:
         ConfigError: if the code has too many authors, or `--out` would have to write several records.
     """
-    at, out = now(), options.out
+    at = now()
+    out = options.out
     signed = [
         (signing, record)
         for signing, holder, asset_sources in plan.by_coalition
@@ -636,11 +640,10 @@ def withdraw_code_statement(
         ConfigError: if the record is not a review or authorship record signed with the given key, or has already been
             withdrawn.
     """
-    record, credentials = (
-        signing.load_record(file_or_id, "observation"),
-        load_credentials_for_run(signing, credential),
-    )
-    body, header = decode_expected_body(record, Observation, "a statement"), record.header
+    record = signing.load_record(file_or_id, "observation")
+    credentials = load_credentials_for_run(signing, credential)
+    body = decode_expected_body(record, Observation, "a statement")
+    header = record.header
     holder = signing.load_holder_identity(key, credentials[0])
     if body.claim not in OUTCOMES or header.key != holder.signer.key_id:
         raise ConfigError(
@@ -648,7 +651,8 @@ def withdraw_code_statement(
             " run:",
             command="comity code list",
         )
-    digests, remaining_ids = {digest.hex() for digest in header.subject}, list[str]()
+    digests = {digest.hex() for digest in header.subject}
+    remaining_ids = list[str]()
     signed: list[tuple[SigningContext, SignedRecord, Sequence[str]]] = []
     for coalition_signing in _list_signing_contexts(signing):
         rows = coalition_signing.create_reader_client().list_code_statements()

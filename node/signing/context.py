@@ -128,7 +128,8 @@ class SigningContext:
         one of the coalition's files is first needed.
         """
         is_home_explicit = home is not None or HOME_VARIABLE in os.environ
-        directory, request_coalition = find_node_directory(home, os.environ), ""
+        directory = find_node_directory(home, os.environ)
+        request_coalition = ""
         if coalition or directory.has_multiple_coalitions:
             from comity.node.coalition.memberships import resolve_coalition
 
@@ -302,7 +303,8 @@ class SigningContext:
         from comity.node.node_dir.keystore import get_public_key_path, load_public_key
         from comity.node.node_dir.remembered_devices import get_confirmed_device, load_remembered_devices
 
-        path, devices = self.home.get_key_path(ORGANIZATION_KEY), load_remembered_devices(self.home)
+        path = self.home.get_key_path(ORGANIZATION_KEY)
+        devices = load_remembered_devices(self.home)
         if not devices:
             return path
         card = read_card(self.home.card)

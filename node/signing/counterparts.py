@@ -58,7 +58,8 @@ def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> l
     """
     if not signing.home.has_multiple_coalitions:
         return []
-    kind, member = record.header.kind, record.header.member
+    kind = record.header.kind
+    member = record.header.member
     records: list[SignedRecord] = []
     # Unavailable coalitions are skipped here. The command prints a warning about them.
     unavailable = find_coalition_problems(signing.home)
@@ -90,11 +91,9 @@ def find_linked_renewals(signing: SigningContext, record: SignedRecord) -> list[
     """
     if record.header.kind != "credential":
         return []
-    coalition_signing, member, terms = (
-        signing.with_coalition(record.header.coalition),
-        record.header.member,
-        _extract_credential_terms(record),
-    )
+    coalition_signing = signing.with_coalition(record.header.coalition)
+    member = record.header.member
+    terms = _extract_credential_terms(record)
     candidates = (
         candidates
         for candidates in load_member_records(coalition_signing, "credential", member)

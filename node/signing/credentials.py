@@ -235,9 +235,9 @@ def _build_credential_body(
     delegator_credential: SignedRecord | None,
 ) -> Credential:
     at = now()
-    not_before, not_after = (
-        at - CLOCK_SKEW_S,
-        at + (options.hours * HOUR_S if options.hours else (options.days or DEFAULT_LIFETIME_DAYS) * DAY_S),
+    not_before = at - CLOCK_SKEW_S
+    not_after = at + (
+        options.hours * HOUR_S if options.hours else (options.days or DEFAULT_LIFETIME_DAYS) * DAY_S
     )
     if delegator_credential is not None:
         limits = decode_credential_body(delegator_credential)
@@ -284,10 +284,8 @@ def _load_subject_key(signing: SigningContext, options: CredentialOptions) -> Pu
 
 def _resolve_previous_credential_id(signing: SigningContext, options: CredentialOptions) -> bytes:
     earlier = signing.load_credential(options.previous)
-    subject, new_subject = (
-        decode_credential_body(earlier).subject,
-        qualify_subject(earlier.header.member, options.subject),
-    )
+    subject = decode_credential_body(earlier).subject
+    new_subject = qualify_subject(earlier.header.member, options.subject)
     if subject != new_subject:
         raise ConfigError(f"The credential passed to --previous belongs to {subject}, not {new_subject}.")
     return earlier.id
@@ -402,7 +400,8 @@ def wait_for_revocation(
     Raises:
         NodeError: if the node doesn't respond.
     """
-    client, revocation_id = signing.create_reader_client(), revocation.id.hex()
+    client = signing.create_reader_client()
+    revocation_id = revocation.id.hex()
     deadline = time.monotonic() + wait_s
     while True:
         row = next((entry for entry in client.list_revocations() if entry["record"] == revocation_id), None)

@@ -100,7 +100,8 @@ def _may_overlap(one: AssetName, other: AssetName) -> bool:
     """
     if "*" not in (one.member, other.member) and one.member != other.member:
         return False
-    left, right = f"x/{one.path}", f"x/{other.path}"
+    left = f"x/{one.path}"
+    right = f"x/{other.path}"
     return matches_pattern(left, right) or matches_pattern(right, left)
 
 
@@ -193,10 +194,8 @@ def extract_names_from_coalition_file(file: CoalitionFile) -> KnownNames | None:
     if not file.epochs:
         return None
     try:
-        taxonomy, policies = (
-            get_epoch_taxonomy(file, file.epochs[-1]),
-            get_epoch_policies(file, file.epochs[-1]).values(),
-        )
+        taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
+        policies = get_epoch_policies(file, file.epochs[-1]).values()
     except ConfigError:
         return None
     return KnownNames(

@@ -73,7 +73,8 @@ def require_preview_passed(signing: SigningContext, realm: str) -> PassedPreview
             the problems.
         NodeError: if the node doesn't respond.
     """
-    reader, member = signing.create_reader_client(), signing.read_config().member
+    reader = signing.create_reader_client()
+    member = signing.read_config().member
     rows = [row for row in reader.list_intents() if row["member"] == member and row["realm"] == realm]
     by_slots: dict[tuple[str, ...], Any] = {}
     for row in rows:
@@ -162,10 +163,8 @@ def find_preview_contents(signing: SigningContext, realm: str, folders: Sequence
         ConfigError: if a production directory doesn't exist, or the preview's directory is a symlink.
         NodeError: if the node doesn't respond.
     """
-    readers, member = (
-        [context.create_reader_client() for context in list_coalition_contexts(signing)],
-        signing.read_config().member,
-    )
+    readers = [context.create_reader_client() for context in list_coalition_contexts(signing)]
+    member = signing.read_config().member
     paths = [_resolve_preview_folder(folder, realm) for folder in folders]
     return PreviewContents(
         credentials=tuple(

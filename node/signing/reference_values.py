@@ -153,7 +153,8 @@ def sign_endorsement(identity: SigningIdentity, kind: Hardware, path: Path, days
             f"{path} contains a private key, and this file would be sent to every member. Remove the key"
             " from the file."
         )
-    at, media_type = now(), "application/octet-stream"
+    at = now()
+    media_type = "application/octet-stream"
     body = Endorsement(
         NO_SALT, kind, media_type, data, not_before=at - CLOCK_SKEW_S, not_after=at + days * DAY_S
     )

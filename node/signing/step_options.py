@@ -78,14 +78,17 @@ def build_step_request(file: Path | None, options: StepOptions) -> StepRequest:
     outputs = [_apply_store_options(output, options) for output in (*request.outputs, *option_outputs)]
     if not outputs:
         raise ConfigError("The step has no outputs. Specify one with --asset ASSET, or use --step FILE.")
-    ticket, run, job = request.ticket, options.run, options.job
+    ticket = request.ticket
+    run = options.run
+    job = options.job
     if options.ticket is not None:
         data = read_file(options.ticket, RECORD_BYTES_MAX)[0]
         ticket = base64.b64encode(data).decode()
         ticket_body = decode_expected_body(
             parse_signed_record(data, str(options.ticket)), LaunchTicket, "a launch ticket"
         )
-        run, job = run or ticket_body.run, job or ticket_body.job
+        run = run or ticket_body.run
+        job = job or ticket_body.job
     return dataclasses.replace(
         request,
         run=run or request.run,

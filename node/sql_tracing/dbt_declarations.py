@@ -42,7 +42,8 @@ def read_dbt_declarations(
                     queue.append(parent)
     declarations: list[DbtDeclaration] = []
     for key, node in nodes.items():
-        declared, schema = dict(_iter_classes(node)), node.get("config", {}).get("schema")
+        declared = dict(_iter_classes(node))
+        schema = node.get("config", {}).get("schema")
         prefixes = ([schema] if schema else [], node.get("fqn", [])[1:-1][:1])
         declarations.append(
             DbtDeclaration(

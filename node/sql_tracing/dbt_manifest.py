@@ -349,7 +349,8 @@ def _trace_snapshot_columns(config: _Config) -> dict[str, frozenset[str]]:
 
 def find_dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[str]:
     """Return the unique IDs of `parents` and of every dbt node upstream of them, including through functions."""
-    ancestors, pending = set(parents), list(parents)
+    ancestors = set(parents)
+    pending = list(parents)
     while pending:
         unique_id = pending.pop()
         section: Any = manifest.get("functions" if unique_id.startswith("function.") else "nodes") or {}
@@ -416,7 +417,8 @@ def _compute_asset_key(node: _ManifestNode) -> tuple[str, ...]:
 
 
 def _iter_parent_tables(node: _ManifestNode, nodes: Mapping[str, _ManifestNode]) -> Iterator[str]:
-    pending, seen = list(node.depends_on.nodes), set[str]()
+    pending = list(node.depends_on.nodes)
+    seen = set[str]()
     while pending:
         unique_id = pending.pop(0)
         parent = nodes.get(unique_id)

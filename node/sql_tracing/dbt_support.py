@@ -31,10 +31,14 @@ from comity.protocol.decision_inputs.value_obligations import (
 
 Operation: TypeAlias = str
 """A transformation that Comity writes in plain SQL, under the name that messages use for it."""
-MASK_TEXT, MASK_NUMBER = "mask (text)", "mask (number)"
-PREFIX, ROUND = "generalize (first)", "generalize (step)"
-YEAR, MONTH = "generalize (year)", "generalize (month)"
-GROUP, COUNT = "min_group", "min_count"
+MASK_TEXT = "mask (text)"
+MASK_NUMBER = "mask (number)"
+PREFIX = "generalize (first)"
+ROUND = "generalize (step)"
+YEAR = "generalize (year)"
+MONTH = "generalize (month)"
+GROUP = "min_group"
+COUNT = "min_count"
 _COMPARABLE_KINDS: Final[tuple[ColumnKind, ...]] = ("text", "boolean", *NUMBER_KINDS, *DATE_KINDS)
 OPERATION_KINDS: Final[Mapping[Operation, tuple[ColumnKind, ...]]] = {
     MASK_TEXT: ("text",),
@@ -334,7 +338,8 @@ def explain_unsupported_obligation(model: ModelSettings, code: str, parameters: 
 
 
 def _explain_unsafe_build(model: ModelSettings, code: str, *, is_computed: bool) -> str:
-    materialized, is_filter = model.materialized, code == WITHOUT_FLAGGED
+    materialized = model.materialized
+    is_filter = code == WITHOUT_FLAGGED
     if materialized == "view" and is_filter:
         can_be_secure = DIALECTS[model.adapter].has_secure_views
         if not (can_be_secure and model.config.get("secure") is True):
@@ -366,7 +371,8 @@ def explain_unsupported_column(
     model: ModelSettings, change: ColumnObligation, kind: ColumnKind | None
 ) -> str:
     """Explain why plain SQL can't apply a mask or a row filter to a column. `kind` is `None` if it isn't known."""
-    operation, name = get_operation(change), change.column.casefold()
+    operation = get_operation(change)
+    name = change.column.casefold()
     problem = f"The permit requires {operation or 'mask'} on column {change.column!r}"
     keys = model.key_columns | model.find_columns(() if model.is_rebuilt_table else PARTITION_SETTINGS)
     if change.code != WITHOUT_FLAGGED and name in map(str.casefold, keys):

@@ -248,7 +248,8 @@ def _require_unambiguous_stars(select: Any, *, by_position: bool) -> None:
     """Raise `AmbiguousLineageError` if sqlglot may expand a query's stars differently from the database."""
     items = [part for part in select.selects if not isinstance(part, exp.Alias)]
     stars = [part.find(exp.Star) for part in items]
-    tables, joins = [part.text("table") for part in items], list(scopes.find_all_in_scope(select, exp.Join))
+    tables = [part.text("table") for part in items]
+    joins = list(scopes.find_all_in_scope(select, exp.Join))
     options = [option for star in stars for key in _STAR_OPTIONS for option in star.args.get(key) or ()]
     if options and len(items) > 1 and ("" in tables or len(set(tables)) < len(tables)):
         raise AmbiguousLineageError

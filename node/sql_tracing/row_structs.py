@@ -30,9 +30,11 @@ def expand_row_structs(tree: Any, table_columns: Container[str]) -> bool:
     if not calls or _has_unclear_names(tree):
         return False
     rows = [(call, alias) for call in calls if (alias := _find_row_alias(call, tree, table_columns))]
-    selects, is_changed = list(tree.find_all(exp.Select)), False
+    selects = list(tree.find_all(exp.Select))
+    is_changed = False
     for call, alias in rows:
-        value, select = _include_wrappers(call), call.parent_select
+        value = _include_wrappers(call)
+        select = call.parent_select
         if field := _find_field(value):
             value.parent.replace(exp.column(field, alias))
             is_changed = True
@@ -93,7 +95,8 @@ def _list_sources(select: Any) -> list[Any]:
 
     Return an empty list if a name in the SELECT could refer to anything else, such as a column of an outer query.
     """
-    joins, first = select.args.get("joins") or (), select.args.get("from_")
+    joins = select.args.get("joins") or ()
+    first = select.args.get("from_")
     if not first or select.find_ancestor(exp.Alias):
         return []
     if any(join.method or join.kind in ("SEMI", "ANTI") for join in joins):
@@ -132,7 +135,8 @@ def _find_source(reader: Any, writer: Any, struct: str) -> Any:
     `struct` is the name of a result column of `writer`. Return `None` if that name could mean anything else inside
     `reader`, or if `reader` doesn't read `writer`.
     """
-    sources, names = _list_sources(reader), writer.named_selects
+    sources = _list_sources(reader)
+    names = writer.named_selects
     if (
         list(map(strip_duplicate_suffix, names)).count(strip_duplicate_suffix(struct)) != 1
         or "*" in names
@@ -180,9 +184,12 @@ def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bo
         )
         return exp.Subquery(this=select)
 
-    paths, stars, is_changed = ([struct], [source.alias_or_name, struct]), list[Any](), False
+    paths = ([struct], [source.alias_or_name, struct])
+    stars = list[Any]()
+    is_changed = False
     for column in list(scopes.find_all_in_scope(reader, exp.Column)):
-        path, value = [part.name for part in column.parts], _include_wrappers(column)
+        path = [part.name for part in column.parts]
+        value = _include_wrappers(column)
         if column.is_star:
             stars += [column] if column.table == struct and not column.db and column.parent is reader else []
         elif path in paths and _is_plain_unnest(value.parent):

@@ -19,7 +19,8 @@ def find_selected_columns(code: str, dialect: str, inputs: Mapping[str, Sequence
     """
     # sqlglot may not be installed, and it can raise exceptions other than its own error types.
     with suppress(Exception):
-        sqlglot, qualify = import_module("sqlglot"), import_module("sqlglot.optimizer.qualify").qualify
+        sqlglot = import_module("sqlglot")
+        qualify = import_module("sqlglot.optimizer.qualify").qualify
         dialect = dialect if sqlglot.Dialect.get(dialect) else ""
         tree = sqlglot.parse_one(replace_jinja(code).lower(), read=dialect)
         if not tree.is_star:
@@ -66,8 +67,10 @@ def find_names_read_with_table(
     """
     if (tree := _parse_query(sql, dialect)) is None:
         return None
-    exp, names = import_module("sqlglot").exp, set[str]()
-    sources, pending = {table}, [part for part in tree.find_all(exp.Table) if part.name == table]
+    exp = import_module("sqlglot").exp
+    names = set[str]()
+    sources = {table}
+    pending = [part for part in tree.find_all(exp.Table) if part.name == table]
     for reference in pending:
         select, own = reference.parent_select or tree, ("", reference.alias_or_name.casefold())
         parts = list(select.walk(prune=_is_with_clause))

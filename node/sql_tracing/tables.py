@@ -63,10 +63,8 @@ class QueryTables:
             if find_referenced_cte(table) is not None:
                 _wrap_aliased_cte_in_subquery(table)
                 continue
-            name, renamed = (
-                f"{PLACEHOLDER_PREFIX}{len(self.columns)}",
-                [new.lower() for new in table.alias_column_names],
-            )
+            name = f"{PLACEHOLDER_PREFIX}{len(self.columns)}"
+            renamed = [new.lower() for new in table.alias_column_names]
             is_named = all(isinstance(part, exp.Identifier) for part in table.parts)
             if with_tables and is_named and not table.name.startswith(PLACEHOLDER_PREFIX):
                 self._prefixes[name] = ".".join(part.name for part in table.parts) + TABLE_SEPARATOR
@@ -134,7 +132,8 @@ class QueryTables:
 
     def _may_refer_to_whole_row(self, table: Any, name: Any) -> bool:
         """Check whether an identifier may refer to a whole table row, as in `to_json(p)`, `p.*`, or `p.to_json`."""
-        parent, columns = name.parent, self.columns[table.name]
+        parent = name.parent
+        columns = self.columns[table.name]
         if name.name != table.alias or isinstance(parent, (exp.Table, exp.TableAlias, exp.Alias)):
             return False
         if not isinstance(parent, exp.Column):
@@ -152,7 +151,8 @@ class QueryTables:
             Whether the inference is certain. It is uncertain if a union matches columns by position and one side
                 selects `*` from such a table. The matched columns are then assumed to have the same names.
         """
-        all_scopes, is_certain = list(scopes.traverse_scope(tree)), True
+        all_scopes = list(scopes.traverse_scope(tree))
+        is_certain = True
         by_query = {id(scope.expression): scope for scope in all_scopes}
         for union in list_nodes(tree, exp.SetOperation):
             sides = [
@@ -270,7 +270,8 @@ def find_referenced_cte(table: Any) -> Any:
     """
     if table.db or not table.name:
         return None
-    path, parent = {id(table)}, table.parent
+    path = {id(table)}
+    parent = table.parent
     while parent is not None:
         path.add(id(parent))
         ctes = list(getattr(parent.args.get("with_"), "expressions", ()))

@@ -75,7 +75,8 @@ def trace_with_sqlglot(
     )
     tree = simplify_query(tree, dialect)
     tables = QueryTables(tree, dialect, column_lookup, with_tables=with_tables, omits_doubtful=omits_doubtful)
-    all_sources, referenced_names = tables.find_all_possible_sources(tree), find_possible_column_names(tree)
+    all_sources = tables.find_all_possible_sources(tree)
+    referenced_names = find_possible_column_names(tree)
     has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.collect_column_names())
     items = getattr(list_union_branches(tree)[0], "selects", None) or [exp.Star()]
     by_name = any(column.is_star for column in items) or any(
@@ -153,7 +154,8 @@ def _trace_result_columns(
     }:
         raise AmbiguousLineageError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
-    copied, columns = _trace_copied_columns(scope, tables, {}), _Columns()
+    copied = _trace_copied_columns(scope, tables, {})
+    columns = _Columns()
     for index, name in enumerate(names):
         alias = f"{PLACEHOLDER_PREFIX}{index}"
         if (sources := copied.get(alias)) is None:
@@ -179,7 +181,8 @@ def _trace_copied_columns(scope: Any, tables: QueryTables, traced: dict[int, _So
     items = scope.expression.selects if isinstance(scope.expression, exp.Select) else ()
     counts = Counter(item.alias for item in items)
     for item in items:
-        column, available = item.this, _Sources()
+        column = item.this
+        available = _Sources()
         if not isinstance(column, exp.Column) or counts[item.alias] > 1:
             continue
         source = scope.sources.get(column.table)
@@ -199,7 +202,8 @@ def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozense
     If a leaf is not a known table column, add `all_sources`, which is every column that the query could read.
     """
     sources: set[str] = set()
-    pending, seen = [trace], set[int]()
+    pending = [trace]
+    seen = set[int]()
     while pending:
         node = pending.pop()
         if id(node) in seen:
@@ -244,7 +248,8 @@ def _match_result_names(
     counts = Counter(name for name, _ in columns)
     repeated = {strip_duplicate_suffix(name) for name, count in counts.items() if count > 1}
     unnamed = [column_sources for name, column_sources in columns if name.startswith(UNNAMED_PREFIX)]
-    by_own_name, matched = dict(columns), _Columns()
+    by_own_name = dict(columns)
+    matched = _Columns()
     for name, (traced_name, column_sources) in pairs:
         is_unique = strip_duplicate_suffix(name) not in repeated and name.lower() in by_own_name
         if is_unique and (traced_name == name.lower() or not unnamed):

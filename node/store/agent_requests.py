@@ -89,7 +89,8 @@ class AgentRequestStore:
     """
 
     def __init__(self, path: Path, retention_s: int) -> None:
-        self._path, self._retention_s = path, retention_s
+        self._path = path
+        self._retention_s = retention_s
         self._connection: sqlite3.Connection | None = None
         self._saves = 0
 

@@ -123,7 +123,8 @@ class Database:
         with self.open_batch(durable=True):
             self._write_metadata(_COPIED_KEY, str(at))
             self._write_metadata("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
-        self.copied_at, self.incarnation = at, incarnation
+        self.copied_at = at
+        self.incarnation = incarnation
 
     def mark_as_replacement(self) -> None:
         with self.open_batch(durable=True):
@@ -183,7 +184,8 @@ class Database:
                 bytes.fromhex(self._read_metadata("incarnation")),
                 self._read_metadata("opened"),
             )
-            inode, boot_id = f"{state.st_ino}", read_boot_id()
+            inode = f"{state.st_ino}"
+            boot_id = read_boot_id()
             if opened not in (f"{inode} closed", f"{inode} {boot_id}"):
                 incarnation = secrets.token_bytes(INCARNATION_BYTES)
                 self._write_metadata("incarnation", incarnation.hex())
@@ -286,7 +288,9 @@ class Database:
             self._writer.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
             self._is_full_sync = durable
         self._writer.execute("BEGIN IMMEDIATE")
-        self._depth, self._durable, self._batch_failed = 1, durable, False
+        self._depth = 1
+        self._durable = durable
+        self._batch_failed = False
         self._writing_thread = threading.get_ident()
 
     def _run_nested_batch(self, *, durable: bool) -> Generator[None, None, None]:

@@ -152,7 +152,9 @@ class HistoryReader:
     """
 
     def __init__(self, connection: sqlite3.Connection, coalition: bytes) -> None:
-        self.connection, self._execute, self.has_index_mismatch = connection, connection.execute, False
+        self.connection = connection
+        self._execute = connection.execute
+        self.has_index_mismatch = False
         connection.text_factory = partial(bytes.decode, errors="replace")
         self.coalition = coalition
         self.cache: dict[bytes, StoredRecord] = {}

@@ -21,14 +21,16 @@ class LogTree:
     """
 
     def __init__(self, store: Store, first: int) -> None:
-        self._store, self._first = store, first
+        self._store = store
+        self._first = first
 
     def compute_root(self, begin: int, end: int) -> bytes:
         """Compute the Merkle root of the log's leaves from index `begin` up to, but not including, `end`.
 
         Return empty bytes if any of those leaves is missing from the store.
         """
-        count, position = end - begin, self._first + begin
+        count = end - begin
+        position = self._first + begin
         if count <= UNCACHED_LEAVES_MAX:
             leaves = self._store.read_leaves(position, position + count)
             return IncrementalMerkleTree(leaves).compute_root() if len(leaves) == count else b""

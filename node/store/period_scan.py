@@ -83,7 +83,8 @@ class PeriodScan(StoreScan):
         return [position - self._first for position in (*log_starts, max(end, log_starts[-1]))]
 
     def _index_selected_records(self) -> None:
-        index_query, keys = "SELECT 1 FROM subjects WHERE subject = ? AND row = ?", set[bytes]()
+        index_query = "SELECT 1 FROM subjects WHERE subject = ? AND row = ?"
+        keys = set[bytes]()
         for row, record, data, is_own in self._execute(_CHOSEN):
             if (header := decode_header_summary(record, data)) is None:
                 continue

@@ -154,7 +154,8 @@ class Store(Database):
                 self._upsert_row(derived.table, **asdict(derived))
 
     def _allocate_own_index(self, record: SignedRecord) -> int:
-        coalition, log = get_coalition_id(record), get_record_log(record)
+        coalition = get_coalition_id(record)
+        log = get_record_log(record)
         return self._increment_counter(
             log, coalition, sql_statements.LAST_OWN_INDEX, first=0, coalition=coalition, log=log
         )
@@ -193,7 +194,8 @@ class Store(Database):
             execution: return only records about the execution of steps. This excludes revocations and other objections,
                 which any member can publish in large numbers.
         """
-        equal, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
+        equal = {"kind": kind, "member": member}
+        conditions = ["arrival IS NULL"] if execution else []
         values = {"subject": subject, "after": after, "limit": limit}
         return [
             decode_record_row(row)
@@ -235,7 +237,8 @@ class Store(Database):
         To get the next page, pass the `(at, id)` of the last record on the previous page as `before`. Filtering by
         `name` uses an index for governance records, but scans all records of the kind otherwise.
         """
-        equal, conditions = {"coalition": coalition, "member": member, "name": name}, list[str]()
+        equal = {"coalition": coalition, "member": member, "name": name}
+        conditions = list[str]()
         if since:
             conditions.append("at >= :since")
         if before is not None:
@@ -368,7 +371,8 @@ class Store(Database):
             by_arrival: whether to break timestamp ties by arrival, latest first, instead of by descending ID. If this
                 is set, the `before` argument can't be used for paging.
         """
-        equal, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
+        equal = {"asset": asset, "run": run, "member": member}
+        conditions = list[str]()
         if partition is not None:
             conditions.append(":partition BETWEEN first_partition AND last_partition")
         if before is not None:
@@ -493,7 +497,8 @@ class Store(Database):
             LocalProtocolError: if the record is not a start record.
         """
         require_kind(record, "start")
-        partitions, coalition = (partition, *other_partitions), get_coalition_id(record)
+        partitions = (partition, *other_partitions)
+        coalition = get_coalition_id(record)
         return self._put_once(
             [compute_start_key(coalition, permit, asset, key, attempt) for key in partitions],
             record,
@@ -659,7 +664,8 @@ class Store(Database):
 
     def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
         """List the heads (latest versions) of the given partitions of an asset, ordered by partition."""
-        names, heads = sorted(set(partitions)), list[Head]()
+        names = sorted(set(partitions))
+        heads = list[Head]()
         for first in range(0, len(names), _PARTITIONS_PER_QUERY):
             page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_PER_QUERY])}
             condition = f"partition IN (:{', :'.join(page)})"
@@ -675,7 +681,8 @@ class Store(Database):
         The heads are ordered by asset and partition, and start after the asset `after`.
         """
         # "0" follows "/" in ASCII, so every name that starts with the domain and a slash lies between these bounds.
-        first, last = max(f"{domain}/", after), f"{domain}0"
+        first = max(f"{domain}/", after)
+        last = f"{domain}0"
         rows = self._fetch_rows(
             sql_statements.DOMAIN_HEADS, first=first, last=last, coalition=coalition, limit=limit
         )

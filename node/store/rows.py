@@ -283,7 +283,8 @@ def build_feed_page(
     available. At most one record is consumed from `arrivals` without being included.
     """
     records: list[SignedRecord] = []
-    position, size = after, 0
+    position = after
+    size = 0
     for arrival, record in arrivals:
         size += len(record.to_bytes())
         if records and size > bytes_max:

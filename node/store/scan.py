@@ -81,7 +81,9 @@ class StoreScan:
     _SOURCE = "records"
 
     def __init__(self, store: HistoryReader, since: int, before: int) -> None:
-        self._store, self._period, self.period_leaf_bounds = store, (since, before), list[int]()
+        self._store = store
+        self._period = (since, before)
+        self.period_leaf_bounds = list[int]()
         self.own_index_range = range(INT_MAX)
         self._execute = run = store.connection.execute
         store.connection.isolation_level = None
@@ -135,13 +137,16 @@ class StoreScan:
         Args:
             add_finding: a callback that receives a message for each difference between a row and its signed header.
         """
-        (first, last), (since, before) = self._row_bounds, self._period
+        first, last = self._row_bounds
+        since, before = self._period
         while first <= last:
             rows = self._execute(_RECORDS.format(self._SOURCE), (first, last, _PAGE_SIZE))
             progress("checking the store", max(first, 0), last)
-            page, first = list[tuple[bytes, HeaderSummary, int | None, bool]](), last + 1
+            page = list[tuple[bytes, HeaderSummary, int | None, bool]]()
+            first = last + 1
             for row, record, data, body, own_index, subjects, leaf_index, *columns in rows:
-                first, header = row + 1, decode_header_summary(record, data)
+                first = row + 1
+                header = decode_header_summary(record, data)
                 if header is None:
                     add_finding(f"The header of record {record.hex()} was modified in the store.")
                     continue
@@ -167,10 +172,8 @@ class StoreScan:
     def _check_indexed_columns(
         self, row: int, record: bytes, header: HeaderSummary, columns: list[Any]
     ) -> str:
-        log, subjects = (
-            KINDS[header.kind].select_log(header.outcome),
-            [subject_id.hex() for subject_id in header.subject],
-        )
+        log = KINDS[header.kind].select_log(header.outcome)
+        subjects = [subject_id.hex() for subject_id in header.subject]
         coalition = header.coalition or record
         signed = [header.kind, header.at, header.member, coalition, log, log == "governance", subjects]
         if signed == columns:

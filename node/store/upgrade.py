@@ -199,7 +199,8 @@ def _convert_legacy_cursor_row(
         case ["lost", "records"]:
             return [state_rows.RecordLossRow(coalition, value, position)]
         case [peer, "lost", "records"]:
-            incarnation, record = value[:INCARNATION_BYTES], value[INCARNATION_BYTES:]
+            incarnation = value[:INCARNATION_BYTES]
+            record = value[INCARNATION_BYTES:]
             return [state_rows.RecoveryProgressRow(coalition, peer, incarnation, position, record)]
         case ["ballots"]:
             return [state_rows.BallotRecoveryRow(coalition, position)]
@@ -220,10 +221,8 @@ def _convert_legacy_cursor_row(
                 )
             ]
         case ["openlineage", "failure", remainder]:
-            step, newest = (
-                msgspec.json.decode(value, type=_LegacyFailure),
-                _read_failure_count(connection, coalition) - 1,
-            )
+            step = msgspec.json.decode(value, type=_LegacyFailure)
+            newest = _read_failure_count(connection, coalition) - 1
             number = newest - (newest - int(remainder)) % _FAILURE_RING_SIZE
             return [
                 state_rows.StepFailureRow(

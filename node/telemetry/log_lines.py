@@ -119,9 +119,11 @@ def _compute_rate_limit_key(record: logging.LogRecord) -> tuple[str, str]:
     message: Any = record.msg
     if isinstance(message, Mapping):
         fields = cast("Mapping[str, Any]", message)
-        event, peer = fields.get("event"), next((fields[f] for f in PEER_FIELDS if fields.get(f)), "")
+        event = fields.get("event")
+        peer = next((fields[f] for f in PEER_FIELDS if fields.get(f)), "")
     else:
-        event, peer = message, next((v for f in PEER_FIELDS if (v := getattr(record, f, ""))), "")
+        event = message
+        peer = next((v for f in PEER_FIELDS if (v := getattr(record, f, ""))), "")
     return f"{record.name} {event}"[:200], str(peer)[:200]
 
 
@@ -263,7 +265,8 @@ def _render_within_size_limit(fields: EventDict, render: Callable[[Mapping[str, 
     line = render(fields)
     if _count_bytes(line) <= LINE_BYTES_MAX:
         return line
-    remaining, omitted = dict(fields), list[str]()
+    remaining = dict(fields)
+    omitted = list[str]()
     sizes = {
         name: _count_bytes(render({name: remaining[name]}))
         for name in remaining.keys() - set(_LEADING_FIELDS)

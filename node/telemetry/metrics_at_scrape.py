@@ -142,7 +142,8 @@ class MetricsExporter:
 
         Counts are summed across coalitions. Any other gauge gets the value of the coalition that is in the worst state.
         """
-        metrics, core = self._metrics, self._service.core
+        metrics = self._metrics
+        core = self._service.core
         metrics.queue.set(queue)
         metrics.store_bytes.set(sum(map(_measure_store_size, self._stores())))
         free, total = _read_disk_space(next(iter(self._stores())))
@@ -173,7 +174,8 @@ class MetricsExporter:
         metrics.inspected_assets.set(inspections.count_by_status())
         metrics.last_inspection.set(inspections.newest_at)
         metrics.epoch.set(sum(snapshot.epoch for snapshot in snapshots))
-        logs, now = [entry for snapshot in snapshots for entry in snapshot.logs.items()], core.clock.now()
+        logs = [entry for snapshot in snapshots for entry in snapshot.logs.items()]
+        now = core.clock.now()
         metrics.log_records.set({name: log["size"] for name, log in logs})
         metrics.log_witnessed.set({name: log["witnessed"] for name, log in logs})
         since = {name: log["unwitnessed_since"] if log["witnesses"] else 0 for name, log in logs}
@@ -224,7 +226,9 @@ def _snapshot_coalition(
     service: CoalitionService, connections: Mapping[str, PeerConnection]
 ) -> _CoalitionSnapshot:
     core = service.core
-    epoch, now, own_member = core.record_set.epoch, core.clock.now(), core.identity.member
+    epoch = core.record_set.epoch
+    now = core.clock.now()
+    own_member = core.identity.member
     reachable = service.get_connected_members() | {own_member}
     live_connections = dict.fromkeys(service.get_connected_nodes(), PeerConnection(connected=True, since=now))
     undecided = [

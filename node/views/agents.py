@@ -64,7 +64,8 @@ def list_agents(core: CoalitionCore) -> list[AgentSummary]:
     """List all agents that have a credential, starting with this organization's agents."""
     by_id: dict[str, AgentSummary] = {}
     for row in list_agent_credentials(core):
-        name, state = row["subject"], row["state"]
+        name = row["subject"]
+        state = row["state"]
         if name not in by_id:
             today = get_agent_requests(core).count(name, get_start_of_day(core))
             by_id[name] = {

@@ -358,7 +358,8 @@ def get_filtered_lineage(core: CoalitionCore, target: bytes, selection: ListFilt
 
     def matches_filter(version: VerifiedRecord[MaterializationRecord]) -> bool:
         holder = core.coalitions.find_core_with_record(version.id, core)
-        state, intent = version.header.governance, holder.record_set.get(version.body.intent, Intent)
+        state = version.header.governance
+        intent = holder.record_set.get(version.body.intent, Intent)
         if not (
             row_filter.matches_member(version.member)
             and row_filter.matches_assets([version.body.asset])

@@ -58,7 +58,8 @@ def _describe_scope(core: CoalitionCore, intent: Intent) -> list[str]:
 
 
 def _describe_decline(query: DeclinedQuery, intent: Intent) -> str:
-    decline, declined = query.decline, query.intent
+    decline = query.decline
+    declined = query.intent
     sql = "the same SQL" if declined.body.code.digest == intent.code.digest else "another query"
     return (
         f"{words.format_subject(decline['by'])} declined {sql} by {words.format_subject(declined.body.requester)}"

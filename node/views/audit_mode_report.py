@@ -74,7 +74,8 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
         `RequestRefusedError`: with the code `form_invalid`, if the pattern is invalid.
     """
     try:
-        member, domains = core.identity.member, core.coalitions.collect_writer_domains()
+        member = core.identity.member
+        domains = core.coalitions.collect_writer_domains()
         asset_pattern = qualify_asset_pattern(
             pattern or ALL_ASSETS_PATTERN, member=member, domains=domains, of_everybody=True
         )
@@ -90,7 +91,8 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
     reported = sorted((row for row in matching if row.asset in latest_reasons), key=_build_sort_key)
     assets = {row.asset for row in reported}
     ungoverned = {asset for asset in assets if _is_ungoverned(core, asset, latest_reasons)}
-    readers, policy = _map_downstream_assets(latest_reasons), compute_active_policy_digest(core)
+    readers = _map_downstream_assets(latest_reasons)
+    policy = compute_active_policy_digest(core)
     entries = [
         _build_report_entry(core, row, latest_reasons, readers, policy)
         for row in reported
@@ -180,7 +182,8 @@ LatestReasons: TypeAlias = Mapping[str, list[AuditModeOutcome]]
 
 
 def _collect_latest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow]) -> LatestReasons:
-    governance, audit_scope = core.record_set.get_governance(), core.read_audit_mode()
+    governance = core.record_set.get_governance()
+    audit_scope = core.read_audit_mode()
     by_asset: dict[str, list[AuditModeOutcome]] = {}
     for row in rows:
         is_enforced = (
@@ -360,7 +363,9 @@ def _find_first_asset_to_enforce(
     A step is enforced as a whole, so every input of the step counts as upstream of every output. This is true even for
     an output that reads nothing, such as a dbt seed.
     """
-    audit_scope, visited, explanation = core.read_audit_mode(), {asset}, ""
+    audit_scope = core.read_audit_mode()
+    visited = {asset}
+    explanation = ""
     while upstream := [
         name for name in observation.inputs if audit_scope.covers(name) and name not in visited
     ]:

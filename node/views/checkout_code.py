@@ -101,7 +101,8 @@ def inspect_code(core: CoalitionCore, request: CodeRequest) -> list[AssetCodeDet
     """
     list_assets = cache(partial(_list_known_assets, core))
     assets = _resolve_asset_ids(core, request, list_assets)
-    digests, lists = request.sources.compute_digests(assets), index_file_lists(request.sources)
+    digests = request.sources.compute_digests(assets)
+    lists = index_file_lists(request.sources)
     codes = [
         CodeReviewState(core, asset, digests.get(name), checkout_lists=lists[name])
         for name, asset in assets.items()
@@ -137,7 +138,8 @@ def _inspect_asset_code(
     `pending_reviews` is a cache that is shared between calls. It lists the outputs that are waiting for a review, keyed
     by intent ID and then by asset.
     """
-    core, asset = code.core, code.asset
+    core = code.core
+    asset = code.asset
     intent_ids = core.store.find_intent_ids(core.coalition, asset=asset, limit=REQUESTS_MAX)
     for intent in core.record_set.get_all(
         (intent_id for intent_id in intent_ids if intent_id not in pending_reviews), Intent

@@ -95,7 +95,8 @@ def _read_status(
     version: Version, decided: Sequence[DecidedVersion], column: str
 ) -> tuple[ColumnStatus, str]:
     """Return a column's status, and its name as the records spell it."""
-    stored, are_all_drops_named = version.body.content.columns, False
+    stored = version.body.content.columns
+    are_all_drops_named = False
     if column in stored:
         return "stored", column
     for body in (version.body, *(record.version.body for record in decided)):
@@ -158,7 +159,9 @@ def find_stated_sources(decided: Sequence[DecidedVersion], column: str) -> dict[
     An intent lists a detected source as a declared one too, so detection takes precedence. Only the writer's node
     knows about partial copies, and about copies of another coalition's columns.
     """
-    folded, declared, detected = fold_case(column), list[str](), list[str]()
+    folded = fold_case(column)
+    declared = list[str]()
+    detected = list[str]()
     for record in decided:
         for note in record.permitted.group.column_notes:
             if fold_case(note.name) == folded:

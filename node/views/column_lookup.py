@@ -84,7 +84,8 @@ def _is_known_run(core: CoalitionCore, name: str) -> bool:
 
 def _select_partition(core: CoalitionCore, asset: str, rest: str) -> Generator[None, None, ColumnSubject]:
     """Resolve `COLUMN[@PARTITION]`. Without a partition, choose the one that was written last."""
-    realm, partitions = get_default_environment(core), set[str]()
+    realm = get_default_environment(core)
+    partitions = set[str]()
     newest: list[tuple[CoalitionCore, Version]] = []
     for other in list(core.coalitions):
         order: dict[str, int] = {}

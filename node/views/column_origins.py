@@ -171,7 +171,8 @@ def _get_pattern_labels(governance: Governance, asset: str, column: str) -> set[
     """Return the classes that the name patterns in an asset's policy entries assign to one of its columns."""
     if find_column_spelling(column, list_exempt_columns(governance, asset)):
         return set()
-    patterns, keys = get_pattern_column_classes(governance, asset), compute_matching_keys(column)
+    patterns = get_pattern_column_classes(governance, asset)
+    keys = compute_matching_keys(column)
     return {label for label, pattern_keys in patterns.items() if not pattern_keys.isdisjoint(keys)}
 
 

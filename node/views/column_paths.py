@@ -125,7 +125,8 @@ class ColumnTracer:
     ) -> Generator[None, None, PathColumn | None]:
         """Add a version's column to the path, or return `None` if that would exceed a limit."""
         slot = get_version_slot(version)
-        key, name = (slot or version.id, column), (version.body.asset, column)
+        key = (slot or version.id, column)
+        name = (version.body.asset, column)
         if key in self._visited:
             return self._visited[key]
         if not self._has_room_for(name):
@@ -181,7 +182,8 @@ class ColumnTracer:
     ) -> Generator[None, None, None]:
         """Connect a version's column to its sources, and report each reason why there may be others."""
         yield
-        stated, first = find_stated_sources(decided, column), decided[0]
+        stated = find_stated_sources(decided, column)
+        first = decided[0]
         if first.permitted.intent.run.is_adoption:
             entry.add_stop("adopted")
         elif OLDER_ROWS_SUFFIX in first.version.body.content.media_type:
@@ -228,7 +230,8 @@ class ColumnTracer:
         """Return a version's inputs, newest first, and whether those are all of them."""
         # Every coalition's record covers all inputs, but it specifies exact partitions only within that coalition.
         record = min(decided, key=lambda record: len(record.permitted.group.crossings))
-        core, group = record.core, record.permitted.group
+        core = record.core
+        group = record.permitted.group
         slots = [slot for _, slot in iter_cross_coalition_inputs(core, record.version)]
         references: list[bytes | VersionSlot] = [*record.version.body.inputs, *slots]
         selected = references[: min(VERSION_INPUTS_MAX, self._inputs_left)]

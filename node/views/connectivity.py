@@ -47,7 +47,8 @@ class ConnectionView:
     """
 
     def __init__(self, core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> None:
-        self._core, self._own_member = core, core.identity.member
+        self._core = core
+        self._own_member = core.identity.member
         epoch = core.record_set.epoch
         self._members = frozenset(epoch.members if self._own_member in epoch.members else ())
         known_addresses = core.coalitions.addresses.get(core.coalition, {})
@@ -142,7 +143,8 @@ class ConnectionView:
         A running node can't vote until it has read the records of a quorum of members, which requires connecting to
         them.
         """
-        core, count = self._core, len(self._members)
+        core = self._core
+        count = len(self._members)
         epoch = core.record_set.epoch
         rule = (
             f"A node votes only after it has connected to a quorum of {epoch.quorum} members, including"

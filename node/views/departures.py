@@ -31,7 +31,8 @@ def assess_member_departure(
     Raises:
         `RequestRefusedError`: if `member` is not a member of the coalition.
     """
-    epoch, coalition = core.record_set.epoch, core.coalition
+    epoch = core.record_set.epoch
+    coalition = core.coalition
     if member not in epoch.members:
         raise RequestRefusedError(
             "not_found",

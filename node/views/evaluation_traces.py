@@ -330,7 +330,8 @@ def _build_trace_details(
 def _build_authority_section(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], adverse: AdverseEffects
 ) -> TraceAuthority:
-    governance, t = context.governance, context.vote_request.body.t
+    governance = context.governance
+    t = context.vote_request.body.t
     chain = verify_credential_chain(
         context.intent.body.credential, valid_records, governance.epoch, governance.taxonomy, t
     )
@@ -405,7 +406,8 @@ def _build_approvals_section(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord]
 ) -> list[TraceApproval]:
     """List each approval that the vote request references, with its authority classes or the reason it is invalid."""
-    governance, t = context.governance, context.vote_request.body.t
+    governance = context.governance
+    t = context.vote_request.body.t
     chain = verify_credential_chain(
         context.intent.body.credential, valid_records, governance.epoch, governance.taxonomy, t
     )
@@ -553,7 +555,8 @@ def _list_applied_transitions(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], group: PartitionGroup
 ) -> list[AppliedTransition]:
     """List the transitions in which owners waive their consent for an output or allow a lower trust tier."""
-    intent, t = context.intent, context.vote_request.body.t
+    intent = context.intent
+    t = context.vote_request.body.t
     transitions = find_applicable_transitions(
         group.asset, intent.body.purpose, valid_records, context.governance.epoch, t
     )

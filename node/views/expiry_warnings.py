@@ -63,10 +63,12 @@ def list_expiry_warnings(core: CoalitionCore, intent: str, worker: WorkerToken |
 
 
 def _iter_expiring_dependencies(core: CoalitionCore, intent_id: bytes) -> Iterator[ExpiringItem]:
-    intent, record_set = core.record_set.get(intent_id, Intent), core.record_set
+    intent = core.record_set.get(intent_id, Intent)
+    record_set = core.record_set
     if intent is None:
         return
-    needed, soon = list(_iter_required_records(core, intent)), core.clock.now() + EXPIRY_WARNING_S
+    needed = list(_iter_required_records(core, intent))
+    soon = core.clock.now() + EXPIRY_WARNING_S
     for record in needed:
         if has_body_type(record, OwnerPolicy) and record.member != core.identity.member:
             yield from iter_expiring_consents(core, record.member)
@@ -147,7 +149,8 @@ def _iter_required_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
     - the members' node certificates, and
     - the release approvals and pooled query offers that allow the step's outputs to be exported.
     """
-    record_set, tracked = core.record_set, core.requester.peek(intent.id)
+    record_set = core.record_set
+    tracked = core.requester.peek(intent.id)
     yield from get_credential_chain(intent.body.credential, record_set)
     dependency_ids = tracked.ask.body.relied if tracked is not None and tracked.ask is not None else ()
     yield from filter(None, map(record_set.peek, dependency_ids))

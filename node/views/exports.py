@@ -108,7 +108,8 @@ def _iter_unclassified_assets(
     """
     if not has_closed_policy(core):
         return
-    notes, governance = load_all_returned_columns(core), require_governance(core)
+    notes = load_all_returned_columns(core)
+    governance = require_governance(core)
     for asset in sorted({*notes, *_list_own_assets(core)} - exports):
         _, note = notes.get(asset, (0, ReturnedColumns(asset, [])))
         if not _is_responsible_coalition(core, governance, asset) or not may_be_unclassified(core, asset):
@@ -137,7 +138,8 @@ def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[Expor
     for asset in sorted({*notes, *_list_own_assets(core)}):
         reported_at, note = notes.get(asset, (0, None))
         if note is not None and _is_exposure_removed(core, note, reported_at):
-            reported_at, note = 0, None
+            reported_at = 0
+            note = None
         kind = _determine_export_kind(core, governance, asset, note.sign if note is not None else "")
         if kind is None:
             continue

@@ -100,7 +100,8 @@ def _build_problem(
 
 
 def _iter_expiry_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
-    now, home = core.clock.now(), NodeDirectory(core.home) if core.home is not None else None
+    now = core.clock.now()
+    home = NodeDirectory(core.home) if core.home is not None else None
     reportable = (item for item in list_expiring_items(core) if item.is_noticed)
     due = [
         item

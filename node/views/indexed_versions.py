@@ -28,7 +28,8 @@ def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> I
 
     The page covers one asset, or all assets if `asset` is empty. It starts after the store's row number `after`.
     """
-    asset_filter, inputs = resolve_asset_id(core, asset) if asset else "", 0
+    asset_filter = resolve_asset_id(core, asset) if asset else ""
+    inputs = 0
     versions: list[IndexedVersion] = []
     rows = core.store.list_versions_with_subjects(core.coalition, after, PAGE_RECORDS)
     for row in rows:

@@ -38,7 +38,8 @@ def describe_intent_evidence(core: CoalitionCore, intent: VerifiedRecord[Intent]
     Return an empty list if this node has no evidence. If the epoch has publishers, the result also shows whether their
     reference values include the intent's code and its packages.
     """
-    record_set, decision = core.record_set, find_latest_decision(core, intent)
+    record_set = core.record_set
+    decision = find_latest_decision(core, intent)
     tracked = core.requester.peek(intent.id)
     is_decided = decision is not None and (tracked is None or tracked.status not in UNDECIDED_STATUSES)
     vote_request = (
@@ -84,7 +85,8 @@ def describe_intent_evidence(core: CoalitionCore, intent: VerifiedRecord[Intent]
 
 
 def _match_reference_values(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
-    publishers, now = core.record_set.epoch.body.publishers, core.clock.now()
+    publishers = core.record_set.epoch.body.publishers
+    now = core.clock.now()
     reference_values = [
         record.body
         for record in core.record_set.list_by_type(ReferenceValues)

@@ -74,7 +74,8 @@ def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersio
     2. Versions that were reported as tainted.
     3. Versions that were reported as out of date.
     """
-    record_set, member = core.record_set, core.identity.member
+    record_set = core.record_set
+    member = core.identity.member
     retractions = [
         r
         for r in record_set.list_by_type(MaterializationRecord)
@@ -136,7 +137,8 @@ def _is_latest_version(
     A version from a dry run, a sample, or an isolated run must also be newer than the latest production version,
     because steps in those modes read whichever is newer.
     """
-    body, realm = record.body, record.header.realm
+    body = record.body
+    realm = record.header.realm
     if is_pooled_query_pattern(body.asset):
         return False
     names = {build_head_name(body.asset, realm), *({body.asset} if realm in ISOLATED_ENVIRONMENTS else ())}

@@ -105,7 +105,8 @@ def prefetch_dependencies(core: CoalitionCore, target: bytes) -> Iterator[None]:
     A version may have ten thousand ancestors, so yielding lets the node respond to other members' vote requests in
     between.
     """
-    queue, seen = [target], {target}
+    queue = [target]
+    seen = {target}
     for count in itertools.count(1):
         if not queue:
             return
@@ -180,7 +181,8 @@ def list_audit_mode_sources(core: CoalitionCore, version: VerifiedRecord[Materia
     """
 
     def iter_possible_sources() -> Iterator[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
-        queue, seen = [version], {version.id}
+        queue = [version]
+        seen = {version.id}
         for view in queue:
             if view.body.content.bound_by not in ("table", "nothing") or is_known_table(core, view):
                 continue
@@ -228,8 +230,10 @@ def _build_row_with_coalition(
 def build_version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
     """Describe one version for a lineage listing: its owners, classes, permit, and any reasons not to use it."""
     record_set = core.record_set
-    body, state = version.body, version.header.governance
-    permit, intent = record_set.get(body.permit, Permit), record_set.get(body.intent, Intent)
+    body = version.body
+    state = version.header.governance
+    permit = record_set.get(body.permit, Permit)
+    intent = record_set.get(body.intent, Intent)
     details: VersionContextFields = {}
     if state is not None:
         details["governance"] = _describe_governance_state(state)
@@ -289,7 +293,8 @@ def list_permit_vouchers(
 ) -> list[VouchedData]:
     """List the vouchers that a permit depends on, for all of its outputs or for one asset or partition."""
     record_set = core.record_set
-    epoch, intent = record_set.epochs.get(permit.epoch), record_set.get(permit.intent, Intent)
+    epoch = record_set.epochs.get(permit.epoch)
+    intent = record_set.get(permit.intent, Intent)
     vote_request = (
         record_set.get(permit.ask, VoteRequest) if record_set.state.count("recognised_epoch") else None
     )

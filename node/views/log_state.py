@@ -19,10 +19,13 @@ if TYPE_CHECKING:
 
 def build_log_status(core: CoalitionCore) -> LogStatus | None:
     """Return the status of the node's log in one coalition, or `None` if its key hasn't started a log there."""
-    log, store = core.log, core.store
+    log = core.log
+    store = core.store
     if not log.origin:
         return None
-    size, newest, witnesses = log.size, log.get_latest_checkpoint(), log.witnesses()
+    size = log.size
+    newest = log.get_latest_checkpoint()
+    witnesses = log.witnesses()
     cosignatures = {row.witness: (row.size, row.at) for row in log.list_cosignatures()}
     witnessed, cosigned_at = max(cosignatures.values(), default=(0, 0))
     position = log.logs[-1].first + witnessed

@@ -82,7 +82,8 @@ def find_voting_members(core: CoalitionCore) -> frozenset[str]:
 
     A node's vote is valid if the node's certificate was signed by one of its organization's current keys.
     """
-    record_set, identity = core.record_set, core.identity
+    record_set = core.record_set
+    identity = core.identity
     voting = {
         r.member
         for r in list_valid_certificates(record_set, core.clock.now())
@@ -118,7 +119,8 @@ def list_unavailable_coalitions(core: CoalitionCore) -> list[UnavailableCoalitio
     for other in coalitions.list_other_cores(core):
         if coalitions.find_successor(other) is not None or other.has_left():
             continue
-        epoch, member = other.record_set.epoch, other.identity.member
+        epoch = other.record_set.epoch
+        member = other.identity.member
         if member not in epoch.members:
             reason = f"{member} is not a member as of epoch {epoch.number}"
             if coalitions.has_unconfirmed_dismissal(other):
@@ -178,7 +180,8 @@ def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProb
 
 
 def _find_own_node_problem(core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> MemberProblem:
-    now, identity = core.clock.now(), core.identity
+    now = core.clock.now()
+    identity = core.identity
     certificate = core.record_set.get(identity.signing_identity.authority, NodeCertificate)
     expires_at = get_certificate_expiry(core)
     newest = max(
@@ -273,7 +276,8 @@ def summarize_misbehavior_proofs(core: CoalitionCore) -> dict[str, MemberMisbeha
     Each summary has the total number of proofs, and lists up to `PROOFS_SHOWN_MAX` of them. Proofs that the member
     signed two conflicting histories of its log come first.
     """
-    accused, log_proofs = core.record_set.accusations.get_proof_ids_by_member(), dict[str, dict[bytes, str]]()
+    accused = core.record_set.accusations.get_proof_ids_by_member()
+    log_proofs = dict[str, dict[bytes, str]]()
     for proof, conflict in list_log_fork_proofs(core):
         log_proofs.setdefault(get_member_id(conflict.certificate.node), {})[proof.id] = (
             conflict.certificate.node

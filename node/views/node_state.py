@@ -75,17 +75,17 @@ def build_node_status(
         addresses: the addresses on which this node listens.
         connections: the connection state of each peer, by node name.
     """
-    epoch, identity = core.record_set.epoch, core.identity
+    epoch = core.record_set.epoch
+    identity = core.identity
     reachable = (connected | {identity.member}) & set(epoch.members)
-    voting, proofs = find_voting_members(core), summarize_misbehavior_proofs(core)
+    voting = find_voting_members(core)
+    proofs = summarize_misbehavior_proofs(core)
     problems = {
         name: find_member_problem(core, name, connections, connected=name in reachable)
         for name in epoch.members
     }
-    undecidable_reason, connection_view = (
-        explain_why_undecidable(core, connections),
-        ConnectionView(core, connections),
-    )
+    undecidable_reason = explain_why_undecidable(core, connections)
+    connection_view = ConnectionView(core, connections)
     connectivity, messages = connection_view.assess_connectivity()
     return {
         "member": identity.member,
@@ -276,7 +276,9 @@ def _describe_asset_rule(rule: AssetRule) -> GovernedAssets:
 
 def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
     """Return the asset patterns that the node's coalitions govern, or `None` until all policies have arrived."""
-    member, patterns, namespaces = core.identity.member, set[str](), set[str]()
+    member = core.identity.member
+    patterns = set[str]()
+    namespaces = set[str]()
     for coalition in core.coalitions:
         governance = coalition.record_set.get_governance()
         if governance is None:

@@ -236,12 +236,14 @@ class _EventReader:
 
     def _read_export(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
         """Describe an export's version. If it lists no columns, as for an upload step, describe each of its inputs."""
-        core, reader = self._core, self._reader
+        core = self._core
+        reader = self._reader
         version = row.read_body(MaterializationRecord) if row.member == self._member else None
         if version is None or not reader.is_first_export_record(core, row):
             return []
         export = reader.read(core, row)
-        own, contents = export.contents, set[Contents]()
+        own = export.contents
+        contents = set[Contents]()
         for number, input_id in enumerate(() if own.columns or own.is_adopted else version.inputs):
             source = reader.read(core, find_record_row(core, input_id))
             recipients = own.declared_recipients or source.contents.declared_recipients
@@ -258,7 +260,9 @@ class _EventReader:
         return [_Event(each, row.at, row.id, _get_version_key(version)) for each in exports]
 
     def _read_observation(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
-        body, header, events = row.read_body(Observation), row.read_header(), list[_Event]()
+        body = row.read_body(Observation)
+        header = row.read_header()
+        events = list[_Event]()
         if body is None or header is None or header.outcome != "observed" or is_fetch_permission_only(body):
             return events
         is_own = row.member == self._member
@@ -288,7 +292,8 @@ class _EventReader:
             return None
         path = EgressPath(version.asset, *copy)
         if path.how != "forward":
-            path, disclosure = path._replace(asset=_get_listed_name(path.asset)), self._reader.read(core, row)
+            path = path._replace(asset=_get_listed_name(path.asset))
+            disclosure = self._reader.read(core, row)
             if path.how == "answer":
                 disclosure = Disclosure(path.asset, authorizations=disclosure.authorizations)
             approvers = list_copy_approvers(core, row.id, body)
@@ -333,7 +338,8 @@ def _find_own_sources(
     """Describe this organization's nearest versions in a partner's lineage, and say if that lineage is complete."""
     sources = set[Disclosure]()
     is_complete = True
-    pending, seen = list(version.inputs), set(version.inputs)
+    pending = list(version.inputs)
+    seen = set(version.inputs)
     while pending:
         row = find_record_row(core, pending.pop())
         source = row.read_body(MaterializationRecord) if row is not None else None

@@ -60,7 +60,8 @@ def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -
 
     records = read_latest_records(None, limit)
     if len(records) >= limit:
-        own_member, members = core.identity.member, core.record_set.epoch.members
+        own_member = core.identity.member
+        members = core.record_set.epoch.members
         share = max(1, limit // max(1, len(members) - 1))
         records += [
             r
@@ -154,7 +155,8 @@ class ResolvedFilter:
             message = f"{selection.outcome!r:.80} is not a valid outcome or status for this list."
             raise RequestRefusedError("form_invalid", message, 422, f"Choose one of: {', '.join(outcomes)}.")
         try:
-            member, domains = core.identity.member, core.coalitions.collect_writer_domains()
+            member = core.identity.member
+            domains = core.coalitions.collect_writer_domains()
             pattern = selection.asset and qualify_asset_pattern(
                 selection.asset, member=member, domains=domains, of_everybody=True
             )
@@ -212,7 +214,8 @@ def paginate_stored_records(
             (record.header.member, _get_record_sort_key(record)) for record in shown
         )
         return ListPage(rows, str(next_cursor), _count_remaining_records(core, kinds, 0, _LATEST, len(shown)))
-    rows, start = list[object](), row_filter.start or PageCursor(_LATEST)
+    rows = list[object]()
+    start = row_filter.start or PageCursor(_LATEST)
     next_cursor = start
     for scanned, record in enumerate(_iter_candidate_records(core, kinds, row_filter, start.place)):
         if record.header.at < selection.since:
@@ -240,7 +243,8 @@ def _count_remaining_records(
 
     `start` is the position at which the page starts, and `shown` is the number of records on the page.
     """
-    before, limit = (start[0], bytes.fromhex(start[1])), REMAINING_COUNT_MAX + 1
+    before = (start[0], bytes.fromhex(start[1]))
+    limit = REMAINING_COUNT_MAX + 1
     count = sum(core.store.count(k, since=since, before=before, limit=limit + shown) for k in kinds)
     return min(limit, count - shown)
 
@@ -278,7 +282,8 @@ def _iter_candidate_records(
     If the filter specifies a single asset, the asset's intents are looked up in the store's index, and decisions are
     found through those intents. All stored decisions are scanned instead if the asset has too many intents.
     """
-    store, member = core.store, row_filter.wanted.member
+    store = core.store
+    member = row_filter.wanted.member
     if not row_filter.pattern or "*" in row_filter.pattern:
         return _iter_stored_records(core, kinds, member, start)
     find_intents = partial(store.find_intent_ids, core.coalition, asset=row_filter.pattern)

@@ -138,7 +138,8 @@ def _read_decision_page(core: CoalitionCore, request: DecisionTrialRequest) -> t
 
     All permits are listed before the refusals, each newest first.
     """
-    kind, before = _KINDS[0], None
+    kind = _KINDS[0]
+    before = None
     if request.before:
         kind, _, position = request.before.partition(" ")
         try:
@@ -166,7 +167,8 @@ def _replay_decision(
 
     If the decision can't be reevaluated, return the reason instead.
     """
-    decision, decision_id = core.record_set.get(record.id), record.id.hex()
+    decision = core.record_set.get(record.id)
+    decision_id = record.id.hex()
     if not is_decision(decision):
         return UnevaluatedDecision(
             decision_id, "records_missing", "the decision no longer passes verification"

@@ -112,10 +112,8 @@ def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> W
 
 def list_copies_awaiting_approval(core: CoalitionCore) -> list[WaitingSummary]:
     """List the steps whose outputs will be released to partners once approved, as rows for the waiting list."""
-    governance, own_member = (
-        core.record_set.get_governance(),
-        core.record_set.epoch.members.get(core.identity.member),
-    )
+    governance = core.record_set.get_governance()
+    own_member = core.record_set.epoch.members.get(core.identity.member)
     if (
         governance is None
         or own_member is None
@@ -148,7 +146,8 @@ def explain_blocked_copies(
     The explanation normally covers the partners whose copy of this version is pending or was refused. If there are
     none, it covers the partners that aren't yet approved to receive any version of the asset.
     """
-    asset, intent_record = version.body.asset, core.record_set.get(version.body.intent, Intent)
+    asset = version.body.asset
+    intent_record = core.record_set.get(version.body.intent, Intent)
     if version.member != core.identity.member or intent_record is None:
         return []
     records = list_records_across_coalitions(core, version)
@@ -169,7 +168,8 @@ def explain_blocked_copies(
         ):
             # The recipient's coalition reports this copy, and the suggested commands refer to that coalition.
             continue
-        request, has_copy = build_copy_request(core, version, to), is_delivered(core, version, to)
+        request = build_copy_request(core, version, to)
+        has_copy = is_delivered(core, version, to)
         unmet = list(iter_unmet_conditions(request))
         causes[has_copy] += list_copy_blockers(request, unmet, has_copy=has_copy)
         if is_shared_with(core, asset, to):
@@ -259,7 +259,8 @@ def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     for result in iter_all_copy_statuses(core):
         if result.state == "copied":
             continue
-        version, state = result.version, result.state
+        version = result.version
+        state = result.state
         row: ReleaseEntry = {
             "asset": version.body.asset,
             "to": result.recipient,

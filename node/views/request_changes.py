@@ -41,7 +41,8 @@ def _iter_authorship_lines(code: AssetCode) -> Iterator[str]:
     yield (f"Written by {authors}." if authors else "Your node has no record of the author.") + by_agent
     reviews = [row for row in code["statements"] if (row["claim"], row["state"]) == (REVIEWED, "counts")]
     for review in reviews:
-        who, day = words.format_subject(review["by"]), _format_day(review["at"])
+        who = words.format_subject(review["by"])
+        day = _format_day(review["at"])
         by_ci = (
             f"On {day}, the pipeline {who} reported that a review was recorded on its Git hosting service."
         )
@@ -61,7 +62,8 @@ def describe_changes_since_approval(
 
     If the intent writes several assets, the first one is used to find the earlier intent.
     """
-    asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
+    asset = intent.body.classes[0].asset
+    until = (intent.header.at + 1, b"")
     earlier = core.store.find_intent_ids(
         core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_REQUESTS_MAX
     )
@@ -89,15 +91,11 @@ def _describe_differences(
     new: VerifiedRecord[Intent],
     inputs: Sequence[DataSummary],
 ) -> list[str]:
-    old_governance, old_intent, new_intent = (
-        get_governance_at_time(core, approval.header.at) or governance,
-        old.body,
-        new.body,
-    )
-    old_aspects, new_aspects = (
-        _extract_comparable_aspects(old_intent, summarize_inputs(core, old_governance, old)),
-        _extract_comparable_aspects(new_intent, inputs),
-    )
+    old_governance = get_governance_at_time(core, approval.header.at) or governance
+    old_intent = old.body
+    new_intent = new.body
+    old_aspects = _extract_comparable_aspects(old_intent, summarize_inputs(core, old_governance, old))
+    new_aspects = _extract_comparable_aspects(new_intent, inputs)
 
     def describe_added_and_removed(aspect: str, describe: Callable[[list[str]], str]) -> list[str]:
         new, removed = (
@@ -153,7 +151,8 @@ def _describe_route_changes(
     core: CoalitionCore, old: VerifiedRecord[Intent], new: VerifiedRecord[Intent]
 ) -> dict[str, list[str]]:
     """Describe how an export's source and destination differ from those of an earlier intent."""
-    before, after = find_route(core, old.id), find_route(core, new.id)
+    before = find_route(core, old.id)
+    after = find_route(core, new.id)
     if after is None:
         return {}
     if before is None:

@@ -121,10 +121,8 @@ def list_withheld_output_columns(
     If the output declares no columns, a permit identifies the withheld columns only by hashes of their names. The names
     are then recovered by matching those hashes against the columns of the step's `inputs`.
     """
-    input_columns, withheld = (
-        [name for data in inputs if data.has_known_columns for name, _ in data.columns],
-        list[str](),
-    )
+    input_columns = [name for data in inputs if data.has_known_columns for name, _ in data.columns]
+    withheld = list[str]()
     for core, permitted_class in permits:
         withheld += permitted_class.list_withheld_columns(core.record_set.get)
         if keys := permitted_class.get_withheld_keys():
@@ -215,7 +213,8 @@ def describe_data(batches: Sequence[DataSummary], unknown: str = "") -> Iterator
 def _describe_columns(summaries: Sequence[DataSummary], qualifier: str) -> Iterator[str]:
     """Yield one line of column names per class, so that unclassified columns can't crowd out classified ones."""
     by_class: defaultdict[str, list[str]] = defaultdict(list)
-    replaced, suspected_personal = dict[str, bool](), list[str]()
+    replaced = dict[str, bool]()
+    suspected_personal = list[str]()
     is_one_output = (
         len({data.asset for data in summaries}) == 1
         and summaries[0].column_limit_message == _FIXED_COLUMNS_MESSAGE

@@ -77,7 +77,8 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
     if governance is None:
         return []
     input_data = summarize_inputs(core, governance, intent)
-    limits, recipients = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
+    limits = list[tuple[str, list[str]]]()
+    recipients = list[tuple[str, tuple[str, ...]]]()
     # Outputs are described together when there are many, but only if they have the same recipients.
     written: dict[tuple[str, ...], list[DataSummary]] = {}
     other_permits = {
@@ -194,11 +195,9 @@ def _list_outputs_with_permits(
     If the intent is still open, the result predicts what a permit would allow once every outstanding requirement is
     met.
     """
-    groups, decision, vote = (
-        intent.body.classes,
-        find_latest_decision(core, intent),
-        find_own_vote(core, intent.id),
-    )
+    groups = intent.body.classes
+    decision = find_latest_decision(core, intent)
+    vote = find_own_vote(core, intent.id)
     evaluations = vote.body.judgements if vote is not None else ()
     claims = decision.body.claims if has_body_type(decision, Permit) else ()
     # A vote that was cast under older rules doesn't predict the outcome under the current rules.
@@ -239,7 +238,8 @@ def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, Pe
 
     When several coalitions vote on the same step, the approver's summary calls this for each of the other coalitions.
     """
-    intent, governance = core.record_set.get(intent_id, Intent), core.record_set.get_governance()
+    intent = core.record_set.get(intent_id, Intent)
+    governance = core.record_set.get_governance()
     outputs = (
         _list_outputs_with_permits(core, governance, intent)
         if intent is not None and governance is not None

@@ -57,12 +57,11 @@ def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
         `RequestRefusedError`: if `resolve_record_id` or `list_version_copy_statuses` refuses the request.
     """
     version = get_version_record(core, resolve_record_id(core, name))
-    results, governance, body = (
-        list_version_copy_statuses(core, version),
-        require_governance(core),
-        version.body,
-    )
-    state, intent = version.header.governance, core.record_set.get(body.intent, Intent)
+    results = list_version_copy_statuses(core, version)
+    governance = require_governance(core)
+    body = version.body
+    state = version.header.governance
+    intent = core.record_set.get(body.intent, Intent)
     partition_text = f", partition {words.mark_name(body.partition)}" if body.partition else ""
     is_counted = body.content.rows or body.content.bound_by != "nothing"
     rows = f"{body.content.rows:,} rows, " if body.content.columns and is_counted else ""
@@ -221,10 +220,8 @@ def get_result_for_web_ui(core: CoalitionCore, name: str, public_key: str) -> di
     - the user's credentials that allow previewing the version. `public_key` identifies the user.
     """
     details = get_result_details(core, name)
-    version, governance = (
-        get_version_record(core, bytes.fromhex(details["version"])),
-        require_governance(core),
-    )
+    version = get_version_record(core, bytes.fromhex(details["version"]))
+    governance = require_governance(core)
     copies = [
         {
             "to": result.recipient,

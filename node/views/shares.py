@@ -81,7 +81,8 @@ def get_share_state(
     if share is None:
         stopped = core.stopped_shares.get(asset)
         return ShareState(asset, core.name, [], is_restricted=stopped is not None and stopped.is_restricted)
-    newest, fetched = _find_latest_version(core, asset), _find_last_fetches(core, asset)
+    newest = _find_latest_version(core, asset)
+    fetched = _find_last_fetches(core, asset)
     recipients = [
         replace(
             fetched.get(member) or ShareRecipient(member, []),

@@ -84,10 +84,8 @@ def list_partition_warnings(
     core: CoalitionCore, asset: str, partition: str, realm: str
 ) -> list[StoredDataWarning]:
     """Return every warning about one partition's stored data, most serious first."""
-    versions, result = (
-        list_latest_versions(core, asset, partition, realm),
-        find_inspection(core, asset, partition, realm),
-    )
+    versions = list_latest_versions(core, asset, partition, realm)
+    result = find_inspection(core, asset, partition, realm)
     warnings = _warn_if_failed(core, asset, result)
     if versions:
         return [
@@ -104,7 +102,8 @@ def _iter_version_warnings(
 ) -> Iterator[StoredDataWarning]:
     """Yield the warnings about a latest version, given its record in each coalition. Failed inspections are omitted."""
     core, version = versions[0]
-    asset, partition = version.body.asset, version.body.partition
+    asset = version.body.asset
+    partition = version.body.partition
     if version.member != core.identity.member:
         return
     yield from _warn_if_list_was_incomplete(core, version)
@@ -132,7 +131,8 @@ def _warn_if_list_was_incomplete(core: CoalitionCore, version: Version) -> list[
         histories = {} if core.home is None else read_list_histories(NodeDirectory(core.home))
     except ConfigError:
         return []  # The node's health status reports the unreadable file.
-    asset, partition = version.body.asset, version.body.partition
+    asset = version.body.asset
+    partition = version.body.partition
     descriptions = (
         describe_suspect_export(core, _format_label(core, asset, partition), *found)
         for found in iter_incomplete_lists(core, histories, version)
@@ -142,7 +142,8 @@ def _warn_if_list_was_incomplete(core: CoalitionCore, version: Version) -> list[
 
 def _warn_if_not_inspected(core: CoalitionCore, version: Version) -> list[StoredDataWarning]:
     """Warn about an adopted version without a result. Since 0.7.0, `comity adopt` reports one for what it adopts."""
-    asset, partition = version.body.asset, version.body.partition
+    asset = version.body.asset
+    partition = version.body.partition
     if not is_adopted(core, version.body) or find_inspection(core, asset, partition, version.header.realm):
         return []
     message = (
@@ -262,7 +263,8 @@ class StoredDataScan:
 
     def scan_all_assets(self, *, checks_policy: bool) -> Generator[None, None, None]:
         """Scan each of this organization's assets that has a record. `checks_policy` applies only to exports."""
-        core, realm = self.core, get_default_environment(self.core)
+        core = self.core
+        realm = get_default_environment(self.core)
         member = core.record_set.epoch.members.get(core.identity.member)
         for domain in member.namespaces if member is not None else ():
             for name in iter_domain_assets(core.store, build_head_name(domain, realm), core.coalition):
@@ -282,7 +284,8 @@ class StoredDataScan:
     def _scan(
         self, asset: str, realm: str, *, is_exported: bool, checks_policy: bool
     ) -> Generator[None, None, None]:
-        core, limit = self.core, EXPORT_PARTITIONS_MAX if is_exported else ASSET_PARTITIONS_MAX
+        core = self.core
+        limit = EXPORT_PARTITIONS_MAX if is_exported else ASSET_PARTITIONS_MAX
         heads = core.store.list_heads(build_head_name(asset, realm), coalition=core.coalition)
         if len(heads) > limit:
             self.partly_checked += 1
@@ -312,7 +315,8 @@ class StoredDataScan:
 
         Assets that are retired or still in audit mode are left out, because nobody relies on their records.
         """
-        core, audit_mode = self.core, self.core.read_audit_mode()
+        core = self.core
+        audit_mode = self.core.read_audit_mode()
         by_code = defaultdict[str, list[StoredDataWarning]](list)
         for asset, warnings in self.warnings.items():
             if warnings and not audit_mode.covers(asset) and not is_asset_retired(core, asset):
@@ -352,7 +356,8 @@ def collect_stored_data_status(core: CoalitionCore) -> Iterator[StoredDataStatus
 
 def collect_exports_with_warnings(core: CoalitionCore) -> Iterator[ExportsResponse | None]:
     """List the exports with their warnings, yielding `None` between batches and finally the result."""
-    response, scan = list_exports(core), StoredDataScan(core)
+    response = list_exports(core)
+    scan = StoredDataScan(core)
     for export in response.exports:
         yield from scan.scan_export(export.asset)
     yield replace(

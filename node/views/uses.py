@@ -216,7 +216,8 @@ def list_forward_approvers(core: CoalitionCore, asset: str, member: str, at: int
         compute_release_subject(asset), "observation", member=core.identity.member
     )
     for approval in core.record_set.get_all([record.id for record in about], Observation):
-        header, body = approval.header, approval.body
+        header = approval.header
+        body = approval.body
         if (body.claim, header.outcome) != (RELEASED_TO, "approved") or not header.at <= at < body.not_after:
             continue
         # Only the organization's key can consent for it, and a later revocation doesn't undo the consent.
@@ -432,7 +433,8 @@ class _UsesCollector:
         if key in self.copies:
             self.copies[key]["at"] = max(at, self.copies[key]["at"])
             return
-        (writer, partition, generation), copy = self._slots[version], self._copy_records.get(key)
+        writer, partition, generation = self._slots[version]
+        copy = self._copy_records.get(key)
         self.copies[key] = {
             "to": member,
             "at": at,
@@ -452,7 +454,8 @@ class _UsesCollector:
             self._add_result(row)
 
     def _add_result(self, row: RecordRow) -> None:
-        version, header = row.read_body(MaterializationRecord), row.read_header()
+        version = row.read_body(MaterializationRecord)
+        header = row.read_header()
         if version is None or header is None or header.outcome not in ("promoted", "staged"):
             return
         if self._requests.get(version.intent) is not None:
@@ -705,7 +708,8 @@ def _add_version_if_out_of_date(
     # A node that was restored from a backup also searches for copies that it may have forgotten, and signs a deletion
     # record even if it finds none.
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
-    asset, zero_counts = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
+    asset = actuation.body.asset
+    zero_counts = {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
     entry = rows.setdefault(
         asset, cast("OutOfDateAsset", {"asset": asset, "member": writer, "had": [], **zero_counts})
     )
@@ -746,7 +750,9 @@ def _iter_descendant_batches(
         for version, asset in assets_by_version.items()
         for use in _iter_lineage_keys(core, version, asset)
     ]
-    steps, batch, seen = 0, list[_Descendant](), set[object](assets_by_version)
+    steps = 0
+    batch = list[_Descendant]()
+    seen = set[object](assets_by_version)
     while current_level:
         steps += 1
         next_level: list[tuple[CoalitionCore, bytes, str]] = []
@@ -857,11 +863,9 @@ def _list_audit_mode_outputs(core: CoalitionCore, asset: str, period: Period) ->
 
 def _describe_unrecorded_uses(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Yield caveats about steps that may have read an asset without leaving a record."""
-    name, audit_mode, governance = (
-        format_local_asset_name(core, asset),
-        core.read_audit_mode(),
-        core.record_set.get_governance(),
-    )
+    name = format_local_asset_name(core, asset)
+    audit_mode = core.read_audit_mode()
+    governance = core.record_set.get_governance()
     readers = [
         format_local_asset_name(core, reader) for reader in _list_audit_mode_outputs(core, asset, period)
     ]

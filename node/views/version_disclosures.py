@@ -118,7 +118,8 @@ class DisclosureReader:
         )
 
     def _is_export(self, core: CoalitionCore, row: RecordRow) -> bool:
-        header, version = row.read_header(), row.read_body(MaterializationRecord)
+        header = row.read_header()
+        version = row.read_body(MaterializationRecord)
         if header is None or version is None or header.governance is None or header.outcome != "promoted":
             return False
         if header.realm.startswith("preview/") or is_pooled_query_pattern(version.asset):
@@ -147,11 +148,15 @@ class DisclosureReader:
         """Describe a version, which may be a partner's. The result is empty for any other record."""
         if (first := row.read_body(MaterializationRecord)) is None:
             return Disclosure()
-        columns, classes = first.content.columns, set[tuple[str, str]]()
-        data_classes, recipients = set[str](), set[str]()
-        authorizations, permits = list[Authorization](), list[PermittedPartition]()
+        columns = first.content.columns
+        classes = set[tuple[str, str]]()
+        data_classes = set[str]()
+        recipients = set[str]()
+        authorizations = list[Authorization]()
+        permits = list[PermittedPartition]()
         for other, found in _iter_counterparts(core, row):
-            header, version = found.read_header(), found.read_body(MaterializationRecord)
+            header = found.read_header()
+            version = found.read_body(MaterializationRecord)
             if header is None or version is None or header.governance is None:
                 continue
             decision = self._read_decision(other, version.permit)
@@ -184,7 +189,8 @@ class DisclosureReader:
     def read_extract(self, intents: Iterable[tuple[CoalitionCore, bytes]], extract: str) -> Disclosure:
         """Describe the columns that an agent's queries could read, given the step's intent in each coalition."""
         source, classes, data_classes = get_extract_source(extract), set[tuple[str, str]](), set[str]()
-        authorizations, permits = list[Authorization](), list[PermittedPartition]()
+        authorizations = list[Authorization]()
+        permits = list[PermittedPartition]()
         for core, intent in intents:
             started = find_output_start(core, intent, extract)
             decision = self._read_decision(core, started[1].permit) if started else None

@@ -159,10 +159,8 @@ def _iter_unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
         if not unreviewed:
             core.pending_approvals.remove_intent(intent_record)
             continue
-        row, listed_outputs = (
-            build_deferred_row(core, intent_record),
-            islice(unreviewed.items(), ASSETS_LISTED_MAX),
-        )
+        row = build_deferred_row(core, intent_record)
+        listed_outputs = islice(unreviewed.items(), ASSETS_LISTED_MAX)
         needs = (
             term
             for asset, need in listed_outputs
@@ -238,7 +236,8 @@ def _iter_pending_forward_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     for version, receivers in iter_pending_forwards(core):
         if (intent := core.record_set.get(version.body.intent, Intent)) is None:
             continue
-        asset, summary = version.body.asset, build_deferred_row(core, intent)
+        asset = version.body.asset
+        summary = build_deferred_row(core, intent)
         empty: WaitingSummary = {**summary, "at": version.header.at, "assets": []}
         # Notifications identify a row by its run and step.
         row = rows.setdefault((summary["run"], summary["step"]), empty)
@@ -338,7 +337,8 @@ def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRe
     that this organization may not issue.
     """
     requests: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
-    now, members = core.clock.now(), core.record_set.epoch.members
+    now = core.clock.now()
+    members = core.record_set.epoch.members
     for record in core.pending_approvals:
         if (
             not has_body_type(record, Intent)
@@ -373,7 +373,8 @@ def _can_local_approvers_meet(
     core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, approved: frozenset[str]
 ) -> bool:
     """Check whether someone in this organization can meet a deferred step's requirement by approving or reviewing."""
-    name, own_member = str(need.parameters.get("class")), core.identity.member
+    name = str(need.parameters.get("class"))
+    own_member = core.identity.member
     if need.code != CODE_REVIEW:
         return need.code == "approval" and name not in approved and _may_issue(core, name)
     if "member" in need.parameters:

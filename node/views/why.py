@@ -265,7 +265,8 @@ def _add_stored_data(core: CoalitionCore, subject: WhySubject, response: WhyResp
     if subject.kind != "asset":
         response["warnings"] = _list_output_warnings(core, subject)
         return response
-    realm, overall = response["realm"], find_asset_inspection(core, subject.name, response["realm"])
+    realm = response["realm"]
+    overall = find_asset_inspection(core, subject.name, response["realm"])
     partition = subject.head.partition if subject.head is not None else subject.partition
     if partition is None:
         partition = overall["worst"]["partition"] if overall is not None else ""
@@ -395,7 +396,8 @@ def _list_later_problems(
         return []
     intent = core.record_set.get(version.body.intent, Intent)
     marks = list_version_taints(core, intent, version) if intent is not None else []
-    message, epoch = describe_newly_withheld_columns(core, version.id), core.record_set.epoch
+    message = describe_newly_withheld_columns(core, version.id)
+    epoch = core.record_set.epoch
     if message:
         mark: LaterProblem = {
             "record": epoch.id.hex(),
@@ -459,7 +461,8 @@ def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
             hint = "A partner may have the record, or it may have been removed by `comity node prune`."
             raise RequestRefusedError("not_found", f"This node has no record with the ID {name}.", 404, hint)
         return None
-    record_id, kind = match["id"], match["kind"]
+    record_id = match["id"]
+    kind = match["kind"]
     record = core.record_set.get(bytes.fromhex(record_id))
     intent = record if kind == "intent" else _find_related_intent(core, record)
     if not has_body_type(intent, Intent):
@@ -710,7 +713,8 @@ def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permi
     If an asset declares no columns, its permit withholds whole classes of columns instead of naming them. The
     explanation then has to refer to those classes.
     """
-    selected, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
+    selected = _select_column_outputs(subject, intent, permit)
+    column = escape_column_name(subject.column)
     return sorted({name for output in selected for name in output.find_withholding_classes(column)})
 
 

@@ -81,7 +81,8 @@ def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, s
 
     The label, such as `withheld` or `absent`, says what the version's record shows about that column.
     """
-    withheld, not_allowed = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
+    withheld = version.get("columns_withheld", ())
+    not_allowed = version.get("columns_not_allowed", ())
     if "columns_unnamed" in version:
         yield from (("withheld", column) for column in withheld)
         yield from (("lacking", column) for column in not_allowed)

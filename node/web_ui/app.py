@@ -312,7 +312,8 @@ async def _require_item_in_coalition(service: CoalitionService, name: str) -> No
 def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
     """Return the routes that show the node's status, waiting and decided intents, and explanations."""
     router = OperationGroup(prefix="/api")
-    service, core = coalition.service, coalition.service.core
+    service = coalition.service
+    core = coalition.service.core
     require_in_coalition = partial(_require_item_in_coalition, service)
 
     @router.get("/coalitions")
@@ -322,7 +323,8 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
     @router.get("/people")
     async def get_status(request: Request) -> Response:
         role = _require_session(request).role
-        connected, peer_connections = service.get_connected_members(), coalition.get_peer_connections()
+        connected = service.get_connected_members()
+        peer_connections = coalition.get_peer_connections()
         view = await service.call(
             views.build_node_status, core, connected, coalition.get_listen_addresses(), peer_connections
         )
@@ -382,7 +384,8 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
 def _build_agent_routes(coalition: WebUiCoalition) -> OperationGroup:
     """Return the route that lists the agents or shows one agent's details."""
     router = OperationGroup(prefix="/api")
-    service, core = coalition.service, coalition.service.core
+    service = coalition.service
+    core = coalition.service.core
 
     @router.get("/agents")
     async def get_agents(name: Name = "", before: Name = "") -> Response:
@@ -402,7 +405,8 @@ def _build_user_routes(
     streams change events.
     """
     router = OperationGroup(prefix="/api")
-    service, core = coalition.service, coalition.service.core
+    service = coalition.service
+    core = coalition.service.core
 
     @router.get("/key")
     async def get_key_details(key: PublicKeyText) -> Response:

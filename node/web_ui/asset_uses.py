@@ -17,7 +17,8 @@ async def build_uses_view(service: CoalitionService, name: str, period: Period) 
     Raises:
         `RequestRefusedError`: the selected coalition's error, if no coalition can resolve `name`.
     """
-    views, errors = list[dict[str, Any]](), list[RequestRefusedError]()
+    views = list[dict[str, Any]]()
+    errors = list[RequestRefusedError]()
     for core in sorted(service.core.coalitions, key=lambda core: core is not service.core):
         try:
             direct = await run_generator_incrementally(service, collect_asset_uses(core, name, period))

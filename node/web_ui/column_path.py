@@ -31,7 +31,8 @@ async def build_column_view(service: CoalitionService, name: str) -> Json:
     subject = await _run_to_completion(service, resolve_column(service.core, name))
     if subject is None:
         return None
-    tracer, deadline = ColumnTracer(), None
+    tracer = ColumnTracer()
+    deadline = None
     while subject.latest is not None:
         tracer = ColumnTracer()
         await _run_to_completion(service, tracer.trace(*subject.latest, subject.column))

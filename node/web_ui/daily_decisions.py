@@ -95,7 +95,8 @@ class DailyDecisionCounter:
         result's `parts_since` field is the time from which those numbers are complete, or 0 if they are complete for
         all days.
         """
-        counts, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
+        counts = _count_decisions_by_day(core)
+        last = core.clock.now() // DAY_S
         days = range(last - CHART_DAYS + 1, last + 1)
         unread = [day for day in days if counts.get((day, "permit"), 0) and day not in self._days]
         rows = [

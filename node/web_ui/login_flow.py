@@ -83,7 +83,8 @@ class OidcLoginFlow:
             `RequestRefusedError`: `login_wrong` or `busy`.
         """
         expected_state, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
-        config, requested_at = self._provider.config, trio.current_time()
+        config = self._provider.config
+        requested_at = trio.current_time()
         if (
             not hmac.compare_digest(state.encode(), expected_state.encode())
             or int(ticket.split(".", maxsplit=1)[0]) < requested_at

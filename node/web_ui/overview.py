@@ -92,7 +92,8 @@ class OverviewBuilder:
         return overview | {"coalitions": [state for state in states if state]}
 
     async def _refresh(self, first: CoalitionService, days: int) -> None:
-        period, requested_at = self._periods[days], trio.current_time()
+        period = self._periods[days]
+        requested_at = trio.current_time()
         async with self._lock:
             if requested_at >= period.cached_until:
                 started_at = trio.current_time()
@@ -117,8 +118,10 @@ class OverviewBuilder:
 
         The result doesn't include the `coalitions` field.
         """
-        now, period = first.clock.now(), self._periods[days]
-        since, egress = now - days * DAY_S, dict[Egress, EgressHistory]()
+        now = first.clock.now()
+        period = self._periods[days]
+        since = now - days * DAY_S
+        egress = dict[Egress, EgressHistory]()
         scans = [StoredDataScan(core) for core in first.coalitions]
         for scan in scans:
             yield from scan.scan_all_assets(checks_policy=True)
@@ -166,7 +169,8 @@ async def _run_at_low_priority(
     def count_calls() -> int:
         return sum(each.call_count for each in service.list_all_services())
 
-    expected, resumed_at = count_calls(), trio.current_time()
+    expected = count_calls()
+    resumed_at = trio.current_time()
     while (result := await service.call(lambda: next(batches))) is None:
         expected += 1
         if count_calls() > expected and trio.current_time() - resumed_at > BUSY_SLICE_S:

@@ -43,9 +43,11 @@ class LatestVersion(NamedTuple):
 
 def read_latest_versions(first: CoalitionCore) -> Generator[None, None, dict[str, LatestVersion]]:
     """Read the latest version of each of this organization's assets."""
-    reader, versions = DisclosureReader(), dict[str, LatestVersion]()
+    reader = DisclosureReader()
+    versions = dict[str, LatestVersion]()
     for core in first.coalitions:
-        member, realm = core.record_set.epoch.members.get(core.identity.member), get_default_environment(core)
+        member = core.record_set.epoch.members.get(core.identity.member)
+        realm = get_default_environment(core)
         domains = [build_head_name(domain, realm) for domain in (member.namespaces if member else ())]
         assets = (
             heads for domain in domains for heads in iter_heads_by_asset(core.store, domain, core.coalition)
@@ -60,7 +62,8 @@ def read_latest_versions(first: CoalitionCore) -> Generator[None, None, dict[str
             if head is None or (row := find_record_row(core, head.actuation)) is None:
                 continue
             asset, contents, _ = reader.read(core, row)
-            position, known = (head.partition, head.generation), versions.get(asset)
+            position = (head.partition, head.generation)
+            known = versions.get(asset)
             is_newer = known is None or position > (known.partition, known.generation)
             if asset and is_newer and not get_extract_source(asset):
                 summary = {

@@ -41,7 +41,8 @@ def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dic
     for coalition in core.coalitions.list_active_cores():
         if (governance := coalition.record_set.get_governance()) is not None:
             classes |= classify_columns(governance, asset, contents.columns)
-    names, classed = list(map(unescape_column_name, contents.columns)), group_by_column(classes)
+    names = list(map(unescape_column_name, contents.columns))
+    classed = group_by_column(classes)
     labeled = {name for name, _ in (*classes, *contents.replaced)}
     return {
         "classes": sorted(contents.data_classes),
@@ -66,7 +67,8 @@ def build_egress_tables(
         groups[egress.path, egress.disclosure.contents, egress.is_confirmed].append(egress)
     copied = {(path, contents) for path, contents, _ in groups if path.how == "copy"}
     copied_assets = {(path.asset, contents) for path, contents in copied}
-    describe_authorization, details = cache(_describe_authorization), list[_Detail]()
+    describe_authorization = cache(_describe_authorization)
+    details = list[_Detail]()
     for (path, contents, _), group in groups.items():
         # A partner's use adds nothing to the fact that it has a copy.
         if path.how == "use" and (path._replace(how="copy"), contents) in copied:
@@ -95,7 +97,8 @@ def _describe_group(
 ) -> dict[str, Any]:
     """Describe disclosures, given newest first, that differ only in who allowed them and in their sources."""
     latest = group[0]
-    path, contents = latest.path, latest.disclosure.contents
+    path = latest.path
+    contents = latest.disclosure.contents
     allowed = [
         {
             "at": found[egress].at,
@@ -126,7 +129,8 @@ def _describe_group(
 
 def _list_grants(copy: Egress, until: int) -> list[dict[str, Any]] | None:
     """List the changes to the recipient's access before a copy, or return `None` if the share predates such records."""
-    grants, is_known = list[dict[str, Any]](), True
+    grants = list[dict[str, Any]]()
+    is_known = True
     for authorization in copy.disclosure.authorizations:
         changes = list_recipient_changes(authorization.core, copy.path.asset, copy.path.to, until)
         is_known = is_known and changes is not None
@@ -176,7 +180,9 @@ def _summarize(details: list[_Detail]) -> dict[str, Any]:
     # The summary of a confirmed disclosure leaves out what may not have happened.
     counted = [detail for detail in details if detail.row["is_confirmed"]] or details
     rows = [detail.row for detail in counted]
-    personal, replaced, sources = set[str](), set[str](), set[str]()
+    personal = set[str]()
+    replaced = set[str]()
+    sources = set[str]()
     for row in rows:
         personal.update(row["classed"].keys() - row["replaced"].keys())
         replaced.update(row["replaced"])

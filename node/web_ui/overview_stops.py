@@ -22,7 +22,8 @@ REFUSALS_MAX: Final = 20
 
 def summarize_refusals(first: CoalitionCore, since: int) -> Generator[None, None, dict[str, Any]]:
     """Count the requests that any of the node's coalitions refused by vote, and describe the latest."""
-    rows, count = list[dict[str, Any]](), 0
+    rows = list[dict[str, Any]]()
+    count = 0
     for core in first.coalitions:
         count += len(core.store.list_row_numbers("refusal", since, 0))
         for stored in list_recent_records(core, ("refusal",), REFUSALS_MAX):
@@ -36,7 +37,9 @@ def summarize_refusals(first: CoalitionCore, since: int) -> Generator[None, None
 
 def summarize_stopped_steps(first: CoalitionCore, since: int) -> Generator[None, None, dict[str, Any]]:
     """List the stops without a refusal record, with one row for a step's repeated stops. Blocked steps come first."""
-    latest, counts, totals = dict[StopKind, StoppedStep](), Counter[StopKind](), Counter[str]()
+    latest = dict[StopKind, StoppedStep]()
+    counts = Counter[StopKind]()
+    totals = Counter[str]()
     for day in range(since // DAY_S, first.clock.now() // DAY_S + 1):
         entries = [entry for entry in iter_stopped_steps(first, day) if entry.at >= since]
         for entry in entries:

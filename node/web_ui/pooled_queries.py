@@ -28,7 +28,8 @@ from comity.protocol.bodies.execution import MaterializationRecord
 def build_pooled_query_routes(
     service: CoalitionService, site: Site, require_in_coalition: Callable[[str], Awaitable[None]]
 ) -> OperationGroup:
-    router, core = OperationGroup(prefix="/api"), service.core
+    router = OperationGroup(prefix="/api")
+    core = service.core
 
     async def load_query_entries(request: Request, limit: int, id_prefix: str = "") -> list[PooledQueryEntry]:
         query_entries = await run_generator_incrementally(

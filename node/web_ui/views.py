@@ -78,7 +78,9 @@ def build_waiting_view(core: CoalitionCore, public_key: str) -> Json:
     Raises:
         `RequestRefusedError`: `form_invalid`.
     """
-    rows, count, seen_keys = list[Json](), 0, set[str]()
+    rows = list[Json]()
+    count = 0
+    seen_keys = set[str]()
     for coalition in dict.fromkeys((core, *core.coalitions.list_active_cores())):
         # Held runs and a version's pending copies can appear in several coalitions, so list them only once.
         new = [
@@ -116,7 +118,8 @@ def _add_user_actions(core: CoalitionCore, rows: list[Any], public_key: str) -> 
     """Annotate one coalition's waiting rows with what the user with `public_key` can approve, review, or sign."""
     credentials = find_credentials_for_key(core, public_key) if public_key else []
     people = {credential.body.subject for credential in credentials}
-    governance, now = core.record_set.get_governance(), core.clock.now()
+    governance = core.record_set.get_governance()
+    now = core.clock.now()
     for row in rows:
         version = core.record_set.get(bytes.fromhex(row.get("version", "")), MaterializationRecord)
         if version is not None and governance is not None:

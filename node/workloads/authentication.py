@@ -90,7 +90,8 @@ def _parse_token(token: str) -> tuple[_Header, _Claims]:
             "Configure the issuer to include fewer claims or certificates.",
         )
     try:
-        header, claims = decode_token_part(token, 0, _Header), decode_token_part(token, 1, _Claims)
+        header = decode_token_part(token, 0, _Header)
+        claims = decode_token_part(token, 1, _Claims)
     except ValueError as exc:
         raise build_rejection(f"The token is not a valid OpenID Connect token: {exc!s:.200}.") from exc
     if header.alg.lower() == "none" or token.endswith("."):

@@ -111,7 +111,8 @@ class IssuerKeys:
     async def _refresh(self) -> None:
         try:
             self._keys = await trio.to_thread.run_sync(fetch_issuer_keys, self._issuer)
-            self._fetched_at, self._failure = self._clock.now(), ""
+            self._fetched_at = self._clock.now()
+            self._failure = ""
         except PlatformError as exc:
             self._failure = str(exc)
             log.warning("issuer_unreachable", issuer=self._issuer.url, detail=self._failure)

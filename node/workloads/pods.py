@@ -123,7 +123,8 @@ class PodChecker:
         return image
 
     async def _look_up(self, issuer: TokenIssuer, reference: PodReference) -> _PodLookup:
-        now, cached = self._clock.now(), self._lookups.get((issuer, reference))
+        now = self._clock.now()
+        cached = self._lookups.get((issuer, reference))
         if cached is not None and cached.is_fresh(now):
             return cached
         self._lookups = {key: lookup for key, lookup in self._lookups.items() if lookup.is_fresh(now)}

@@ -127,10 +127,8 @@ def summarize_content_enforcement(
     `summarize_enforcement` is more precise, because it reads the whole record. This variant is used for audit reports
     in format version 5 or earlier.
     """
-    enforcement, dialect = (
-        get_enforcement_mode(content.media_type),
-        re.search(r"dialect=([\w.-]+)", content.media_type),
-    )
+    enforcement = get_enforcement_mode(content.media_type)
+    dialect = re.search(r"dialect=([\w.-]+)", content.media_type)
     if not enforcement:
         return disallowed, {}
     where = f" in {dialect[1]}" if dialect else ""

@@ -163,7 +163,8 @@ def intersect_ranges(left: Ranges, right: Ranges) -> Ranges:
     common: list[Range] = []
     i = j = 0
     while i < len(left) and j < len(right):
-        first, last = max(left[i][0], right[j][0]), min(left[i][1], right[j][1])
+        first = max(left[i][0], right[j][0])
+        last = min(left[i][1], right[j][1])
         if first <= last:
             common.append((first, last))
         if left[i][1] < right[j][1]:

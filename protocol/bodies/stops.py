@@ -55,7 +55,8 @@ def read_stop(permit: VerifiedRecordLike, record: VerifiedRecordLike) -> Stop | 
 
     The result is `None` for any other record, a malformed report, or one that the permit's node didn't sign.
     """
-    header, body = record.header, record.body
+    header = record.header
+    body = record.body
     if not isinstance(permit.body, Permit) or not isinstance(body, Observation) or body.claim != STOP_CLAIM:
         return None
     if (header.authority, header.outcome, header.subject) != (
@@ -70,16 +71,19 @@ def read_stop(permit: VerifiedRecordLike, record: VerifiedRecordLike) -> Stop | 
 def parse_stop(body: Observation) -> Stop | None:
     """Parse an observation's parameters, regardless of who signed it. Return `None` if they are malformed."""
     status = body.parameters.get("status")
-    causes, ranges = body.parameters.get("causes", ""), body.parameters.get("outputs")
+    causes = body.parameters.get("causes", "")
+    ranges = body.parameters.get("outputs")
     if not isinstance(causes, str) or not isinstance(ranges, str):
         return None
-    codes, outputs = tuple(causes.split(" ")) if causes else (), set[int]()
+    codes = tuple(causes.split(" ")) if causes else ()
+    outputs = set[int]()
     if not all(matches_type(code, Code) for code in codes):
         return None
     for text in ranges.split(" "):
         if (found := _RANGE.fullmatch(text)) is None:
             return None
-        first, last = int(found[1]), int(found[2] or found[1])
+        first = int(found[1])
+        last = int(found[2] or found[1])
         if not first <= last < PARTITION_GROUPS_MAX:
             return None
         outputs.update(range(first, last + 1))

@@ -183,10 +183,8 @@ def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[st
     `keys` contains the short hashes that identify the withheld columns. Columns that are listed in `exempt` are never
     removed.
     """
-    withheld, exempt_keys = (
-        _split_keys(keys),
-        {compute_column_key(escape_column_name(name)) for name in exempt},
-    )
+    withheld = _split_keys(keys)
+    exempt_keys = {compute_column_key(escape_column_name(name)) for name in exempt}
     name_pairs = ((name, escape_column_name(name)) for name in names)
     return [
         name

@@ -169,11 +169,9 @@ def find_limit_violation(body: CanonicalStruct, edition: Edition, size: int = 0)
 
 
 def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[LimitViolation]:
-    limits, has_second_edition, has_third_edition = (
-        EDITION_LIMITS[edition],
-        int(edition >= Edition.SECOND),
-        int(edition >= Edition.THIRD),
-    )
+    limits = EDITION_LIMITS[edition]
+    has_second_edition = int(edition >= Edition.SECOND)
+    has_third_edition = int(edition >= Edition.THIRD)
     match body:
         case Intent():
             yield LimitViolation("classes", len(body.classes), limits.classes)

@@ -63,7 +63,8 @@ class MaskedColumn:
 
     def can_join(self, other: MaskedColumn) -> bool:
         """Check whether equal original values have equal pseudonyms in this column and in `other`."""
-        own_keys, others = set(self.keys), set(other.keys)
+        own_keys = set(self.keys)
+        others = set(other.keys)
         if (self.kind, self.over) != (other.kind, other.over):
             return False
         if self.kind == SHARED and self.writer != other.writer:

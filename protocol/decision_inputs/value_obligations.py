@@ -23,16 +23,21 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import escape_column_for_rule, unescape_column_name
 
-FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
+FIXED = "fixed"
+PSEUDONYM = "pseudonym"
+COARSER = "coarser"
 REPLACEMENTS: Final = (FIXED, PSEUDONYM, COARSER)
 """The obligations that replace a column's values, from most to least strict."""
 REPLACEMENT_LABELS: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
 """How messages describe a column to which each of those obligations was applied, in the same order."""
-WITHOUT_LISTED, ONLY_LISTED, WITHOUT_FLAGGED = "without_listed", "only_listed", "without_flagged"
+WITHOUT_LISTED = "without_listed"
+ONLY_LISTED = "only_listed"
+WITHOUT_FLAGGED = "without_flagged"
 LIST_FILTERS: Final = (WITHOUT_LISTED, ONLY_LISTED)
 ROW_FILTERS: Final = (*LIST_FILTERS, WITHOUT_FLAGGED)
 VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *ROW_FILTERS)
-OWN, SHARED = "own", "shared"
+OWN = "own"
+SHARED = "shared"
 GRACE_PERIOD_PARAMETER: Final = "within_days"
 """The parameter of a filter list obligation that sets its grace period. This many days after a change to the list
 excludes someone, earlier versions become out of date.

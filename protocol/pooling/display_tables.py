@@ -120,7 +120,8 @@ def build_display_table(terms: TableTerms, pooled: PooledResult, *, detailed: bo
     """
     if pooled.plan.describes:
         return format_table_one(terms, pooled, TableOne(terms, pooled), detailed=detailed)
-    plan, site_count = pooled.plan, len(pooled.sites) + len(pooled.missing)
+    plan = pooled.plan
+    site_count = len(pooled.sites) + len(pooled.missing)
     headings = [
         key.name if key else group.sql
         for key, group in zip(find_group_key_columns(terms, plan), plan.groups, strict=True)
@@ -240,7 +241,8 @@ def _format_site_coverage(aggregates: Mapping[str, Estimate], site_count: int) -
     The mean and the standard deviation are listed separately if a site released the mean but withheld the standard
     deviation.
     """
-    sites, sd_sites = next(iter(aggregates.values())).sites, aggregates.get("sd", Estimate()).sites
+    sites = next(iter(aggregates.values())).sites
+    sd_sites = aggregates.get("sd", Estimate()).sites
     return (
         f"{sites} of {site_count}"
         if sd_sites in (0, sites)
@@ -269,7 +271,8 @@ def _format_table_one_cell(
         )
         suffix = f" ({_format_site_coverage(aggregates, site_count)})" if sites < site_count else ""
         return DisplayCell(text + suffix if sites else WITHHELD)
-    count, percent = aggregates[line.kind], aggregates.get("percent")
+    count = aggregates[line.kind]
+    percent = aggregates.get("percent")
     text = "unknown" if (count.low, count.high) == (0, None) else _format_estimate(count, str)
     if percent is None or (percent.low, percent.high) == (0, 100):
         return DisplayCell(text)

@@ -25,7 +25,8 @@ def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValu
     """
     if column is None:
         return []
-    plan, levels = QueryPlan("", (), "", (group,), ()), list[GroupValues]()
+    plan = QueryPlan("", (), "", (group,), ())
+    levels = list[GroupValues]()
     is_by_year = (column.type, group.type) == ("date", "integer")
     for value in column.values:
         # Skip values that don't match the key's type, because no site can report them.

@@ -164,12 +164,10 @@ def pool_responses(
 
 class _ResponseMerger:
     def __init__(self, terms: TableTerms, responses: Sequence[SiteResponse], *, has_all_sites: bool) -> None:
-        self._terms, self._responses, self._plan, self._has_all_sites = (
-            terms,
-            responses,
-            responses[0].plan,
-            has_all_sites,
-        )
+        self._terms = terms
+        self._responses = responses
+        self._plan = responses[0].plan
+        self._has_all_sites = has_all_sites
         self._rows = [
             {normalize_group_values(self._plan, row): row.cells for row in response.rows}
             for response in responses
@@ -336,11 +334,10 @@ def compute_quantile_bounds(
         _, above = _sum_count_ranges([span for span in cell.spans if span.last > edge])
         return above is not None and quantile * (int(below) + int(above) - 1) <= int(below) - 1
 
-    edge_indices, is_integer = range(len(column.edges)), column.type == "integer"
-    lower, upper = (
-        bisect_left(edge_indices, True, key=may_be_below) - 1,
-        bisect_left(edge_indices, True, key=is_below),
-    )
+    edge_indices = range(len(column.edges))
+    is_integer = column.type == "integer"
+    lower = bisect_left(edge_indices, True, key=may_be_below) - 1
+    upper = bisect_left(edge_indices, True, key=is_below)
 
     def get_edge_value(index: int, offset: int) -> float | None:
         if index not in edge_indices:

@@ -83,7 +83,8 @@ def find_group_key_columns(terms: TableTerms, plan: QueryPlan) -> list[Column | 
 
 def require_consistent_response(response: SiteResponse) -> None:
     """Raise `DecodeError` if parts of a site's response contradict each other."""
-    plan, aggregates = response.plan, set(response.plan.figures)
+    plan = response.plan
+    aggregates = set(response.plan.figures)
     _require(
         0 < len(aggregates) == len(plan.figures),
         "the query plan has no aggregates or has a duplicate aggregate",

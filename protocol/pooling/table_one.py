@@ -274,7 +274,8 @@ class TableOne:
             )
 
     def _iter_column_lines(self, column: Column) -> Iterator[TableOneLine]:
-        name, pairs = column.name, list(zip(self.groups, self._totals, strict=True))
+        name = column.name
+        pairs = list(zip(self.groups, self._totals, strict=True))
         if get_column_grouping(column)[0]:
             levels: list[GroupValues] = [*(key for key in self._levels[name] if key != (None,)), (None,)]
             counts = (

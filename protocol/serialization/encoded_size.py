@@ -56,7 +56,9 @@ def check_encoded_limits(data: bytes, array_max: int) -> None:
         `DecodeError`: if the value is nested deeper than `DEPTH_MAX`, contains more than `VALUES_MAX` values, or has an
             array that is longer than `array_max`.
     """
-    position, values, end = 0, 0, len(data)
+    position = 0
+    values = 0
+    end = len(data)
     # The number of values that remain in each enclosing array or map, with the innermost last.
     remaining_stack: list[int] = []
     remaining = 1

@@ -309,7 +309,8 @@ def split_encoded_values(data: bytes) -> list[bytes]:
 
     Any malformed remainder is returned as the last element.
     """
-    reader, ends = msgpack.Unpacker(max_buffer_size=max(len(data), 1)), [0]
+    reader = msgpack.Unpacker(max_buffer_size=max(len(data), 1))
+    ends = [0]
     reader.feed(data)
     with contextlib.suppress(ValueError, msgpack.UnpackException):
         while ends[-1] < len(data):

@@ -120,7 +120,8 @@ def matches_pattern(pattern: str, asset: str) -> bool:
     """Check whether an asset ID matches an `AssetPattern`."""
     if "*" not in pattern:
         return pattern == asset
-    pattern_parts, segments = pattern.split("/"), asset.split("/")
+    pattern_parts = pattern.split("/")
+    segments = asset.split("/")
     if pattern_parts[0] not in ("*", segments[0]):
         return False
     for index, part in enumerate(pattern_parts[1:], start=1):
@@ -136,7 +137,8 @@ def is_pattern_within(inner: str, outer: str) -> bool:
 
     The result is exact for the `AssetPattern` grammar.
     """
-    left, right = inner.split("/"), outer.split("/")
+    left = inner.split("/")
+    right = outer.split("/")
     if right[0] != "*" and left[0] != right[0]:
         return False
     for index, part in enumerate(right[1:], start=1):
@@ -151,7 +153,8 @@ def is_pattern_within(inner: str, outer: str) -> bool:
 
 def are_patterns_overlapping(one: str, other: str) -> bool:
     """Check whether at least one asset ID matches both patterns."""
-    left, right = one.split("/"), other.split("/")
+    left = one.split("/")
+    right = other.split("/")
     for first, second in zip(left, right, strict=False):
         if "**" in (first, second):
             return True

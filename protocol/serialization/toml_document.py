@@ -310,10 +310,14 @@ def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> st
     A key that is not at the top level must already exist on its own line.
     """
     key_path = (key,) if isinstance(key, str) else key
-    line, lines, key = document.find_key_line(key_path), document.text.split("\n"), str(key_path[-1])
+    line = document.find_key_line(key_path)
+    lines = document.text.split("\n")
+    key = str(key_path[-1])
     if line is None:
         return f"{key} = {value}\n{document.text}"
-    above, rest, depth = lines[: line - 1], "\n".join(lines[line - 1 :]), 0
+    above = lines[: line - 1]
+    rest = "\n".join(lines[line - 1 :])
+    depth = 0
     for token in _TOKEN.finditer(rest + "\n"):
         depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
         if token[0][0] in "#\n" and not depth:
@@ -332,9 +336,11 @@ def append_toml_items(document: TomlDocument, key: KeyPath, items: Sequence[str]
     Raises:
         `ConfigError`: if the value is a table with a header.
     """
-    lines, depth = document.text.split("\n"), 0
+    lines = document.text.split("\n")
+    depth = 0
     first = (document.find_key_line(key) or 1) - 1
-    above, rest = lines[:first], "\n".join(lines[first:])
+    above = lines[:first]
+    rest = "\n".join(lines[first:])
     if rest.lstrip().startswith("["):
         raise document.build_error(
             key, "cannot add items to this table; rewrite it as an inline table on one line"
@@ -441,7 +447,10 @@ def _iter_key_paths(text: str) -> Iterator[tuple[int, KeyPath]]:
 
 def _iter_statements(text: str) -> Iterator[tuple[int, str]]:
     """Yield the line number and text of each statement in a TOML file, shortening `key = value` to `key = 0`."""
-    line, begin, end, depth = 1, 0, 0, 0
+    line = 1
+    begin = 0
+    end = 0
+    depth = 0
     for token in _TOKEN.finditer(text + "\n"):
         symbol = token[0]
         if symbol in ("[", "{"):

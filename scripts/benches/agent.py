@@ -64,7 +64,8 @@ FOLLOW_UP_QUERIES = 5
 
 def create_coalition(member: OrganizationProcess, data: str = "data") -> None:
     """Create a single-member coalition and start its node, which serves agent queries on the worker port."""
-    site, config = member.home.parent, member.home / "node.toml"
+    site = member.home.parent
+    config = member.home / "node.toml"
     peers, workers = (f"127.0.0.1:{port}" for port in find_free_ports(2))
     run_comity("node", "init", "--member", member.member, "--listen", peers, member.home)
     settings = replace(
@@ -258,7 +259,8 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.rounds, options.rows) < 1:
         parser.error("--rounds and --rows must be at least 1")
-    load, samples = os.getloadavg()[0], defaultdict[str, list[float]](list)
+    load = os.getloadavg()[0]
+    samples = defaultdict[str, list[float]](list)
     with create_short_temp_dir() as folder, ExitStack() as stack:
         member = OrganizationProcess("clinic.example", folder / "clinic")
         stack.callback(member.kill)

@@ -27,7 +27,8 @@ from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
-T, NONCE = 1_750_400_000, bytes(range(32))
+T = 1_750_400_000
+NONCE = bytes(range(32))
 HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}
 CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
 CACHES = (
@@ -58,10 +59,8 @@ def build_evidence_samples(vectors: Path) -> dict[Hardware, tuple[HardwareEviden
     def read_vector(name: str) -> bytes:
         return (vectors / name).read_bytes()
 
-    amd, document = (
-        VerifierContext(T, None, (read_vector("snp/milan_cert_chain.pem"),)),
-        read_vector("nitro/attestation_2.bin"),
-    )
+    amd = VerifierContext(T, None, (read_vector("snp/milan_cert_chain.pem"),))
+    document = read_vector("nitro/attestation_2.bin")
     return by_kind | {
         "snp": (
             HardwareEvidence(read_vector("snp/milan2_report.bin"), (read_vector("snp/milan2_vcek.der"),)),
@@ -138,7 +137,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=15, help="how often each is measured, by turns")
     parser.add_argument("--calls", type=int, default=30, help="verifications in a round")
     options = parser.parse_args()
-    load, vectors = os.getloadavg()[0], Path(os.environ.get("COMITY_VECTORS") or "../shared/vectors")
+    load = os.getloadavg()[0]
+    vectors = Path(os.environ.get("COMITY_VECTORS") or "../shared/vectors")
     samples: dict[str, list[float]] = {}
     counts: dict[str, int] = {}
     for kind, case in build_evidence_samples(vectors).items():

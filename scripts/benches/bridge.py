@@ -170,7 +170,8 @@ class JobRunner:
         self._environment = environment
 
     def run(self, kind: str, asset: str, size: int, program: str = "bridge_job") -> dict[str, Any]:
-        base, instance = self._place / f"{kind}-files", self._place / f"{kind}-dagster"
+        base = self._place / f"{kind}-files"
+        instance = self._place / f"{kind}-dagster"
         instance.mkdir(exist_ok=True)
         result = subprocess.run(
             [

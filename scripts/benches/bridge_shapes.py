@@ -62,7 +62,8 @@ def build_daily_asset(count: int, *, governed: bool) -> tuple[dg.AssetsDefinitio
         # Dagster's own IO manager expects a single table.
         return frames if governed else pd.concat(frames.values())
 
-    first, last = "dagster/asset_partition_range_start", "dagster/asset_partition_range_end"
+    first = "dagster/asset_partition_range_start"
+    last = "dagster/asset_partition_range_end"
     return made, {first: keys[0], last: keys[-1]}
 
 
@@ -104,7 +105,8 @@ def build_io_manager(shape: str, folder: Path, home: str, *, governed: bool) -> 
 
 def measure_run(options: argparse.Namespace) -> dict[str, Any]:
     """Run one workload, and return its duration in seconds and the outcome of its last asset."""
-    governed, tags = options.kind == "governed", dict[str, str]()
+    governed = options.kind == "governed"
+    tags = dict[str, str]()
     assets: list[Any]
     if options.shape == "days":
         daily_asset, tags = build_daily_asset(options.size, governed=governed)

@@ -45,7 +45,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="how often each is measured, by turns")
     parser.add_argument("--rows", type=int, default=1_000_000, help="the rows of the column")
     options = parser.parse_args()
-    load, samples, engine = os.getloadavg()[0], dict[str, list[float]](), DuckDBEngine(duckdb.connect())
+    load = os.getloadavg()[0]
+    samples = dict[str, list[float]]()
+    engine = DuckDBEngine(duckdb.connect())
     for name, text in COLUMNS.items():
         engine.run(f"create or replace table t as select {text} as c from range({options.rows}) r(n)")  # noqa: S608
         column = pa.table(engine.connection.table("t")).column(0)

@@ -45,7 +45,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="how often each is measured, by turns")
     parser.add_argument("--rows", type=int, default=1_000_000, help="the rows of the table")
     options = parser.parse_args()
-    load, samples = os.getloadavg()[0], {"classed": list[float](), "plain": list[float]()}
+    load = os.getloadavg()[0]
+    samples = {"classed": list[float](), "plain": list[float]()}
     with run_organizations() as members:
         own, *partners = members.values()
         create_single_member_coalition(own, build_policy_toml(ENTRIES))
@@ -55,7 +56,8 @@ def main() -> None:
         (store / "step.py").write_text(STEP)
         for rows in (options.rows, *[0] * options.rounds):
             for source, seconds in samples.items():
-                began, arguments = time.perf_counter(), (store / "step.py", own.home, store, source, rows)
+                began = time.perf_counter()
+                arguments = (store / "step.py", own.home, store, source, rows)
                 subprocess.run([sys.executable, *map(str, arguments)], check=True)
                 seconds.extend([] if rows else [time.perf_counter() - began])
     machine_info = describe_machine(load, options.rounds, samples)

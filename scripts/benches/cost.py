@@ -86,7 +86,8 @@ def create_code_location(folder: Path, definitions: str, run_folders: int = 0) -
 def measure_materialize_command(folder: Path, environment: Mapping[str, str]) -> tuple[float, float]:
     """Run `dagster asset materialize`, and return its wall-clock and CPU seconds, excluding the node's CPU time."""
     program = str(Path(sys.executable).with_name("dagster"))
-    before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    began = time.perf_counter()
     result = subprocess.run(
         [program, "asset", "materialize", "-f", "definitions.py", "--select", "*"],
         cwd=folder,
@@ -95,7 +96,8 @@ def measure_materialize_command(folder: Path, environment: Mapping[str, str]) ->
         text=True,
         check=False,
     )
-    elapsed_s, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    elapsed_s = time.perf_counter() - began
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     if result.returncode != 0:
         raise SystemExit(f"the command failed in {folder.name}:\n{result.stderr[-4000:]}")
     return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
@@ -173,7 +175,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 times |= measure_worker_steps(folder / "workers", options.runs)
         finally:
             bridge_local.kill_local_node(folder)
-    metrics, machine_info = build_overhead_metrics(times), describe_machine(load, options.rounds, times)
+    metrics = build_overhead_metrics(times)
+    machine_info = describe_machine(load, options.rounds, times)
     if not options.json:
         print(format_results_table(metrics, times))
         print(f"load: {machine_info['load_before']} before, {machine_info['load_after']} after")

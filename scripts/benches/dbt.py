@@ -149,9 +149,11 @@ def run_comity(folder: Path, *arguments: str) -> str:
 
 def measure_command(folder: Path, command: Sequence[str]) -> tuple[float, float, str]:
     """Run a command, and return its elapsed seconds, the CPU seconds of all its processes, and its output."""
-    before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    began = time.perf_counter()
     output = run_command(folder, command)
-    elapsed_s, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    elapsed_s = time.perf_counter() - began
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, output
 
 
@@ -173,7 +175,8 @@ def require_recorded_models(report: DbtReport, models: int) -> None:
 
 def estimate_command_costs(times: dict[str, list[float]], sizes: Sequence[int]) -> dict[str, float]:
     """Return the CPU time that `comity dbt` adds per command and per model, from the smallest and largest project."""
-    small, large = min(sizes), max(sizes)
+    small = min(sizes)
+    large = max(sizes)
     if small == large or f"command_{small}_cpu_plain" not in times:
         return {}
     added = {
@@ -285,7 +288,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for shape in options.projects:
         for models in options.models or DEFAULT_SIZES[shape]:
             times |= measure_project(shape, models, options.rows, options.rounds)
-    metrics, machine_info = build_overhead_metrics(times), describe_machine(load, options.rounds, times)
+    metrics = build_overhead_metrics(times)
+    machine_info = describe_machine(load, options.rounds, times)
     costs = estimate_command_costs(times, options.models or DEFAULT_SIZES["simple"])
     if not options.json:
         print(format_results_table(metrics, times))

@@ -39,7 +39,8 @@ def iter_layered_models(models: int, rows: int) -> Iterator[tuple[str, str, list
         yield f"staging_{number}", f"select {columns} from {_ref('raw')}", [*plain, "email"]
     joined = ", ".join(f"{'ab'[index % 2]}.{name}" for index, name in enumerate(plain))
     for number in range(width):
-        left, right = _ref(f"staging_{number}"), _ref(f"staging_{(number + 1) % width}")
+        left = _ref(f"staging_{number}")
+        right = _ref(f"staging_{(number + 1) % width}")
         sql = f"select {joined}, trim(a.email) as label from {left} a join {right} b on a.id = b.id"
         yield f"intermediate_{number}", sql, [*plain, "label"]
         sql = (

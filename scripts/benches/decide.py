@@ -172,7 +172,8 @@ def compute_cpu_usage(
 
 def build_decision_metrics(measured: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
     """Build the latency, throughput, and CPU metrics, with network echoes as the baseline for the first two."""
-    four, seven = measured[THROUGHPUT_MEMBERS], measured[7]
+    four = measured[THROUGHPUT_MEMBERS]
+    seven = measured[7]
     return [
         *(
             build_metric(

@@ -51,10 +51,12 @@ class SubprocessStudies(StudyHarness):
     """A test harness that runs each organization's node as a subprocess and kills it when the exit stack closes."""
 
     def __init__(self, place: Path, stack: ExitStack) -> None:
-        self.place, self._stack = place, stack
+        self.place = place
+        self._stack = stack
 
     def member(self, name: str) -> StudyMember:
-        member, (port,) = StudyMember(f"{name}.example", self.place / name), find_free_ports(1)
+        member = StudyMember(f"{name}.example", self.place / name)
+        (port,) = find_free_ports(1)
         run_comity("node", "init", "--member", member.name, "--listen", f"127.0.0.1:{port}", member.home)
         return member
 
@@ -82,7 +84,8 @@ def start_coalitions() -> Generator[dict[str, StudyMember]]:
 
 def measure_decision(home: Path, coalition: str, partitions: int = 1) -> float:
     """Submit one step to a node, and return the seconds until the step is permitted."""
-    member, asset = StudyMember("", home), f"{coalition}/a{uuid.uuid4().hex}"
+    member = StudyMember("", home)
+    asset = f"{coalition}/a{uuid.uuid4().hex}"
     outputs = [OutputSpec(asset, f"p{number}") for number in range(partitions)]
     request = member.build_step_request(outputs, run=uuid.uuid4().hex, wait_s=60.0)
     began = time.perf_counter()
@@ -108,7 +111,8 @@ def measure_under_load(
 ) -> tuple[list[float], list[float]]:
     """Apply one load, and return the latencies of the quiet coalition's decisions and of the load's own steps."""
     is_own, partitions = LOADS[load]
-    end, sender = time.monotonic() + TURN_S, members[busy if is_own else "partner"]
+    end = time.monotonic() + TURN_S
+    sender = members[busy if is_own else "partner"]
     loads = [
         pool.submit(measure_decisions_until, end, 0, sender.home, busy, partitions)
         for _ in range(CONCURRENT_CLIENTS)

@@ -202,12 +202,10 @@ async def main() -> None:
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
-    index, members, directory, chain_count = (
-        int(sys.argv[1]),
-        int(sys.argv[2]),
-        Path(sys.argv[3]),
-        int(sys.argv[4]),
-    )
+    index = int(sys.argv[1])
+    members = int(sys.argv[2])
+    directory = Path(sys.argv[3])
+    chain_count = int(sys.argv[4])
     node = BenchNode(index, members, directory, chain_count)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.transport.run)

@@ -95,7 +95,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--large-rounds", type=int, default=1, help=f"the same, from {LARGE:,} rows on")
     parser.add_argument("--no-lakes", action="store_true", help="leave out the appends to Delta and Iceberg")
     options = parser.parse_args(arguments)
-    load, metrics, times = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
+    load = os.getloadavg()[0]
+    metrics = list[dict[str, Any]]()
+    times = dict[str, list[float]]()
     with run_warehouse_clinic(POLICY, RULES + PSEUDONYMS) as node:
         for engine, rows in ((engine, rows) for rows in options.rows for engine in options.engines):
             rounds = options.large_rounds if rows >= LARGE else options.rounds

@@ -114,7 +114,8 @@ def run_governed_query(warehouse: Warehouse, asset: str, table: str, rest: str =
 
 def run_governed_dataframe_write(warehouse: Warehouse, name: str, folder: str) -> None:
     """Run a governed step that saves a Spark DataFrame as Parquet files."""
-    spark, asset = warehouse.connection(), f"{name}/frame"
+    spark = warehouse.connection()
+    asset = f"{name}/frame"
     load = partial(spark.read.parquet, folder)
     output = comity.Asset(asset, load=load, save=lambda frame: frame.write.mode("overwrite").parquet(folder))
     with comity.step(outputs=[output], purpose="study") as step:
@@ -123,14 +124,16 @@ def run_governed_dataframe_write(warehouse: Warehouse, name: str, folder: str) -
 
 def prepare_writes(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
     """Create and fill the tables, and return the writes to measure, keyed by names that start with the table's."""
-    baseline, writes = BASELINE_SQL[warehouse.dialect], dict[str, Callable[[], object]]()
+    baseline = BASELINE_SQL[warehouse.dialect]
+    writes = dict[str, Callable[[], object]]()
     for setting in baseline.settings:
         run_outside_transaction(warehouse, setting)
     warehouse.run(SOURCE.format(numbers=baseline.numbers.format(rows=rows)))
     if baseline.tidy:
         run_outside_transaction(warehouse, baseline.tidy.format(table="{s}.visits"))
     for name, columns in build_select_lists(baseline).items():
-        table, query = f"{{s}}.{name}", build_select_query(columns)
+        table = f"{{s}}.{name}"
+        query = build_select_query(columns)
         warehouse.run(f"create table {table} as {query}")
         replace = [statement.format(table=table, query=query) for statement in baseline.replace]
         if name == "plain":
@@ -150,11 +153,9 @@ def prepare_writes(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], ob
 
 
 def measure(dialect: str, rows: int, rounds: int) -> dict[str, list[float]]:
-    warehouse, cleanup_sql, times = (
-        create_warehouse(dialect),
-        BASELINE_SQL[dialect].tidy,
-        dict[str, list[float]](),
-    )
+    warehouse = create_warehouse(dialect)
+    cleanup_sql = BASELINE_SQL[dialect].tidy
+    times = dict[str, list[float]]()
     writes = prepare_writes(warehouse, rows)
     for number in range(rounds):
         # Reverse the order in every other round, so that no write always follows the same write.

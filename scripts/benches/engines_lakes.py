@@ -44,7 +44,8 @@ def run_governed_append(stored: LakeTable, table: pa.Table) -> None:
 
 def main(rounds: int) -> None:
     logging.getLogger("comity").setLevel(logging.ERROR)
-    new, old = generate_rows(APPENDED_ROWS), generate_rows(FILE_ROWS)
+    new = generate_rows(APPENDED_ROWS)
+    old = generate_rows(FILE_ROWS)
     old = old.set_column(COLUMNS.index("email"), "email", pa.nulls(FILE_ROWS, pa.string()))
     appends: dict[str, Callable[[], None]] = {}
     with tempfile.TemporaryDirectory() as folder:

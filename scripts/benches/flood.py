@@ -31,11 +31,10 @@ IDLE_S = 1.0
 
 
 async def measure_floods(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
-    port, key = (
-        int(cluster.peers[0]["addresses"][0].rpartition("/")[2]),
-        bytes.fromhex(cluster.peers[0]["key"]),
-    )
-    metrics, first = list[dict[str, Any]](), 0
+    port = int(cluster.peers[0]["addresses"][0].rpartition("/")[2])
+    key = bytes.fromhex(cluster.peers[0]["key"])
+    metrics = list[dict[str, Any]]()
+    first = 0
 
     async def run_command(**command: Any) -> dict[str, Any]:
         return await trio.to_thread.run_sync(partial(cluster.run_command, 0, **command))
@@ -49,14 +48,19 @@ async def measure_floods(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
 
     await run_command(do="invite", key=derive_invitee_key(SEED).hex())
     for kind, sources in ((kind, sources) for kind in KINDS for sources in (SINGLE_SOURCE, MANY_SOURCES)):
-        quiet, flooded, shares, rates = list[float](), list[float](), list[float](), list[float]()
+        quiet = list[float]()
+        flooded = list[float]()
+        shares = list[float]()
+        rates = list[float]()
         for _ in range(TURNS):
             quiet += await measure_decisions()
             flood = Flood(kind, sources, port, key, SEED)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(flood.run)
                 await trio.sleep(BURST_S)
-                cpu, began, tried = (await run_command(do="cpu"))["cpu"], trio.current_time(), flood.tried
+                cpu = (await run_command(do="cpu"))["cpu"]
+                began = trio.current_time()
+                tried = flood.tried
                 await trio.sleep(IDLE_S)
                 shares.append(((await run_command(do="cpu"))["cpu"] - cpu) / (trio.current_time() - began))
                 flooded += await measure_decisions()
@@ -77,7 +81,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench flood", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
     parser.add_argument("--rounds", type=int, default=20, help="decisions in each turn")
-    options, load = parser.parse_args(), os.getloadavg()[0]
+    options = parser.parse_args()
+    load = os.getloadavg()[0]
     # libp2p logs every failed handshake.
     logging.disable()
     with tempfile.TemporaryDirectory() as folder:

@@ -83,14 +83,13 @@ def measure_startup_and_decisions(coalition: Coalition, size: int, rounds: int) 
         samples["start_cpu"].append(read_process_cpu_s(coalition.pids[0]))
         samples["start_mb"].append(read_process_memory_mb(coalition.pids[0]))
     coalition.restart_and_wait_until_voting(0)
-    client, pid = (
-        NodeClient.from_directory(coalition.homes[0].path, timeout_s=DECISION_TIMEOUT_S),
-        coalition.pids[0],
-    )
+    client = NodeClient.from_directory(coalition.homes[0].path, timeout_s=DECISION_TIMEOUT_S)
+    pid = coalition.pids[0]
     wait_until_idle(coalition)
     for number in range(WARMUP_DECISIONS):
         run_small_step(client, f"plain/grown-{number}", f"warm-{size}-{number}")
-    before, samples["decision"] = read_process_cpu_s(pid), []
+    before = read_process_cpu_s(pid)
+    samples["decision"] = []
     for number in range(rounds):
         began = time.perf_counter()
         run_small_step(client, f"plain/grown-{number}", f"run-{size}-{number}")
@@ -144,7 +143,8 @@ def main() -> None:
     machine_info: dict[str, Any] = describe_machine(load, options.rounds, samples) | {
         "store_bytes": store_bytes
     }
-    first, spread = min(options.sizes), machine_info["spread"]
+    first = min(options.sizes)
+    spread = machine_info["spread"]
     metrics = [
         build_metric(f"{name}_{size}", spread[f"{name}_{size}"][1], unit, spread[f"{name}_{first}"][1])
         for name, unit in UNITS.items()

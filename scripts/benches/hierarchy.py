@@ -78,7 +78,8 @@ class Hierarchy:
         self.costs: dict[str, list[Cost]] = defaultdict(list)
         self.all: list[Coalition] = []
         """All coalitions, with each one listed after its descendants."""
-        self._shape, self._seed = shape, seed
+        self._shape = shape
+        self._seed = seed
         self.top = self._create_coalitions(self.names, len(shape) - 1)
         self._publish_consents(self.top, [])
 
@@ -117,7 +118,8 @@ class Hierarchy:
 
     def _start_metering(self, work: str, actor: str, *coalitions: Coalition) -> None:
         """Start measuring the cost of an operation in `coalitions`, labeled with the first coalition's level."""
-        level, cost = coalitions[0].level, Cost()
+        level = coalitions[0].level
+        cost = Cost()
         name = "leaf" if not level else "top" if level == self.top.level else "middle"
         self.costs[f"{name} {work}"].append(cost)
         for coalition in coalitions:
@@ -150,10 +152,8 @@ class Hierarchy:
 
     def _transfer_to_parent(self, lower: Coalition, upper: Coalition) -> SignedRecord:
         """Collect a voucher for a pooled result, and have both coalitions decide on the step that transfers it."""
-        border, asset = (
-            CarrierMember(lower.world, upper.world, lower.first_member),
-            f"shared/into-{upper.level}",
-        )
+        border = CarrierMember(lower.world, upper.world, lower.first_member)
+        asset = f"shared/into-{upper.level}"
         crossing, voucher_target = border.build_crossing(lower.pooled, asset=asset)
         self._start_metering("voucher", lower.first_member, lower, upper)
         _collect_vouchers(lower, upper, voucher_target)
@@ -179,10 +179,8 @@ class Hierarchy:
             )
         for lower in self.top.below[:1]:
             self.top.network.start_operation(lower.first_member, Cost())
-            border, now = (
-                CarrierMember(lower.world, self.top.world, lower.first_member),
-                int(self.top.network.now),
-            )
+            border = CarrierMember(lower.world, self.top.world, lower.first_member)
+            now = int(self.top.network.now)
             crossing, voucher_target = border.build_crossing(lower.pooled, asset="shared/forged")
             (collection,) = border.carrier.plan_vouchers(
                 border.carrier.check_crossings([voucher_target], now), now
@@ -198,7 +196,8 @@ class Hierarchy:
 
         Verification uses only the roots of the top coalition.
         """
-        top, seconds = self.top, list[float]()
+        top = self.top
+        seconds = list[float]()
         record_set = top.world[top.first_member].holdings
         for materialization in record_set.get_all(
             _get_record_body(top, top.pooled.id, MaterializationRecord).inputs, MaterializationRecord
@@ -221,7 +220,8 @@ class Hierarchy:
 
 
 def _decide_and_materialize(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
-    network, writer = coalition.network, coalition.world[intent.header.member]
+    network = coalition.network
+    writer = coalition.world[intent.header.member]
     permit: Any = network.run_until_decided(intent).permit
     with network.measure_cpu(writer.name):
         materialization = writer.record_materialization(permit.record)
@@ -233,7 +233,8 @@ def _decide_and_materialize(coalition: Coalition, intent: SignedRecord) -> Signe
 
 def _collect_vouchers(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None:
     """Repeat the carrier's voucher collection round until no more vouchers are due."""
-    network, carrier = lower.network, CarrierMember(lower.world, upper.world, lower.first_member).carrier
+    network = lower.network
+    carrier = CarrierMember(lower.world, upper.world, lower.first_member).carrier
     for _ in range(TRIES_MAX):
         with network.measure_cpu(lower.first_member):
             inspections = carrier.check_crossings([wanted], now := int(network.now))
@@ -337,11 +338,14 @@ def main() -> None:
     )
     parser.add_argument("--seed", type=int, default=0, help="chooses the liars, outages and lost messages")
     options = parser.parse_args()
-    load, metrics, spreads = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
+    load = os.getloadavg()[0]
+    metrics = list[dict[str, Any]]()
+    spreads = dict[str, list[float]]()
     leaves = list[object]()
     table = [f"{'':<22}{'count':>6}" + "".join(f"{f'{name} {unit}':>12}" for name, unit in UNITS.items())]
     for shape in options.sizes:
-        hierarchy, size = Hierarchy(shape, options.seed), math.prod(shape)
+        hierarchy = Hierarchy(shape, options.seed)
+        size = math.prod(shape)
         gc.freeze()
         hierarchy.pool_results(_make_progress_callback(f"{size} organizations, coalitions that have pooled"))
         hierarchy.check_owners_and_vouchers()

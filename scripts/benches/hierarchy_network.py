@@ -81,7 +81,8 @@ class Network(Simulation):
         self.tolerated = (len(self.names) - 1) // 3
         behaviors = self._random.sample(sorted(BYZANTINE_VOTERS), max(self.tolerated - 1, 0))
         self.lies = dict(zip(reversed(self.names), behaviors, strict=False))
-        self.cost, self._worked_last = Cost(), ""
+        self.cost = Cost()
+        self._worked_last = ""
         self._kept = set[tuple[str, bytes]]()
 
     def start_operation(self, actor: str, cost: Cost) -> None:
@@ -94,7 +95,8 @@ class Network(Simulation):
         }
         honest = [name for name in self.names if name != actor and name not in self.lies]
         self.down = {self._random.choice(honest): (self.now, math.inf)} if self.tolerated else {}
-        self.cost, self._worked_last = cost, ""
+        self.cost = cost
+        self._worked_last = ""
 
     @contextmanager
     def measure_cpu(self, name: str) -> Generator[None]:
@@ -208,7 +210,8 @@ class Network(Simulation):
                 request = replace(request, statement=replace(statement, not_after=statement.not_after - 1))
             case _:
                 pass
-        record_set, records = self.world[member].holdings, tuple(map(decode_record, request.records))
+        record_set = self.world[member].holdings
+        records = tuple(map(decode_record, request.records))
         self.count_stored_bytes(member, (record for record in records if record_set.peek(record.id) is None))
         with self.measure_cpu(member):
             response = respond_to_voucher_request(self.world[member], request, int(self.now))

@@ -69,7 +69,8 @@ def main() -> None:
         own.materialize_output(own.submit_step("inside/patients"))
         for partner in partners:
             partner.kill()
-        client, inputs = NodeClient.from_directory(own.home), [InputSpec("inside/patients")]
+        client = NodeClient.from_directory(own.home)
+        inputs = [InputSpec("inside/patients")]
         pairs = [
             (
                 measure_step_request(client, f"inside/made-{n}", inputs, "execute"),

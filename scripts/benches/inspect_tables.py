@@ -95,7 +95,8 @@ def measure_commands(tables: int, rounds: int) -> dict[str, list[float]]:
                 run(sys.executable, "definitions.py", mode)
                 for turn in range(rounds + 1):
                     print(f"{origin} tables: round {turn} of {rounds}", file=sys.stderr)
-                    adopt_s, inspect_s = run(COMITY, "adopt", "*"), run(COMITY, "inspect", "*")
+                    adopt_s = run(COMITY, "adopt", "*")
+                    inspect_s = run(COMITY, "inspect", "*")
                     if turn:
                         samples[f"adopt, {origin}"].append(adopt_s)
                         samples[f"inspect, {origin}"].append(inspect_s)
@@ -112,7 +113,8 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--tables", type=int, default=1_000, help="number of tables (default: 1000)")
     parser.add_argument("--rounds", type=int, default=5, help="turns of each command (default: 5)")
-    options, load = parser.parse_args(), os.getloadavg()[0]
+    options = parser.parse_args()
+    load = os.getloadavg()[0]
     samples = measure_commands(options.tables, options.rounds)
     medians = {name: statistics.median(values) for name, values in samples.items()}
     metrics = [

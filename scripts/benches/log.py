@@ -83,10 +83,8 @@ def fill_log(coalition: Coalition, size: int) -> None:
 def sign_hourly_checkpoints(home: NodeDirectory) -> None:
     """Sign and store the hourly checkpoints that the node would have created for its generated history."""
     key = SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
-    name, ((origin,),) = (
-        build_cosigner_verifier(read_config(home.config).node, key.public_key).name,
-        execute_sql(get_store_path(home), "SELECT origin FROM logs"),
-    )
+    name = build_cosigner_verifier(read_config(home.config).node, key.public_key).name
+    ((origin,),) = execute_sql(get_store_path(home), "SELECT origin FROM logs")
     hours = execute_sql(
         get_store_path(home),
         "SELECT max(position) + 1, max(at) FROM leaves JOIN records USING (id) WHERE at < ? GROUP BY at / ?",
@@ -110,13 +108,17 @@ def measure_proofs(home: NodeDirectory) -> Samples:
 
     The proofs are for checkpoints near the end of the log.
     """
-    samples, rng = Samples(inclusion=[], consistency=[]), Random(1)
+    samples = Samples(inclusion=[], consistency=[])
+    rng = Random(1)
     with closing(Store(get_store_path(home))) as store:
-        hash_of, count = LogTree(store, 0).compute_root, store.count_leaves()
+        hash_of = LogTree(store, 0).compute_root
+        count = store.count_leaves()
         for _ in range(PROOFS):
             size = count - rng.randrange(count // 100)
             at = rng.randrange(1, size)
-            root, old_root, (leaf,) = hash_of(0, size), hash_of(0, at), store.read_leaves(at, at + 1)
+            root = hash_of(0, size)
+            old_root = hash_of(0, at)
+            (leaf,) = store.read_leaves(at, at + 1)
             began = time.perf_counter()
             has_leaf = is_included(hash_leaf(leaf), at, size, build_inclusion_proof(at, size, hash_of), root)
             between = time.perf_counter()
@@ -135,7 +137,8 @@ def measure_audit_reports(coalition: Coalition, size: int, out: Path) -> Samples
     """
     (home,) = coalition.homes
     coalition.restart_and_wait_until_voting(0)
-    client, samples = NodeClient.from_directory(home.path, timeout_s=DECISION_TIMEOUT_S), Samples()
+    client = NodeClient.from_directory(home.path, timeout_s=DECISION_TIMEOUT_S)
+    samples = Samples()
 
     def time_command(name: str, *words: str | Path) -> None:
         began = time.perf_counter()
@@ -173,7 +176,8 @@ def measure_upgrade(coalition: Coalition, before: Path | None) -> Samples:
         "SELECT (page_count - freelist_count) * page_size "
         "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
     )
-    ((count,),), ((with_log,),) = execute_sql(store, "SELECT count(*) FROM leaves"), execute_sql(store, used)
+    ((count,),) = execute_sql(store, "SELECT count(*) FROM leaves")
+    ((with_log,),) = execute_sql(store, used)
     downgrade_store(store, SCHEMA_WITH_MERKLE_LOG - 1)
     samples = Samples(bytes_per_record=[(with_log - execute_sql(store, used)[0][0]) / count])
     if before is not None:

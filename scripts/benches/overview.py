@@ -106,7 +106,8 @@ def main() -> None:
         "--exports", type=int, default=200, help="how many of the assets are exports (an even number)"
     )
     options = parser.parse_args()
-    load, classes = os.getloadavg()[0], (ColumnClass("email", "personal"),)
+    load = os.getloadavg()[0]
+    classes = (ColumnClass("email", "personal"),)
     entries = (
         AssetRule(
             "*/out/**", "outgoing", column_classes=classes, export=Export(False, COLUMNS, personal=("email",))

@@ -104,7 +104,8 @@ class _DecisionCopier:
         self, store: Store, homes: Sequence[NodeDirectory], span_s: int, every_s: int, assets: tuple[str, int]
     ) -> None:
         self._folder, self._assets = assets
-        self._span_s, self._every_s = span_s, every_s
+        self._span_s = span_s
+        self._every_s = every_s
         self._model = _load_latest_decision(store)
         self._signers = {
             read_config(home.config).member: SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
@@ -123,10 +124,8 @@ class _DecisionCopier:
         self._earlier_s = self._span_s - number * self._every_s
         body: Any = decode_body(model.intent)
         (group,) = body.classes
-        asset, generation = (
-            f"{model.intent.header.member}/{self._folder}/{number % self._assets}",
-            number // self._assets + 1,
-        )
+        asset = f"{model.intent.header.member}/{self._folder}/{number % self._assets}"
+        generation = number // self._assets + 1
         previous = self._newest.get(asset)
         item = msgspec.structs.replace(group.items[0], generation=generation, previous=previous)
         run = RunReference("bench", f"{self._folder}-{number}", "step", "job")
@@ -164,7 +163,9 @@ class _DecisionCopier:
 
 def _store_decision(store: Store, decision: Decision) -> Head:
     """Store a decision and its materialization as the node's own, and return the asset's new head."""
-    intent, vote_request, materialization = decision.intent, decision.ask, decision.actuation
+    intent = decision.intent
+    vote_request = decision.ask
+    materialization = decision.actuation
     body: Any = decode_body(materialization)
     intent_body: Any = decode_body(intent)
     row = IntentRow(

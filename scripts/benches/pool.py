@@ -113,7 +113,8 @@ def start_study(sites: int, rows: int, file: str, options: str = "") -> Generato
 
 
 def measure_queries(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any]]:
-    file, queries = f"visits.{options.format}", iter_benchmark_queries()
+    file = f"visits.{options.format}"
+    queries = iter_benchmark_queries()
     with start_study(options.sites, options.rows, file) as study:
         institute = study.institute
 
@@ -216,7 +217,8 @@ def measure_decision(study: Study, times: list[float]) -> None:
 
 
 def measure_large_table(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any]]:
-    file, peaks = f"visits.{options.format}", list[float]()
+    file = f"visits.{options.format}"
+    peaks = list[float]()
     with (
         start_study(1, options.large_rows, file, "--asset 'probe/*'") as study,
         ThreadPoolExecutor(1) as thread,
@@ -271,7 +273,9 @@ def main() -> None:
         ("--rounds", 7, "questions for each median"),
     ):
         parser.add_argument(name, type=int, default=default, help=f"{help_text} (default: {default:,})")
-    options, load, samples = parser.parse_args(), os.getloadavg()[0], Samples(list)
+    options = parser.parse_args()
+    load = os.getloadavg()[0]
+    samples = Samples(list)
     metrics: list[dict[str, Any]] = []
     for name in [options.part] if options.part else parts:
         metrics += (measured := parts[name](options, samples))

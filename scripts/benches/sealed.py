@@ -42,11 +42,11 @@ KINDS = ("sealed", "clear")
 
 def measure_raw_encryption(file: Path) -> float:
     """Return the seconds needed to encrypt and decrypt as many bytes as `file` has, in chunks that are discarded."""
-    key, chunk, library = os.urandom(32), os.urandom(262_144), import_crypto_module()
-    encryptor, decryptor = (
-        library.Cobblestone256Encryptor(key, b""),
-        library.Cobblestone256Decryptor(key, b""),
-    )
+    key = os.urandom(32)
+    chunk = os.urandom(262_144)
+    library = import_crypto_module()
+    encryptor = library.Cobblestone256Encryptor(key, b"")
+    decryptor = library.Cobblestone256Decryptor(key, b"")
     began = time.perf_counter()
     for _ in range(file.stat().st_size // len(chunk)):
         decryptor.update(encryptor.update(chunk))
@@ -60,7 +60,8 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=100, help="the size of each file")
     parser.add_argument("--partitions", type=int, default=0, help="partitions of the input")
     options = parser.parse_args()
-    load, samples = os.getloadavg()[0], dict[str, list[float]]()
+    load = os.getloadavg()[0]
+    samples = dict[str, list[float]]()
     with run_organizations() as members:
         own, *partners = members.values()
         create_single_member_coalition(

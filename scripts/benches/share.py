@@ -62,7 +62,9 @@ class SharingPair:
     """Two members: a writer that shares the asset `released`, and the reader that it is shared with."""
 
     def __init__(self, place: Path, writer: ProcessMember, reader: ProcessMember) -> None:
-        self.place, self.writer, self.reader = place, writer, reader
+        self.place = place
+        self.writer = writer
+        self.reader = reader
         (place / "code").mkdir()
         (place / "code/step.py").write_text(STEP)
         writer.comity("share", "released", "--to", INSTITUTE)
@@ -217,7 +219,9 @@ def main() -> None:
     parser.add_argument("--megabytes", type=float, default=400, help="on the loopback; half on other links")
     parser.add_argument("--partitions", type=int, default=1_000, help="the number of partitions")
     parser.add_argument("--partition-megabytes", type=float, default=0.001, help="the size of a partition")
-    options, load, samples = parser.parse_args(), os.getloadavg()[0], Samples(list)
+    options = parser.parse_args()
+    load = os.getloadavg()[0]
+    samples = Samples(list)
     for part in options.parts:
         if part == "checks":
             measure_checks(samples, options.megabytes, options.rounds)

@@ -42,7 +42,8 @@ DECIDE_EVERY_S: Final = 2.0
 
 def write_source(path: Path, megabytes: float) -> None:
     """Write visits with unique IDs and notes of 30 made-up words, of which one in twenty is a number."""
-    random, rows = np.random.default_rng(99), int(megabytes * 1_000_000 / FILE_BYTES_PER_ROW)
+    random = np.random.default_rng(99)
+    rows = int(megabytes * 1_000_000 / FILE_BYTES_PER_ROW)
     words = ["".join(random.choice(list("etaoinshrdlu"), random.integers(2, 9))) for _ in range(19_000)]
     vocabulary = pa.array([*words, *map(str, range(1_000))])
 

@@ -28,7 +28,8 @@ from comity.gossip.libp2p_relay import open_stream
 
 CHUNK_BYTES = 1_048_576
 BASELINE_PROTOCOL = TProtocol("/bare/1.0.0")
-SENDER, RECEIVER = b"s" * 32, b"r" * 32
+SENDER = b"s" * 32
+RECEIVER = b"r" * 32
 
 
 def start_delay_proxy(port: int, round_trip_s: float) -> int:
@@ -95,8 +96,11 @@ def transfer_over_tls(file: Path, port: int, *, receives: bool) -> None:
 async def transfer_over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: FBT001  # trio passes no keywords
     """Send or receive a file over one Noise-encrypted libp2p stream, with hosts configured as a node's would be."""
     own, other = (RECEIVER, SENDER) if receives else (SENDER, RECEIVER)
-    host, peer = build_host(own, "noise"), PeerId.from_pubkey(create_new_key_pair(other).public_key)
-    swarm, address, done = host.get_network(), f"/ip4/127.0.0.1/tcp/{port}", trio.Event()
+    host = build_host(own, "noise")
+    peer = PeerId.from_pubkey(create_new_key_pair(other).public_key)
+    swarm = host.get_network()
+    address = f"/ip4/127.0.0.1/tcp/{port}"
+    done = trio.Event()
     assert isinstance(swarm, MembersSwarm)
     swarm.members = frozenset([peer])
 
@@ -112,7 +116,8 @@ async def transfer_over_libp2p(file: Path, port: int, receives: bool) -> None:  
     async with run_host(host, swarm, [] if receives else [address]):
         if receives:
             await swarm.dial(address, peer)
-            began, count = signal_ready(), (await trio.Path(file).stat()).st_size
+            began = signal_ready()
+            count = (await trio.Path(file).stat()).st_size
             pipe = MuxedByteStream(await open_stream(swarm.connections[peer][0], [BASELINE_PROTOCOL]))
             await pipe.widen_receive_window()
             while count:

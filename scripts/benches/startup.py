@@ -71,10 +71,8 @@ def measure_commands(rounds: int) -> dict[str, list[float]]:
             for turn in range(rounds + 1):
                 print(f"round {turn} of {rounds}", file=sys.stderr)
                 for name, (command, baseline) in COMMANDS.items():
-                    command_cpu, baseline_cpu = (
-                        measure_command_cpu(command, folder),
-                        measure_command_cpu(BASELINE_COMMANDS[baseline], folder),
-                    )
+                    command_cpu = measure_command_cpu(command, folder)
+                    baseline_cpu = measure_command_cpu(BASELINE_COMMANDS[baseline], folder)
                     if turn:
                         samples[name].append(command_cpu / baseline_cpu)
                         samples[baseline].append(baseline_cpu)
@@ -89,7 +87,8 @@ def main() -> None:
     )
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each command (default: 9)")
-    options, load = parser.parse_args(), os.getloadavg()[0]
+    options = parser.parse_args()
+    load = os.getloadavg()[0]
     samples = measure_commands(options.rounds)
     medians = {name: statistics.median(values) for name, values in samples.items()}
     metrics = [

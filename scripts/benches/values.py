@@ -25,7 +25,8 @@ def main() -> None:
     load = os.getloadavg()[0]
     texts = [b"patient-%d" % number for number in range(options.texts)]
     table = pa.table({"id": pa.array(texts).cast(pa.string())})
-    obligations, values = [CodedReason("pseudonym", {"columns": "id"})], PermitValues({"own": os.urandom(32)})
+    obligations = [CodedReason("pseudonym", {"columns": "id"})]
+    values = PermitValues({"own": os.urandom(32)})
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=obligations, values=values
     )

@@ -72,7 +72,8 @@ def load_dagster_service(stage: DemoState, organization: Organization, port: int
 
 
 def _create_node_directories(stage: DemoState, pool: ThreadPoolExecutor) -> None:
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "homes",
         "Each organization creates its node directory. The people and the agent create their own keys",
@@ -100,7 +101,8 @@ def _create_node_directories(stage: DemoState, pool: ThreadPoolExecutor) -> None
             f"127.0.0.1:{port}" for port in find_free_ports(3)
         )
         _update_node_config(cast.officer.organization, page_listen=clinic_ui_address)
-        data, drafts = str(cast.institute.assets), str(cast.institute.place / "drafts")
+        data = str(cast.institute.assets)
+        drafts = str(cast.institute.place / "drafts")
         _update_node_config(
             cast.institute,
             page_listen=institute_ui_address,
@@ -135,7 +137,8 @@ def _update_node_config(organization: Organization, **settings: Any) -> None:
 
 def _create_coalition(stage: DemoState, pool: ThreadPoolExecutor) -> None:
     """Have the institute draft the coalition, and each organization sign it with its own key and join."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "found",
         "The institute drafts a coalition. All four organizations sign it with their own keys and join",
@@ -175,7 +178,8 @@ def _create_coalition(stage: DemoState, pool: ThreadPoolExecutor) -> None:
 
 def _start_nodes(stage: DemoState) -> None:
     """Start the four node processes, and wait until they have connected to each other over libp2p."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase("nodes", "Four node processes start and connect to each other"):
         for organization in cast.organizations:
             stage.nodes[organization.name] = NodeProcess(stage.supervisor, organization)
@@ -208,7 +212,8 @@ def _start_nodes(stage: DemoState) -> None:
 
 def _publish_credentials_and_consents(stage: DemoState, pool: ThreadPoolExecutor) -> None:
     """Publish the credentials, the data owners' consent terms, and their consent waivers for `survival`."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "authority", "The organizations issue credentials, and the clinics publish their consent terms"
     ):
@@ -339,7 +344,8 @@ def issue_person_credential(stage: DemoState, subject: Subject, *more: str) -> N
 def _delegate_to_agent(stage: DemoState) -> None:
     """Issue the agent's credential, signed with the operator's own key, and copy it to the agent's folder."""
     cast = stage.cast
-    agent, operator = cast.agent, cast.operator
+    agent = cast.agent
+    operator = cast.operator
     public = operator.account.write_file(
         operator.place / f"{agent.place.name}.pub.json", agent.public.read_bytes()
     )

@@ -15,7 +15,8 @@ class McpSession:
     """A client session with a running `comity mcp` process."""
 
     def __init__(self, server: ChildProcess) -> None:
-        self._server, self._asked = server, 0
+        self._server = server
+        self._asked = 0
         client = {"name": "comity-scripts", "version": "1"}
         self._send_request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
         self._read_result()

@@ -84,7 +84,8 @@ class DagsterService:
 
     def start(self) -> None:
         """Wait until the code server has loaded the definitions, and then start the daemon and any webserver."""
-        folder, socket = self.organization.place, self._socket
+        folder = self.organization.place
+        socket = self._socket
         workspace = {
             "load_from": [{"grpc_server": {"socket": str(socket), "location_name": LOCATION}}],
         }
@@ -156,7 +157,8 @@ class DagsterService:
     def read_run(self, run: str) -> RunSummary:
         """Query the webserver for a run's status, its materializations, and the reasons that steps failed."""
         response = self.web.ask(_RUN_EVENTS_QUERY, {"run": run})
-        details, log = response["runOrError"], response["logsForRun"]
+        details = response["runOrError"]
+        log = response["logsForRun"]
         materialized: dict[str, Mapping[str, Any]] = {}
         failed: dict[str, Mapping[str, Any]] = {}
         times: dict[str, float] = {}

@@ -28,7 +28,8 @@ DRAFT_JOB: Final = "make_events_by_ecog"
 
 def decide_with_board_offline(stage: DemoState) -> None:
     """Kill the Ethics Board's node, and check that the other three members decide without its vote."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "one_down", "The Ethics Board's node is killed. The other members decide without its vote"
     ):
@@ -70,7 +71,8 @@ def get_record_ids(metadata: Any) -> dict[str, str]:
 
 def revoke_agent_credential(stage: DemoState) -> None:
     """Revoke the agent's credential, and check that its unused permit and its new requests are both refused."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "revoke", "While the Ethics Board is offline, the operator revokes the agent's credential"
     ):
@@ -136,7 +138,8 @@ def _try_start_step(stage: DemoState, intent: str) -> str:
 
 def restart_board(stage: DemoState) -> None:
     """Restart the Ethics Board's node, and check that it fetches the records it missed before it votes."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "caught_up", "The Ethics Board is back online. Before voting, it fetches the records it missed"
     ):
@@ -189,7 +192,8 @@ def defer_with_owner_offline(stage: DemoState) -> None:
     The clinic requires live consent, which means that it must vote on each step. The deferral must report the clinic as
     the missing owner.
     """
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "owner_down",
         "Clinic North's node is killed. The clinic requires live consent, so steps need its vote",
@@ -223,7 +227,8 @@ def defer_with_owner_offline(stage: DemoState) -> None:
 
 def run_without_quorum(stage: DemoState) -> None:
     """Kill a second node to prevent a quorum, and check that the waiting intent lists both offline members."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "two_down", "The Ethics Board's node is also killed. Two of four members are not enough for a quorum"
     ):
@@ -261,7 +266,8 @@ def run_without_quorum(stage: DemoState) -> None:
 
 def restart_offline_nodes(stage: DemoState) -> None:
     """Restart both offline nodes, and check that the two waiting intents resume automatically."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "both_back",
         "Both nodes are back online. The deferred intent and the held intent resume automatically",

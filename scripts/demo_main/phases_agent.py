@@ -20,8 +20,10 @@ SLOW_SQL: Final = "SELECT avg(value * random()) AS mean FROM survival, range(300
 
 def run_agent_session(stage: DemoState) -> None:
     """Run `comity mcp` as the agent's OS user, with its key and a worker token, and demonstrate its use."""
-    cast, story = stage.cast, stage.story
-    agent, institute = cast.agent, cast.institute
+    cast = stage.cast
+    story = stage.story
+    agent = cast.agent
+    institute = cast.institute
     with story.track_phase(
         "mcp",
         "The agent works through `comity mcp`. Its operator narrows its access, suspends it, and resumes it",
@@ -109,7 +111,8 @@ def _suspend_agent(stage: DemoState, session: McpSession) -> None:
         # The suspension ends the call, possibly before the command has collected the acknowledgments.
         was_running = not pending_call.done()
         (suspension,) = _run_as_operator(stage, "suspend")["suspensions"]
-    result, members = pending_call.result(), sorted(suspension["acknowledged"])
+    result = pending_call.result()
+    members = sorted(suspension["acknowledged"])
     files = list((cast.institute.place / "drafts").rglob("simulation*"))
     stage.story.print_message(
         "The agent has a permit for drafts/simulation, and its SQL statement is running. The operator"
@@ -130,7 +133,8 @@ def _suspend_agent(stage: DemoState, session: McpSession) -> None:
 
 
 def _resume_agent(stage: DemoState, session: McpSession) -> None:
-    agent, institute = stage.cast.agent, stage.cast.institute
+    agent = stage.cast.agent
+    institute = stage.cast.institute
     (issued,) = _run_as_operator(stage, "resume")["credentials"]
     # The agent needs the new credential to sign the tickets for its later Dagster runs.
     stage.credentials[agent.path], file = issued["credential"], institute.place / "resumed.credential"

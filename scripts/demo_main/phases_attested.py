@@ -37,8 +37,11 @@ SWTPM_ARGUMENTS = "socket --tpm2 --tpmstate dir=. --server type=unixio,path=tpm 
 
 
 def demonstrate_attestation(stage: DemoState) -> None:
-    story, institute, board = stage.story, stage.cast.institute, stage.cast.board
-    folder, run = institute.place / REVIEWED, str(uuid.uuid4())
+    story = stage.story
+    institute = stage.cast.institute
+    board = stage.cast.board
+    folder = institute.place / REVIEWED
+    run = str(uuid.uuid4())
     institute_options, board_options = (
         ("--home", member.home, "--coalition", REVIEWED) for member in (institute, board)
     )
@@ -153,13 +156,16 @@ def _check_quote(stage: DemoState, evidence: dict[str, Any]) -> None:
 @contextmanager
 def _run_software_tpm(stage: DemoState) -> Generator[str]:
     """Run swtpm as the institute's user. Yield the value for COMITY_ATTESTER, which is empty if swtpm is missing."""
-    institute, swtpm = stage.cast.institute, shutil.which("swtpm")
+    institute = stage.cast.institute
+    swtpm = shutil.which("swtpm")
     if swtpm is None:
         stage.story.print_message("Skipping the TPM quote, because swtpm is not installed.")
         yield ""
         return
-    folder, env = institute.place / REVIEWED, build_command_environment(institute)
-    command, log = build_lifeline_command(swtpm, *SWTPM_ARGUMENTS.split()), institute.logs / "swtpm.log"
+    folder = institute.place / REVIEWED
+    env = build_command_environment(institute)
+    command = build_lifeline_command(swtpm, *SWTPM_ARGUMENTS.split())
+    log = institute.logs / "swtpm.log"
     running = stage.supervisor.start("swtpm", command, institute.account, env, folder, log)
     poll_until((folder / "tpm").exists, CONNECT_TIMEOUT_S, "swtpm to listen")
     yield "tpm2:tpm"

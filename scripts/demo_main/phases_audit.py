@@ -14,7 +14,8 @@ from demo_main.tampering import copy_without_intent
 
 def _generate_report(stage: DemoState, home: Path, name: str) -> Any:
     """Generate the institute's audit report, copy it to the results folder for the auditor, and return its summary."""
-    institute, folder = stage.cast.institute, stage.results / name
+    institute = stage.cast.institute
+    folder = stage.results / name
     summary = stage.run_comity(institute, "audit", "--names", "--out", institute.place / name, "--home", home)
     shutil.copytree(institute.place / name, folder)
     for path in (folder, *folder.rglob("*")):
@@ -23,13 +24,15 @@ def _generate_report(stage: DemoState, home: Path, name: str) -> Any:
 
 
 def _verify_as_auditor(stage: DemoState, *words: str | Path) -> ProcessResult:
-    cast, roots = stage.cast, ("--roots", stage.results / "roots.toml")
+    cast = stage.cast
+    roots = ("--roots", stage.results / "roots.toml")
     folder = cast.stranger.create_folder(cast.place / "auditor")
     return stage.commands.run(cast.stranger, folder, "comity", "verify", *words, *roots, "--json")
 
 
 def run_audit(stage: DemoState) -> None:
-    story, cast = stage.story, stage.cast
+    story = stage.story
+    cast = stage.cast
     with story.track_phase(
         "audit", "An auditor requests a report of all the institute's decisions and verifies it offline"
     ):
@@ -87,7 +90,8 @@ def _check_people_in_report(stage: DemoState) -> None:
             }
         )
 
-    authors, reviewers = list_people("execute", "authors"), list_people("execute", "reviewers")
+    authors = list_people("execute", "authors")
+    reviewers = list_people("execute", "reviewers")
     approvers = list_people("result_approved", "approved_by")
     stage.story.print_message(
         f"The report shows that {', '.join(authors)} wrote the code for `outcomes`, {', '.join(reviewers)}"
@@ -108,16 +112,15 @@ def _check_people_in_report(stage: DemoState) -> None:
 
 
 def detect_deleted_decision(stage: DemoState) -> None:
-    story, institute = stage.story, stage.cast.institute
+    story = stage.story
+    institute = stage.cast.institute
     with story.track_phase(
         "removal",
         "The institute's operator deletes a refusal and renumbers the log. The auditor detects the change",
     ):
-        earlier, later, copy = (
-            stage.results / "audit",
-            stage.results / "audit-later",
-            institute.place / "copy",
-        )
+        earlier = stage.results / "audit"
+        later = stage.results / "audit-later"
+        copy = institute.place / "copy"
         *_, row = (
             row
             for row in _read_report_rows(earlier)

@@ -18,7 +18,8 @@ queries its version.
 
 def run_dbt_project(stage: DemoState) -> None:
     """Run Clinic South's dbt project, whose models read the `released` table that a Python asset produced."""
-    south, story = stage.cast.south, stage.story
+    south = stage.cast.south
+    story = stage.story
     with story.track_phase(
         "dbt", "Clinic South's analysts use dbt to build a report from the clinic's released data"
     ):

@@ -21,11 +21,13 @@ from demo_main.tampering import temporarily_change_value, temporarily_restore_ol
 
 def export_and_verify_bundle(stage: DemoState) -> None:
     """Export the lineage of `survival`, and have a third party verify it with only the bundle and the roots."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "verify", "A third party verifies the lineage of `survival` using only a bundle and the roots file"
     ):
-        bundle, roots = stage.results / "survival.bundle", stage.results / "roots.toml"
+        bundle = stage.results / "survival.bundle"
+        roots = stage.results / "roots.toml"
         asset = f"{cast.institute.member}/survival"
         out = cast.institute.place / bundle.name
         stage.run_comity(
@@ -94,7 +96,8 @@ def _format_command_error(done: ProcessResult) -> str:
 
 def tamper_with_partner_file(stage: DemoState) -> None:
     """Change one value in a partner's file, and check that the file is refused although it is still readable."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "tamper", "One value in Clinic South's file is tampered with. The file is still readable"
     ):
@@ -144,13 +147,15 @@ def replay_old_partner_file(stage: DemoState) -> None:
 
     The old file is authentic, but the decision was made about the latest version.
     """
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "replay",
         "Clinic South corrects a follow-up time and releases again. Its old file then replaces the new one",
     ):
         path = cast.exchange / cast.south.member / "released.parquet"
-        older, older_sidecar = path.read_bytes(), get_sidecar_path(path).read_bytes()
+        older = path.read_bytes()
+        older_sidecar = get_sidecar_path(path).read_bytes()
         registry = cast.south.place / "registry" / "patients.csv"
         rows, change_description = correct_follow_up_time(registry)
         stage.registry_before = registry.read_bytes()

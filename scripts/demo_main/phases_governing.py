@@ -19,7 +19,8 @@ from demo_main.stage import DemoState
 
 def enable_ballots(stage: DemoState) -> None:
     """Have all four members sign an epoch that enables ballots, after which a quorum can change the coalition."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "ballots", "All four members agree that a quorum can change the coalition from now on"
     ):
@@ -45,7 +46,8 @@ def change_policy(stage: DemoState) -> None:
 
     Clinic North proposes the rule, and the two other online members sign it.
     """
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "new_rule",
         "The Ethics Board's node is killed. Clinic North proposes a rule, and the remaining members sign it",
@@ -82,7 +84,8 @@ def change_policy(stage: DemoState) -> None:
 
 def dismiss_board(stage: DemoState) -> None:
     """Have the other members dismiss the offline Ethics Board, and check that the three of them still decide steps."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "dismissed",
         "The Ethics Board remains offline. The other three members dismiss it and continue without it",

@@ -9,7 +9,8 @@ from demo_main.stage import DemoState
 
 def launch_unauthorized_runs(stage: DemoState) -> None:
     """Launch one run at Clinic North without a ticket and another with a used ticket, and check that neither starts."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     # The institute's sensor detects the released data once its service has loaded. Meanwhile, the clinics continue.
     load_dagster_service(stage, cast.institute)
     with story.track_phase(

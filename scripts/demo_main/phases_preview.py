@@ -13,7 +13,8 @@ PREVIEW: Final = "pr-12"
 
 def run_in_preview(stage: DemoState) -> None:
     """Materialize an asset in a preview, and check that it stays out of production and is deleted afterward."""
-    institute, story = stage.cast.institute, stage.story
+    institute = stage.cast.institute
+    story = stage.story
     with story.track_phase(
         "preview", "A pull request at the institute materializes `enrolment` in a preview environment"
     ):

@@ -26,8 +26,10 @@ UNREVIEWED_WAIT_S: Final = "5"
 
 def review_code_change(stage: DemoState) -> None:
     """Have Clinic South review the institute's code in its own checkout, before and after the agent changes it."""
-    cast, story = stage.cast, stage.story
-    institute, project = cast.institute, cast.institute.project_folder
+    cast = stage.cast
+    story = stage.story
+    institute = cast.institute
+    project = cast.institute.project_folder
     with story.track_phase(
         "review", "An agent changes a transformation. The clinic that owns the data reviews the change"
     ):
@@ -67,7 +69,9 @@ def review_code_change(stage: DemoState) -> None:
             f" {versions[0]['comity/outcome']}. After an unrelated file is added to the project, the review"
             f" still covers the next run -> {versions[1]['comity/outcome']}"
         )
-        (before,), (after,), (signed,) = first["code"], second["code"], second["statements"]
+        (before,) = first["code"]
+        (after,) = second["code"]
+        (signed,) = second["statements"]
         checks = {
             "the code digest changed": before["digest"] != after["digest"],
             "the reviewer was shown the author": after["authors"] == [cast.agent.spiffe],
@@ -99,7 +103,8 @@ def _create_checkout(who: Subject, code: bytes) -> Path:
 
 
 def _sign_code_review(stage: DemoState, code: bytes) -> Any:
-    reviewer, asset = stage.cast.reviewer, f"{stage.cast.institute.member}/{ASSET}"
+    reviewer = stage.cast.reviewer
+    asset = f"{stage.cast.institute.member}/{ASSET}"
     return _run_as_person(
         stage, reviewer, "code", "review", asset, "--checkout", _create_checkout(reviewer, code), "--yes"
     )
@@ -110,7 +115,8 @@ def _sign_as_author(stage: DemoState, code: bytes) -> str:
 
     The agent cannot read the node directory, so it writes the record to a file, which the institute submits.
     """
-    agent, institute = stage.cast.agent, stage.cast.institute
+    agent = stage.cast.agent
+    institute = stage.cast.institute
     out = agent.place / "authorship.record"
     response = stage.commands.run_comity(
         agent.account,
@@ -134,8 +140,11 @@ def approve_and_copy_result(stage: DemoState) -> None:
 
     The institute's Dagster daemon runs throughout, and its sensor makes the copy.
     """
-    cast, story = stage.cast, stage.story
-    institute, south, officer = cast.institute, cast.south, cast.institute_officer
+    cast = stage.cast
+    story = stage.story
+    institute = cast.institute
+    south = cast.south
+    officer = cast.institute_officer
     original, copy = (
         folder / f"{ASSET}.parquet" for folder in (institute.assets, cast.exchange / institute.member)
     )

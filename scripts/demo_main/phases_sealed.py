@@ -38,7 +38,8 @@ def _read_table_as_board(stage: DemoState, wait_s: int) -> ProcessResult:
 
 def _list_keys_given_to_board(stage: DemoState) -> list[object]:
     """Return the decryption keys that Clinic South has recorded as given to the Ethics Board."""
-    south, board = stage.cast.south, stage.cast.board
+    south = stage.cast.south
+    board = stage.cast.board
     return [
         key
         for key in stage.run_comity(south, "uses", ASSET, "--home", south.home)["keys"]
@@ -48,7 +49,9 @@ def _list_keys_given_to_board(stage: DemoState) -> list[object]:
 
 def seal_and_share_table(stage: DemoState) -> None:
     """Have Clinic South write a sealed table, and the Ethics Board decrypt a copy of it under a permit."""
-    south, board, story = stage.cast.south, stage.cast.board, stage.story
+    south = stage.cast.south
+    board = stage.cast.board
+    story = stage.story
     with story.track_phase(
         "sealed",
         "Clinic South seals (encrypts) its adverse events. The Ethics Board decrypts a copy under a permit",
@@ -84,11 +87,14 @@ def seal_and_share_table(stage: DemoState) -> None:
 
 def check_dismissed_board_gets_no_key(stage: DemoState) -> None:
     """Restart the dismissed Ethics Board's node, and check that it cannot get the key for its copy of the table."""
-    south, board, story = stage.cast.south, stage.cast.board, stage.story
+    south = stage.cast.south
+    board = stage.cast.board
+    story = stage.story
     with story.track_phase(
         "locked_out", "The dismissed Ethics Board comes back online and tries to decrypt its local copy"
     ):
-        before, node = _list_keys_given_to_board(stage), stage.dismissed
+        before = _list_keys_given_to_board(stage)
+        node = stage.dismissed
         assert node is not None
         (board.place / "counted.csv").unlink()
         node.start()

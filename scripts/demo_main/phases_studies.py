@@ -13,8 +13,10 @@ REGISTER: Final = "register"
 
 def transfer_to_second_coalition(stage: DemoState) -> None:
     """Check that a result can be transferred to a coalition without the clinics, but data that they own cannot."""
-    cast, story = stage.cast, stage.story
-    institute, clinics = cast.institute, (cast.north.member, cast.south.member)
+    cast = stage.cast
+    story = stage.story
+    institute = cast.institute
+    clinics = (cast.north.member, cast.south.member)
     with story.track_phase(
         "register", "The institute and the Ethics Board create a second coalition for a study register"
     ):

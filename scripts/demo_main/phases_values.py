@@ -14,11 +14,13 @@ WITHDRAWING_PATIENT = 4713
 
 
 def link_pseudonymized_patients(stage: DemoState) -> None:
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "values", "Both clinics release data with joinable pseudonyms. A patient then withdraws consent"
     ):
-        north, south = cast.north, cast.south
+        north = cast.north
+        south = cast.south
         workers = {
             "north": DagsterWorker(stage.supervisor, north, cast.exchange),
             "south": stage.get_worker(south),

@@ -18,7 +18,8 @@ from postgresql_server import find_pg_ctl, run_postgresql
 
 def run_warehouse_job(stage: DemoState) -> None:
     """Run Clinic South's PostgreSQL job under the clinic's own policy, and check the restricted output."""
-    south, story = stage.cast.south, stage.story
+    south = stage.cast.south
+    story = stage.story
     with story.track_phase(
         "warehouse",
         "Clinic South stores its tables in PostgreSQL, and Comity applies restrictions in the database",
@@ -27,7 +28,8 @@ def run_warehouse_job(stage: DemoState) -> None:
             story.print_message("Skipping the warehouse example, because PostgreSQL is not installed.")
             return
         with run_postgresql("UTC") as server_url:
-            url, folder = server_url.replace("+psycopg2", ""), Path(server_url.partition("host=")[2])
+            url = server_url.replace("+psycopg2", "")
+            folder = Path(server_url.partition("host=")[2])
             if south.account.uid is not None:
                 # Allow only the clinic's user to access the server's socket.
                 os.chown(folder, -1, south.account.uid)
@@ -53,10 +55,12 @@ def run_warehouse_job(stage: DemoState) -> None:
                 )
             with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
                 cursor.execute("select * from cohort")
-                columns, rows = [column[0] for column in cursor.description or ()], cursor.fetchall()
+                columns = [column[0] for column in cursor.description or ()]
+                rows = cursor.fetchall()
         run = stage.get_worker(south).read_latest_run("warehouse")
         require_materialized(run, "admissions", "cohort")
-        loaded, cohort = run.made["admissions"], run.made["cohort"]
+        loaded = run.made["admissions"]
+        cohort = run.made["cohort"]
         story.print_message(
             f"admissions -> {loaded['comity/outcome']}: the step loads the table, and Comity hashes it in"
             f" the database. cohort -> {cohort['comity/outcome']}: {len(rows)} rows, columns"

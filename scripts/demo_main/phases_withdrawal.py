@@ -13,16 +13,17 @@ SECOND_WITHDRAWING_PATIENT: Final = 4714
 
 
 def propagate_withdrawal(stage: DemoState) -> None:
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "withdrawal", "Another patient withdraws consent, which makes the linked result out of date"
     ):
-        south, institute = cast.south, cast.institute
-        linked, file = f"{institute.member}/linked", institute.assets / "linked.parquet"
-        south_client, institute_client = (
-            stage.get_node(south).create_client(),
-            stage.get_node(institute).create_client(),
-        )
+        south = cast.south
+        institute = cast.institute
+        linked = f"{institute.member}/linked"
+        file = institute.assets / "linked.parquet"
+        south_client = stage.get_node(south).create_client()
+        institute_client = stage.get_node(institute).create_client()
         pooled = institute_client.list_version_reports(linked)["actuation"]
         variables = {"DEMO_WITHDRAWN": f"{WITHDRAWING_PATIENT} {SECOND_WITHDRAWING_PATIENT}"}
         require_materialized(stage.get_worker(south).run_job("withdraw", variables), "withdrawals")

@@ -44,7 +44,8 @@ def release_patient_data(stage: DemoState) -> None:
 
     Clinic North uses its Dagster webserver and daemon, and Clinic South uses the Dagster CLI.
     """
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "release", "Both clinics release patient data at the same time, at the request of their data stewards"
     ):
@@ -233,7 +234,8 @@ def _get_prefixed_record_ids(name: str, metadata: Any) -> dict[str, str]:
 
 def pool_after_approval(stage: DemoState) -> None:
     """Check that the institute's sensor-triggered pooling run is held until another organization approves it."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "defer",
         "The institute's sensor detects the released data and requests to pool it, which requires an"
@@ -329,7 +331,8 @@ def format_reasons(terms: list[dict[str, Any]]) -> str:
 
 def estimate_survival(stage: DemoState) -> None:
     """Estimate survival, and check that the result matches a fit without Comity and that only the institute owns it."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "transition",
         "The institute estimates survival. Both clinics have waived their consent rights over the result",
@@ -386,7 +389,8 @@ def _format_member_titles(stage: DemoState, members: list[str]) -> str:
 
 def check_agent_delegation(stage: DemoState) -> None:
     """Check that an agent can materialize an asset that was delegated to it, but is refused any other asset."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "agent",
         "An agent at the institute works with its own key, under a credential delegated by an operator",

@@ -16,7 +16,8 @@ DERIVED_ASSET: Final = "enrolment"
 
 def check_unpermitted_write_discarded(stage: DemoState) -> None:
     """Have a step at Clinic South write more columns than its permit allows, and check that no reader sees them."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "discard", "A step at Clinic South writes all columns, although its permit allows only five"
     ):
@@ -50,17 +51,16 @@ def check_unpermitted_write_discarded(stage: DemoState) -> None:
 
 def invalidate_and_roll_back(stage: DemoState) -> None:
     """Have Clinic South invalidate and roll back its correction, and check that derived data becomes tainted."""
-    cast, story = stage.cast, stage.story
+    cast = stage.cast
+    story = stage.story
     with story.track_phase(
         "found_wrong",
         "Clinic South discovers that its correction was wrong, after the institute has already used the data",
     ):
         path = cast.exchange / cast.south.member / "released.parquet"
         invalid_digest = hashlib.sha256(path.read_bytes()).hexdigest()
-        south, institute = (
-            stage.get_node(cast.south).create_client(),
-            stage.get_node(cast.institute).create_client(),
-        )
+        south = stage.get_node(cast.south).create_client()
+        institute = stage.get_node(cast.institute).create_client()
         descendant = _get_target_row(institute.get_lineage(f"{cast.institute.member}/{DERIVED_ASSET}"))
         report = stage.run_comity(
             cast.south,

@@ -95,7 +95,8 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
     step = (_CARD_WIDTH + _GAP, tallest + 2.2 * _LINE_HEIGHT)
     heading = _format_heading(lineage)
     top = (len(heading) + 1.2) * _LINE_HEIGHT
-    width, height = columns * step[0] - _GAP + 0.3, top + rows * step[1] + 0.1
+    width = columns * step[0] - _GAP + 0.3
+    height = top + rows * step[1] + 0.1
     figure = plt.figure(figsize=(width, height))
     axes = figure.add_axes((0, 0, 1, 1))
     axes.set_xlim(0, width)
@@ -200,7 +201,9 @@ def _draw_card(
             linewidth=1.0,
         )
     )
-    x, right, top = corner[0] + 0.08, corner[0] + _CARD_WIDTH - 0.08, corner[1] + height
+    x = corner[0] + 0.08
+    right = corner[0] + _CARD_WIDTH - 0.08
+    top = corner[1] + height
     axes.text(
         x,
         top - 1.1 * _LINE_HEIGHT,

@@ -128,7 +128,8 @@ def check_folder_isolation(cast: Participants) -> tuple[int, list[str]]:
 
     Return the number of attempts, and a description of each attempt that succeeded.
     """
-    attempts, breaches = 0, []
+    attempts = 0
+    breaches = []
     for organization in cast.organizations:
         for other in cast.organizations:
             if organization is other:

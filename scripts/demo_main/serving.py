@@ -100,7 +100,8 @@ def _print_suggestions(stage: DemoState, heading: str, rows: Iterable[tuple[str,
 
 
 def _list_inspection_commands(stage: DemoState, within: Path) -> list[tuple[str, str]]:
-    bundle, roots = stage.results / "survival.bundle", stage.results / "roots.toml"
+    bundle = stage.results / "survival.bundle"
+    roots = stage.results / "roots.toml"
     return [
         (
             "List the members, and see how many failures the coalition tolerates",
@@ -136,7 +137,8 @@ def _list_experiment_commands(stage: DemoState, within: Path) -> list[tuple[str,
     )
     if not Path(get_program_path("dagster-webserver")).exists():
         # Installing the webserver may change the Dagster version, which must not happen while the demo is running.
-        uv, python = Path(__file__).parents[1] / "_uv", get_program_path("python")
+        uv = Path(__file__).parents[1] / "_uv"
+        python = get_program_path("python")
         dagster_ui_hint = (
             "To use the Dagster UI, stop the demo, run this command, and start the demo again",
             f"{uv} pip install --python {python} 'dagster-webserver<1.14'",

@@ -87,7 +87,8 @@ def temporarily_restore_old_file(path: Path, older: bytes, sidecar: Path, beside
 
     Both files keep their owner and mode.
     """
-    newest, newest_sidecar = path.read_bytes(), sidecar.read_bytes()
+    newest = path.read_bytes()
+    newest_sidecar = sidecar.read_bytes()
     try:
         path.write_bytes(older)
         sidecar.write_bytes(beside)

@@ -135,7 +135,8 @@ def verify_proof_offline(study: Study, reviewer: CommandFolder) -> None:
         " result:",
         run_and_format(reviewer, "comity verify wards.proof --roots roots.toml", "42", "46"),
     )
-    proof, north = decode_pooled_proof((reviewer.path / "wards.proof").read_bytes()), study.clinics[0].name
+    proof = decode_pooled_proof((reviewer.path / "wards.proof").read_bytes())
+    north = study.clinics[0].name
     response = proof.answers[north]
     changed = replace(response, content=response.content.replace(b'"30"', b'"40"'))
     require(changed != response, "North's response contains the count 30")

@@ -111,7 +111,8 @@ def materialize_and_share(clinic: Organization, institute: Organization) -> None
 
 def add_upstream_column(clinic: Organization) -> None:
     """Add a column that no rule mentions to the clinic's source, and rerun the job. The column is not exported."""
-    source, log = clinic.path / "patients.csv", clinic.path / "dagster.log"
+    source = clinic.path / "patients.csv"
+    log = clinic.path / "dagster.log"
     header, *rows = source.read_text().splitlines()
     source.write_text("\n".join([f"{header},diagnosis", *(f"{row},C34.1" for row in rows), ""]))
     clinic.run(f"{MATERIALIZE_COMMAND} '*'")
@@ -190,7 +191,8 @@ def estimate_after_approval(clinic: Organization, institute: Organization) -> No
 
 def run_short_demo(place: Path) -> None:
     """Run the short demo in `place`, from two empty folders to a verified proof."""
-    clinic, institute = Organization(place, "clinic"), Organization(place, "institute")
+    clinic = Organization(place, "clinic")
+    institute = Organization(place, "institute")
     for name in ("taxonomy.toml", "policy.toml", "policy.cedar", "own.toml", "own.cedar"):
         shutil.copy(HERE / name, place)
     shutil.copy(HERE / "patients.csv", clinic.path)

@@ -101,11 +101,10 @@ def _format_json(value: object, indent: str = "", label: str = "") -> str:
     if len(line) < _LINE_LENGTH or not isinstance(value, dict | list):
         return line
     if isinstance(value, dict):
-        brackets, items = (
-            "{}",
-            [(f"{json.dumps(key)}: ", item) for key, item in cast("Schema", value).items()],
-        )
+        brackets = "{}"
+        items = [(f"{json.dumps(key)}: ", item) for key, item in cast("Schema", value).items()]
     else:
-        brackets, items = "[]", [("", item) for item in cast("list[object]", value)]
+        brackets = "[]"
+        items = [("", item) for item in cast("list[object]", value)]
     body = ",\n".join(_format_json(item, f"{indent}  ", key) for key, item in items)
     return f"{indent}{label}{brackets[0]}\n{body}\n{indent}{brackets[1]}"

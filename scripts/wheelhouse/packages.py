@@ -76,7 +76,8 @@ def generate_sbom() -> dict[str, Any]:
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:
         raise SystemExit(f"cyclonedx-py failed:\n{result.stderr}")
-    document, dependencies = json.loads(result.stdout), brought(distributions())
+    document = json.loads(result.stdout)
+    dependencies = brought(distributions())
     # Comity is the main component. The entry for its editable installation would reveal a local path.
     main = document["metadata"]["component"]
     main["version"] = __version__

@@ -48,7 +48,9 @@ class _TableFile:
     """A reader for a verified Parquet or CSV file. Every CSV cell is read as a string."""
 
     def __init__(self, file: OpenFile | bytes, stored: VersionContent) -> None:
-        self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
+        self._file = file
+        self._is_csv = stored.media_type == MEDIA_TYPES["csv"]
+        self.rows = stored.rows
         self.schema: Any
         if self._is_csv:
             names = csv_cells.read_csv_header(self._open_stream().read(READ_CHUNK_BYTES))
@@ -106,13 +108,16 @@ def _is_table(version: VersionContent) -> bool:
 
 class _PreviewBuilder:
     def __init__(self, job: ResultPreviewJob, settings: RunnerSettings, table: _TableFile) -> None:
-        self._job, self._settings, self._table = job, settings, table
+        self._job = job
+        self._settings = settings
+        self._table = table
         self._names: list[str] = table.schema.names
         self._keys = {name: secrets.token_hex(8) for name in self._names}
         self._deadline = time.monotonic() + settings.seconds
 
     def build_sections(self) -> list[ResultPreviewSection]:
-        job, table = self._job, self._table
+        job = self._job
+        table = self._table
         columns = ResultPreviewSection("columns", "Columns", [], ["column", "type", "classes"])
         columns.rows = [
             [f.name, _truncate_cell(str(f.type)), ", ".join(job.classes.get(f.name, ()))]
@@ -143,7 +148,8 @@ class _PreviewBuilder:
         return [columns, first, groups, changes]
 
     def _fill_smallest_groups(self, section: ResultPreviewSection) -> None:
-        group_columns, person = self._job.grouped_by, self._job.person
+        group_columns = self._job.grouped_by
+        person = self._job.person
         if not group_columns:
             section.notes.append(
                 "No groups are shown, because the policy specifies neither a grouping column nor a"
@@ -182,7 +188,8 @@ class _PreviewBuilder:
         Rows of the released version are counted but never shown, because a filter list may have excluded those people
         since the release.
         """
-        before, new = self._job.before, self._table
+        before = self._job.before
+        new = self._table
         if before is None:
             section.notes.append("No earlier version has been approved and copied.")
             return
@@ -215,7 +222,8 @@ class _PreviewBuilder:
         values, first, surplus = np.unique(
             self._hash_rows(new, shared), return_index=True, return_counts=True
         )
-        rows, earlier = int(surplus.sum()), np.sort(self._hash_rows(old, shared))
+        rows = int(surplus.sum())
+        earlier = np.sort(self._hash_rows(old, shared))
         surplus -= np.searchsorted(earlier, values, "right") - np.searchsorted(earlier, values)
         added = int(surplus[surplus > 0].sum())
         removed = len(earlier) - rows + added
@@ -232,7 +240,8 @@ class _PreviewBuilder:
 
     def _hash_rows(self, table: _TableFile, names: Sequence[str], *, as_person_ids: bool = False) -> Any:
         """Return one hash for each row, computed from the columns `names`. Null values don't contribute to the hash."""
-        parts, rows = [np.zeros(0, np.uint64)], 0
+        parts = [np.zeros(0, np.uint64)]
+        rows = 0
         for batch in table.iter_batches(names):
             if (rows := rows + len(batch)) * SORT_BYTES_PER_ROW > self._settings.memory_mb * 1_048_576:
                 raise _LimitExceededError("`memory_mb`")
@@ -251,7 +260,8 @@ class _PreviewBuilder:
 def _hash_column(chunks: Any, key: str) -> Any:
     """Hash each value in a column with a key of 16 hex digits. A null value hashes to 0."""
     column = decode_dictionary(chunks).combine_chunks()
-    arrow_type, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
+    arrow_type = column.type
+    has_value = column.is_valid().to_numpy(zero_copy_only=False)
     if (
         pa.types.is_primitive(arrow_type)
         and not pa.types.is_null(arrow_type)

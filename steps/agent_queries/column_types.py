@@ -130,7 +130,8 @@ class ExtractTypeConverter:
         return _build_transforming_reader(table, unwrap) if is_streamed else unwrap(table)
 
     def _unwrap_leaf(self, name: str, array: Any, leaf_index: int) -> Any:
-        arrow_type, leaf = array.type, (name.casefold(), leaf_index)
+        arrow_type = array.type
+        leaf = (name.casefold(), leaf_index)
         if pa.types.is_run_end_encoded(arrow_type):
             return pc.run_end_decode(array)
         if pa.types.is_dictionary(arrow_type):
@@ -219,7 +220,8 @@ class ExtractTypeConverter:
         If the values must be cast back when the Parquet file is queried, their original SQL type is saved in
         `casts[leaf_index]`. The list `casts` has one entry for each innermost field of the column.
         """
-        arrow_type, leaf = array.type, (name.casefold(), leaf_index)
+        arrow_type = array.type
+        leaf = (name.casefold(), leaf_index)
         type_hint = self._type_hints.get(leaf, "")
         if pa.types.is_dictionary(arrow_type):
             array = array.dictionary_decode()

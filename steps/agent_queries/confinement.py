@@ -60,14 +60,20 @@ without effect, so that libraries can still copy temporary files.
 _REFUSED_CALLS: Final = "truncate 76 45  io_uring_setup 425 425"
 """Landlock controls truncation only from version 3, and io_uring would bypass the filter."""
 _PRLIMIT: Final = "prlimit64 302 261"
-_LOAD, _IF_EQUAL, _IF_BITS, _RETURN = 0x20, 0x15, 0x45, 0x06
+_LOAD = 0x20
+_IF_EQUAL = 0x15
+_IF_BITS = 0x45
+_RETURN = 0x06
 _ALLOW: Final = _RETURN, 0, 0, 0x7FFF0000
 _IGNORE: Final = _RETURN, 0, 0, 0x00050000
 _ABSENT: Final = _RETURN, 0, 0, 0x00050000 | 38
 _NUMBER, _ARCHITECTURE, _FIRST, _SECOND = ((_LOAD, 0, 0, at) for at in (0, 4, 16, 24))
 
-_PDEATHSIG, _SECCOMP, _NO_NEW_PRIVS = 1, 22, 38
-_ADD_RULE, _RESTRICT_SELF = 445, 446
+_PDEATHSIG = 1
+_SECCOMP = 22
+_NO_NEW_PRIVS = 38
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
 _CGROUP_PATHS: Final = ("/proc/self/cgroup", "/sys/fs/cgroup")
 """DuckDB doesn't start unless it can read how many cores and how much memory are available."""
 _READ_FILE: Final = 1 << 2
@@ -76,7 +82,10 @@ _WRITE: Final = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8 | 1 << 14
 """The Landlock rights to write files, remove directories and files, create directories and regular files, and truncate
 files.
 """
-_EXECUTE, _LIST, _MOVE, _CONNECT = 1 << 0, 1 << 3, 1 << 13, 1 << 16
+_EXECUTE = 1 << 0
+_LIST = 1 << 3
+_MOVE = 1 << 13
+_CONNECT = 1 << 16
 _FILE_RIGHTS: Final = _EXECUTE | 1 << 1 | _READ_FILE | 1 << 14 | _CONNECT
 """The rights that Landlock accepts for a path that isn't a directory."""
 _RIGHT_COUNTS: Final = {1: 13, 2: 14, 3: 15, 4: 15, 5: 16, 6: 16, 7: 16, 8: 16}

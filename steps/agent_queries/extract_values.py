@@ -99,10 +99,8 @@ def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
     A row filter is omitted if it was already applied when the source table was written, and the stored table no longer
     allows it to be evaluated.
     """
-    met, remaining = (
-        _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met,
-        list[CodedReason](),
-    )
+    met = _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met
+    remaining = list[CodedReason]()
     for obligation in permitted.obligations:
         name = (
             format_list_filter(obligation.code, obligation.parameters.get("list"))
@@ -150,7 +148,8 @@ def inspect_extract_table(
         for replacement in values.list_replaced_columns()
         if replacement.code == PSEUDONYM
     ]
-    pseudonyms, keys = set[MaskedColumn](), set[str]()
+    pseudonyms = set[MaskedColumn]()
+    keys = set[str]()
     if kinds or earlier:
         for column in _find_pseudonym_columns(files):
             before, kind = find_column_pseudonyms(earlier, column), kinds.get(column, "")
@@ -273,7 +272,9 @@ class QueryResultLineage:
             [({fold_case(name) for name in table.columns}, table.lists) for table in self.tables]
         )
         result = ExtractTable([file], list(self.sources), by_agent=True)
-        obligations, lists, computed_keys = list[CodedReason](), dict(values.lists), set[str]()
+        obligations = list[CodedReason]()
+        lists = dict(values.lists)
+        computed_keys = set[str]()
         for obligation in permitted.obligations:
             is_met = obligation.code in LIST_FILTERS and _get_list_version_id(obligation, values) in met
             if obligation.code in LIST_FILTERS:

@@ -366,7 +366,9 @@ def _narrow_to_present_columns(obligation: CodedReason, names: Sequence[str]) ->
 
 
 def _measure_files(files: Sequence[str]) -> MeasuredVersion:
-    digest, size, rows = hashlib.sha256(), 0, 0
+    digest = hashlib.sha256()
+    size = 0
+    rows = 0
     for name in files:
         with Path(name).open("rb") as file:
             hashlib.file_digest(file, lambda: digest)
@@ -399,10 +401,8 @@ def begin_result_write(
         input_kinds[read.asset] = "hashed"
     (output,) = permit.answer.outputs
     # The extract already contains the data, so this step needs no decryption key for its inputs.
-    lifecycle, store = (
-        StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[])),
-        Files(results),
-    )
+    lifecycle = StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[]))
+    store = Files(results)
     slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
     lifecycle.sealable_assets.add(output.asset)
     with lifecycle.report_errors():
@@ -416,7 +416,9 @@ def commit_result(pending: PendingResultWrite, result: Path) -> JobResult:
     Raises:
         `ComityError`: if the result violates the permit, the node rejects the record, or writing to disk fails.
     """
-    lifecycle, store, slot = pending.lifecycle, pending.store, pending.slot
+    lifecycle = pending.lifecycle
+    store = pending.store
+    slot = pending.slot
     # Read the file first, because `read_own_version` rejects a link that the sandbox has substituted for the file.
     file: Any = read_own_version(result)
     permitted = lifecycle.get_started_output(
@@ -425,7 +427,8 @@ def commit_result(pending: PendingResultWrite, result: Path) -> JobResult:
     to_apply, keys, applies_list = pending.result.prepare_permit(str(result), permitted)
     table = read_query_result(ParquetTable(getattr(file, "opened", None) or file.data))
     with closing(StagedOutput(lifecycle, store, {slot: table})) as output:
-        output.remaining_permit, output.kind = to_apply, PANDAS
+        output.remaining_permit = to_apply
+        output.kind = PANDAS
         output.prepare_result()
         (version,) = output.versions
         version.output = replace(version.output, keys=keys)

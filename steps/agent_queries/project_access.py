@@ -64,7 +64,8 @@ def _iter_instance_folders(root: Path, hidden: Sequence[Path]) -> Iterator[Path]
 
     The project's `.env` file isn't trusted, so it can only select an instance that already exists.
     """
-    dotenv, env_file = importlib.import_module("dotenv"), root / ".env"
+    dotenv = importlib.import_module("dotenv")
+    env_file = root / ".env"
     variables: dict[str, str | None] = dotenv.dotenv_values(env_file) if env_file.is_file() else {}
     configured = os.environ.get("DAGSTER_HOME")
     if not (instance := variables.get("DAGSTER_HOME") or configured):

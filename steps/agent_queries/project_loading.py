@@ -85,9 +85,12 @@ class LazyProject:
         is_canceled: Callable[[], bool],
     ) -> None:
         roots = (folder for folder in file.parents if any((folder / name).exists() for name in _ROOT_FILES))
-        self._file, self._root = file, next(roots, file.parent)
-        self._settings, self._client = settings, client
-        self._get_folder, self._is_canceled = get_folder, is_canceled
+        self._file = file
+        self._root = next(roots, file.parent)
+        self._settings = settings
+        self._client = client
+        self._get_folder = get_folder
+        self._is_canceled = is_canceled
         self._process: _ProjectProcess | None = None
         self._files: dict[Path, tuple[int, int] | None] = {}
         self._load_error = ""
@@ -108,7 +111,8 @@ class LazyProject:
             self._load()
         if self._load_error:
             raise ProjectProcessError(f"Cannot load {self._file}: {self._load_error}")
-        has_keys, is_admitted = request.key_of is not None, False
+        has_keys = request.key_of is not None
+        is_admitted = False
         read = Read(request.table, request.partition, request.way, request.index_levels, has_keys)
         self._current_read = read
 
@@ -135,11 +139,14 @@ class LazyProject:
         if self._process is not None and self._current_read is not None:
             with suppress(ProjectProcessError):
                 self._call(Release(), RELEASE_TIMEOUT_S)
-        self._load_error, self._current_read = "", None
+        self._load_error = ""
+        self._current_read = None
 
     def close(self) -> int | None:
         """Kill the project's process, and return its exit status. The next read loads the project again."""
-        process, self._process, self._current_read = self._process, None, None
+        process = self._process
+        self._process = None
+        self._current_read = None
         return process.close() if process is not None else None
 
     def _load(self) -> None:

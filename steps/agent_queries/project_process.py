@@ -76,7 +76,8 @@ class Reply(msgspec.Struct, omit_defaults=True):
 class _ProjectServer:
     def __init__(self) -> None:
         # Replace the standard streams, so that the project's code doesn't use the pipes.
-        self._messages, self._replies = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+        self._messages = os.fdopen(os.dup(0), "rb")
+        self._replies = os.fdopen(os.dup(1), "wb")
         os.dup2(2, 1)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         self._project: Any = None
@@ -122,7 +123,8 @@ class _ProjectServer:
         if isinstance(message, Fetch):
             chunks = self._streams.setdefault(message.stream, project_rows.iter_stream_chunks(self._table))
             return Reply(data=next(chunks, b""))
-        self._table, self._streams = None, {}
+        self._table = None
+        self._streams = {}
         if isinstance(message, Release):
             self._project.release()
             return Reply()

@@ -60,7 +60,8 @@ def iter_stream_chunks(table: Any) -> Iterator[bytes]:
 
 class _ChunkReader(io.RawIOBase):
     def __init__(self, chunks: Iterator[bytes]) -> None:
-        self._chunks, self._buffer = chunks, bytearray()
+        self._chunks = chunks
+        self._buffer = bytearray()
 
     def readable(self) -> bool:
         return True

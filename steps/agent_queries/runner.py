@@ -143,7 +143,8 @@ class Runner:
         shutil.rmtree(folder, ignore_errors=True)
         for path in (folder.parent, folder, folder / "tables", folder / "work"):
             path.mkdir(0o700, exist_ok=True)
-        self._folder, self._extracts = folder, {}
+        self._folder = folder
+        self._extracts = {}
         limits = (str(self._settings.memory_mb), str(self._settings.seconds))
         command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
         self.sandbox = JobProcess(
@@ -221,7 +222,8 @@ class Runner:
                 raise LocalProtocolError(f"this runner does not support {type(job).__name__} jobs")
 
     def _describe_tables(self, job: DescribeJob) -> JobResult:
-        deadline, by_asset = time.monotonic() + DESCRIBE_TIMEOUT_S, dict[str, dict[str, str]]()
+        deadline = time.monotonic() + DESCRIBE_TIMEOUT_S
+        by_asset = dict[str, dict[str, str]]()
         unreadable: dict[str, str] = {}
         nested: dict[str, dict[str, str]] = {}
         with self._open_sources() as sources:
@@ -244,7 +246,8 @@ class Runner:
                                 unreadable |= {} if types else {asset: "data_unreadable"}
                             except UnwritableError as exc:
                                 unreadable[asset] = exc.cause.code
-                self._types[asset], by_asset[asset] = (description, types), types
+                self._types[asset] = (description, types)
+                by_asset[asset] = types
                 if asset in job.steps:
                     check = NestedColumnCheck(self._client, job.steps[asset], description.table)
                     nested[asset] = check.find_withheld_columns(self._nested_names[asset])
@@ -319,7 +322,8 @@ class Runner:
         intent = job.extract.answer.intent
         for old_intent in job.outdated:
             self._evict_extract(old_intent)
-        cache_key, extract = self._compute_extract_cache_key(job), None
+        cache_key = self._compute_extract_cache_key(job)
+        extract = None
         cached = self._extracts.get(intent)
         if cached and cached[0] == cache_key and cached[1].has_current_columns(self._client, job):
             extract = self._extracts.pop(intent)[1]
@@ -378,7 +382,8 @@ class Runner:
 
 def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:
     # Move the job and response pipes off the standard streams, so that libraries don't write to them.
-    jobs, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    jobs = os.fdopen(os.dup(0), "rb")
+    responses = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     runner = kind(settings)

@@ -153,7 +153,8 @@ class Sandbox:
         if views is None:
             return {"names": names}
         if views != self._views:
-            self._database, self._views = self._create_database(views), views
+            self._database = self._create_database(views)
+            self._views = views
         columns = self._describe_result(sql, views)
         if len(columns) > COLUMNS_MAX:
             raise StatementError("answer_large", f"The result exceeds the limit of {COLUMNS_MAX} columns.")
@@ -195,7 +196,8 @@ class Sandbox:
         ]
 
     def _write_result(self, sql: str, columns: list[tuple[str, str]]) -> None:
-        query, names = f"query({quote_literal(sql)})", [name for name, _ in columns]
+        query = f"query({quote_literal(sql)})"
+        names = [name for name, _ in columns]
         sql_types = self._database.sql(f"FROM {query}").types
         self._database.execute(
             build_result_copy_sql(query, names, sql_types, self._work_folder / RESULT_FILE)
@@ -211,7 +213,8 @@ class Sandbox:
             f"SELECT {select_list} FROM query({quote_literal(sql)}) LIMIT {rows_max + 1}"
         )
         rows: list[list[Any]] = []
-        size, truncation_reason = 0, ""
+        size = 0
+        truncation_reason = ""
         while (row := cursor.fetchone()) is not None:
             if len(rows) == rows_max:
                 return {"rows": rows, "cut": f"the result has more than {rows_max} rows"}
@@ -269,9 +272,13 @@ def _run_job_catching_errors(sandbox: Sandbox, job: dict[str, Any], folder: str)
     except StatementError as exc:
         code, message, detail = exc.code, str(exc), exc.detail
     except (duckdb.OutOfMemoryException, MemoryError):
-        code, message, detail = "query_memory", "The query exceeded its memory limit.", ""
+        code = "query_memory"
+        message = "The query exceeded its memory limit."
+        detail = ""
     except RecursionError:
-        code, message, detail = "sql_wrong", "The SQL is nested too deeply.", ""
+        code = "sql_wrong"
+        message = "The SQL is nested too deeply."
+        detail = ""
     except (duckdb.Error, ValueError) as exc:
         code, message, detail = "sql_wrong", "The database rejected the query.", str(exc)
         if _NANOSECOND_ERROR.match(detail):

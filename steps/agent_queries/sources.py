@@ -180,13 +180,15 @@ def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes |
     itself does so.
     """
     path = Path(version.shared_file)
-    file, keys = OpenFile(path), dict(job.keys)
+    file = OpenFile(path)
+    keys = dict(job.keys)
     if (sealed := parse_sealed_file(path, file)) is not None:
         if sealed.digest != version.digest:
             return None
         return sealed.decrypt(keys[sealed.heading]).data if sealed.heading in keys else None
     view = file.open_view()
-    data, salt = view.read(version.size), view.read()
+    data = view.read(version.size)
+    salt = view.read()
     return data if compute_salted_digest(hashlib.sha256(data).hexdigest(), salt) == version.digest else None
 
 
@@ -223,7 +225,8 @@ class _FolderSource:
 
         The remaining paths are found by reading the materialization record that is stored next to each data file.
         """
-        asset_folder, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
+        asset_folder = AssetFolder(self._root, shared=False)
+        writer = AssetName.from_id(asset).member
         for file_format in FORMATS.values():
             with contextlib.suppress(ConfigError):
                 if is_isolated_folder(way):
@@ -266,7 +269,8 @@ def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
     frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
     typed = with_nans(frame, data)
     texts = parse_written_table(data, "csv")
-    quoted_names, columns = get_quoted_columns(texts), list(texts.columns)
+    quoted_names = get_quoted_columns(texts)
+    columns = list(texts.columns)
     for index, name in enumerate(texts.column_names):
         # A number that is too large for Arrow remains a string.
         with contextlib.suppress(*ARROW_ERRORS):
@@ -333,7 +337,8 @@ class _DuckDBSource:
             *name_matches,
             *sorted(column_matches, key=lambda candidate: len(columns[candidate]))[:CANDIDATE_TABLES_MAX],
         ]:
-            source, table = ".".join(map(quote_identifier, candidate)), None
+            source = ".".join(map(quote_identifier, candidate))
+            table = None
             # Skip an unreadable table that only matches by columns, because it may belong to another asset.
             with (
                 contextlib.nullcontext() if candidate in name_matches else contextlib.suppress(FileError),

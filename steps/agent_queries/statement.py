@@ -25,7 +25,8 @@ class StatementError(ComityError):
 
     def __init__(self, code: str, message: str, detail: str = "") -> None:
         super().__init__(message)
-        self.code, self.detail = code, detail
+        self.code = code
+        self.detail = detail
 
 
 def _walk_syntax_tree(

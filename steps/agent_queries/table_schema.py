@@ -45,7 +45,8 @@ def infer_column_types(
     Raises:
         Exception: anything that the user's Dagster project raises while the table is read.
     """
-    table, (partition,) = request.table, request.table.partitions
+    table = request.table
+    (partition,) = request.table.partitions
 
     def verify_content(digest: str, size: int) -> ReadResponse:
         response = client.verify_input(
@@ -54,7 +55,8 @@ def infer_column_types(
         return replace(response, admitted=response.admitted and response.bound)
 
     way = "staged" if request.realm == PRODUCTION else request.realm
-    types, files = ExtractTypeConverter(request.permitted), [str(folder / "rows.parquet")]
+    types = ExtractTypeConverter(request.permitted)
+    files = [str(folder / "rows.parquet")]
     lookup = PartitionLookup(table, partition, way, verify_content, index_levels=types.index_levels)
     values = (source.read(lookup) for source in sources)
     value = next((loaded for loaded in values if loaded is not None), None)

@@ -98,7 +98,8 @@ class _DbtPostgreSQLEngine(PostgreSQLEngine):
 
         The type can be changed because dbt builds a masked model as a new table.
         """
-        columns, enums = self.get_column_types(rows), dict[str | None, str]()
+        columns = self.get_column_types(rows)
+        enums = dict[str | None, str]()
         for enum, array in self.run(_ENUM_TYPES_SQL):
             enums |= {self._type_names.get(enum): "text", self._type_names.get(array): "text[]"}
         return {name: enums[type_name] for name, type_name in columns.items() if type_name in enums}

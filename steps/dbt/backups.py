@@ -58,7 +58,8 @@ def create_backup(model: DbtModel) -> str:
     Raises:
         `UnwritableError`: if there can be no owner-only copy. The table is then unchanged.
     """
-    relation, engine = model.get_relation(), model.engine
+    relation = model.get_relation()
+    engine = model.engine
     schema = _build_schema_name(relation.schema)
     try:
         if model.dialect == "postgres":
@@ -101,7 +102,8 @@ def _begin_with_duckdb_schema(model: DbtModel, schema: str) -> None:
 def _begin_with_postgresql_schema(model: DbtModel, schema: str) -> None:
     """Begin a transaction, and either create the backup schema or check that the existing one is owner-only."""
     connections = model.adapter.connections
-    name, literal = model.engine.quote_identifier(schema), model.engine.quote_literal(schema)
+    name = model.engine.quote_identifier(schema)
+    literal = model.engine.quote_literal(schema)
     if not connections.get_thread_connection().transaction_open:
         connections.begin()
     # dbt leaves `begin` to the driver, which assumes that a connection's first transaction is its only one.
@@ -155,7 +157,8 @@ def _add_suffix(name: str, suffix: str) -> str:
 
 def list_backups(model: DbtModel) -> list[Backup]:
     """List the backups of any model in this model's schema, where earlier releases put them, and its backup schema."""
-    node, engine = model.node, model.engine
+    node = model.node
+    engine = model.engine
     if not model.is_local:
         # dbt has cached this list.
         names = sorted(each.identifier for each in model.adapter.list_relations(node.database, node.schema))

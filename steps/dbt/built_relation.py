@@ -96,13 +96,16 @@ class SqlCheckedRows(BuiltRelation):
 
     def __init__(self, engine: Engine, rows: str, origin: RowOrigin, sql: PlainSql) -> None:
         super().__init__(engine, rows, origin)
-        self._sql, self._is_collecting = sql, False
+        self._sql = sql
+        self._is_collecting = False
         self._counts: dict[str, int] = {}
 
     def _prefetch(self, permitted: PermittedOutput) -> None:
         self._is_collecting = True
         find_permit_violation(self, permitted)
-        conditions, self._counts, self._is_collecting = list(self._counts), {}, False
+        conditions = list(self._counts)
+        self._counts = {}
+        self._is_collecting = False
         if conditions:
             self._count([*conditions, _EVERY_ROW])
 

@@ -22,7 +22,8 @@ def require_constraints_met(
         nulled = [name for name in covered if name in withheld]
         changed = nulled or [name for name in covered if name in masked]
         if changed and _is_constraint_violated(model, constraint, covered, has_withheld=bool(nulled)):
-            action, names = "withholds" if nulled else "masks", ", ".join(map(repr, changed))
+            action = "withholds" if nulled else "masks"
+            names = ", ".join(map(repr, changed))
             conflicts.append(
                 f"The permit {action} {names}, which violates the {constraint.kind} constraint in the"
                 " model's contract."

@@ -64,7 +64,9 @@ def read_dbt_targets(
     project: str, profiles_dir: str = "", profile: str = "", target: str = ""
 ) -> tuple[str, list[str]]:
     """Return a project's current target (empty if unknown) and all target names, but no connection settings."""
-    current, names, root = "", list[str](), Path(project)
+    current = ""
+    names = list[str]()
+    root = Path(project)
     # The result is only a proposal, so a missing profile or unsupported Jinja must not stop `comity init`.
     with suppress(Exception):
         yaml = import_module("yaml")

@@ -77,7 +77,9 @@ class StoredQuery:
     """
 
     def __init__(self, model: DbtModel, permitted: PermittedOutput, write: RelationWrite | None) -> None:
-        self._model, self.digest, self.warnings = model, "", list[str]()
+        self._model = model
+        self.digest = ""
+        self.warnings = list[str]()
         self._needs_columns = needs_explicit_columns(model, permitted)
         self._recorded = write.build.definition if write is not None else ""
         if model.materialized in STORED_QUERY_MATERIALIZATIONS:
@@ -117,7 +119,8 @@ class StoredQuery:
 
 def _has_same_postgresql_definition(model: DbtModel) -> bool | None:
     """Have PostgreSQL normalize and compare the two queries, or return `None` if dbt's role isn't allowed to."""
-    engine, view = model.engine, "pg_temp.comity_definition"
+    engine = model.engine
+    view = "pg_temp.comity_definition"
     if not engine.run("select has_database_privilege(current_database(), 'temporary')")[0][0]:
         return None
     model.run_pre_hooks()

@@ -33,7 +33,8 @@ def find_dbt_writes(manifest: Any, model: Any, *, is_restricted: bool = False) -
     Pass `is_restricted=True` if Comity has applied the permit to the model's table. A plain copy of that table to a
     file then contains no withheld data, so it is ignored.
     """
-    config, path = model.get("config", {}), model.get("original_file_path") or ""
+    config = model.get("config", {})
+    path = model.get("original_file_path") or ""
     texts = [hook.get("sql", "") for hook in config.get("post-hook") or ()]
     texts += _read_macros(manifest, model)
     if is_restricted:

@@ -219,10 +219,8 @@ class PermitEnforcer:
             or model.reads_itself
             or model.settings.has_foreign_rows,
         )
-        state, stored_query = (
-            self._states[model.id],
-            StoredQuery(model, permitted, self._rules.find_write(model.relation)),
-        )
+        state = self._states[model.id]
+        stored_query = StoredQuery(model, permitted, self._rules.find_write(model.relation))
         try:
             self._check_relations(model, permitted)
             self._check_settings(model, permitted)
@@ -348,7 +346,8 @@ class PermitEnforcer:
         permitted = self._plan.models.get(model.id)
         if permitted is None:
             return
-        state, with_values = self._states[model.id], replace(permitted, values=self._plan.values)
+        state = self._states[model.id]
+        with_values = replace(permitted, values=self._plan.values)
         if state.problem:
             raise model.build_dbt_error(f"Comity: {state.problem.message}")
         if not built:
@@ -360,10 +359,8 @@ class PermitEnforcer:
         scans = plan_scans(model, permitted, self._self_test)
         with model.read_committed_state():
             relation = open_relation(model, uses_python=uses_python_functions(model, permitted))
-            violation, content = (
-                relation.find_violation(with_values) if has_restrictions(permitted) else None,
-                UNBOUND,
-            )
+            violation = relation.find_violation(with_values) if has_restrictions(permitted) else None
+            content = UNBOUND
             if not violation:
                 state.warnings += _describe_misplaced_backups(model, permitted)
                 content = measure_model(

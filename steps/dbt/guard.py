@@ -21,10 +21,13 @@ def explain_guarded_selection(guard: DbtGuard, manifest: Any, selected: Mapping[
         guard.governed,
         patterns=[each for each in guard.governed.patterns if each.partition("/")[2] not in ("*", "**")],
     )
-    enforced, outputs, problems = list[str](), set(guard.outputs), list[str]()
+    enforced = list[str]()
+    outputs = set(guard.outputs)
+    problems = list[str]()
     for model, relation in sorted(selected.items()):
         names = guard.assets.get(model) or [_get_default_asset_name(manifest, model)]
-        own, write = sorted(outputs.intersection(names)), rules.find_write(relation)
+        own = sorted(outputs.intersection(names))
+        write = rules.find_write(relation)
         is_asset = model in guard.assets or write is not None
         if not own and (guard.governed if is_asset else specific).is_any_enforced(names):
             enforced.append(names[0])

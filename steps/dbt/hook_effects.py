@@ -78,8 +78,11 @@ def watch_hooks(plan: DbtPlan, on_end: Callable[[], None] = lambda: None) -> Non
 
 class _HookWatcher:
     def __init__(self, plan: DbtPlan, adapter: Any, manifest: Any) -> None:
-        self._plan, self._adapter, self._manifest = plan, adapter, manifest
-        self._results, self._lock = ModelResultsFile(Path(plan.results)), threading.Lock()
+        self._plan = plan
+        self._adapter = adapter
+        self._manifest = manifest
+        self._results = ModelResultsFile(Path(plan.results))
+        self._lock = threading.Lock()
         self._written: dict[str, _WrittenTable] = {}
         self.tables = defaultdict[str, list[Any]](list)
         for node in manifest.nodes.values():
@@ -166,7 +169,8 @@ def _get_effects_path(plan: DbtPlan) -> Path:
 
 def report_hook_effects(step: StepLifecycle, plan: DbtPlan) -> None:
     """Log the warnings of a step's dbt commands, and send their hashes. Call this after recording their models."""
-    path, client = _get_effects_path(plan), StoredDataClient(step.client)
+    path = _get_effects_path(plan)
+    client = StoredDataClient(step.client)
     if not path.exists():
         return
     effects = msgspec.json.Decoder(tuple[list[HookWrite], list[str]]).decode_lines(path.read_bytes())

@@ -30,7 +30,9 @@ class InputVersions:
     """The versions that one dbt command reads. dbt calls this class from several threads."""
 
     def __init__(self, plan: DbtPlan, manifest: Any) -> None:
-        self._plan, self._manifest, self._lock = plan, manifest, threading.Lock()
+        self._plan = plan
+        self._manifest = manifest
+        self._lock = threading.Lock()
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
 
@@ -99,7 +101,8 @@ class InputVersions:
 
     def _is_copy(self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation) -> bool:
         """Check whether a hash shows that a parent's table contains its latest version, as it does after a clone."""
-        node, adapter = self._manifest.nodes[parent], model.adapter
+        node = self._manifest.nodes[parent]
+        adapter = model.adapter
         if recorded.digest and self._hash_table(adapter, node, relation) == recorded.digest:
             return True
         if not self._plan.is_preview or recorded.relation is None:

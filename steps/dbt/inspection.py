@@ -58,7 +58,8 @@ def serve_table_requests(adapter: Any, manifest: Any) -> None:
 
 def _build_placeholder_node(unique_id: str, profile: Any) -> Any:
     """Build a dbt node with default settings, through which the table of a deleted or disabled model can be read."""
-    nodes, resources = import_module("dbt.contracts.graph.nodes"), import_module("dbt.artifacts.resources")
+    nodes = import_module("dbt.contracts.graph.nodes")
+    resources = import_module("dbt.artifacts.resources")
     kind, package, name = unique_id.split(".")[:3]
     is_snapshot = kind == "snapshot"
     return (nodes.SnapshotNode if is_snapshot else nodes.ModelNode)(
@@ -79,8 +80,12 @@ def _build_placeholder_node(unique_id: str, profile: Any) -> Any:
 
 class _TableInspector:
     def __init__(self, adapter: Any, manifest: Any) -> None:
-        self._adapter, self._manifest, self._self_test = adapter, manifest, SelfTest()
-        self._lock_wait_s, self._connection_error, profile = LOCK_WAIT_S, "", adapter.config.credentials
+        self._adapter = adapter
+        self._manifest = manifest
+        self._self_test = SelfTest()
+        self._lock_wait_s = LOCK_WAIT_S
+        self._connection_error = ""
+        profile = adapter.config.credentials
         # A colon marks `:memory:`, MotherDuck, and URLs.
         self.file = (
             Path(profile.path).expanduser() if profile.type == "duckdb" and ":" not in profile.path else None
@@ -177,10 +182,8 @@ class _TableInspector:
         self, model: DbtModel, permitted: PermittedOutput, *, should_measure: bool
     ) -> TableResponse:
         """Check a table as if Comity had written none of its rows, raising `UnwritableError` unless they comply."""
-        scans, settings = (
-            plan_scans(model, permitted, self._self_test),
-            replace(model.settings, is_refreshed=True),
-        )
+        scans = plan_scans(model, permitted, self._self_test)
+        settings = replace(model.settings, is_refreshed=True)
         computed = [
             each for each in permitted.obligations if uses_python(settings, [(each.code, each.parameters)])
         ]

@@ -58,7 +58,8 @@ class InspectionProcess:
             env=os.environ | variables,
         )
         stack.callback(self._stop)
-        self._output, self._is_busy = deque[str](maxlen=ERROR_LINES_MAX), False
+        self._output = deque[str](maxlen=ERROR_LINES_MAX)
+        self._is_busy = False
 
     def send(self, request: TableRequest) -> TableResponse:
         """Send a request, and wait for its response. If dbt has exited, the response has an `error`."""

@@ -212,7 +212,8 @@ def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], No
         function(get_task_adapter(self), self.manifest)
         return True
 
-    task.run, task.interpret_results = run, bool
+    task.run = run
+    task.interpret_results = bool
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
 
 
@@ -241,7 +242,8 @@ def get_task_adapter(task: Any) -> Any:
 
 def list_selected_relations(task: Any, selected: Iterable[str]) -> dict[str, Relation]:
     """Return the relation of each model, seed, and snapshot among a task's selected nodes, keyed by unique ID."""
-    adapter, nodes = get_task_adapter(task), map(task.manifest.nodes.get, selected)
+    adapter = get_task_adapter(task)
+    nodes = map(task.manifest.nodes.get, selected)
     return {
         node.unique_id: identify_relation(adapter, node)
         for node in nodes
@@ -353,7 +355,8 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         result = original()
         if bypass_check.is_bypassed(arguments["self"], result):
             return result
-        adapter, node = arguments["self"].adapter, arguments["model"]
+        adapter = arguments["self"].adapter
+        node = arguments["model"]
         # The batches have closed this thread's connection.
         model = DbtModel(adapter, node, {})
         with adapter.connection_named(node.unique_id, node), model.translate_driver_errors():
@@ -474,7 +477,8 @@ def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str,
 
     Raise an error if another model already has that name, because the view would replace that model.
     """
-    name, node = str(original()), arguments["model"]
+    name = str(original())
+    node = arguments["model"]
     for other in arguments["manifest"].nodes.values():
         if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:
             continue

@@ -42,7 +42,8 @@ class LiveTable:
     """
 
     def __init__(self, send: RequestSender, asset: ModelAsset, relation: Relation | None) -> None:
-        self._send, self._request = send, TableRequest("describe", asset.id, relation)
+        self._send = send
+        self._request = TableRequest("describe", asset.id, relation)
         self.asset = asset
         self._responses: dict[bytes, TableResponse] = {}
         self.description = send(self._request)
@@ -102,7 +103,8 @@ class LiveTables:
         can_connect_without_models: bool = False,
     ) -> None:
         self._fallback_names = [""] if can_connect_without_models else []
-        self.models, self._connect = {model.name: model for model in models}, connect
+        self.models = {model.name: model for model in models}
+        self._connect = connect
         self._tables: dict[tuple[str, str, str], LiveTable] = {}
 
     def open_table(self, asset: ModelAsset, relation: Relation | None = None, target: str = "") -> LiveTable:

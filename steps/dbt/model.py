@@ -54,7 +54,8 @@ class DbtModel:
         self.node = node
         self._context = context
         self.id: str = node.unique_id
-        self.has_run_pre_hooks, self._are_hooks_postponed = False, False
+        self.has_run_pre_hooks = False
+        self._are_hooks_postponed = False
         self.traced_columns: set[str] | None = None
         """The case-folded columns that no post-hook has added, if an added one could be a copy of a protected one."""
 
@@ -405,7 +406,8 @@ class DbtModel:
     @contextmanager
     def try_without_pre_hooks(self) -> Generator[bool]:
         """Keep the block from running the pre-hooks, and yield whether the model's query is valid without them."""
-        self._are_hooks_postponed, is_valid = True, True
+        self._are_hooks_postponed = True
+        is_valid = True
         if self.kind in ("sql", "snapshot") and not self.has_header:
             try:
                 self.engine.get_column_types(self.subquery)
@@ -464,7 +466,8 @@ class DbtModel:
     @property
     def dataset(self) -> DatasetLocation | None:
         """The dataset name that OpenLineage's dbt integration uses for the model's table or view."""
-        profile, node = self.adapter.config.credentials, self.node
+        profile = self.adapter.config.credentials
+        node = self.node
         if profile.type == "postgres":
             namespace = f"postgres://{profile.host}:{profile.port}"
         elif profile.type == "duckdb":

@@ -58,7 +58,8 @@ class PlainSql:
         Raises:
             `UnwritableError`: if an obligation can't be met.
         """
-        engine, types = self.engine, self.engine.get_column_types(rows)
+        engine = self.engine
+        types = self.engine.get_column_types(rows)
         withheld, changes, groups = plan_restriction(engine, types, permitted)
         filters = [change for change in changes if change.code == WITHOUT_FLAGGED]
         replacements = [change for change in changes if change.code != WITHOUT_FLAGGED]
@@ -91,7 +92,8 @@ class PlainSql:
 
         A null satisfies every mask. In a column whose type the mask can't have produced, only a null does.
         """
-        value, kind = qualify_column(self.engine, change.column), self.classify_type(type_name)
+        value = qualify_column(self.engine, change.column)
+        kind = self.classify_type(type_name)
         operation = get_operation(change)
         if kind not in OPERATION_KINDS.get(operation, ()) or (
             operation in (YEAR, MONTH) and kind in DATE_KINDS
@@ -99,9 +101,11 @@ class PlainSql:
             return f"not ({value} is null)"
         if operation == WITHOUT_FLAGGED:
             return f"not {self._build_unflagged_test(change.column, type_name)}"
-        stored, expected = value, self._build_replacement(change, type_name)
+        stored = value
+        expected = self._build_replacement(change, type_name)
         if kind == "text":
-            stored, expected = self.cast(stored, "text"), self.cast(expected, "text")
+            stored = self.cast(stored, "text")
+            expected = self.cast(expected, "text")
         is_missing = self._build_missing_test(value, kind)
         return f"case when {is_missing} or {stored} = {expected} then 0 else 1 end = 1"
 
@@ -110,7 +114,8 @@ class PlainSql:
         return f"{value} is null{is_nan}"
 
     def _build_unflagged_test(self, column: str, type_name: str) -> str:
-        value, kind = qualify_column(self.engine, column), self.classify_type(type_name)
+        value = qualify_column(self.engine, column)
+        kind = self.classify_type(type_name)
         tests = [self._build_missing_test(value, kind)]
         if kind == "text":
             # The second pattern is needed where `^` and `$` match on every line.
@@ -129,7 +134,8 @@ class PlainSql:
         return self.engine.build_regex_match_sql(uncollated or text, pattern)
 
     def _build_replacement(self, change: ColumnObligation, type_name: str) -> str:
-        value, kind = qualify_column(self.engine, change.column), self.classify_type(type_name)
+        value = qualify_column(self.engine, change.column)
+        kind = self.classify_type(type_name)
         operation = get_operation(change)
         if not operation:
             return build_typed_null_sql(value)
@@ -150,7 +156,8 @@ class PlainSql:
     def _build_rounding(self, value: str, type_name: str, step: int) -> str:
         """Round a number down to a multiple of `step`. A finite float that is too large to round becomes null."""
         if self.classify_type(type_name) == "float":
-            number, size = self.cast(value, "float"), self.cast(str(step), "float")
+            number = self.cast(value, "float")
+            size = self.cast(str(step), "float")
             rounded = (
                 f"case when abs({number}) < {_EXACT_FLOAT_MAX} then floor(floor({number}) / {size}) * {size}"
                 f" when {number} - {number} = 0 then null else {number} end"

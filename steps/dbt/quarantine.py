@@ -77,7 +77,8 @@ def restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
     Return the name of the backup table.
     """
     relation = open_relation(model)
-    filled, removal = relation.list_non_empty_columns(relation.names), ""
+    filled = relation.list_non_empty_columns(relation.names)
+    removal = ""
     # Small groups can be identified only by columns that have values.
     obligations = [
         narrowed

@@ -50,7 +50,9 @@ def measure_relation(
 
 
 def _is_small_enough_to_load(engine: Engine, name: str) -> bool:
-    fixed_bytes, integers, others = 0, list[str](), list[str]()
+    fixed_bytes = 0
+    integers = list[str]()
+    others = list[str]()
     for column, type_name in engine.get_column_types(name).items():
         family = engine.get_type_family(type_name)
         if family in ("fraction", "time", "zoned"):

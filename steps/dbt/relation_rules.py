@@ -95,8 +95,10 @@ class RelationRules:
     """
 
     def __init__(self, known: RelationsResponse, defined_assets: Collection[str] = ()) -> None:
-        self._targets, self._defined = known.production_targets, set(defined_assets)
-        self._with_exact_entry, self._with_record = set(known.with_exact_entry), set(known.with_record)
+        self._targets = known.production_targets
+        self._defined = set(defined_assets)
+        self._with_exact_entry = set(known.with_exact_entry)
+        self._with_record = set(known.with_record)
         self._production = defaultdict[str, list[Relation]](list)
         for relation in known.production_relations:
             self._production[relation.name.casefold()].append(relation)

@@ -14,7 +14,9 @@ from comity.node.client.stored_data_schemas import Relation
 
 def identify_relation(adapter: Any, node: Any) -> Relation:
     """Return the relation of a dbt node, or of the stand-in that dbt defers to, under the current target."""
-    profile, location, file = adapter.config.credentials, "", ""
+    profile = adapter.config.credentials
+    location = ""
+    file = ""
     if profile.type == "duckdb":
         # Drop the path's options, which may contain a token.
         location = profile.path.partition("?")[0]
@@ -71,7 +73,8 @@ def iter_read_relations(adapter: Any, manifest: Any, node: Any) -> Iterator[tupl
         if name.startswith("function.") or parent.is_ephemeral_model:
             parents.extend(set(parent.depends_on.nodes).difference(parents))
             continue
-        own, stand_in = identify_relation(adapter, parent), getattr(parent, "defer_relation", None)
+        own = identify_relation(adapter, parent)
+        stand_in = getattr(parent, "defer_relation", None)
         if stand_in and build_name_pattern(
             str(adapter.Relation.create_from(adapter.config, stand_in))
         ).search(code):

@@ -88,7 +88,9 @@ def restrict_model_query(
         `UnwritableError`: if the model can't be restricted, or the permit allows none of its data.
     """
     withholding, placeholders = plan_model_restriction(model, permitted, self_test or SelfTest())
-    withheld, engine, names = withholding.columns, model.engine, sorted(withholding.query_columns)
+    withheld = withholding.columns
+    engine = model.engine
+    names = sorted(withholding.query_columns)
     if names and model.has_post_hooks:
         _limit_post_hooks(model, permitted, withholding)
     if not withheld and not permitted.obligations:
@@ -213,7 +215,8 @@ def _build_temp_table_query(
 
     Using a temporary table means that dbt's statements and hooks never see a key or an original value.
     """
-    engine, exists = model.engine, getattr(model.get_relation(), "type", "") == "table"
+    engine = model.engine
+    exists = getattr(model.get_relation(), "type", "") == "table"
     try:
         restricted_query = restrict_query(
             engine, model.subquery, permitted, replaces=model.name if exists else ""
@@ -306,7 +309,8 @@ def _require_tested_operations(
     model: DbtModel, types: Mapping[str, str], permitted: PermittedOutput, self_test: SelfTest
 ) -> None:
     """Raise `UnwritableError` unless each obligation supports its column and passes its self-test."""
-    sql, is_computed = model.plain_sql, uses_python_functions(model, permitted)
+    sql = model.plain_sql
+    is_computed = uses_python_functions(model, permitted)
     if model.is_local and is_computed:
         return
     _, changes, groups = plan_restriction(model.engine, types, permitted)

@@ -65,10 +65,8 @@ def measure_model(
 ) -> MeasuredVersion:
     """Return the content to record for a built model that has passed its check."""
     # The table contains all partitions, so a partition has no row count.
-    engine, is_counted = (
-        model.engine,
-        (is_restricted or permitted.export is not None) and not permitted.partition,
-    )
+    engine = model.engine
+    is_counted = (is_restricted or permitted.export is not None) and not permitted.partition
     if should_hash or not model.is_metered:
         content = measure_relation(engine, model.name, should_hash=should_hash, can_load=model.is_local)
     else:

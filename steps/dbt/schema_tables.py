@@ -21,7 +21,9 @@ order by table_name, column_index
 
 
 def list_schema_tables(model: DbtModel) -> dict[str, list[str]]:
-    node, engine, adapter = model.node, model.engine, model.adapter
+    node = model.node
+    engine = model.engine
+    adapter = model.adapter
     tables: dict[str, list[str]] = {}
     if not model.is_local:
         for relation in adapter.list_relations(node.database, node.schema):

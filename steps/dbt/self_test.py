@@ -38,7 +38,9 @@ from comity.steps.engines.contents import measure_rows
 from comity.steps.engines.restricting import restrict_query
 from comity.steps.tables.formats import build_unwritable_error
 
-DROP, SEARCH, HASH = "drop", "the PII scan", "the content hash"
+DROP = "drop"
+SEARCH = "the PII scan"
+HASH = "the content hash"
 UPLOAD: Final = "pseudonyms and filter lists"
 
 _OBLIGATIONS: Final[Mapping[Operation, tuple[str, dict[str, Any]]]] = {
@@ -147,7 +149,8 @@ def _test_obligation(sql: PlainSql, operation: Operation, kind: ColumnKind) -> s
         samples = [*samples, *_NON_FINITE_SAMPLES]
     # Only the first value forms a group of two, because nulls and NaNs belong to no group.
     values = [*samples, samples[0], None, None]
-    rows, (code, options) = _build_rows(sql, kind, values), _OBLIGATIONS[operation]
+    rows = _build_rows(sql, kind, values)
+    code, options = _OBLIGATIONS[operation]
     obligations = [CodedReason(code, {"column": "v", **options})]
     permitted = PermittedOutput(
         "self-test", "", "restrict", ["n", "v"], all_columns=False, obligations=obligations,
@@ -182,13 +185,12 @@ def _test_search(sql: PlainSql) -> str:
     from comity.steps.tables.arrow import pa
     from comity.steps.tables.contact_values import PiiScanner
 
-    scanner, rows = PiiScanner(()), _build_rows(sql, "text", _PII_SAMPLES)
+    scanner = PiiScanner(())
+    rows = _build_rows(sql, "text", _PII_SAMPLES)
     scanner.add(pa.array(_PII_SAMPLES, pa.large_string()))
     _, column = sql.engine.get_column_types(rows)
-    actual, expected = (
-        (scan_rows_for_pii(sql.engine, rows, [column]) or {}).get(column),
-        scanner.count_findings(),
-    )
+    actual = (scan_rows_for_pii(sql.engine, rows, [column]) or {}).get(column)
+    expected = scanner.count_findings()
     return "" if actual == expected else f"it should find {expected} in the test rows, but found {actual}"
 
 
@@ -217,5 +219,6 @@ def _build_literal(sql: PlainSql, kind: ColumnKind, value: object) -> str:
         return sql.cast("null" if value is None else str(value).lower(), kind)
     if kind == "float":
         value = _NON_FINITE_LITERALS.get(str(value), value)
-    text, parse = sql.engine.quote_literal(str(value)), DIALECTS[sql.adapter].parse_timestamptz
+    text = sql.engine.quote_literal(str(value))
+    parse = DIALECTS[sql.adapter].parse_timestamptz
     return parse.format(text) if parse and kind == "timestamptz" else sql.cast(text, kind)

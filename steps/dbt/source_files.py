@@ -18,7 +18,8 @@ class SourceFileCheck:
     """Compares the files that one dbt process reads with those that the intent lists."""
 
     def __init__(self, sources: SourceManifest) -> None:
-        self._sources, self._unchecked = sources, dict(sources.assets)
+        self._sources = sources
+        self._unchecked = dict(sources.assets)
         self._started_ns = time.time_ns() - FILE_CLOCK_LAG_NS
         self._seeds: dict[str, str] = {}
 
@@ -26,11 +27,13 @@ class SourceFileCheck:
         self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
     ) -> tuple[str, CodedReason] | None:
         """Return a model and the cause for refusing it if dbt parsed other files. Only the first call checks."""
-        planned, self._unchecked = self._unchecked, {}
+        planned = self._unchecked
+        self._unchecked = {}
         if not (models := sorted(planned.keys() & graph["nodes"].keys())):
             return None
         try:
-            current, files = DbtSources(Path(project)), set[str]()
+            current = DbtSources(Path(project))
+            files = set[str]()
             for model in models:
                 approved_lists = [self._sources.lists[at] for at in planned[model]]
                 if (lists := current.get_node_file_lists(graph, model)) is None:

@@ -113,7 +113,8 @@ class StepPlan:
         request = RelationsRequest(
             list(self.ids), [PartitionName(spec.asset, spec.partition) for spec in read]
         )
-        known, inputs = fetch_step_relations(step, request), defaultdict[str, list[InputRelation]](list)
+        known = fetch_step_relations(step, request)
+        inputs = defaultdict[str, list[InputRelation]](list)
         for recorded in known.inputs:
             inputs[defined[recorded.asset]].append(recorded)
         self.plan = replace(
@@ -239,7 +240,8 @@ def fetch_step_relations(step: StepLifecycle, request: RelationsRequest) -> Rela
 def _iter_personal_export_refusals(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
     """Yield the name and cause of each export that was refused because all of its allowlisted columns are personal."""
     for output in refused:
-        name, causes = AssetName.from_id(output.asset).path, {cause.code: cause for cause in output.causes}
+        name = AssetName.from_id(output.asset).path
+        causes = {cause.code: cause for cause in output.causes}
         if {"personal_kept", "extent_empty"} <= causes.keys():
             yield name, replace(causes["personal_kept"], message=f"{name}: {format_skip_reason(output)}")
 

@@ -71,7 +71,9 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
 
 def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:
     """Refuse a permit that dbt can't comply with, and warn about a model that seems to send its data elsewhere."""
-    project, node, way = task.project, task.project.get_node(name), step.response.way
+    project = task.project
+    node = task.project.get_node(name)
+    way = step.response.way
     if cause := find_unsupported_model(
         name, get_dbt_subject_column(project.manifest, project.ids[name]), way
     ):
@@ -89,7 +91,8 @@ def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: Permitte
 
 def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     """Hash the tables whose records have gaps, because without an event log nothing else can close or prove a gap."""
-    project, facts = task.project, step.input_facts
+    project = task.project
+    facts = step.input_facts
     inputs = [spec.asset for spec in step.request.inputs if step.should_verify_input(spec.asset)]
     retained = list(filter(project.is_incremental, models.ids)) if step.response.restore_periods else []
     evidence = {name: project.collect_write_evidence(name) for name in inputs}
@@ -97,7 +100,9 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
     not_rebuilt = set[str]().union(*sources.values()).difference(models.ids)
     names = {*inputs, *retained, *not_rebuilt} & project.models.keys()
     request = RelationsRequest(inputs=list(map(PartitionName, sorted(names))), with_gaps=True)
-    with_lost_rows, with_lost_writes, mismatched = list[str](), set[str](), set[str]()
+    with_lost_rows = list[str]()
+    with_lost_writes = set[str]()
+    mismatched = set[str]()
     for recorded in fetch_step_relations(step, request).inputs:
         if not recorded.gaps or recorded.is_elsewhere(task.get_relation(project.ids[recorded.asset])):
             continue

@@ -60,12 +60,14 @@ def run_dbt_command(arguments: list[str], home: Path | None, **options: Any) -> 
         require_supported_dbt()
         require_supported_dbt(_ADDITIONAL_APIS)
         tune_gc_for_dbt()
-    hooks, cli = _CommandHooks(home, options), import_module("dbt.cli.main").cli
+    hooks = _CommandHooks(home, options)
+    cli = import_module("dbt.cli.main").cli
     for name, command in cli.commands.items():
         if name not in UNCHANGED_COMMANDS:
             command.callback = partial(hooks.run_subcommand, name, command.callback)
     # dbt also reads its arguments from here, and saves them in its artifacts.
-    sys.argv, status = ["dbt", *arguments], 0
+    sys.argv = ["dbt", *arguments]
+    status = 0
     try:
         cli(arguments, prog_name="comity dbt")
     except SystemExit as exc:
@@ -79,7 +81,8 @@ def _is_batch(runner: object) -> bool:
 
 class _CommandHooks:
     def __init__(self, home: Path | None, options: Mapping[str, Any]) -> None:
-        self._home, self._options = home, options
+        self._home = home
+        self._options = options
         self._code: list[CodeMeasurement] = []
         self._run: GovernedRun | None = None
         self._clones: CloneCheck | None = None
@@ -98,10 +101,8 @@ class _CommandHooks:
         os.environ[GOVERNED_VARIABLE] = "" if is_trial else "1"
         install_parsing_hooks()
         patch_method(import_module("dbt.parser.manifest").ManifestLoader, "load", self._parse_project)
-        task, runner = (
-            import_module("dbt.task.runnable").GraphRunnableTask,
-            import_module("dbt.task.base").BaseRunner,
-        )
+        task = import_module("dbt.task.runnable").GraphRunnableTask
+        runner = import_module("dbt.task.base").BaseRunner
         patch_method(task, "execute_with_hooks", self._execute_task)
         patch_method(task, "_cancel_connections", self._cancel_queries)
         patch_method(runner, "run_with_hooks", self._schedule_node)
@@ -157,7 +158,8 @@ class _CommandHooks:
     def _run_node(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         """Run and record one of dbt's nodes, or fail it as dbt would, so that it appears in `run_results.json`."""
         runner: Any = arguments["self"]
-        started_at, timing = time.time(), list[object]()
+        started_at = time.time()
+        timing = list[object]()
         if self._clones is not None:
             if error := self._clones.find_stop(runner.node):
                 return runner.error_result(runner.node, f"Comity: {error}", started_at, timing)

@@ -26,7 +26,9 @@ class DataTestReporter:
     """Reports the tests of one command. `written` has the record ID of each asset that the command has built."""
 
     def __init__(self, task: DbtTask, step: StepLifecycle, written: Mapping[str, str]) -> None:
-        self._task, self._step, self._written = task, step, written
+        self._task = task
+        self._step = step
+        self._written = written
         nodes = chain(task.manifest.nodes.values(), *task.manifest.disabled.values())
         self._check_names = name_ambiguous_tests((node.unique_id, node.name) for node in nodes)
         self._hash_table = cache(task.hash_table)
@@ -51,7 +53,8 @@ class DataTestReporter:
             self._warn_unless_passed(test, status, "it read a deferred table")
             return
         name = self._task.project.tables[model].asset
-        version, recorded = self._written.get(name), self._earlier.get(name)
+        version = self._written.get(name)
+        recorded = self._earlier.get(name)
         # A test that couldn't run says nothing about a version that was already in use.
         if recorded is not None and status != "error" and self._has_read_version(model, recorded):
             version = recorded.actuation

@@ -81,7 +81,8 @@ def request_permits(
     """
     project = task.project
     project.require_distinct_names({*task.relations, *task.tests.values()})
-    outputs, outage_wait_s = project.list_names(task.relations), resolve_outage_wait(options.wait_s)
+    outputs = project.list_names(task.relations)
+    outage_wait_s = resolve_outage_wait(options.wait_s)
 
     def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
         intent = response.intent[:INTENT_ID_CHARS]
@@ -157,7 +158,8 @@ def _warn_about_declarations(task: DbtTask, client: RetryingClient) -> None:
 
 def explain_omitted_models(response: StepResponse) -> dict[str, StepError]:
     """Return the error for each asset that a decision refuses, or leaves waiting while it permits the others."""
-    errors, waiting = dict[str, StepError](), {output.asset for output in response.left_waiting}
+    errors = dict[str, StepError]()
+    waiting = {output.asset for output in response.left_waiting}
     for output in response.left_out:
         name = AssetName.from_id(output.asset).path
         if output.asset in waiting:

@@ -59,7 +59,8 @@ class DbtDeferral:
 
     def list_options(self) -> list[str]:
         """List the options with which another dbt process resolves each model to the same table."""
-        flags, config = self._task.args, self._task.config
+        flags = self._task.args
+        config = self._task.config
         state = self._task.previous_defer_state or self._task.previous_state
         return [
             f"--profiles-dir={Path(flags.PROFILES_DIR).resolve()}",

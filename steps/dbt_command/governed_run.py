@@ -217,7 +217,8 @@ class GovernedRun:
             step.report_stop(str(self.error), self.error.codes)
 
     def describe_models(self) -> dict[str, DbtModelReport]:
-        reports, refusals = dict[str, DbtModelReport](), self._models.get_refusals()
+        reports = dict[str, DbtModelReport]()
+        refusals = self._models.get_refusals()
         for name, model in sorted(self._models.ids.items()):
             status = self._statuses.get(name)
             error = (

@@ -21,7 +21,9 @@ def read_model_variables(manifest: Any, models: Iterable[str]) -> dict[str, str]
 
     Variables that only other parts of the project read are left out, because they may differ in every run.
     """
-    names, pending, seen = set[str](), list(models), set[str]()
+    names = set[str]()
+    pending = list(models)
+    seen = set[str]()
     while pending:
         if (name := pending.pop()) in seen:
             continue

@@ -105,11 +105,10 @@ def _iter_assets(project: DbtProject, *, traces: bool) -> Iterator[ProjectAsset]
     exposures = find_dbt_exposures(project.manifest)
     by_model: dict[str, Sequence[str]] = {}
     for name in _sort_models(project):
-        node, documented = project.get_node(name), list(project.tables[project.ids[name]].columns)
-        (declared, is_complete), identifiers = (
-            list_declared_columns(node, documented),
-            extract_sql_identifiers(node),
-        )
+        node = project.get_node(name)
+        documented = list(project.tables[project.ids[name]].columns)
+        declared, is_complete = list_declared_columns(node, documented)
+        identifiers = extract_sql_identifiers(node)
         selected = list_selected_columns(project.manifest, node, by_model, documented) if traces else []
         by_model[node["name"]] = declared if is_complete else selected
         yield ProjectAsset(

@@ -40,7 +40,8 @@ class DbtProject:
     """
 
     def __init__(self, root: Path, manifest: Mapping[str, Any]) -> None:
-        self.root, self.manifest = root, manifest
+        self.root = root
+        self.manifest = manifest
         self.tables = {table.id: table for table in list_dbt_tables(manifest)}
         self.name = str(manifest.get("metadata", {}).get("project_name") or root.name)
         self.models = {table.asset: key for key, table in self.tables.items() if key in manifest["nodes"]}
@@ -125,7 +126,8 @@ class DbtProject:
 
     def collect_write_evidence(self, name: str) -> WriteEvidence:
         """Return the views that an asset consists of. dbt has no event log that could reveal lost writes."""
-        views, pending = dict[str, list[str]](), [name]
+        views = dict[str, list[str]]()
+        pending = [name]
         while pending:
             if (view := pending.pop()) not in views and self.is_view(view):
                 views[view] = self.parents[view]

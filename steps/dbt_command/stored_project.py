@@ -93,7 +93,8 @@ class _StoredDbtProject(StoredProject):
 
     def _match(self, term: str) -> list[str]:
         """Return the assets that match an asset name, a model name, or a pattern. `+` adds their upstream assets."""
-        project, pattern = self._project, term.removeprefix("+")
+        project = self._project
+        pattern = term.removeprefix("+")
         exact = [name for name in project.ids if pattern in (name, unescape_asset_names(name))]
         names = exact or [
             name

@@ -35,7 +35,9 @@ class DbtTask:
     """
 
     def __init__(self, task: Any, selected: Collection[str]) -> None:
-        self._task, self.manifest, self.adapter = task, task.manifest, get_task_adapter(task)
+        self._task = task
+        self.manifest = task.manifest
+        self.adapter = get_task_adapter(task)
         self.project = DbtProject(Path(task.config.project_root).resolve(), describe_manifest(task.manifest))
         self.relations = list_selected_relations(task, selected)
         self.tests = {test: model for test in selected if (model := self.project.find_tested_model(test))}
@@ -50,7 +52,8 @@ class DbtTask:
         return task
 
     def hash_configuration(self) -> str:
-        config, flags = self._task.config, self._task.args
+        config = self._task.config
+        flags = self._task.args
         values = {name: getattr(flags, name, None) or None for name in _RESULT_FLAGS}
         # The window of a sample may be relative to the current time.
         is_sample = bool(getattr(flags, "SAMPLE", None))

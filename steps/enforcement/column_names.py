@@ -44,8 +44,10 @@ fold_case: FoldName = str.casefold
 
 def match_known_names(names: Sequence[str], known: Sequence[str], fold_name: FoldName) -> list[str]:
     """Return a table's column names, respelling each one that unambiguously matches a name in `known`."""
-    unknown, missing = set(names).difference(known), set(known).difference(names)
-    unknown_counts, missing_counts = Counter(map(fold_name, unknown)), Counter(map(fold_name, missing))
+    unknown = set(names).difference(known)
+    missing = set(known).difference(names)
+    unknown_counts = Counter(map(fold_name, unknown))
+    missing_counts = Counter(map(fold_name, missing))
     unambiguous = {
         folded_name
         for folded_name, count in missing_counts.items()

@@ -151,7 +151,8 @@ class InputColumn:
         """
         if not self.contains_hashes(rows).all():
             return False
-        own_hashes, indexes = _concat_hashes(self.partition_hashes).tobytes(), [0]
+        own_hashes = _concat_hashes(self.partition_hashes).tobytes()
+        indexes = [0]
         for row in rows:
             indexes.append(own_hashes.find(row.tobytes(), indexes[-1]))
             if indexes[-1] < 0:
@@ -241,7 +242,8 @@ class OutputColumn:
     """
 
     def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
-        self.name, self.sources = name, sources
+        self.name = name
+        self.sources = sources
         self._texts: list[Any] = []
         self._hash_batches: list[Any] = []
         self._unmatched_count = 0

@@ -84,7 +84,8 @@ def list_values_outside_rows(value: Any, table: InspectedTable, permitted: Permi
         return []
     if isinstance(value, pd.DataFrame):
         frame: Any = value
-        has_attrs, names = bool(frame.attrs), list(table.names)
+        has_attrs = bool(frame.attrs)
+        names = list(table.names)
     else:
         schemas = (
             list(table.get_schemas())

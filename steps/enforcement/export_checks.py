@@ -241,7 +241,8 @@ class ExportPiiScanner:
     def __init__(self, names: Iterable[str], permitted: PermittedOutput) -> None:
         from comity.steps.tables.contact_values import PiiScanner
 
-        self.names, self._permitted = get_columns_to_scan(names, permitted), permitted
+        self.names = get_columns_to_scan(names, permitted)
+        self._permitted = permitted
         self._searches = {name: PiiScanner(get_harmless_values(permitted)) for name in self.names}
 
     def add_batch(self, table: Table) -> None:

@@ -475,7 +475,8 @@ def _compute_hmacs(texts: Iterable[bytes | None], key: bytes, size: int) -> byte
     )
     digests: list[bytes] = []
     for text in texts:
-        inner, outer = new_inner(), new_outer()
+        inner = new_inner()
+        outer = new_outer()
         inner.update(text or b"")
         outer.update(inner.digest())
         digests.append(outer.digest())

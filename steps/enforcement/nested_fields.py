@@ -77,7 +77,8 @@ def find_allowed_flattened_columns(
     """
     full_names = {column: NESTED_SEPARATOR.join(filter(None, (path, column))) for column in names}
     allowed = find_allowed_columns(list(full_names.values()), permitted, fold_name)
-    ended_names, recorded = set(map(fold_case, permitted.ended)), dict[str, str]()
+    ended_names = set(map(fold_case, permitted.ended))
+    recorded = dict[str, str]()
     for column, name in full_names.items():
         # A name matches at any depth. For example, `user__email` matches `comments__user__email__v_text`.
         fields = name.split(NESTED_SEPARATOR)

@@ -305,7 +305,8 @@ def _parse_count_obligation(obligation: CodedReason) -> CountObligation:
     column_key = (
         "columns" if obligation.code == MIN_GROUP_ROWS and "columns" in obligation.parameters else "column"
     )
-    column, minimum = obligation.parameters.get(column_key), obligation.parameters.get(minimum_key)
+    column = obligation.parameters.get(column_key)
+    minimum = obligation.parameters.get(minimum_key)
     distinct = obligation.parameters.get("distinct", "") if obligation.code == MIN_GROUP_ROWS else ""
     expected_keys = {column_key, minimum_key, "distinct"} if distinct else {column_key, minimum_key}
     if (

@@ -85,7 +85,8 @@ def drop_columns_from_dicts(
         `UnwritableError`: if the table has another type, or if no column would remain. Also if the permit has
             obligations or withholds data that the step requested to write.
     """
-    kind, unlisted = value.__class__, frozenset(disallowed)
+    kind = value.__class__
+    unlisted = frozenset(disallowed)
     if len(disallowed) < len(names) and not is_withholding_data(permitted):
         if is_columnar_dict(value):
             return {name: cells for name, cells in value.items() if name not in unlisted}

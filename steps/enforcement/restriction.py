@@ -170,7 +170,8 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
         names = list(cast("Any", value).columns)
     else:
         value = convert_to_arrow(value)
-        layout, names = read_layout(cast("Any", value).schema), get_column_names(value)
+        layout = read_layout(cast("Any", value).schema)
+        names = get_column_names(value)
     validate_column_names(names, for_record=False)
     validate_export_columns(names, permitted)
     require_permitted_labels(value, layout, permitted)
@@ -262,10 +263,8 @@ def _restrict_in_batches(
     validate_column_names(example.column_names)
 
     def iter_permitted_batches() -> Iterator[Table]:
-        recount, search = (
-            GroupSizeFilter(groups.obligations),
-            ExportPiiScanner(example.column_names, permitted),
-        )
+        recount = GroupSizeFilter(groups.obligations)
+        search = ExportPiiScanner(example.column_names, permitted)
         for table in chain([head], rest):
             filtered_batch = groups.filter_rows(table)
             recount.add_batch(filtered_batch)

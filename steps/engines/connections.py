@@ -102,7 +102,8 @@ class ConnectedTable:
             names: The fully qualified table names to look for.
             tables: The candidate assets, each mapped to the `Table` that it declares.
         """
-        engine, table_names = self.engine, {name[-1].casefold() for name in names}
+        engine = self.engine
+        table_names = {name[-1].casefold() for name in names}
         declared_names = {
             asset: table.split_name(engine.resolve_unquoted_name, asset) for asset, table in tables.items()
         }
@@ -148,7 +149,9 @@ class ConnectedTable:
         Raises:
             `UnwritableError`: if `rows` doesn't have the partition column.
         """
-        engine, types, conditions = self.engine, self.engine.get_column_types(rows), list[str]()
+        engine = self.engine
+        types = self.engine.get_column_types(rows)
+        conditions = list[str]()
         for declared, key in partition_filter.items():
             (name,) = match_known_names([declared], list(types), engine.fold_case)
             if name not in types:
@@ -157,7 +160,8 @@ class ConnectedTable:
                     " permit."
                 )
                 raise build_unwritable_error("partitions_not_mapped", problem)
-            column, family = engine.quote_identifier(name), engine.get_type_family(types[name])
+            column = engine.quote_identifier(name)
+            family = engine.get_type_family(types[name])
             value_or_period = (
                 parse_partition_period(key) if isinstance(key, str) and family in ("time", "zoned") else key
             )
@@ -206,7 +210,9 @@ def connect_engine(connection: object, what: str) -> Generator[Engine]:
 
     Raises the same errors as `open_table`.
     """
-    stack, engine, reasons = ExitStack(), None, ""
+    stack = ExitStack()
+    engine = None
+    reasons = ""
     try:
         try:
             engine = _resolve_engine(connection, what, stack)

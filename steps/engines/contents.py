@@ -48,7 +48,9 @@ class EngineRows(TableToCheck):
     """
 
     def __init__(self, engine: Engine, rows: str, origin: RowOrigin, what: str = "The table") -> None:
-        self.engine, self.source, self.types = engine, rows, engine.get_column_types(rows)
+        self.engine = engine
+        self.source = rows
+        self.types = engine.get_column_types(rows)
         super().__init__(list(self.types), self._iter_distinct_values, origin, engine.fold_case, what=what)
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
@@ -98,7 +100,8 @@ class EngineRows(TableToCheck):
             )
 
     def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
-        engine, type_name = self.engine, self.types[column_obligation.column]
+        engine = self.engine
+        type_name = self.types[column_obligation.column]
         if column_obligation.code == FIXED and not column_obligation.option:
             return not self.list_non_empty_columns([column_obligation.column])
         if column_obligation.code == PSEUDONYM and engine.get_type_family(type_name) == "text":
@@ -170,10 +173,8 @@ def measure_rows(
         children: The separate tables in which the loading tool dlt stores this table's nested lists. The digest covers
             them too.
     """
-    media_type, types = (
-        build_engine_media_type(engine.dialect, is_applied=is_applied),
-        engine.get_column_types(rows),
-    )
+    media_type = build_engine_media_type(engine.dialect, is_applied=is_applied)
+    types = engine.get_column_types(rows)
     if not (should_hash and engine.can_restrict):
         return replace(UNBOUND, media_type=media_type, rows=engine.count_rows(rows), columns=tuple(types))
     tables = {"": (rows, types)} | {

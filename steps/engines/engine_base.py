@@ -407,7 +407,8 @@ class Engine(ABC):
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """Replace a table's rows that match `where`, or all rows if `where` is empty, with the rows of `staged`."""
-        table, column_list = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
+        table = self.quote_table_name(name)
+        column_list = ", ".join(map(self.quote_identifier, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
         self.run(f"insert into {table} ({column_list}) select {column_list} from {staged}")
 

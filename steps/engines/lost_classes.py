@@ -125,7 +125,8 @@ def propagate_withheld_classes(
             It can't be withheld if the permit doesn't withhold that class, or if the step declared the column as part
             of its output.
     """
-    withheld, newly_withheld = split_column_keys(permitted.withheld_keys), set[str]()
+    withheld = split_column_keys(permitted.withheld_keys)
+    newly_withheld = set[str]()
     classes = [
         (entry.column_class, split_column_keys(entry.read), split_column_keys(entry.made))
         for entry in permitted.classed

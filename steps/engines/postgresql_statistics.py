@@ -56,7 +56,8 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
     Args:
         rows: A table or query with the same columns as the table. It is used to look up the column names and types.
     """
-    engine, allowed = rows.engine, rows.get_allowed_columns(permitted)
+    engine = rows.engine
+    allowed = rows.get_allowed_columns(permitted)
     nested = find_unrestrictable_columns(
         (name for name in allowed if engine.get_type_family(rows.types[name]) == "nested"), permitted
     )

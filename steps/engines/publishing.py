@@ -93,7 +93,8 @@ def publish_query(
             permit, the table, or the partitions.
         `EngineFailedError`: if the engine fails.
     """
-    engine, permit = target.engine, permitted or _UNRESTRICTED_PERMIT
+    engine = target.engine
+    permit = permitted or _UNRESTRICTED_PERMIT
     rows = to_read_only_subquery(engine, query.sql)
     failure_message = (
         f"A database error occurred, so {target} is unchanged (unless the connection was lost during the"
@@ -239,10 +240,8 @@ def _require_compatible_schema(
 ) -> None:
     """Check that the existing table can store the permitted rows unchanged. Withheld columns are stored as null."""
     engine = target.engine
-    old, new = (
-        engine.get_column_types(target.sql),
-        engine.get_column_types(f"({restricted_query.build_select()})"),
-    )
+    old = engine.get_column_types(target.sql)
+    new = engine.get_column_types(f"({restricted_query.build_select()})")
     sources = dict(
         zip(old, match_known_names(list(old), restricted_query.names, engine.fold_case), strict=True)
     )
@@ -310,7 +309,8 @@ def _stage_permitted_rows(
     If the target table exists, the expression has that table's columns. The rows go through a temporary table if they
     must be checked before they are inserted, or if the engine requires it.
     """
-    engine, query = target.engine, restricted_query.build_select()
+    engine = target.engine
+    query = restricted_query.build_select()
     if name is not None:
         old = engine.get_column_types(target.sql)
         sources = match_known_names(list(old), restricted_query.names, engine.fold_case)
@@ -338,10 +338,10 @@ def _build_replacement_condition(
         `UnwritableError`: if a new row is outside the given partitions, or the permit withholds or masks a partition
             column.
     """
-    engine, partition_columns = (
-        target.engine,
-        {fold_case(name) for partition_filter in partitions.values() for name in partition_filter},
-    )
+    engine = target.engine
+    partition_columns = {
+        fold_case(name) for partition_filter in partitions.values() for name in partition_filter
+    }
     if not partition_columns:
         return ""
     names = list(engine.get_column_types(staged))

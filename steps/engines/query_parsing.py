@@ -45,7 +45,8 @@ def to_read_only_subquery(engine: Engine, sql: str) -> str:
         raise _build_invalid_query_error(
             "contains an unterminated string, quoted identifier, or comment"
         ) from None
-    kinds, depth = [token.token_type.name for token in tokens], 0
+    kinds = [token.token_type.name for token in tokens]
+    depth = 0
     while kinds[-1:] == ["SEMICOLON"]:
         sql = sql[: tokens[len(kinds) - 1].start]
         kinds.pop()
@@ -96,7 +97,8 @@ def _is_cte(engine: Engine, table: Any) -> bool:
 
     Inside a non-recursive CTE's own definition, its name still refers to the real table.
     """
-    inner, visible = table, list[Any]()
+    inner = table
+    visible = list[Any]()
     while (outer := inner.parent) is not None:
         if outer.key == "with":
             visible += outer.expressions if outer.recursive else outer.expressions[: inner.index]

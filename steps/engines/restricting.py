@@ -117,7 +117,8 @@ def restrict_query(
         `UnwritableError`: under the same conditions as `list_withheld_columns`, or if an obligation can't be met.
     """
     types = engine.get_column_types(rows)
-    names, (withheld, changes, groups) = list(types), plan_restriction(engine, types, permitted)
+    names = list(types)
+    withheld, changes, groups = plan_restriction(engine, types, permitted)
     conditions = [change for change in changes if change.code in ROW_FILTERS]
     enum_columns = engine.get_enum_replacement_types(rows) if withheld or permitted.obligations else {}
     pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
@@ -143,7 +144,8 @@ def restrict_query(
         rows = f"({query})" if is_staged else engine.create_temp_table(query)
     original_row_count = engine.count_rows(rows) if groups or conditions else None
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
-    input_rows, rows = rows, _filter_and_mask_rows(engine, rows, types, changes, values, groups)
+    input_rows = rows
+    rows = _filter_and_mask_rows(engine, rows, types, changes, values, groups)
     if is_staged:
         input_rows = rows = engine.create_temp_table(f"select * from {rows} comity_rows")
     if pseudonyms:
@@ -164,7 +166,8 @@ def plan_restriction(
     engine: Engine, types: Mapping[str, str], permitted: PermittedOutput
 ) -> tuple[list[str], list[ColumnObligation], list[CountObligation]]:
     """Return the columns that a permit removes from a query, its row filters and masks, and its minimum counts."""
-    names, groups = list(types), resolve_count_obligations(list(types), permitted)
+    names = list(types)
+    groups = resolve_count_obligations(list(types), permitted)
     withheld = list_withheld_columns(engine, types, permitted)
     require_count_columns(names, groups)
     needed = set(names).difference(withheld).union(*(group.group_columns for group in groups))
@@ -397,7 +400,8 @@ def filter_by_count_obligations(
         `UnwritableError`: if the rows lack a required column.
     """
     require_count_columns(types, obligations)
-    names, keep_flag = ", ".join(map(engine.quote_identifier, types)), "comity_stays"
+    names = ", ".join(map(engine.quote_identifier, types))
+    keep_flag = "comity_stays"
     while keep_flag in map(fold_case, types):
         keep_flag += "_"
     persons = map_person_id_columns(obligations)
@@ -454,9 +458,11 @@ def build_count_test_sql(
         most = engine.cast("'Infinity'", "fraction")
         test = f"{engine.cast(number, 'fraction')} between {obligation.minimum} and {most}"
     else:
-        keys, tests = list[str](), list[str]()
+        keys = list[str]()
+        tests = list[str]()
         for name in obligation.group_columns:
-            column, kind = qualify_column(engine, name), engine.get_type_family(types[name])
+            column = qualify_column(engine, name)
+            kind = engine.get_type_family(types[name])
             text = engine.cast(column, "text")
             if kind == "fraction" and engine.dialect == "bigquery":
                 # BigQuery can't partition by a float. Adding zero turns -0 into 0.
@@ -473,10 +479,8 @@ def build_count_test_sql(
         if obligation.person_column:
             # Few engines can count distinct values in a window. A value's ascending and descending ranks add up to that
             # count plus one.
-            person, over = (
-                qualify_column(engine, persons[obligation.person_column]),
-                f"over (partition by {group}",
-            )
+            person = qualify_column(engine, persons[obligation.person_column])
+            over = f"over (partition by {group}"
             ranks = (
                 f"dense_rank() {over} order by {person} {direction})"
                 for direction in ("asc nulls first", "desc nulls last")

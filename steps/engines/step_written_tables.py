@@ -122,7 +122,8 @@ def inspect_table_before_step(
         `UnwritableError`: if the table contains more than the permit allows.
         `EngineFailedError`: if the engine fails.
     """
-    engine, written = target.engine, [*partitions.values(), *extra_partitions]
+    engine = target.engine
+    written = [*partitions.values(), *extra_partitions]
     with _open_inspection_transaction(target, permitted):
         if (name := engine.find_table(target.name)) is None:
             return TableStateBeforeStep(has_rows=False, written=written, other_rows=0, other_rows_comply=True)
@@ -191,11 +192,9 @@ def inspect_table_after_step(
         versions: dict[str, MeasuredVersion] = {}
         obstacle = _find_hidden_rows_reason(engine, name)
         for partition, partition_filter in partitions.items():
-            rows, is_own, content = (
-                target.build_partition_subquery(partition_filter),
-                bool(partition_filter) or not partition,
-                contents[partition],
-            )
+            rows = target.build_partition_subquery(partition_filter)
+            is_own = bool(partition_filter) or not partition
+            content = contents[partition]
             # Only dlt's load IDs can prove that all of the old rows are gone.
             keeps_rows = before.has_rows and (
                 not before.last_load_id or _query_dlt_load_id(engine, rows, "min") <= before.last_load_id
@@ -284,7 +283,8 @@ def _reject_writes_outside_partitions(
       obligations.
     - The rest of the table violates the permit's obligations, although it complied before the step ran.
     """
-    engine, written = target.engine, before.written or list(partitions.values())
+    engine = target.engine
+    written = before.written or list(partitions.values())
     if not all(written):
         return
     outside = target.build_other_rows_subquery(written, target.sql)
@@ -352,7 +352,8 @@ def _iter_table_and_children(
     `issues__labels`, a child of `issues`, the path is `labels`. For the main table, the path is empty.
     """
     yield "", name
-    prefix, children = name[-1] + NESTED_SEPARATOR, find_child_tables(engine, name)
+    prefix = name[-1] + NESTED_SEPARATOR
+    children = find_child_tables(engine, name)
     prefixed_tables = sorted(table for table in engine.list_sibling_tables(name) if table.startswith(prefix))
     assets = (
         other
@@ -384,11 +385,10 @@ def _check_table_and_children(
         The checked tables, and the columns to list in the materialization record. With `only_non_empty`, columns that
             contain only nulls aren't listed.
     """
-    engine, columns = target.engine, list[str]()
-    children, tables = (
-        find_child_tables(engine, name),
-        list(_iter_table_and_children(engine, name, other_tables)),
-    )
+    engine = target.engine
+    columns = list[str]()
+    children = find_child_tables(engine, name)
+    tables = list(_iter_table_and_children(engine, name, other_tables))
     if (
         has_output_constraints(permitted)
         and len(name) > 1
@@ -450,9 +450,11 @@ def _require_visible_rows(engine: Engine, name: TableName) -> None:
     """Raise `UnwritableError` if the database's own policies may hide some of a table's rows or values from a check."""
     if _find_hidden_rows_reason(engine, name) != "row-level":
         return
-    cause, fix = "Row-level security", "Use a connection that can see all rows."
+    cause = "Row-level security"
+    fix = "Use a connection that can see all rows."
     if engine.dialect == "snowflake":
-        cause, fix = "A Snowflake policy", "Move the policy to a view of the table."
+        cause = "A Snowflake policy"
+        fix = "Move the policy to a view of the table."
     problem = f"{cause} may prevent Comity from checking some rows of {engine.quote_table_name(name)}."
     raise build_unwritable_error(NOT_ENFORCEABLE, f"{problem} {fix}")
 
@@ -483,7 +485,8 @@ class _WrittenRows(EngineRows):
             origin,
             f"Table {engine.quote_table_name(table)}",
         )
-        self.table, self.path = table, path
+        self.table = table
+        self.path = path
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         return (
@@ -498,7 +501,8 @@ class _WrittenRows(EngineRows):
 
 def _format_column_cleanup_advice(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> str:
     """Return a message that lists every column that must be cleared, and the SQL statements that clear them."""
-    locations, statements = list[str](), list[str]()
+    locations = list[str]()
+    statements = list[str]()
     for rows in stored:
         if columns := rows.list_columns_to_clear(permitted):
             locations.append(f"{', '.join(map(repr, columns[:ERROR_COLUMNS_MAX]))} in {rows.source}")

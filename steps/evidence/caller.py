@@ -54,8 +54,10 @@ def measure_caller(
         `ConfigError`: if `measure_code` fails, or if the process is running an older version of a file than the one on
             disk.
     """
-    file, executed_cells = caller_globals.get("__file__"), caller_globals.get(NOTEBOOK_CELLS)
-    main, cells = Path(file) if isinstance(file, str) else None, None
+    file = caller_globals.get("__file__")
+    executed_cells = caller_globals.get(NOTEBOOK_CELLS)
+    main = Path(file) if isinstance(file, str) else None
+    cells = None
     if main is None and isinstance(executed_cells, list):
         cells = list(map(str, cast("list[object]", executed_cells)))
     elif main is None and root is None:
@@ -155,11 +157,13 @@ def attach_step_source(
 
     Nothing is added if the code has no file, can't be read, or may have been edited since this process loaded it.
     """
-    files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in request.outputs}
+    files = list_calling_files(caller, past_libraries=True)
+    outputs = {out.asset for out in request.outputs}
     with contextlib.suppress(ConfigError, OSError):
         entry = next((f for f in files if f and outputs.issubset(scan_file(str(f)).strings)), files[-1])
         if entry is not None:
-            code, inner_files = ProjectCode(entry), map(str, files[: files.index(entry)])
+            code = ProjectCode(entry)
+            inner_files = map(str, files[: files.index(entry)])
             source_files = code.collect_dependencies(
                 [code.entry, *(file for file in inner_files if not is_installed(file))]
             )
@@ -200,7 +204,9 @@ def _get_interpreter_start_ns() -> int:
     with contextlib.suppress(OSError):
         while True:
             fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
-            process, flags, ticks = fields[1].decode(), int(fields[6]), int(fields[19])
+            process = fields[1].decode()
+            flags = int(fields[6])
+            ticks = int(fields[19])
             if not flags & _FORKED_WITHOUT_EXEC:
                 boot_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
                 return boot_ns + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
@@ -254,7 +260,8 @@ def _require_modules_unchanged(code: CodeMeasurement) -> None:
             file
         ).startswith(root_prefix):
             continue
-        spec, digest = module_globals.get("__spec__"), try_hash_file(file)
+        spec = module_globals.get("__spec__")
+        digest = try_hash_file(file)
         spec_before, digest_before = _first_seen.get(file, (spec, digest))
         if spec is spec_before and digest != digest_before:
             raise _build_stale_code_error(file)

@@ -119,7 +119,8 @@ def _collect_code_files(
     for path in in_use:
         name, _, rest = path.partition(os.sep)
         in_use_by_folder.setdefault(name, []).append(rest)
-    folders_read, without_code = 1, 0
+    folders_read = 1
+    without_code = 0
     for name in folders:
         if without_code >= FOLDERS_WITHOUT_CODE_MAX and name not in in_use_by_folder:
             continue

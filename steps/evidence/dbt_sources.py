@@ -80,11 +80,13 @@ class DbtSources:
     """
 
     def __init__(self, root: Path) -> None:
-        self.root, self.file_locations = root, dict[str, Path]()
+        self.root = root
+        self.file_locations = dict[str, Path]()
         """The project directory, and the location of each configuration or local package file, keyed by its listed
         path.
         """
-        self._shared, self._resources = _DbtResource(), defaultdict[str, _DbtResource](_DbtResource)
+        self._shared = _DbtResource()
+        self._resources = defaultdict[str, _DbtResource](_DbtResource)
         self._allows_jinja_files = False
         try:
             with pause_gc():
@@ -130,7 +132,8 @@ class DbtSources:
         file_lists = self.get_file_lists(
             node["name"] if node["package_name"] == self.name else PACKAGE_MODELS
         )
-        pending, seen = [node], {model}
+        pending = [node]
+        seen = {model}
         while pending:
             node = pending.pop()
             path = node["original_file_path"].replace("\\", "/")
@@ -150,11 +153,9 @@ class DbtSources:
         self, start: _DbtResource, referenced_names: set[str] | None
     ) -> dict[str, str]:
         """Return the file digests of a dbt resource and of the ephemeral models and sources that it depends on."""
-        files, pending, seen = (
-            dict(start.files),
-            self._find_referenced_names(start) if referenced_names is None else referenced_names,
-            set[str](),
-        )
+        files = dict(start.files)
+        pending = self._find_referenced_names(start) if referenced_names is None else referenced_names
+        seen = set[str]()
         while pending:
             seen.add(name := pending.pop())
             for resource in self._inlined.get(name, ()):
@@ -190,7 +191,8 @@ class DbtSources:
             snapshots = re.findall(r"\{%-?\s*snapshot\s+(\w+)", text) if kind == "snapshot" else []
             for name in snapshots or [names.get(folders[-1], folders[-1])]:
                 resource = self._shared if kind in ("macro", "function") else self._resources[name]
-                resource.files[path], resource.entry = hash_text(data), path
+                resource.files[path] = hash_text(data)
+                resource.entry = path
                 resource.text += f"\n{text}"
                 inherited.append(
                     (resource, _collect_settings(project.get(f"{kind}s"), [project["name"], *folders]))

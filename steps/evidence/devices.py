@@ -196,7 +196,9 @@ class ProgramDevice:
             ) from error
 
     def _run_program(self, nonce: bytes) -> bytes:
-        deadline, output, argv = time.monotonic() + PROGRAM_TIMEOUT_S, b"", [self.program, nonce.hex()]
+        deadline = time.monotonic() + PROGRAM_TIMEOUT_S
+        output = b""
+        argv = [self.program, nonce.hex()]
         child = subprocess.Popen(argv, stdin=DEVNULL, stdout=PIPE, process_group=0)  # noqa: S603
         with child:
             try:

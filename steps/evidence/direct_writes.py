@@ -57,7 +57,8 @@ def find_direct_writes_in_block(frame: FrameType) -> list[DirectWrite]:
     """Return the calls that write data in the `with` block that a frame is entering, and in the code that it uses."""
     scanner = _WriteScanner(_get_top_level_package(frame.f_globals))
     with suppress(Exception):
-        path, line = frame.f_code.co_filename, frame.f_lineno
+        path = frame.f_code.co_filename
+        line = frame.f_lineno
         for node in _find_enclosing_nodes(path, line, frame.f_globals):
             if not isinstance(node, ast.With | ast.AsyncWith):
                 continue
@@ -104,7 +105,8 @@ class _WriteScanner:
         return bool(project_functions)
 
     def _is_project_function(self, function: FunctionType) -> bool:
-        package, path = _get_top_level_package(function.__globals__), function.__code__.co_filename
+        package = _get_top_level_package(function.__globals__)
+        path = function.__code__.co_filename
         if package == "comity":
             return False
         if is_installed(path):
@@ -112,7 +114,8 @@ class _WriteScanner:
         return not path.startswith(_STANDARD_LIBRARY)
 
     def _scan_function(self, function: FunctionType, owner: object) -> None:
-        code, namespace = function.__code__, dict(function.__globals__)
+        code = function.__code__
+        namespace = dict(function.__globals__)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):
                 namespace[name] = cell.cell_contents

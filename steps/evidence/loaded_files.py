@@ -59,7 +59,8 @@ class LoadedFileMonitor:
         self._since_ns = (
             get_process_distributions().parent_measured_at_ns or time.time_ns() - FILE_CLOCK_LAG_NS
         )
-        self._checked_at, self._changed_file = -CHECK_INTERVAL_S, ""
+        self._checked_at = -CHECK_INTERVAL_S
+        self._changed_file = ""
         _, other_files = _split_installed_files(get_loaded_module_files())
         self._digests = {path: digest for path in other_files if (digest := try_hash_file(path))}
 
@@ -108,7 +109,8 @@ def require_code_unchanged(code: CodeMeasurement, monitor: LoadedFileMonitor | N
 @functools.lru_cache(maxsize=1)
 def _split_installed_files(paths: frozenset[str]) -> tuple[list[str], list[str]]:
     """Split paths into installed package files and all other files, leaving out the standard library."""
-    installed, library = list(filter(is_installed, paths)), f"{sysconfig.get_path('stdlib')}{os.sep}"
+    installed = list(filter(is_installed, paths))
+    library = f"{sysconfig.get_path('stdlib')}{os.sep}"
     return installed, [path for path in paths.difference(installed) if not path.startswith(library)]
 
 
@@ -136,7 +138,8 @@ def add_project_modules(
     Raises:
         `ConfigError`: if a file can't be read, or there are too many files.
     """
-    files, files_under_root = set[str](), code.get_runnable_paths()
+    files = set[str]()
+    files_under_root = code.get_runnable_paths()
     try:
         new_files = (
             files_under_root
@@ -165,7 +168,8 @@ def _iter_imported_files(scanned_file: ScannedFile, file: Path) -> Iterator[str]
     If the source imports dynamically or changes `sys.path`, its string literals are also tried as modules or paths.
     """
     names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in scanned_file.imports}
-    has_dynamic_imports, candidate_paths = "*.py" in scanned_file.paths, list[str]()
+    has_dynamic_imports = "*.py" in scanned_file.paths
+    candidate_paths = list[str]()
     if has_dynamic_imports or "sys.path" in scanned_file.code:
         bases = list(map(str, file.parents[:2]))
         candidate_paths = [os.path.join(base, path) for base in bases for path in sorted(scanned_file.paths)]  # noqa: PTH118
@@ -177,7 +181,8 @@ def _iter_imported_files(scanned_file: ScannedFile, file: Path) -> Iterator[str]
         )
     added_folders = list(filter(os.path.isdir, candidate_paths)) if "sys.path" in scanned_file.code else []
     for name in names:
-        parts, dots = name.strip(".").split("."), len(name) - len(name.lstrip("."))
+        parts = name.strip(".").split(".")
+        dots = len(name) - len(name.lstrip("."))
         if dots:
             yield from _iter_module_path_files([os.path.normpath(str(file) + "/.." * dots)], parts)
         elif parts[0] not in ("comity", "__main__"):

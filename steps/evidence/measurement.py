@@ -141,7 +141,8 @@ class CodeMeasurement:
         Raises:
             `ConfigError`: if a file can't be read, or there are too many files or bytes.
         """
-        tokens, loaded = set(self._tokens), _find_loaded_files(self.root, None)
+        tokens = set(self._tokens)
+        loaded = _find_loaded_files(self.root, None)
         current_digests = _hash_mentioned_files(
             self.root,
             find_code_files(self.root, loaded.union(self._unloaded_digests)),
@@ -280,7 +281,8 @@ def hash_code_files(
             includes `advice`.
     """
     entries: dict[str, bytes] = {}
-    size, prefix = 0, f"{root}{os.sep}"
+    size = 0
+    prefix = f"{root}{os.sep}"
     try:
         for path in paths:
             # `relpath` takes longer than hashing a small file, so avoid it for paths that are plainly inside `root`.
@@ -406,7 +408,8 @@ def export_distributions_to_env() -> None:
     Child processes read it with `inherit_distributions_from_env`. Do nothing if this process has already measured them.
     """
     if not get_process_distributions.cache_info().currsize:
-        at_ns, records = time.time_ns() - FILE_CLOCK_LAG_NS, _hash_record_timestamps()
+        at_ns = time.time_ns() - FILE_CLOCK_LAG_NS
+        records = _hash_record_timestamps()
         measurement = get_process_distributions()
         os.environ[MEASUREMENT_VARIABLE] = f"{records} {at_ns} {measurement.digest} {measurement.count}"
 
@@ -509,7 +512,8 @@ def _hash_rows(domain: str, name: str, entries: list[list[str | bytes]]) -> str:
 def get_loaded_module_files() -> frozenset[str]:
     """Return the file paths of the modules that this process has loaded, except `__main__`."""
     global _last_modules  # noqa: PLW0603  # each step calls this four times, on thousands of modules
-    (cached_modules, files), current_modules = _last_modules, list[object](sys.modules.values())
+    cached_modules, files = _last_modules
+    current_modules = list[object](sys.modules.values())
     if len(current_modules) != len(cached_modules) or not all(
         map(operator.is_, current_modules, cached_modules)
     ):
@@ -621,7 +625,8 @@ def _hash_record_file(record: Path, info_name: str, install_dir: _InstallDirecto
     - Bytecode, for which `RECORD` has no digest.
     - Files in the `.dist-info` directory, except for the package's own metadata and entry points.
     """
-    size, written_ns = record.stat().st_size, record.stat().st_mtime_ns
+    size = record.stat().st_size
+    written_ns = record.stat().st_mtime_ns
     if size > RECORD_BYTES_MAX:
         raise ConfigError(f"{record} is {size} bytes, which exceeds the limit of {RECORD_BYTES_MAX} bytes.")
     metadata = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)

@@ -165,7 +165,8 @@ def iter_wrapped_functions(value: Any, owner: object) -> Iterator[tuple[Function
         elif kind is MethodType:
             value, owner = value.__func__, value.__self__
         elif kind is staticmethod:
-            value, owner = value.__func__, None
+            value = value.__func__
+            owner = None
         elif kind is classmethod:
             value = value.__func__
         elif kind is partial:

@@ -103,10 +103,8 @@ def scan_file(path: str) -> ScannedFile:
     if Path(path).stat().st_size > FILE_BYTES_MAX:
         raise OSError(f"{path} exceeds {FILE_BYTES_MAX:,} bytes")
     data = Path(path).read_bytes().replace(b"\r\n", b"\n")
-    scanned_file, content = (
-        ScannedFile(sha256(data).hex()),
-        data.decode("utf-8-sig", "replace").replace("\r", "\n"),
-    )
+    scanned_file = ScannedFile(sha256(data).hex())
+    content = data.decode("utf-8-sig", "replace").replace("\r", "\n")
     if not path.endswith(".py"):
         scanned_file.paths.update(_FILE_PATH.findall(content))
         scanned_file.executed_modules = _find_executed_modules(content)
@@ -215,7 +213,8 @@ def _scan_statements(scanned_file: ScannedFile) -> None:
         if binding[1] and not decorators and "sset" not in statement:
             scanned_file.other_names[binding[1]] = ""
             continue
-        name, callee = binding[1] or binding[2], binding[3] or ""
+        name = binding[1] or binding[2]
+        callee = binding[3] or ""
         value = "" if binding[1] else statement[binding.start(3) :]
         scanned_file.has_side_effects |= bool(value and (_MONKEYPATCH.search(value) or ";" in value))
         unknown_decorators = [

@@ -54,7 +54,9 @@ class AssetSource:
 
 def build_source_manifest(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourceManifest:
     """Build the `SourceManifest` that maps each asset to its source file lists, storing identical lists once."""
-    spec, by_content, by_id = SourceManifest(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
+    spec = SourceManifest()
+    by_content = dict[frozenset[tuple[str, str]], int]()
+    by_id = dict[int, int]()
     for asset, file_lists in sources.items():
         for file_list in file_lists:
             if id(file_list) not in by_id:
@@ -89,14 +91,16 @@ class ProjectCode:
     def __init__(self, entry: Path) -> None:
         folder = entry.parent.resolve()
         top = find_code_root(folder / "(entry)")
-        self.entry, self._is_package = f"{folder}/{entry.name}", (top / "__init__.py").is_file()
+        self.entry = f"{folder}/{entry.name}"
+        self._is_package = (top / "__init__.py").is_file()
         self.root = str(top.parent if self._is_package else top)
         self._is_standalone_package = self._is_package and (is_installed(str(top)) or self.root == "/")
         self._project_dir = (
             str(top) if self._is_standalone_package else self.root.removesuffix("/src") or self.root
         )
         self._scanned_files: dict[str, ScannedFile] = {}
-        self._list_folder, self._list_code_files = cache(_list_folder), cache(_list_code_files)
+        self._list_folder = cache(_list_folder)
+        self._list_code_files = cache(_list_code_files)
         self.get_imports, self._get_referenced_files = (
             cache(self._resolve_imports),
             cache(self._find_referenced_files),
@@ -162,7 +166,8 @@ class ProjectCode:
         Dagster definitions are assets, jobs, checks, sensors, and schedules. An import of a whole module counts as
         helper code if the files in `importing_files` use anything from the module other than those definitions.
         """
-        (target, name, alias), defined = edge, self._find_definition_names(edge[0])
+        target, name, alias = edge
+        defined = self._find_definition_names(edge[0])
         if not defined or name not in ("", "*"):
             return name not in defined or f"{alias}(" in self.get_scanned_file(path).code
         codes = [self.get_scanned_file(importing_file).code for importing_file in importing_files]
@@ -287,7 +292,8 @@ class ProjectCode:
 
         Edits to modules that were already loaded are ignored, because the process won't read them again.
         """
-        list_folder, list_code_files = cache(_list_folder), cache(_list_code_files)
+        list_folder = cache(_list_folder)
+        list_code_files = cache(_list_code_files)
         changed_files = {
             file
             for path in files
@@ -304,7 +310,8 @@ class ProjectCode:
     def _compute_transitive_closure(
         self, roots: Iterable[str], follow: Callable[[str], Iterable[str]]
     ) -> set[str]:
-        files, new_files = set[str](), set(roots)
+        files = set[str]()
+        new_files = set(roots)
         while new_files:
             files |= new_files
             new_files = {file for path in new_files for file in follow(path)} - files
@@ -330,7 +337,8 @@ class ProjectCode:
 
     def _find_files_loaded_by(self, path: str) -> set[str]:
         """Return the files that loading `path` may also load, including those that Dagster discovers in packages."""
-        scanned_file, folder = self.get_scanned_file(path), os.path.dirname(path)
+        scanned_file = self.get_scanned_file(path)
+        folder = os.path.dirname(path)
         files = self._add_package_inits({path}).union(edge[0] for edge in self.get_imports(path))
         if "*.py" in scanned_file.paths or "sys.path" in scanned_file.code:
             files.update(file for file in self._get_referenced_files(path) if file.endswith(".py"))
@@ -361,11 +369,9 @@ class ProjectCode:
 
         The imported name is empty if the whole module is imported.
         """
-        scanned_file, folder, edges = (
-            self.get_scanned_file(path),
-            os.path.dirname(path),
-            list[tuple[str, str, str]](),
-        )
+        scanned_file = self.get_scanned_file(path)
+        folder = os.path.dirname(path)
+        edges = list[tuple[str, str, str]]()
         classes = (
             [string.rpartition(".")[::2] for string in scanned_file.strings]
             if path.endswith("/defs.yaml")
@@ -423,15 +429,11 @@ class ProjectCode:
         list_code_files: Callable[[str], list[str]] | None = None,
     ) -> set[str]:
         """Return the code files that a file's string literals refer to by file name, directory, or extension."""
-        scanned_file, list_folder, list_code_files = (
-            self.get_scanned_file(path),
-            list_folder or self._list_folder,
-            list_code_files or self._list_code_files,
-        )
-        bases, project_parent = (
-            list(self._iter_folder_and_parents(os.path.dirname(path))),
-            os.path.dirname(self._project_dir),
-        )
+        scanned_file = self.get_scanned_file(path)
+        list_folder = list_folder or self._list_folder
+        list_code_files = list_code_files or self._list_code_files
+        bases = list(self._iter_folder_and_parents(os.path.dirname(path)))
+        project_parent = os.path.dirname(self._project_dir)
         uses_parent_paths = "parent" in scanned_file.code or "dirname" in scanned_file.code
         extra_bases = (
             [project_parent]
@@ -441,20 +443,16 @@ class ProjectCode:
             else []
         )
         modules = (self._find_module(bases[0], name) for name in scanned_file.executed_modules)
-        exact_matches, loose_matches = (
-            {self._find_module_file(module) for module in modules if module} - {""},
-            set[str](),
-        )
+        exact_matches = {self._find_module_file(module) for module in modules if module} - {""}
+        loose_matches = set[str]()
         nearby_names = {
             name for base in bases + extra_bases for name in scanned_file.paths & list_folder(base)
         }
         for reference in nearby_names.union(
             string for string in scanned_file.paths if "." in string or "/" in string
         ):
-            is_file, literal_prefix = (
-                reference.endswith(CODE_SUFFIXES),
-                re.sub(r"[^/]*[{}*%?\]].*", "", reference).lstrip("/"),
-            )
+            is_file = reference.endswith(CODE_SUFFIXES)
+            literal_prefix = re.sub(r"[^/]*[{}*%?\]].*", "", reference).lstrip("/")
             locations = [
                 os.path.normpath(f"{base}/{literal_prefix}")
                 for base in (

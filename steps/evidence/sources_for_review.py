@@ -76,7 +76,8 @@ def find_asset_sources(
         candidates = [producer for producer in producers if not hinted_files or hinted_files & producer.files]
     except OSError as exc:
         raise ConfigError(f"Cannot read the code in {checkout}: {exc}") from exc
-    sources, errors = dict[bytes, CheckoutSource](), list[str]()
+    sources = dict[bytes, CheckoutSource]()
+    errors = list[str]()
     dbt_models = list(_iter_dbt_models(checkout.resolve(), producers, errors))
     hinted_paths = {os.path.relpath(file, checkout.resolve()) for file in hinted_files}
     for pattern in patterns:

@@ -39,7 +39,8 @@ def is_module_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) 
     file = str(module_globals["__file__"])
     try:
         source = Path(file).read_bytes()
-        tree, module = ast.parse(source), compile(source, file, "exec", dont_inherit=True)
+        tree = ast.parse(source)
+        module = compile(source, file, "exec", dont_inherit=True)
     except (OSError, SyntaxError, ValueError):
         return True
     return any(if_in_doubt or is_certain for is_certain in _iter_differences(module_globals, tree, module))
@@ -76,7 +77,8 @@ def _collect_loaded_code(module_globals: Mapping[str, object]) -> set[CodeType]:
     """Return the code objects of a module's running frames, functions, and methods."""
     frames = [frame for frame, _ in traceback.walk_stack(currentframe())]
     loaded = {frame.f_code for frame in frames if frame.f_globals is module_globals}
-    values, visited = list(module_globals.values()), set[int]()
+    values = list(module_globals.values())
+    visited = set[int]()
     for value in values:
         if id(value) in visited:
             continue

@@ -34,7 +34,9 @@ WRAPPED_BYTES_MAX: Final = 512
 QUOTES_MAX: Final = 5
 
 # Handles and response codes, from part 2 of the TPM 2.0 Library.
-NULL, PASSWORD, ENDORSEMENT = 0x40000007, 0x40000009, 0x4000000B
+NULL = 0x40000007
+PASSWORD = 0x40000009
+ENDORSEMENT = 0x4000000B
 BUSY_CODES: Final = (0x908, 0x90A, 0x922)
 NO_SUCH_HANDLE: Final = 0x18B
 OUT_OF_MEMORY_CODES: Final = {0x902: 0x80000000, 0x903: 0x02000000}
@@ -53,7 +55,9 @@ _LOW_RANGE_TEMPLATE: Final = (
 _HIGH_RANGE_TEMPLATE: Final = (
     "000b 000300f2 0020 ca3d0a99a2b93906f7a3342414efcfb3a385d44cd1fd459089d19b5071c0b7a0 0006 0080 0043 0010"
 )
-LOW_RSA, LOW_ECC, HIGH_RANGE_START = 0x1C00002, 0x1C0000A, 0x1C00012
+LOW_RSA = 0x1C00002
+LOW_ECC = 0x1C0000A
+HIGH_RANGE_START = 0x1C00012
 CHAIN_INDEXES: Final = range(0x1C00100, 0x1C00108)
 """The NV indexes in which Intel TPMs store concatenated CA certificates that aren't available anywhere else."""
 ENDORSEMENT_KEYS: Final = {
@@ -111,7 +115,8 @@ class TpmConnection:
     """An open connection to a TPM. Its keys and sessions are flushed when `exit_stack` closes."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
-        self.path, self.descriptor = path, descriptor
+        self.path = path
+        self.descriptor = descriptor
         self.exit_stack = ExitStack()
         self.handles: set[int] = set()
         self.is_awaiting_response = False
@@ -121,7 +126,8 @@ class TpmConnection:
             raise OSError(errno.EIO, "an earlier command is still waiting for a response")
         self.is_awaiting_response = True
         os.write(self.descriptor, request)
-        response, malformed = b"", OSError(errno.EPROTO, "the response is not a valid TPM 2.0 response")
+        response = b""
+        malformed = OSError(errno.EPROTO, "the response is not a valid TPM 2.0 response")
         while len(response) < (size := max(10, int.from_bytes(response[2:6]))):
             if size > MESSAGE_BYTES_MAX:
                 raise malformed

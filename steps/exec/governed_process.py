@@ -150,7 +150,8 @@ def validate_plan_assets(plan: ProcessPlan, document: TomlDocument) -> None:
         for name, entry in files.items():
             if problem := explain_invalid_asset_name(entry.asset, governed):
                 raise document.build_error((kind, name, "asset"), problem)
-            file, is_input = plan.resolve_path(entry.file), kind == "inputs"
+            file = plan.resolve_path(entry.file)
+            is_input = kind == "inputs"
             if problem := explain_file_asset_mismatch(
                 entry.asset, entry.partition, file, governed, is_input=is_input
             ):
@@ -258,7 +259,8 @@ class _ProcessRunner:
             `StepError`, `UnwritableError`: if the command can't be started. Also if an output turns out to copy a
                 protected input column and is rejected for it, in which case no output is committed.
         """
-        plan, permitted = self.plan, self._get_permitted_outputs(lifecycle)
+        plan = self.plan
+        permitted = self._get_permitted_outputs(lifecycle)
         lifecycle.sealable_assets.update(output.asset for output in permitted.values())
         first_output_path = plan.resolve_path(next(iter(plan.outputs.values())).file)
         with contextlib.ExitStack() as folders:
@@ -568,7 +570,8 @@ class _WrittenOutput(StagedOutput):
     checks_whole_table = True
 
     def __init__(self, lifecycle: StepLifecycle, output: _CommandOutput) -> None:
-        planned, self._output = output.planned, output
+        planned = output.planned
+        self._output = output
         slot = AssetPartition.from_name(planned.asset, planned.partition)
         super().__init__(lifecycle, output.store, {slot: planned.to_written_file(output.work_path)})
 
@@ -600,7 +603,8 @@ def _describe_changes(
     restricted: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput
 ) -> list[str]:
     """Describe each change that Comity made to a table, with the reason. No message contains data values."""
-    asset, unlisted = planned.asset, find_undecided_columns(restricted.columns_withheld, permitted)
+    asset = planned.asset
+    unlisted = find_undecided_columns(restricted.columns_withheld, permitted)
     dropped = [name for name in restricted.columns_withheld if name not in unlisted]
     undeclared = [name for name in dropped if planned.columns is not None and name not in planned.columns]
     disallowed = [name for name in dropped if name not in undeclared]

@@ -65,7 +65,8 @@ class DeltaSnapshot(LakeSnapshot):
         self._logical_names = _map_physical_to_logical_names(table.schema().to_json())
         self._partitions: dict[str, dict[str, Any]] = {}
         # Files can be attributed to a partition only if the table is physically partitioned by that column.
-        columns, self._partition_filter = table.metadata().partition_columns, pc.scalar(True)
+        columns = table.metadata().partition_columns
+        self._partition_filter = pc.scalar(True)
         self.file_selector = {name: key for name, key in where.items() if name in columns}
         for name, key in self.file_selector.items():
             with guard_key_conversion(key, name, self.schema) as kind:
@@ -81,7 +82,8 @@ class DeltaSnapshot(LakeSnapshot):
         if not added.num_rows:
             return
         values = pa.table({name: added[f"partition.{name}"] for name in columns} | {"": range(len(added))})
-        values, vectors = values.filter(self._partition_filter), self._hash_deletion_vectors()
+        values = values.filter(self._partition_filter)
+        vectors = self._hash_deletion_vectors()
         added = added.select(["path", "size_bytes", "num_records"]).take(values[""])
         for action, keys in zip(added.to_pylist(), values.to_pylist(), strict=True):
             name = unquote(action["path"])
@@ -137,10 +139,8 @@ class DeltaSnapshot(LakeSnapshot):
         return f"{clear_statement}write_deltalake(table, pyarrow.table(table.scan()), mode='overwrite')"
 
     def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
-        current_name, original_name = (
-            self._logical_names.get(field.name, ""),
-            self._original_column_names.get(file, {}).get(field.name),
-        )
+        current_name = self._logical_names.get(field.name, "")
+        original_name = self._original_column_names.get(file, {}).get(field.name)
         if original_name is not None:
             return current_name, [original_name]
         return current_name, [] if _RANDOM_NAME.fullmatch(field.name) else [field.name]
@@ -151,7 +151,8 @@ class DeltaSnapshot(LakeSnapshot):
 
         This is empty unless the table uses column mapping, because only mapped columns can be renamed.
         """
-        by_file, names = dict[str, dict[str, str]](), dict[str, str]()
+        by_file = dict[str, dict[str, str]]()
+        names = dict[str, str]()
         if self._table.metadata().configuration.get("delta.columnMapping.mode", "none") == "none":
             return by_file
         with suppress(FileNotFoundError), self._open_file(_ORIGINAL_NAMES_FILE) as stream:

@@ -34,7 +34,8 @@ class DeltaHistory(TableHistory):
     """
 
     def __init__(self, uri: str) -> None:
-        library, handler = import_deltalake(), import_module("deltalake.fs").DeltaStorageHandler
+        library = import_deltalake()
+        handler = import_module("deltalake.fs").DeltaStorageHandler
         if not library.DeltaTable.is_deltatable(uri):
             raise ConfigError(
                 f"{uri} is not a Delta table. For an Iceberg table, specify NAMESPACE.TABLE and --catalog."
@@ -44,7 +45,8 @@ class DeltaHistory(TableHistory):
         super().__init__(
             DeltaSnapshot(self._table, None, {}), import_module("pyarrow.fs").PyFileSystem(self._store)
         )
-        self._version, has_commits = self._table.version(), False
+        self._version = self._table.version()
+        has_commits = False
         for log, file, _ in _iter_file_actions(self._store):
             self.referenced_files.add(self.to_relative_name(file))
             has_commits |= log.endswith(".json")

@@ -58,12 +58,12 @@ class TableHistory(ABC):
     extra_folders: Sequence[str] = ()
 
     def __init__(self, lake: LakeSnapshot, filesystem: Any) -> None:
-        self.lake, self._filesystem, self._folder = lake, filesystem, _to_local_path(lake.location)
-        self.referenced_files, self.shared_files, self.excluded_paths = (
-            set[str](),
-            dict[str, str](),
-            set[str](),
-        )
+        self.lake = lake
+        self._filesystem = filesystem
+        self._folder = _to_local_path(lake.location)
+        self.referenced_files = set[str]()
+        self.shared_files = dict[str, str]()
+        self.excluded_paths = set[str]()
         self._abandoned_before = time.time() - UNCOMMITTED_GRACE_S
         modified_times = dict(self._iter_modified_times())
         logs = [log for log in map(_LOG_FILE.fullmatch, modified_times) if log is not None]
@@ -217,7 +217,8 @@ class TableHistory(ABC):
         if (local := _to_local_path(path)) is not None:
             return str(local).removeprefix(f"{self._folder}/")
         # The same bucket can be addressed with several schemes, such as `s3` and `s3a`.
-        rest, folder = path.partition(":")[2], f"{self.lake.location.partition(':')[2]}/"
+        rest = path.partition(":")[2]
+        folder = f"{self.lake.location.partition(':')[2]}/"
         return rest.removeprefix(folder) if rest.startswith(folder) else path
 
     def _iter_modified_times(self) -> Iterator[tuple[str, float]]:

@@ -41,7 +41,8 @@ class IcebergSnapshot(LakeSnapshot):
 
     def __init__(self, table: Any, where: PartitionSelector, snapshot: int | None = None) -> None:
         super().__init__(table.location(), where)
-        self._table, self.name = table, f"the Iceberg table {'.'.join(table.name())}"
+        self._table = table
+        self.name = f"the Iceberg table {'.'.join(table.name())}"
         self.schema = pa.schema(field.remove_metadata() for field in table.schema().as_arrow())
         self.fields = [
             json.dumps(
@@ -72,7 +73,8 @@ class IcebergSnapshot(LakeSnapshot):
                 entry.file_path.removeprefix(f"{self.location}/"), entry.file_size_in_bytes
             )
 
-        deletes, values = tuple(sorted(map(to_table_file, task.delete_files), key=str)), task.file.partition
+        deletes = tuple(sorted(map(to_table_file, task.delete_files), key=str))
+        values = task.file.partition
         log_metadata = tuple(json.dumps(values[at], default=str) for at in range(len(values)))
         return DataFile(
             to_table_file(task.file),
@@ -83,7 +85,8 @@ class IcebergSnapshot(LakeSnapshot):
         )
 
     def iter_batches(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
-        table, all_rows = self._table, import_module("pyiceberg.expressions").AlwaysTrue()
+        table = self._table
+        all_rows = import_module("pyiceberg.expressions").AlwaysTrue()
         reader = import_module("pyiceberg.io.pyarrow").ArrowScan
         scan = reader(table.metadata, table.io, table.schema().select(*names), all_rows)
         for data_file in sorted(files, key=lambda data_file: data_file.file.name):
@@ -111,7 +114,8 @@ class IcebergSnapshot(LakeSnapshot):
             return
         for at, field in enumerate(self._table.specs()[entry.spec_id].fields):
             if str(field.transform) == "identity":
-                name, value = self._table.schema().find_column_name(field.source_id), entry.partition[at]
+                name = self._table.schema().find_column_name(field.source_id)
+                value = entry.partition[at]
                 kind = self.schema.field(name).type if name in self.schema.names else None
                 value = pa.scalar(value, kind)
                 yield pa.field(field.name, value.type, metadata={FIELD_ID: str(field.source_id)}), value
@@ -121,5 +125,6 @@ class IcebergSnapshot(LakeSnapshot):
             yield IcebergSnapshot(self._table, self.where, entry.snapshot_id)
 
     def _open_file(self, name: str, *, to_write: bool = False) -> Any:
-        io, path = self._table.io, self._resolve_path(name)
+        io = self._table.io
+        path = self._resolve_path(name)
         return io.new_output(path).create(overwrite=True) if to_write else io.new_input(path).open()

@@ -70,7 +70,8 @@ class IcebergHistory(TableHistory):
 
     def _read_earlier_metadata(self) -> None:
         """Read older metadata files to find the files of expired snapshots and any other tables in the directory."""
-        table, static = self._table, import_module("pyiceberg.table").StaticTable
+        table = self._table
+        static = import_module("pyiceberg.table").StaticTable
         snapshots = {snapshot.snapshot_id: snapshot for snapshot in table.snapshots()}
         committed = {
             self.to_relative_name(table.metadata_location),
@@ -158,13 +159,15 @@ class IcebergHistory(TableHistory):
         return import_module("pyiceberg.io.fsspec").FsspecFileIO(self._table.io.properties).get_fs("s3")
 
     def _expire_snapshots(self) -> None:
-        table, updates = self._table, import_module("pyiceberg.table.update")
+        table = self._table
+        updates = import_module("pyiceberg.table.update")
         if table.catalog.load_table(table.name()).metadata_location != table.metadata_location:
             raise self._build_table_changed_error()
         if not self._superseded_files:
             return
         self._superseded_files.clear()
-        refs, current = dict(table.metadata.refs), table.current_snapshot()
+        refs = dict(table.metadata.refs)
+        current = table.current_snapshot()
         with table.transaction() as transaction:
             if self._dead_manifests:
                 transaction.update_snapshot().fast_append().commit()

@@ -29,7 +29,8 @@ def explain_schema_mismatch(schema: Any, permitted: PermittedOutput) -> str:
         if not field.nullable and (field.name in null_columns or field.name not in allowed):
             return f"does not allow nulls in column {field.name!r}, which the permit withholds"
     for change in changes:
-        kind, is_year = schema.field(change.column).type, change.value == "year"
+        kind = schema.field(change.column).type
+        is_year = change.value == "year"
         is_retyped = change.code == PSEUDONYM or (change.code == COARSER and change.option != "step")
         can_store_years = is_year and str(kind).startswith(("int", "float", "double"))
         if is_retyped and kind not in STRING_TYPES and not can_store_years:

@@ -149,7 +149,9 @@ class WithheldDataSearch:
         The instructions include a statement that rewrites the table. That statement sets a column to null only if the
         column's disallowed values are visible to queries, rather than just left over in the file.
         """
-        lake, columns_to_clear, prefix = self.history.lake, set[str](), ""
+        lake = self.history.lake
+        columns_to_clear = set[str]()
+        prefix = ""
         for column in (column for column in disallowed if column.current_name):
             if self._is_flag_column(column.name):
                 prefix = "Delete the flagged rows, and then run: "

@@ -113,7 +113,8 @@ class LakeSnapshot(ABC):
     other_snapshots = frozenset[int]()
 
     def __init__(self, location: str, where: PartitionSelector) -> None:
-        self.location, self.where = location.rstrip("/"), where
+        self.location = location.rstrip("/")
+        self.where = where
         self.file_selector = where
 
     @abstractmethod
@@ -163,7 +164,8 @@ class LakeSnapshot(ABC):
         """
         with self._open_file(file) as stream:
             footer = ParquetReader(stream)
-        schema, rows = footer.footer_schema, footer.rows
+        schema = footer.footer_schema
+        rows = footer.rows
         fields = [(field, partial(self._read_column, file, field.name)) for field in schema]
         if any(get_field_id(field) == _POSITION_DELETE_FIELD_ID for field in schema):
             # An Iceberg delete file may contain copies of the rows that it deletes.

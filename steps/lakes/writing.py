@@ -102,8 +102,11 @@ class LakeOutput:
         sibling_partitions: Collection[LakeOutput] = (),
         where: PartitionSelector | None = None,
     ) -> None:
-        self._sibling_partitions, self._where = sibling_partitions, where or {}
-        self._lifecycle, self._output, self._load_snapshot = lifecycle, output, load_snapshot
+        self._sibling_partitions = sibling_partitions
+        self._where = where or {}
+        self._lifecycle = lifecycle
+        self._output = output
+        self._load_snapshot = load_snapshot
         self._mode: WriteMode | None = None
         self._snapshot_before: LakeSnapshot | None = None
         self._replaced_snapshot: LakeSnapshot | None = None
@@ -176,7 +179,8 @@ class LakeOutput:
         enough if its merge key is already in the table. The old version of the row would remain, as if it had never
         been flagged.
         """
-        lake, keys = self._snapshot_before, list(self._mode.merge_on) if self._mode else []
+        lake = self._snapshot_before
+        keys = list(self._mode.merge_on) if self._mode else []
         flags = [
             obligation
             for obligation in self._output.permitted.obligations
@@ -296,7 +300,8 @@ class LakeOutput:
         This is for recording a table as it stands, for example after a compaction. Return the description of the
         table's content, including its digest, for the materialization record.
         """
-        previous, permitted = self._compare_with_record(UNBOUND), self._output.permitted
+        previous = self._compare_with_record(UNBOUND)
+        permitted = self._output.permitted
         tag = (
             _extract_restrictions_tag(previous)
             if _extract_restrictions_tag(previous) and self._was_compacted(lake)
@@ -537,10 +542,8 @@ class LakeOutput:
         if this write uses all of the record's keys. If the record lists no keys, the check passes unless
         `require_recorded_keys` is set.
         """
-        current_keys, previous_keys = (
-            self._lifecycle.get_started_output(self._output.permitted).list_pseudonym_key_ids(),
-            previous.pseudonym_keys,
-        )
+        current_keys = self._lifecycle.get_started_output(self._output.permitted).list_pseudonym_key_ids()
+        previous_keys = previous.pseudonym_keys
         if (
             current_keys
             and (previous_keys or require_recorded_keys)
@@ -614,10 +617,8 @@ class LakeOutput:
     @redact_errors
     def _require_group_sizes_after_merge(self, lake: LakeSnapshot, value: Any, keys: list[str]) -> None:
         """Check that a pending merge, which can move rows between groups, leaves no group below the minimum size."""
-        view, permitted = (
-            inspect_table_value(value),
-            replace(self._output.permitted, obligations=self._get_group_size_obligations()),
-        )
+        view = inspect_table_value(value)
+        permitted = replace(self._output.permitted, obligations=self._get_group_size_obligations())
         groups = resolve_count_obligations(view.names if view is not None else (), permitted)
         names = list(dict.fromkeys([*keys, *(name for group in groups for name in group.columns)]))
         old = lake.read_table(names)
@@ -680,10 +681,8 @@ def _require_key_columns_unchanged(mode: WriteMode, permitted: PermittedOutput) 
             "Partition by a different column.",
         ),
     ):
-        allowed, replaced = (
-            find_allowed_columns(names, permitted, fold_case),
-            find_replaced_columns(names, permitted),
-        )
+        allowed = find_allowed_columns(names, permitted, fold_case)
+        replaced = find_replaced_columns(names, permitted)
         if affected_columns := [name for name in names if name in replaced or name not in allowed]:
             name = affected_columns[0]
             verb = "masks" if name in allowed else "withholds"

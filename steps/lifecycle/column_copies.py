@@ -50,7 +50,8 @@ class ColumnCopyDetector:
     """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs."""
 
     def __init__(self, client: RetryingClient, response: StepResponse, *, are_inputs_recorded: bool) -> None:
-        self._client, self._are_inputs_recorded = client, are_inputs_recorded
+        self._client = client
+        self._are_inputs_recorded = are_inputs_recorded
         self._loaded: LoadedColumns | None = None
         self._tracked_parts: set[tuple[str, object]] = set()
         self.refresh(response)

@@ -192,7 +192,8 @@ def build_input_missing_error(message: str, asset: str) -> InputMissing:
 
 def build_store_error(error_class: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """Build the step error for a store whose file, database, or configuration can't be used."""
-    text, causes = f"{what}: {error}", [CodedReason("file_unusable", message=str(error))]
+    text = f"{what}: {error}"
+    causes = [CodedReason("file_unusable", message=str(error))]
     details = {"outcome": "unavailable"} if _is_outage(error) else {}
     # Local errors are reported to the node, which must not receive a database engine's error text.
     return error_class(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)

@@ -62,7 +62,9 @@ class StepExports:
     """
 
     def __init__(self, client: RetryingClient, request: StepRequest, project: Path | None) -> None:
-        self._client, self._request, self._project = client, request, project
+        self._client = client
+        self._request = request
+        self._project = project
         self._local_settings: dict[str, _LocalPolicySettings] = {}
         self._own_writes: dict[str, list[str]] = {}
         self._reported_columns: dict[str, ReturnedColumns] = {}
@@ -219,7 +221,8 @@ class StepExports:
             `UnwritableError`: if the step has no inputs, has an input that is not a closed export, or has a permit that
                 masks or withholds some of the data.
         """
-        export, name = output.export, get_asset_path(output)
+        export = output.export
+        name = get_asset_path(output)
         if export is None:
             return
         others = self._list_non_closed_inputs(response)
@@ -359,7 +362,8 @@ def report_table_columns(
     """
     if isinstance(value, Query):
         return value
-    table, names = value, list[str]()
+    table = value
+    names = list[str]()
     # Ignore errors here. The later check of the result reports what is wrong with it.
     with contextlib.suppress(ComityError):
         names = _list_column_names(table := describe(value))
@@ -372,7 +376,8 @@ def report_table_columns(
     undecided = output.find_columns_to_profile(names)
     if undecided:
         readable, replacement = tee_table(value, tee_first_batches)
-        table, value = table if readable is value else describe(readable), replacement
+        table = table if readable is value else describe(readable)
+        value = replacement
     report(ReturnedColumns(output.asset, names, compute_column_shapes(table, undecided) if undecided else []))
     return value
 

@@ -139,11 +139,13 @@ class SharedInput:
         yield (first := self._files[partition])
         if sum(len(data) for _, data in self._prefetched.values()) > PREFETCH_BYTES_MAX:
             return
-        remaining_bytes, count = FILE_RANGE_BYTES - first.size, 1
+        remaining_bytes = FILE_RANGE_BYTES - first.size
+        count = 1
         for file in self._files.values():
             if file.partition <= partition or file.partition in self._requested_partitions:
                 continue
-            remaining_bytes, count = remaining_bytes - file.size, count + 1
+            remaining_bytes = remaining_bytes - file.size
+            count = count + 1
             if remaining_bytes < 0 or count > KEYS_MAX:
                 return
             yield file
@@ -156,7 +158,8 @@ class SharedInput:
             `FileError`, `UnwritableError`: if the file is too large or malformed.
         """
         self.prefetch(partition)
-        label, file = describe_asset_partition(self.name, partition), self._files.get(partition)
+        label = describe_asset_partition(self.name, partition)
+        file = self._files.get(partition)
         if file is None and partition in self.lifecycle.response.stopped_inputs.get(self.name, ()):
             text = f"{self._writer} has stopped sharing {label}. Remove it from the step's inputs."
             raise ReadRefused(text, [CodedReason(NOT_SHARED, message=text)], self.lifecycle.response)
@@ -164,10 +167,8 @@ class SharedInput:
             raise FileMissingError(
                 f"{self._writer} had no valid version of {label} when this step was permitted."
             )
-        data, where = (
-            self._download_file(file, *self._prefetched.pop(partition)),
-            f"{label} (fetched from {self._writer})",
-        )
+        data = self._download_file(file, *self._prefetched.pop(partition))
+        where = f"{label} (fetched from {self._writer})"
         file_format: FileFormat = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
         sealed = parse_sealed_file(Path(where), data.getvalue()) if file.sealed else None
         if sealed is not None:
@@ -220,8 +221,11 @@ class SharedInput:
 
         If the permit has expired, it is renewed and the request is retried.
         """
-        lifecycle, client, what = self.lifecycle, self.lifecycle.client, f"Cannot fetch {self.name}"
-        deadline, renewals = None, 0
+        lifecycle = self.lifecycle
+        client = self.lifecycle.client
+        what = f"Cannot fetch {self.name}"
+        deadline = None
+        renewals = 0
         while True:
             try:
                 return request()
@@ -262,9 +266,11 @@ class SharedInput:
         return ReadRefused(text, [cause], self.lifecycle.response, details={"outcome": "unavailable"})
 
     def _report_progress(self, count: int) -> None:
-        client, self._fetched_bytes = self.lifecycle.client, self._fetched_bytes + count
+        client = self.lifecycle.client
+        self._fetched_bytes = self._fetched_bytes + count
         if self._progress_logged_at is None:
             self._progress_logged_at = client.clock()
         if client.clock() - self._progress_logged_at >= PROGRESS_EVERY_S:
-            total, self._progress_logged_at = sum(file.size for file in self._files.values()), client.clock()
+            total = sum(file.size for file in self._files.values())
+            self._progress_logged_at = client.clock()
             client.warn(f"Fetching {self.name}: {self._fetched_bytes / _MB:,.0f} of {total / _MB:,.0f} MB")

@@ -78,12 +78,15 @@ class Keyring:
         Raises:
             `StepError`: if a key is refused, or a writer doesn't respond in time.
         """
-        client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
+        client = self.client
+        what = f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
         intent, permit = (decision.intent, decision.permit) if decision is not None else ("", "")
         request = KeysRequest(
             self.build_recipient(), intent, list(assets), to_check, for_intermediates, permit, same_bytes_in
         )
-        deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
+        deadline = client.clock() + self.wait_max_s
+        renewals = 0
+        reported_writers = ""
         while True:
             try:
                 response = client.fetch_keys(request)
@@ -100,7 +103,8 @@ class Keyring:
             if client.is_reconnecting:
                 client.pause(PAUSE_S)
                 continue
-            writers, remaining_s = " and ".join(response.waits_for), deadline - client.clock()
+            writers = " and ".join(response.waits_for)
+            remaining_s = deadline - client.clock()
             if remaining_s <= 0:
                 text = (
                     f"{what}: only {writers} can provide it, and there was no response within"

@@ -30,7 +30,9 @@ class OutputWriter(ABC):
     def __init__(
         self, lifecycle: StepLifecycle, slots: Iterable[AssetPartition], value: object = None
     ) -> None:
-        self.lifecycle, self.slots, self.value = lifecycle, list(slots), value
+        self.lifecycle = lifecycle
+        self.slots = list(slots)
+        self.value = value
         self.versions: list[NewVersion] = []
 
     @property
@@ -43,7 +45,8 @@ class OutputWriter(ABC):
 
         Finding a copy may narrow the permit.
         """
-        lifecycle, name = self.lifecycle, self.slots[0].name
+        lifecycle = self.lifecycle
+        name = self.slots[0].name
         if name not in lifecycle.precompared_outputs:
             self.value = lifecycle.check_column_copies(name, self.value, self.get_comparable_tables)
         lifecycle.precompared_outputs.discard(name)

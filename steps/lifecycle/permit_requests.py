@@ -91,10 +91,12 @@ def request_decision(
     response = client.submit_step(
         replace(request, wait_s=min(request.wait_s, FIRST_WAIT_S), policies=policies)
     )
-    initial_warnings, lists_served_assets = response.warnings, response.lists_served_assets
+    initial_warnings = response.warnings
+    lists_served_assets = response.lists_served_assets
     for warning in initial_warnings:
         client.warn(warning)
-    pause_s, reported_needs = PAUSE_S_MIN, ""
+    pause_s = PAUSE_S_MIN
+    reported_needs = ""
     while _can_waiting_help(response):
         remaining_s = deadline - client.clock()
         has_time = remaining_s > 0
@@ -104,7 +106,8 @@ def request_decision(
         if needs != reported_needs:
             on_waiting(response, needs, remaining_s)
             reported_needs = needs
-        polled_at, wait_s = client.clock(), min(remaining_s, WAIT_SLICE_S)
+        polled_at = client.clock()
+        wait_s = min(remaining_s, WAIT_SLICE_S)
         response = client.get_step(response.intent, wait_s)
         if response.outcome not in UNDECIDED_OUTCOMES:
             break

@@ -133,7 +133,8 @@ class SavedOutput(InPlaceOutputWriter):
         - The digest and size of the file that was uploaded to the node for sharing with partners. These are added only
           if that file contains the entire stored table.
         """
-        content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
+        content = replace(content, subjects=self.subjects.get(partition))
+        sent = self._sent.get(partition)
         may_have_older_rows = content.media_type.endswith(OLDER_ROWS_SUFFIX) or (
             not content.media_type and self.may_have_older_rows()
         )

@@ -46,8 +46,11 @@ class _ChunkedUploader:
     closed = False
 
     def __init__(self, output: StartedOutput, *, should_hash: bool) -> None:
-        self._output, self._buffer, self._sent = output, bytearray(), 0
-        self._hash, self._should_hash = hashlib.sha256(), should_hash
+        self._output = output
+        self._buffer = bytearray()
+        self._sent = 0
+        self._hash = hashlib.sha256()
+        self._should_hash = should_hash
         self._is_share_active = True
 
     def write(self, data: bytes) -> int:
@@ -74,7 +77,8 @@ class _ChunkedUploader:
         return (digest, self._sent) if self._is_share_active else None
 
     def _send_chunk(self, length: int, **last: str | int) -> None:
-        part, output = bytes(memoryview(self._buffer)[:length]), self._output
+        part = bytes(memoryview(self._buffer)[:length])
+        output = self._output
         del self._buffer[:length]
         if self._should_hash:
             self._hash.update(part)

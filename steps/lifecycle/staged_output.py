@@ -53,7 +53,9 @@ class StagedOutput(OutputWriter):
         declared: Callable[[AssetPartition], DeclaredColumns] = lambda _: NO_DECLARED_COLUMNS,
     ) -> None:
         super().__init__(lifecycle, tables, dict(tables))
-        self._store, self._declared, self._folder = store, declared, get_output_folder(lifecycle.response)
+        self._store = store
+        self._declared = declared
+        self._folder = get_output_folder(lifecycle.response)
         self._storage = store.get_storage(self._folder)
         self._batches: Iterator[Sequence[NewVersion]] = iter(())
         self._staged: Sequence[NewVersion] = ()
@@ -81,7 +83,8 @@ class StagedOutput(OutputWriter):
         """
         permitted = self.remaining_permit or version.permitted
         version.declared = self._declared(version.slot)
-        is_written, is_sample = self._store.is_written_table(table), self.lifecycle.response.way == "sampled"
+        is_written = self._store.is_written_table(table)
+        is_sample = self.lifecycle.response.way == "sampled"
         if is_written and (self.checks_whole_table or not is_sample):
             version.prepared = self._storage.import_written_table(table, permitted)
             version.restricted = version.prepared.restricted

@@ -94,7 +94,8 @@ def start_outputs(
     values: PermitValues | None = None
     intent_of_values = ""
     ordered = _group_by_asset(outputs)
-    position, is_just_renewed = 0, False
+    position = 0
+    is_just_renewed = False
     while position < len(ordered):
         batches = _split_by_asset(ordered[position : position + ADDITIONAL_PARTITIONS_MAX + 1])
         keyrings = [_get_sealing_keyring(batch[0].asset, response, sealing) for batch in batches]
@@ -327,10 +328,8 @@ class StartedOutput:
         self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
     ) -> MaterializationRequest:
         """Build the request to record a version that can be committed, including what Comity removed from it."""
-        fields, is_view = (
-            self._build_common_fields(measured),
-            measured.is_view or self.view_sources is not None,
-        )
+        fields = self._build_common_fields(measured)
+        is_view = measured.is_view or self.view_sources is not None
         return MaterializationRequest(
             **fields,
             view_sources=list(self.view_sources or ()) if is_view else None,

@@ -245,7 +245,8 @@ class StepLifecycle:
         which start with a member's domain, but a step names this organization's assets without the domain. If a listed
         ID matches none of the step's inputs, it is therefore compared again without its domain.
         """
-        asset, governed = escape_asset_name(asset), self.response.governed_inputs
+        asset = escape_asset_name(asset)
+        governed = self.response.governed_inputs
         if governed is None or asset in governed:
             return True
         declared = self._get_declared_inputs()
@@ -311,10 +312,8 @@ class StepLifecycle:
                 f"The permitted version of {name} has been replaced by newer versions. Requesting a new"
                 " permit."
             )
-            self.response, self._shared_inputs = (
-                request_new_permit(self.client, self.request, self.wait_max_s),
-                {},
-            )
+            self.response = request_new_permit(self.client, self.request, self.wait_max_s)
+            self._shared_inputs = {}
         return self._shared_inputs[name]
 
     def fetch_recorded_media_type(self, asset: str, partition: str) -> str:

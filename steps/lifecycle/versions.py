@@ -138,7 +138,8 @@ def record_and_commit(
     """
     for version in versions:
         _send_subject_index(version)
-    recorded_count, batch_max = 0, 1 + ADDITIONAL_PARTITIONS_MAX
+    recorded_count = 0
+    batch_max = 1 + ADDITIONAL_PARTITIONS_MAX
     try:
         while recorded_count < len(versions):
             count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], elapsed_ms)
@@ -190,7 +191,8 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], el
             is discarded.
     """
     first = versions[0]
-    output, asset = first.output, first.permitted.asset
+    output = first.output
+    asset = first.permitted.asset
     if first.problem is not None or first.measured is None:
         raise _discard_failed_version(storage, first)
     if output.response.way == "dry_run":
@@ -232,7 +234,9 @@ def _iter_materialization_requests(
 
 def _discard_failed_version(storage: Storage[Any, Any], version: NewVersion) -> StepError:
     """Discard a version that has a problem, have the node record the reason, and return the error to raise."""
-    problem, asset, response = version.problem, version.permitted.asset, version.output.response
+    problem = version.problem
+    asset = version.permitted.asset
+    response = version.output.response
     if problem is None:
         raise ValueError(f"{asset} was not verified")
     measured = storage.measure_staged(version.staged)
@@ -263,7 +267,8 @@ def _handle_failed_request(
 
     Versions that may have been recorded stay staged.
     """
-    output, asset = submitted[0].output, submitted[0].permitted.asset
+    output = submitted[0].output
+    asset = submitted[0].permitted.asset
     what = f"{asset} was not recorded, so the previous version is unchanged"
     if isinstance(error, DENIAL_ERRORS):
         for version in submitted:
@@ -345,5 +350,6 @@ def record_stored_versions(versions: Sequence[NewVersion], elapsed_ms: int) -> N
             replace(request, also=other_requests, partitioning=output.partitioning)
         )
         for version, recorded in zip(unrecorded, (response, *response.also), strict=False):
-            version.actuation, version.state = recorded.actuation, "promoted"
+            version.actuation = recorded.actuation
+            version.state = "promoted"
             version.not_shared = response.not_shared

@@ -62,7 +62,8 @@ def _describe_masking(version: NewVersion) -> Iterator[str]:
 
 def _describe_missing_masked_columns(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
     """Report masks that had no effect. One rule may cover many tables, so only a likely typo is a warning."""
-    missing, existing = set[str](), set[str]()
+    missing = set[str]()
+    existing = set[str]()
     for version in versions:
         missing.update(_list_missing_masked_columns(version))
         existing.update(version.measured.columns if version.measured else (), _get_withheld_columns(version))
@@ -116,9 +117,13 @@ def iter_withheld_log_messages(name: str, versions: Collection[NewVersion]) -> I
 
     No message contains a data value.
     """
-    undeclared, withheld, emptied = set[str](), set[str](), set[str]()
+    undeclared = set[str]()
+    withheld = set[str]()
+    emptied = set[str]()
     unlisted: dict[str, ExportTerms | None] = {}
-    rows, subject, cli_name = 0, "", quote_asset_for_shell(name)
+    rows = 0
+    subject = ""
+    cli_name = quote_asset_for_shell(name)
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted

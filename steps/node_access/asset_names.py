@@ -76,13 +76,15 @@ def explain_file_asset_mismatch(
     recorded_path = next((path for path in candidate_paths if os.path.lexists(get_sidecar_path(path))), None)
     if recorded_path is None:
         return ""
-    sidecar, body = get_sidecar_path(recorded_path), read_materialization_record(recorded_path)
+    sidecar = get_sidecar_path(recorded_path)
+    body = read_materialization_record(recorded_path)
     if body is None:
         is_covered = governed is None or governed.is_any_enforced([name])
         if is_covered or not is_input:
             return ""
         return f"Cannot read {sidecar}. Restore it, or regenerate the file."
-    asset, recorded_name = escape_asset_name(name), AssetName.from_id(body.asset)
+    asset = escape_asset_name(name)
+    recorded_name = AssetName.from_id(body.asset)
     members = _get_own_namespaces(governed)
     is_same = asset == body.asset or (
         asset == recorded_name.path and (recorded_name.member in members or "" in members)

@@ -138,7 +138,8 @@ class AttestingClient(NodeClient):
 
     def _attest(self, intent: str, context: StepMeasurement) -> None:
         """Send attestation evidence to each coalition that votes on the step."""
-        device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
+        device = self._device
+        key = bytes(self._key.verify_key) if self._key is not None else b""
         step_sources = self._step_request.sources if self._step_request is not None else None
         digests = (
             {digest.hex() for digest in step_sources.compute_digests(step_sources.assets).values()}
@@ -150,10 +151,8 @@ class AttestingClient(NodeClient):
                 intent, *(device.get_identity() if device is not None else ())
             )
             for challenge_set in self._post("/v1/challenges", challenges_request, list[CoalitionChallenges]):
-                intent_id, node_key = (
-                    bytes.fromhex(challenge_set.intent),
-                    bytes.fromhex(challenge_set.node_key),
-                )
+                intent_id = bytes.fromhex(challenge_set.intent)
+                node_key = bytes.fromhex(challenge_set.node_key)
                 challenges = [bytes.fromhex(challenge) for challenge in challenge_set.challenges]
                 sources = sorted(digests.intersection(challenge_set.sources))
                 measurement = context.to_context_measurement(map(bytes.fromhex, sources))

@@ -106,7 +106,8 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
             # The node hasn't loaded the current rules yet, so any asset may be governed.
             return GovernedAssets("", [ALL_ASSETS_PATTERN])
         home = home.home
-    path, observed = home / GOVERNED_FILE, read_audit_mode_patterns(home)
+    path = home / GOVERNED_FILE
+    observed = read_audit_mode_patterns(home)
     try:
         with path.open("rb") as file:
             data = file.read(BYTES_MAX + 1)

@@ -92,7 +92,8 @@ def read_project_policies(code_dir: Path) -> list[ProjectPolicyFiles]:
 
 
 def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
-    files, times = dict[str, str](), [0]
+    files = dict[str, str]()
+    times = [0]
 
     def read_file(path: Path) -> str:
         with contextlib.suppress(OSError, ValueError):

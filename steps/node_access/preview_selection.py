@@ -43,7 +43,8 @@ def detect_preview(environment: Mapping[str, str]) -> str:
         require_nonempty_if_set(environment, PREVIEW_VARIABLE, "to run in production")
         return ""
     if not name:
-        number, branch = environment.get(PULL_REQUEST_VARIABLE, ""), environment.get(BRANCH_VARIABLE, "")
+        number = environment.get(PULL_REQUEST_VARIABLE, "")
+        branch = environment.get(BRANCH_VARIABLE, "")
         raw_name = f"pr-{number}" if number else branch
         name = re.sub(r"[^a-z0-9]+", "-", raw_name.lower())[:NAME_CHARS_MAX].strip("-")
     return parse_preview(name, PREVIEW_VARIABLE)

@@ -239,14 +239,16 @@ class RetryingClient(AttestingClient):
         )
 
     def _end_outage(self, ended_at: float) -> None:
-        since, self._outage_started_at = self._outage_started_at, None
+        since = self._outage_started_at
+        self._outage_started_at = None
         if since is not None:
             _outage_ended_at[str(self._address)] = time.monotonic()
             self.outage_s += max(0.0, ended_at - since)
 
     def _wait_before_retry(self, error: NodeError, attempted_at: float, *, may_have_arrived: bool) -> None:
         """Pause before a retry, or raise `NodeUnreachableError` if the outage has lasted `wait_s`."""
-        now, since = self._clock(), self._outage_started_at
+        now = self._clock()
+        since = self._outage_started_at
         if since is None:
             since = self._outage_started_at = attempted_at if isinstance(error, ConnectTimeoutError) else now
             if now - since < self._wait_s:
@@ -265,7 +267,8 @@ class RetryingClient(AttestingClient):
 def _build_outage_error(error: NodeError, waited_s: float, *, may_have_arrived: bool) -> NodeUnreachableError:
     """Build the error for an outage that outlasted the wait, given the failure of the last attempt."""
     if isinstance(error, ExpiredTokenError):
-        failure, error = "The token was not renewed", WorkloadUnverifiedError(error.message, hint=error.hint)
+        failure = "The token was not renewed"
+        error = WorkloadUnverifiedError(error.message, hint=error.hint)
     elif isinstance(error, WorkloadUnverifiedError):
         failure = "The node could not verify the workload"
     elif isinstance(error, NodeNotRunningError):

@@ -28,10 +28,8 @@ def merge_bins_into_runs(measure: Measure, cells: GroupedRows, min_group_size: i
     """
     width = len(measure.column.edges) + 1
     bin_ids = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
-    bins, runs = (
-        GroupedRows.from_unsorted(cells.rows, bin_ids, cells.person, cells.end * width),
-        dict[int, Bins](),
-    )
+    bins = GroupedRows.from_unsorted(cells.rows, bin_ids, cells.person, cells.end * width)
+    runs = dict[int, Bins]()
     for group in np.flatnonzero(cells.sizes).tolist():
         run_ends = _find_run_ends(bins, group * width, width, min_group_size)
         *below, total = np.cumsum(bins.sizes[group * width :][:width])[run_ends].tolist()
@@ -55,27 +53,33 @@ def _find_run_ends(bins: GroupedRows, start: int, width: int, min_group_size: in
     """
     sizes: Array = bins.sizes[start : start + width]
     median = int(np.searchsorted(2 * np.cumsum(sizes), sizes.sum()))
-    bounds, filled = bins.identified.bounds[start:], np.flatnonzero(sizes).tolist()
+    bounds = bins.identified.bounds[start:]
+    filled = np.flatnonzero(sizes).tolist()
     persons = {
         at: set(bins.identified.person[bounds[at] : bounds[at + 1]][:min_group_size].tolist())
         for at in filled
     }
 
     def find_closing_bins(bin_indexes: Sequence[int], min_rows: int = 0) -> list[int]:
-        closed, seen, rows = list[int](), set[int](), 0
+        closed = list[int]()
+        seen = set[int]()
+        rows = 0
         for bin_index in bin_indexes:
             seen |= persons[bin_index]
             rows += sizes[bin_index]
             if len(seen) >= min_group_size and rows >= min_rows:
                 closed.append(bin_index)
-                seen, rows = set[int](), 0
+                seen = set[int]()
+                rows = 0
         return closed
 
-    middle, min_run_rows = bisect_left(filled, median), int(sizes.sum()) // RUNS_MAX
+    middle = bisect_left(filled, median)
+    min_run_rows = int(sizes.sum()) // RUNS_MAX
     below = find_closing_bins(filled[:middle], min_run_rows)
     above = [first - 1 for first in find_closing_bins(filled[:middle:-1], min_run_rows)]
     if find_closing_bins([median]):
-        below, above = below and [*below[:-1], median - 1], above and [*above[:-1], median]
+        below = below and [*below[:-1], median - 1]
+        above = above and [*above[:-1], median]
     elif not find_closing_bins(
         [at for at in filled if max(below, default=-1) < at <= min(above, default=width)]
     ):

@@ -89,11 +89,14 @@ def convert_to_table_terms(
         zone: the time zone in which timezone-aware timestamps are converted to dates. By default, the date is used as
             written.
     """
-    converted, sources, errors = table.select([]), dict[str, str](), dict[str, str]()
+    converted = table.select([])
+    sources = dict[str, str]()
+    errors = dict[str, str]()
     zoned_columns: list[str] = []
     mappings = {name.casefold(): mapping for name, mapping in values.items()}
     for name in terms.names:
-        column, source = terms.find_column(name), find_site_column(table, name, columns)
+        column = terms.find_column(name)
+        source = find_site_column(table, name, columns)
         exclusion_hint = (
             f" Alternatively, exclude the column with {_format_cli_option('without', name)}."
             if column
@@ -261,7 +264,8 @@ def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mappi
     codes_by_spelling: dict[str, int] = dict(
         zip(pairs["spelling"].to_pylist(), pairs["code"].to_pylist(), strict=True)
     )
-    codes, listed = sorted(set(codes_by_spelling.values())), sorted(map(int, column.values))
+    codes = sorted(set(codes_by_spelling.values()))
+    listed = sorted(map(int, column.values))
     shift = listed[0] - codes[0]
     is_mapped = any(mapping.values())
 

@@ -224,7 +224,8 @@ def _resolve_ordinal(node: SqlNode, items: Sequence[SqlNode]) -> SqlNode:
 
 class _QueryCompiler:
     def __init__(self, terms: TableTerms, select: ParsedSelect) -> None:
-        self._terms, self._select = terms, select
+        self._terms = terms
+        self._select = select
         self._names = {name.casefold(): name for name in terms.names}
         self._aliases: dict[str, SqlNode] = {}
         self._outputs: dict[str, SqlNode] = {}
@@ -234,11 +235,13 @@ class _QueryCompiler:
         self._statistics: dict[Statistic, int] = {}
 
     def compile_select(self) -> CompiledPooledQuery:
-        select, items = self._select, list[SqlNode]()
+        select = self._select
+        items = list[SqlNode]()
         for item in select.items:
             items.append(self._resolve_names(item.node))
             self._aliases |= {item.alias.casefold(): items[-1]} if item.alias else {}
-        where, having = self._resolve_names(select.where), self._resolve_names(select.having)
+        where = self._resolve_names(select.where)
+        having = self._resolve_names(select.having)
         groups = [_resolve_ordinal(self._resolve_names(node), items) for node in select.groups]
         order = [self._resolve_names(node) for node, _ in select.order]
         require_within_size_limit([*items, where, having, *groups, *order])
@@ -264,17 +267,17 @@ class _QueryCompiler:
             for item, node in zip(select.items, items, strict=True)
         )
         named_outputs = self._insert_histogram_bounds(list(zip(headings, outputs, strict=True)))
-        plan, statistics = self._build_plan(where), tuple(self._statistics)
+        plan = self._build_plan(where)
+        statistics = tuple(self._statistics)
         return CompiledPooledQuery(
             self._terms, plan, statistics, named_outputs, having, keys, select.limit, select.offset
         )
 
     def compile_describe(self) -> CompiledPooledQuery:
-        select, terms = self._select, self._terms
-        items, where = (
-            [self._resolve_names(item.node) for item in select.items],
-            self._resolve_names(select.where),
-        )
+        select = self._select
+        terms = self._terms
+        items = [self._resolve_names(item.node) for item in select.items]
+        where = self._resolve_names(select.where)
         groups = [_resolve_ordinal(self._resolve_names(node), items) for node in select.groups]
         mistakes = (
             items != [SqlNode("star")] and any(item.kind != "column" for item in items),
@@ -288,10 +291,8 @@ class _QueryCompiler:
                 "DESCRIBE supports only * or plain column names, an optional WHERE clause, and at most one"
                 f" GROUP BY key. For example: {DESCRIBE_EXAMPLE}"
             )
-        by, condition = (
-            tuple(compile_group_expression(node, terms) for node in groups),
-            compile_where_clause(where, terms),
-        )
+        by = tuple(compile_group_expression(node, terms) for node in groups)
+        condition = compile_where_clause(where, terms)
         selected_columns = [
             require_key_or_measure(terms, item.text) for item in items if item.kind == "column"
         ]
@@ -332,7 +333,8 @@ class _QueryCompiler:
                     "A histogram returns one row per interval, so it cannot be combined with other"
                     " aggregates. Request them in a separate query."
                 )
-            name, first = next(iter(self._aggregates)).column, len(self._groups)
+            name = next(iter(self._aggregates)).column
+            first = len(self._groups)
             index = next(
                 (at for at, (_, node) in enumerate(outputs) if node.collect_texts("statistic")), len(outputs)
             )
@@ -349,7 +351,8 @@ class _QueryCompiler:
             raise PooledQueryError(
                 f"A pooled query can request at most {QUERY_AGGREGATES_MAX} aggregates. Split it into several queries."
             )
-        condition, aggregates = compile_where_clause(where, self._terms), tuple(self._aggregates)
+        condition = compile_where_clause(where, self._terms)
+        aggregates = tuple(self._aggregates)
         totals: dict[tuple[int, ...], dict[Aggregate, None]] = {}
         for statistic in self._statistics:
             if statistic.over is not None:
@@ -530,7 +533,8 @@ class _QueryCompiler:
         return self._aggregates.setdefault(aggregate, len(self._aggregates))
 
     def _compile_aggregate_call(self, call: SqlNode) -> Statistic:
-        function, person = call.text, self._terms.person
+        function = call.text
+        person = self._terms.person
         match function, call.parts:
             case "count", () | (SqlNode("star" | "number"),):
                 return Statistic(function, self._register_aggregate(Aggregate("rows")))

@@ -76,7 +76,8 @@ def compute_count_ranges(
         _find_remainders(new, exact, needs_range, earlier, max_row_difference, context),
     )
     for cell, known_count, added, removed in anchors:
-        count, width = int(new.counts[cell]), (min_group_size - 1) * scale
+        count = int(new.counts[cell])
+        width = (min_group_size - 1) * scale
         # An additional row doesn't necessarily belong to an additional person.
         step = int(count == new.sizes[cell])
         is_near = abs(count - known_count) <= width
@@ -113,7 +114,8 @@ def _find_remainders(
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))
     is_released = exact[labels]
-    released, others = np.flatnonzero(is_released), np.flatnonzero(~is_released)
+    released = np.flatnonzero(is_released)
+    others = np.flatnonzero(~is_released)
     margins = [old for old in earlier if old.families == (COUNTS_FAMILY,) and old.exact.any()]
     margins = [old for old in margins if (old.unit == "persons") == (new.unit == "persons")]
     coarsest = sorted(margins, key=lambda old: (-old.sizes.sum(), old.end))
@@ -176,11 +178,13 @@ def _find_similar_counts(
             labels[chosen].astype(np.int64) * old.end + old_labels[chosen], return_counts=True
         )
         cells, others = np.divmod(pairs, old.end)
-        added, removed = new.sizes[cells] - shared, old.sizes[others] - shared
+        added = new.sizes[cells] - shared
+        removed = old.sizes[others] - shared
         for pair in np.flatnonzero(
             old.exact[others] & (added + removed > 0) & (added + removed <= max_row_difference)
         ):
-            cell, other = int(cells[pair]), int(others[pair])
+            cell = int(cells[pair])
+            other = int(others[pair])
             if not needs_range[cell]:
                 continue
             if (

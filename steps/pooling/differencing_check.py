@@ -102,7 +102,9 @@ class DifferencingChecker:
         *,
         ignore_history: bool,
     ) -> None:
-        self._table, self._history, self._ignore_history = table, history, ignore_history
+        self._table = table
+        self._history = history
+        self._ignore_history = ignore_history
         self._entry = HistoryEntry(
             history.name,
             numbering.ledger,
@@ -172,7 +174,8 @@ class DifferencingChecker:
         """
         earlier = [] if self._ignore_history else self._history.list_layers(self._entry.ledger)
         if category not in self._solvable_rows:
-            table, is_solvable = self._table, np.zeros(self._table.rows, bool)
+            table = self._table
+            is_solvable = np.zeros(self._table.rows, bool)
             for old in (
                 old for old in filter(category.get_aggregate_kind("sum").includes, earlier) if not old.summed
             ):
@@ -277,7 +280,8 @@ class DifferencingChecker:
 
     def _build_layer(self, row_set: AggregateRows, exact: Array, summed: Array = None) -> AggregateLayer:
         summed = np.zeros_like(exact) if summed is None else summed
-        cells, table = row_set.cells, self._table
+        cells = row_set.cells
+        table = self._table
         if cells not in self._planes:
             labels = np.zeros(len(self._context.owners), cells.cell.dtype)
             labels[table.numbers[cells.rows]] = cells.cell

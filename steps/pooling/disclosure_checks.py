@@ -101,10 +101,8 @@ def draft_response(
                 f"The site cannot provide column {name!r}. Remove it from the query, or query other sites."
             )
     min_group_size = max(min_group_size, table.terms.least_group)
-    checker, totals = (
-        _create_differencing_checker(table, history, min_group_size, ignore_history=let_go),
-        _GroupRows(table, table.all_rows),
-    )
+    checker = _create_differencing_checker(table, history, min_group_size, ignore_history=let_go)
+    totals = _GroupRows(table, table.all_rows)
     groupings: dict[tuple[str, tuple[GroupExpression, ...]], _Grouping] = {}
     builders: list[_AggregateBuilder] = []
     for part in (plan, *plan.parts):
@@ -180,7 +178,8 @@ def _select_listed_groups(groups: GroupedRows, is_listed: Array) -> GroupedRows:
     """Return only the groups flagged in `is_listed`, renumbered consecutively."""
     if is_listed[1:].all():
         return groups
-    listed_rows, end = groups.filter_rows(groups.broadcast_to_rows(is_listed)), int(is_listed.sum()) + 1
+    listed_rows = groups.filter_rows(groups.broadcast_to_rows(is_listed))
+    end = int(is_listed.sum()) + 1
     return GroupedRows(
         listed_rows.rows,
         listed_rows.broadcast_to_rows(np.cumsum(is_listed).astype(np.min_scalar_type(end))),
@@ -193,12 +192,14 @@ class _GroupRows:
     """A table's rows split into groups, with a cache of the rows that contribute to each column's aggregates."""
 
     def __init__(self, table: SiteTable, cells: GroupedRows) -> None:
-        self._table, self.cells = table, cells
+        self._table = table
+        self.cells = cells
         self._rows_by_column = {"": cells}
 
     def get_non_null_rows(self, column: str) -> GroupedRows:
         if column not in self._rows_by_column:
-            cells, is_person = self.cells, column == self._table.terms.person
+            cells = self.cells
+            is_person = column == self._table.terms.person
             self._rows_by_column[column] = cells.filter_rows(
                 cells.person > 0 if is_person else self._table.filled[column][cells.rows]
             )
@@ -216,7 +217,8 @@ class _Grouping:
     def __init__(self, table: SiteTable, plan: QueryPlan, totals: _GroupRows, min_group_size: int) -> None:
         groups, texts = table.filter_and_group(plan)
         is_listed = groups.person_counts >= min_group_size
-        listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
+        listed = np.flatnonzero(is_listed)
+        small = np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
             raise PooledQueryError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS_HINT}")
         self.groups = (
@@ -224,10 +226,8 @@ class _Grouping:
             if groups is totals.cells and len(listed)
             else _GroupRows(table, _select_listed_groups(groups, is_listed))
         )
-        self.labels, self.small = (
-            _build_group_labels(groups, texts, listed),
-            _build_group_labels(groups, texts, small[: WITHHELD_LINES_MAX + 1]),
-        )
+        self.labels = _build_group_labels(groups, texts, listed)
+        self.small = _build_group_labels(groups, texts, small[: WITHHELD_LINES_MAX + 1])
 
 
 class _AggregateBuilder:
@@ -247,9 +247,13 @@ class _AggregateBuilder:
         min_group_size: int,
         checker: DifferencingChecker | None,
     ) -> None:
-        self._table, self._plan, self.grouping, self._totals = table, plan, grouping, totals
+        self._table = table
+        self._plan = plan
+        self.grouping = grouping
+        self._totals = totals
         self._groups = grouping.groups
-        self._min_group_size, self._checker = min_group_size, checker
+        self._min_group_size = min_group_size
+        self._checker = checker
         self._cells: dict[Aggregate, list[Cell]] = {
             aggregate: [WithheldCell("threshold")] * self._groups.cells.end for aggregate in plan.figures
         }
@@ -289,9 +293,9 @@ class _AggregateBuilder:
             if aggregate.kind == "sum":
                 self._add_sums(aggregate, contributing_rows, candidate.exact)
                 continue
-            measure, released_rows = (
-                self._table.measures[aggregate.column],
-                contributing_rows.filter_rows(contributing_rows.broadcast_to_rows(candidate.exact)),
+            measure = self._table.measures[aggregate.column]
+            released_rows = contributing_rows.filter_rows(
+                contributing_rows.broadcast_to_rows(candidate.exact)
             )
             for cell, runs in merge_bins_into_runs(measure, released_rows, self._min_group_size).items():
                 self._cells[aggregate][cell] = runs
@@ -346,11 +350,10 @@ class _AggregateBuilder:
 
         This method also withholds sums that would reveal individual values.
         """
-        contributing_rows, all_rows = self._groups.get_non_null_rows(aggregate.column), self._totals.cells
-        group, measure = (
-            AggregateRows(GROUPS_KIND, self._groups.cells, all_rows),
-            self._table.measures.get(aggregate.column),
-        )
+        contributing_rows = self._groups.get_non_null_rows(aggregate.column)
+        all_rows = self._totals.cells
+        group = AggregateRows(GROUPS_KIND, self._groups.cells, all_rows)
+        measure = self._table.measures.get(aggregate.column)
         if aggregate.kind == "persons":
             return AggregateCandidate(
                 [group, AggregateRows(PERSONS_KIND, contributing_rows, all_rows)], passes

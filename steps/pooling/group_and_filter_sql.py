@@ -114,10 +114,12 @@ class _ColumnExpressionCompiler:
                 f"Each {what} must reference exactly one key or measure (a column that the table definition"
                 f" allows you to group by or aggregate), but this one references {names}. {advice}"
             )
-        self._column, self._sql = columns[0], quote_identifier(columns[0].name)
+        self._column = columns[0]
+        self._sql = quote_identifier(columns[0].name)
 
     def _build_unsupported_error(self) -> PooledQueryError:
-        name, edges = self._column.name, self._column.cutoffs
+        name = self._column.name
+        edges = self._column.cutoffs
         if not self._column.key:
             advice = "add `edges` to its definition"
             if edges:
@@ -211,10 +213,8 @@ class _ColumnExpressionCompiler:
             case _:
                 raise self._build_unsupported_error()
         is_whole = node.kind == "//"
-        dividend, divisor = (
-            self.compile_value(operand),
-            self._parse_positive_number(width, "[0-9]+" if is_whole else "[0-9.]+"),
-        )
+        dividend = self.compile_value(operand)
+        divisor = self._parse_positive_number(width, "[0-9]+" if is_whole else "[0-9.]+")
         if dividend.type not in (("integer",) if is_whole else _NUMERIC):
             raise self._build_unsupported_error()
         if factor is not None and self._parse_positive_number(factor, "[0-9.]+") != divisor:
@@ -311,7 +311,8 @@ class _ColumnExpressionCompiler:
         """
         value: Fraction = Fraction(self._parse_constant(constant, self._column.type))
         if self._column.type == "integer" and operator in _NEXT_INTEGER:
-            operator, value = _NEXT_INTEGER[operator], Fraction(math.floor(value) + 1)
+            operator = _NEXT_INTEGER[operator]
+            value = Fraction(math.floor(value) + 1)
         if operator not in (">=", "<"):
             raise self._build_unsupported_error()
         for edge in self._column.cutoffs:

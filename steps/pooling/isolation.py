@@ -136,7 +136,8 @@ class IsolationCheck:
         heavy = rare.filter(np.repeat(is_heavy, lengths))
         if not len(heavy.atom) or (self._min_group_size - 1) * light + light_without_id >= EIGENVALUE_MAX:
             return
-        entries, scale = abs(projection(heavy.atom)) * heavy.size, np.ones(len(heavy.atom))
+        entries = abs(projection(heavy.atom)) * heavy.size
+        scale = np.ones(len(heavy.atom))
         for _ in range(SCALING_ROUNDS):
             circles = self._compute_gershgorin_sums(heavy.person, entries * scale / scale[:, None], light)
             yield float(circles.max() + light_without_id)

@@ -127,7 +127,8 @@ class GroupedRows:
 
     def reduce_by_cell(self, values: Array, operation: Any = np.add) -> Array:
         """Reduce per-row `values` to one value per group, using the NumPy ufunc `operation` (a sum by default)."""
-        totals, is_filled = np.zeros(self.end, values.dtype), self.sizes > 0
+        totals = np.zeros(self.end, values.dtype)
+        is_filled = self.sizes > 0
         totals[is_filled] = operation.reduceat(values, self.bounds[:-1][is_filled])
         return totals
 

@@ -56,7 +56,8 @@ def flag_countable_groups(measure: Measure, groups: GroupedRows, min_group_size:
     preview = GroupedRows(groups.rows[first], groups.cell[first], groups.person[first], groups.end)
     may_have_few = split_by_value(measure, preview).count_values() <= CODES_MAX
     levels = split_by_value(measure, groups.filter_rows(groups.broadcast_to_rows(may_have_few)))
-    values, persons = levels.count_values(), levels.cells.person_counts
+    values = levels.count_values()
+    persons = levels.cells.person_counts
     rare_persons = np.bincount(levels.parent, persons * (persons < min_group_size), groups.end)
     is_solvable = (values <= SOLVABLE_VALUES) | ((values <= CODES_MAX) & (rare_persons < min_group_size))
     return levels.flag_rare(min_group_size) & is_solvable

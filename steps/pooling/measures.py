@@ -52,7 +52,10 @@ class Measure:
         compute_hashes: Callable[[], bytes],
         keys: Sequence[Any],
     ) -> None:
-        self.column, self.names, self._compute_hashes, self._cells = column, names, compute_hashes, cells
+        self.column = column
+        self.names = names
+        self._compute_hashes = compute_hashes
+        self._cells = cells
         self._keys = keys
         self._places = column.places if column.type == "decimal" else 0
         filled = cells.fill_null(0)
@@ -124,10 +127,8 @@ class Measure:
         values = self.values[cells.rows]
         if self.column.type == "float":
             return _sum_floats_precisely(cells, values)
-        highs, lows = (
-            cells.reduce_by_cell(values >> 32).tolist(),
-            cells.reduce_by_cell(values & 0xFFFFFFFF).tolist(),
-        )
+        highs = cells.reduce_by_cell(values >> 32).tolist()
+        lows = cells.reduce_by_cell(values & 0xFFFFFFFF).tolist()
         return [Fraction((high << 32) + low) for high, low in zip(highs, lows, strict=True)]
 
     def format_sum(self, total: Fraction) -> str:
@@ -175,14 +176,13 @@ def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, allow_zeros: bo
     If any amount is negative, a group must pass twice: once using the absolute value of each row's amount, and once
     using each person's net amount.
     """
-    persons, amounts = cells.by_person, amounts.astype(float)
+    persons = cells.by_person
+    amounts = amounts.astype(float)
     dominated = np.zeros(cells.end, bool)
     for signed in (abs(amounts), amounts) if (amounts < 0).any() else (amounts,):
         person_totals = abs(np.add.reduceat(signed, cells.person_starts))
-        total, largest = (
-            persons.reduce_by_cell(person_totals),
-            persons.reduce_by_cell(person_totals, np.maximum),
-        )
+        total = persons.reduce_by_cell(person_totals)
+        largest = persons.reduce_by_cell(person_totals, np.maximum)
         is_largest = person_totals == persons.broadcast_to_rows(largest)
         person_totals[is_largest] = 0
         is_tied = np.bincount(persons.cell[is_largest], minlength=cells.end) > 1

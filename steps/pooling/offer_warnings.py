@@ -31,7 +31,8 @@ def describe_risks(table: SiteTable, min_group_size: int, excluded: Collection[s
             " people's values for other keys, so use --without to keep a column such as a rare diagnosis"
             " private."
         )
-    offered, reported = [column.name for column in columns], set[str]()
+    offered = [column.name for column in columns]
+    reported = set[str]()
     for name in (name for name in offered if name in table.measures and name not in reported):
         if table.relations.find_relations(name, offered):
             related = [other for other in offered if other in table.relations.find_related(name)]
@@ -50,7 +51,8 @@ def _has_small_group(table: SiteTable, column: Column, min_group_size: int) -> b
     For a quantity that queries can sum, such as age, only two groups are considered: the rows that have a value, and
     those that don't. A non-text column isn't reported if most of its rows have rare values.
     """
-    measure, name = table.measures.get(column.name), quote_identifier(column.name)
+    measure = table.measures.get(column.name)
+    name = quote_identifier(column.name)
     is_category = measure is not None and measure.is_category
     fallback = (
         GroupExpression(name, column.type) if is_category else GroupExpression(f"{name} IS NULL", "boolean")

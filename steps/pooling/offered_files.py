@@ -107,7 +107,8 @@ def _choose_decimal_format(with_point: Table, with_comma: Table) -> Table | None
     """
     if with_point.equals(with_comma):
         return with_point
-    proven, is_ambiguous = set[str](), False
+    proven = set[str]()
+    is_ambiguous = False
     for by_point, by_comma in zip(with_point.columns, with_comma.columns, strict=True):
         if not _is_numeric_column(by_point):
             proven.update("," if _is_numeric_column(by_comma) else "")

@@ -326,5 +326,6 @@ def _propose_bins(pairs: Any, *, is_whole: bool) -> str:
     step = next(
         step for digit in (1, 2, 5, 10) if (step := Decimal(digit).scaleb(min_step.adjusted())) >= min_step
     )
-    start, end = math.ceil(low / step) * step, math.floor(high / step) * step
+    start = math.ceil(low / step) * step
+    end = math.floor(high / step) * step
     return f", bins = {{ from = {start:f}, to = {end:f}, step = {step:f} }}" if start < end else ""

@@ -88,11 +88,14 @@ def record_aggregates(
     Returns:
         The new version's ID, and the file to store, which is sealed if the policy requires it.
     """
-    started_output, digest, seal = lifecycle.get_started_output(output), file.digest.hex(), b""
+    started_output = lifecycle.get_started_output(output)
+    digest = file.digest.hex()
+    seal = b""
     for heading, key in started_output.sealing_keys.items():
         sealed = io.BytesIO()
         create_sealing_writer(file.content, digest, heading, key, file.salt)(sealed)
-        file, seal = AggregatesFile(sealed.getvalue()), heading.seal
+        file = AggregatesFile(sealed.getvalue())
+        seal = heading.seal
     measurement = MeasuredVersion(
         digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True
     )

@@ -40,7 +40,9 @@ class RelatedSumsChecker:
         *,
         ignore_history: bool,
     ) -> None:
-        self._table, self._response_history, self._context = table, response_history, context
+        self._table = table
+        self._response_history = response_history
+        self._context = context
         self._released_layers = (
             []
             if ignore_history
@@ -88,7 +90,8 @@ class RelatedSumsChecker:
         relations = table.relations.find_relations(name, available)
         if not relations:
             return
-        names, all_exact_cells = sorted(collect_columns(relations)), [layer.exact for layer in layers]
+        names = sorted(collect_columns(relations))
+        all_exact_cells = [layer.exact for layer in layers]
         yield self._test_jointly(names, layers, None) or all_exact_cells
         for rows in _drop_duplicates([table.numbers[relation.exceptions] for relation in relations]):
             yield self._test_jointly(names, layers, rows) or all_exact_cells
@@ -112,12 +115,11 @@ class RelatedSumsChecker:
         accepted = [layer for name in names for layer in self._accepted.get(name, ())]
         accepted = list({(layer.planes, layer.shown): layer for layer in accepted}.values())
         tried = [*accepted, *(_strip_values(layer, layer.exact) for layer in layers)]
-        context, scope = self._context, "all rows"
+        context = self._context
+        scope = "all rows"
         if rows is not None:
-            context, scope = (
-                _restrict_context_to_rows(context, [*history, *tried], rows),
-                hashlib.sha256(rows).hexdigest(),
-            )
+            context = _restrict_context_to_rows(context, [*history, *tried], rows)
+            scope = hashlib.sha256(rows).hexdigest()
         kind = AggregateKind((scope, *self._table.list_sum_families(names)), "rows")
         spans = SpanBuilder(self._response_history, context, kind, b"", is_fresh=not history, history=history)
         precedence = [

@@ -76,7 +76,8 @@ class RelationFinder:
     """
 
     def __init__(self, columns: Mapping[str, NumericColumn], shuffled: Array) -> None:
-        self._columns, self._common_sample = columns, shuffled[:SAMPLE_ROWS].copy()
+        self._columns = columns
+        self._common_sample = shuffled[:SAMPLE_ROWS].copy()
         self._samples = {
             name: shuffled[column.is_filled[shuffled]][:SAMPLE_ROWS].copy()
             for name, column in columns.items()
@@ -155,7 +156,8 @@ class _Regression:
     """A stepwise regression of a sample's first column on its other columns."""
 
     def __init__(self, sample: Array) -> None:
-        self._is_known, self._values = ~np.isnan(sample), np.nan_to_num(sample)
+        self._is_known = ~np.isnan(sample)
+        self._values = np.nan_to_num(sample)
         self._sample = sample
         self.predictors: list[int] = []
         self._filter_rows(self._is_known[:, 0])
@@ -213,7 +215,8 @@ class _Regression:
     def _add_predictor(self) -> bool:
         basis = np.linalg.qr(self._build_design_matrix(self.predictors))[0]
         residuals = self._values - basis @ (basis.T @ self._values)
-        squares, rows = (residuals**2).sum(0), len(residuals)
+        squares = (residuals**2).sum(0)
+        rows = len(residuals)
         has_residual = squares > _PRECISION**2 * rows
         is_usable = has_residual & self._has_enough_rows(self._is_known.sum(0), len(self.predictors) + 1)
         usable = np.flatnonzero(is_usable[1:]) + 1

@@ -206,7 +206,8 @@ def pool(  # noqa: PLR0913  # every option has a default and is keyword-only
         raise ConfigError(
             "Pooled queries require an automation credential and do not accept a launch ticket."
         )
-    table, client = resolve_result_asset(asset, store), create_node_client(node).with_coalition(coalition)
+    table = resolve_result_asset(asset, store)
+    client = create_node_client(node).with_coalition(coalition)
     sql, notes = build_query_sql(client, sql, describe, by, columns, sites)
     options = PoolOptions(
         sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table, notes=notes
@@ -294,7 +295,8 @@ def build_query_sql(
         return sql, []
     _, table = compile_for_offered_table(client, f"SELECT count(*) FROM {quote_identifier(describe)}")  # noqa: S608  the name is quoted
     offers = [offer for offer in table.offers if offer.site in (sites or [offer.site])]
-    names, notes = list[str](), list[str]()
+    names = list[str]()
+    notes = list[str]()
     for name in columns or [column.name for column in table.terms.columns]:
         if sites_without_column := [
             offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)
@@ -308,10 +310,8 @@ def build_query_sql(
         raise ConfigError(
             f"The query was not sent, because no columns remain. {' '.join(notes)} Choose different sites."
         )
-    items, group = (
-        ", ".join(names) if columns or notes else "*",
-        f" GROUP BY {quote_identifier(by)}" if by else "",
-    )
+    items = ", ".join(names) if columns or notes else "*"
+    group = f" GROUP BY {quote_identifier(by)}" if by else ""
     return f"DESCRIBE SELECT {items} FROM {quote_identifier(table.terms.name)}{group}", notes  # noqa: S608  the names are quoted
 
 
@@ -419,7 +419,8 @@ def _await_sites(
     on_state_change: SiteStateCallback,
     threads: ThreadPoolExecutor,
 ) -> dict[str, CollectResponse]:
-    start_time, states = client.clock(), dict[str, CollectResponse]()
+    start_time = client.clock()
+    states = dict[str, CollectResponse]()
 
     def poll_site(site: str) -> None:
         response = pool_client.fetch_site_response(client, CollectRequest(query.question, site))
@@ -471,7 +472,8 @@ def _build_output_specs(
             compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts)
         )
         empty_result = build_result_table(compiled, dict.fromkeys(responded, empty), by_site=options.by_site)
-        names, used = empty_result.table.column_names, compiled.plan.columns
+        names = empty_result.table.column_names
+        used = compiled.plan.columns
         # A result column with a new name may be computed from any column that the query uses.
         unrenamed_columns = () if compiled.plan.describes else used
         notes = [

@@ -122,7 +122,9 @@ class ResponseHistory:
     """
 
     def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
-        self._database, self.key, self._clock = database, key, clock
+        self._database = database
+        self.key = key
+        self._clock = clock
         self._layers: dict[bytes, AggregateLayer] = {}
         self._row_persons: dict[tuple[int, int | None], Array] = {}
         self._cached: dict[bytes, bytes] = {}
@@ -303,7 +305,8 @@ class ResponseHistory:
         if set(replaced) & set(ledgers_with_responses):
             return None
         number = max(ids, default=0) + 1
-        ledger, column_indexes = RowLedger([], [], [], np.zeros(0, bool)), dict[str, int]()
+        ledger = RowLedger([], [], [], np.zeros(0, bool))
+        column_indexes = dict[str, int]()
         numbers = np.full(len(next(iter(columns.values()))), -1)
         ledger.add_version(columns, column_indexes, numbers)
         self._save_ledger(number, ledger, table, zone, replaced)
@@ -426,7 +429,8 @@ class ResponseHistory:
         The result is `None` if the site has no stored record of the cut. If `is_new` is true, the cut is first created
         from the table's current rows.
         """
-        name, present = b"cut %d %s" % (ledger, cut.encode()), self._read_blob(b"present %d" % ledger)
+        name = b"cut %d %s" % (ledger, cut.encode())
+        present = self._read_blob(b"present %d" % ledger)
         if is_new:
             with self._database:
                 self._write_blob(name, zlib.compress(present))

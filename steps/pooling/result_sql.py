@@ -132,10 +132,8 @@ class RangeSqlBuilder:
         )
 
     def _build_certain_comparison_sql(self, operator: str, left: SqlNode, right: SqlNode) -> str:
-        (left_low, left_high), (right_low, right_high) = (
-            self.build_bounds_sql(left),
-            self.build_bounds_sql(right),
-        )
+        left_low, left_high = self.build_bounds_sql(left)
+        right_low, right_high = self.build_bounds_sql(right)
         match operator:
             case "<" | "<=":
                 return f"{left_high} {operator} {right_low}"
@@ -152,7 +150,8 @@ class RangeSqlBuilder:
         For each remaining row, the query returns its index (`place`), its sort position (`rank`), and `is_sure`. Some
         statistics are known only as ranges, so `is_sure` says whether HAVING holds for every value in those ranges.
         """
-        compiled, keys = self.compiled, list[str]()
+        compiled = self.compiled
+        keys = list[str]()
         for node, direction in compiled.order:
             low, high = self.build_bounds_sql(node)
             keys.append(f"coalesce({low}, {high}) {direction}")

@@ -130,7 +130,8 @@ def build_result_table(
         for source in (pooled, *(site_results if by_site else ()))
     ]
     computed = _run_query(compiled, list(_iter_input_rows(compiled, sources)))
-    rows, sql_builder = computed.to_pylist(), RangeSqlBuilder(compiled)
+    rows = computed.to_pylist()
+    sql_builder = RangeSqlBuilder(compiled)
     names, headings = _assign_column_names(compiled, by_site=by_site)
     texts: list[tuple[str, ...]] = []
     for row in rows:
@@ -219,7 +220,8 @@ def _iter_input_rows(
     for number, source in enumerate(sources):
         for index, row in enumerate(source.rows):
             cells, site_count = row.cells, len(source.sites) + len(source.missing)
-            parts, is_exact = list[object](), True
+            parts = list[object]()
+            is_exact = True
             for statistic, cell in zip(compiled.statistics, cells, strict=True):
                 value = _compute_statistic_value(compiled, statistic, cell)
                 has_all_sites = value.is_known and len(cell.sites) == site_count
@@ -265,7 +267,8 @@ def _create_input_table(database: Any, types: Mapping[str, str], inputs: Sequenc
 
 
 def _run_query(compiled: CompiledPooledQuery, inputs: Sequence[Sequence[object]]) -> Any:
-    sql_builder, items = RangeSqlBuilder(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
+    sql_builder = RangeSqlBuilder(compiled)
+    items = ["source", "place", "site", "sites", "exact", "is_sure"]
     for index, (_, node) in enumerate(compiled.outputs):
         value = build_value_sql(node)
         if sql_builder.has_bounds(node):
@@ -298,7 +301,8 @@ def _assign_column_names(
     A name that is already in use gets a numeric suffix.
     """
     names = {"site": "site"} if by_site else {}
-    headings, taken = [*names], {*names, "sites", "exact"}
+    headings = [*names]
+    taken = {*names, "sites", "exact"}
 
     def reserve_unique_name(preferred_name: str, suffixes: Sequence[str]) -> str:
         numbered = (f"{preferred_name}_{number}" if number else preferred_name for number in count())

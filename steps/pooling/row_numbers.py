@@ -125,7 +125,8 @@ class RowLedger:
         - `numbers` holds the number that identifies each row across versions. New rows get their numbers here.
         - `column_indexes` maps each column name to its index in the registry. New columns are added to it.
         """
-        known_count, added = len(self.present), int((numbers < 0).sum())
+        known_count = len(self.present)
+        added = int((numbers < 0).sum())
         numbers[numbers < 0] = np.arange(known_count, known_count + added)
         self.present = np.zeros(known_count + added, bool)
         self.present[numbers] = True

@@ -128,7 +128,8 @@ class SiteRunner(Runner):
         except ConfigError as exc:
             return JobResult("offer_refused", str(exc))
         finally:
-            self._file, self._creates_data_cut = None, False
+            self._file = None
+            self._creates_data_cut = False
 
     def _open_history(self, data: OfferedData) -> ResponseHistory | None:
         """Return the database of aggregates that were released for an offered table, opening it if necessary.
@@ -213,7 +214,8 @@ class SiteRunner(Runner):
         return self._get_permitted_table(lifecycle, data)
 
     def _rebuild_history(self, job: RebuildHistoryJob) -> JobResult:
-        table, history = self._load_table_without_query(job.data), self._open_history(job.data)
+        table = self._load_table_without_query(job.data)
+        history = self._open_history(job.data)
         if history is None:
             return JobResult(lacks_memory=True)
         for sql in job.questions:
@@ -237,7 +239,8 @@ class SiteRunner(Runner):
             ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose
         )
         lifecycle = self._begin_step(data, replace(request, revision=job.offer, configuration=job.offer))
-        table, history = self._get_permitted_table(lifecycle, data), self._open_history(data)
+        table = self._get_permitted_table(lifecycle, data)
+        history = self._open_history(data)
         if table.lacks_cut:
             raise ConfigError(_DATA_CUT_MISSING_MESSAGE)
         for name, error in table.column_errors.items():
@@ -274,7 +277,8 @@ class SiteRunner(Runner):
         If the table is governed, one more output is added to the request before it is sent. That output is the table
         itself, with the policy's restrictions applied.
         """
-        outputs, columns = list(request.outputs), self._list_offered_columns(data)
+        outputs = list(request.outputs)
+        columns = self._list_offered_columns(data)
         if data.is_governed:
             # A plain file has no version, so the response inherits the file's classes and coalitions through the
             # extract.
@@ -364,7 +368,8 @@ class SiteRunner(Runner):
             if data.is_governed
             else None
         )
-        permitted, history = started_output.permitted if started_output else None, self._open_history(data)
+        permitted = started_output.permitted if started_output else None
+        history = self._open_history(data)
         name = msgspec.json.encode([data.terms, data.form.file, data.asset])
         applied = permitted and (permitted.columns, permitted.obligations, permitted.values)
         cache_key = hashlib.sha256(
@@ -394,7 +399,9 @@ class SiteRunner(Runner):
     def _load_extract(
         self, lifecycle: StepLifecycle, data: OfferedData, permitted: PermittedOutput | None, cache_key: bytes
     ) -> _CachedExtract:
-        extract, offer, versions = extracts.Extract(self._folder, in_memory=True), data.form, data.table
+        extract = extracts.Extract(self._folder, in_memory=True)
+        offer = data.form
+        versions = data.table
         source: Any
         if versions is None:
             source = self._read_file(data)
@@ -415,11 +422,10 @@ class SiteRunner(Runner):
                 extracts.apply_permit_to_table(permitted_rows, with_position, applied_obligations)
             )
             require_matching_leading_zeros(source, permitted)
-        positions, permitted_rows = (
-            permitted_rows[_POSITION_COLUMN].combine_chunks(),
-            permitted_rows.drop_columns([_POSITION_COLUMN]),
-        )
-        history, zone = self._open_history(data), offer.time_zone
+        positions = permitted_rows[_POSITION_COLUMN].combine_chunks()
+        permitted_rows = permitted_rows.drop_columns([_POSITION_COLUMN])
+        history = self._open_history(data)
+        zone = offer.time_zone
         cut = DataCut(data.cut, self._creates_data_cut) if data.cut else None
         table = SiteTable(
             source,

@@ -98,7 +98,9 @@ class SiteTable:
                 self.assumptions.append(explain_time_zone_change(earlier_zone))
             return False
 
-        self.terms, self.column_errors, self.assumptions = terms, dict[str, str](), list[str]()
+        self.terms = terms
+        self.column_errors = dict[str, str]()
+        self.assumptions = list[str]()
         self.numbering: RowNumbering | None = None
         self.is_unrecognized = False
         indexes = np.asarray(positions, np.int64)
@@ -106,7 +108,8 @@ class SiteTable:
             by_row[indexes]
             for by_row in self._identify_rows(source, columns, values, history, zone, has_same_dates)
         )
-        self.lacks_cut, self.rows_after_cut = False, 0
+        self.lacks_cut = False
+        self.rows_after_cut = 0
         if cut is not None:
             is_in_cut = self._flag_rows_in_data_cut(cut, history, numbers)
             permitted_rows, person, numbers = (
@@ -120,9 +123,11 @@ class SiteTable:
             *describe_assumed_encoding(source),
             *describe_time_zone_use(converted.zoned_columns, zone),
         ]
-        self.rows, self.persons = len(person), int(np.count_nonzero(np.bincount(person)[1:]))
+        self.rows = len(person)
+        self.persons = int(np.count_nonzero(np.bincount(person)[1:]))
         order = np.argsort(person, kind="stable")
-        self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
+        self.person = person[order].astype(np.int32)
+        self.numbers = numbers[order].astype(np.int32)
         self.hashed_row_numbers = hash_splitmix64(self.numbers).view(np.int64)
         self.all_rows = GroupedRows(np.arange(self.rows), np.ones(self.rows, np.uint8), self.person, 2)
         self.filled: dict[str, Array] = {}
@@ -186,7 +191,8 @@ class SiteTable:
         that history can't supply them, each row's position in `source` is used instead.
         """
         numbers = np.arange(source.num_rows)
-        person, ids = numbers + 1, None
+        person = numbers + 1
+        ids = None
         if history is not None and history.is_full:
             history = None
         encoded_settings = msgspec.json.encode([self.terms, columns, values, zone], order="sorted")
@@ -264,7 +270,9 @@ class SiteTable:
         if plan.where:
             passes, indexes = self._evaluate_sql(f"coalesce(({plan.where}), false)")
             rows = np.flatnonzero(passes.to_numpy(zero_copy_only=False)[indexes])
-        cell, end, texts = np.zeros(len(rows), np.int64), 1, list[Any]()
+        cell = np.zeros(len(rows), np.int64)
+        end = 1
+        texts = list[Any]()
         for group in plan.groups:
             labels, indexes = self._evaluate_sql(f"CAST(({group.sql}) AS VARCHAR)")
             ranks = pc.rank(labels, tiebreaker="dense").to_numpy().astype(np.int32) - 1
@@ -290,12 +298,11 @@ class SiteTable:
             ((name, cells),) = arguments.items()
             if name not in self._encoded:
                 self._encoded[name] = pc.dictionary_encode(cells, null_encoding="encode")
-            arguments, indexes = (
-                {name: self._encoded[name].dictionary},
-                self._encoded[name].indices.to_numpy(),
-            )
+            arguments = {name: self._encoded[name].dictionary}
+            indexes = self._encoded[name].indices.to_numpy()
         else:
-            arguments, indexes = {"_": pa.array([0])}, np.zeros(self.rows, np.int32)
+            arguments = {"_": pa.array([0])}
+            indexes = np.zeros(self.rows, np.int32)
         try:
             results = pa.table(self._database.from_arrow(pa.table(arguments)).project(sql).arrow())
         except (duckdb.Error, pa.ArrowException, OSError):

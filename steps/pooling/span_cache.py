@@ -149,9 +149,13 @@ class SpanBuilder:
         is_fresh: bool = False,
         history: list[AggregateLayer] | None = None,
     ) -> None:
-        self._store, self._context, self._kind, self._amounts = store, context, kind, amounts
+        self._store = store
+        self._context = context
+        self._kind = kind
+        self._amounts = amounts
         self._salt = np.frombuffer(hmac.digest(store.key, b"spans", "sha256"), "<i8")
-        self._is_fresh, self._target_sample_size = is_fresh, WATCHED_GROUPS * context.min_group_size
+        self._is_fresh = is_fresh
+        self._target_sample_size = WATCHED_GROUPS * context.min_group_size
         self._secrets: dict[bytes, tuple[Array, Array, Array]] = {}
         self._layers = (
             [] if is_fresh else history or list(filter(kind.includes, store.list_layers(context.ledger)))
@@ -174,11 +178,10 @@ class SpanBuilder:
         Returns:
             For each aggregate, an array with one `IsolationVerdict` per group.
         """
-        state, known_aggregates = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
-        watch, verdicts = (
-            self._choose_watched_persons(state.watch, layers),
-            [np.zeros(layer.end, np.uint8) for layer in layers],
-        )
+        state = self.update_span()
+        known_aggregates = self._collect_exact_aggregate_ids(self._layers)
+        watch = self._choose_watched_persons(state.watch, layers)
+        verdicts = [np.zeros(layer.end, np.uint8) for layer in layers]
         while True:
             if watch is not state.watch:
                 state = self._cache_state(
@@ -219,10 +222,8 @@ class SpanBuilder:
         Unless the span has reached its size limit, it passes the check that its aggregates can't isolate a few people.
         If necessary, people who are already exposed are left out of that check.
         """
-        state, drafted = (
-            self._load_cached_state() or _SpanState(EMPTY_SPAN, _WatchedPersons(), 0),
-            self._store.drafted_spans.get(self._cache_key),
-        )
+        state = self._load_cached_state() or _SpanState(EMPTY_SPAN, _WatchedPersons(), 0)
+        drafted = self._store.drafted_spans.get(self._cache_key)
         if state.layers == len(self._layers):
             return state
         if drafted is not None and drafted.aggregates == self._collect_exact_aggregate_ids(self._layers):
@@ -239,11 +240,10 @@ class SpanBuilder:
         return SpanExtension(span, vectors, self._context.owners, self._context.min_group_size)
 
     def _add_pending_layers(self, state: _SpanState) -> _SpanState:
-        span, watched = state.span, self._build_watched_mask(state.watch)[self._context.owners]
-        known_aggregates, has_failed = (
-            self._collect_exact_aggregate_ids(self._layers[: state.layers]),
-            state.has_failed,
-        )
+        span = state.span
+        watched = self._build_watched_mask(state.watch)[self._context.owners]
+        known_aggregates = self._collect_exact_aggregate_ids(self._layers[: state.layers])
+        has_failed = state.has_failed
         for layer in self._layers[state.layers :]:
             cells, vectors = self._build_new_vectors(layer, watched, span.left, known_aggregates)
             known_aggregates.update(self._list_aggregate_ids(layer, layer.exact))
@@ -266,10 +266,8 @@ class SpanBuilder:
         reasons: Comity 0.4 released them, an approver waived the check, or the minimum group size has since increased.
         """
         while len(state.span.prints) < SPAN_AGGREGATES_MAX:
-            exposed, excluded = (
-                self._create_extension(state.span, []).find_exposed_persons(),
-                state.watch.excluded,
-            )
+            exposed = self._create_extension(state.span, []).find_exposed_persons()
+            excluded = state.watch.excluded
             if not len(exposed):
                 break
             watch = replace(state.watch, excluded=np.append(excluded, exposed[: 1 + len(excluded) // 4]))
@@ -311,7 +309,8 @@ class SpanBuilder:
 
     def _sample_persons(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
         share = min(watch.share, ATOMS_MAX / len(self._context.owners), 0.5)
-        sampling_keys, added = self._compute_sampling_keys(), [watch.added]
+        sampling_keys = self._compute_sampling_keys()
+        added = [watch.added]
         for layer in layers if watch.share < 1 else (*self._layers, *layers):
             cells, persons = self._list_persons_in_small_cells(layer, share)
             order = np.lexsort((sampling_keys[persons], cells))
@@ -398,7 +397,8 @@ class SpanBuilder:
             cells, persons = self._list_cell_person_pairs(layer, layer.exact)
             rows = persons - 1
         else:
-            cells, rows = self._read_cell_labels(layer).astype(np.intp), slice(None)
+            cells = self._read_cell_labels(layer).astype(np.intp)
+            rows = slice(None)
         fingerprints = np.bincount(cells, real[rows], layer.end) + 1j * np.bincount(
             cells, imaginary[rows], layer.end
         )
@@ -424,7 +424,8 @@ class SpanBuilder:
 
     def _cache_state(self, state: _SpanState) -> _SpanState:
         if not self._is_fresh:
-            row_persons, watch = self._context.owners, state.watch
+            row_persons = self._context.owners
+            watch = state.watch
             basis = np.array([state.layers, len(row_persons), zlib.crc32(row_persons)])
             arrays = {
                 "basis": basis,

@@ -108,7 +108,9 @@ class SpanExtension:
     def __init__(
         self, span: Span, layers: Sequence[AggregateVectors], row_persons: Array, min_group_size: int
     ) -> None:
-        self._span, self._row_persons, self._min_group_size = span, row_persons, min_group_size
+        self._span = span
+        self._row_persons = row_persons
+        self._min_group_size = min_group_size
         self._coordinates, indexes = _index_coordinates(span.coordinates, layers, len(row_persons))
         # Coordinates that are in no earlier aggregate are assigned to one additional atom.
         earlier = np.full(len(self._coordinates), len(span.diagonal))
@@ -137,14 +139,16 @@ class SpanExtension:
         self._parent = self._merged = earlier[examples]
         self._sizes = np.bincount(self._atom)
         self._diagonal = np.append(span.diagonal, 0)[self._parent]
-        self._rank, self._released_fingerprints = len(span.prints), [span.left]
+        self._rank = len(span.prints)
+        self._released_fingerprints = [span.left]
         self._capacity = min(SPAN_AGGREGATES_MAX, self._rank + len(self._new_fingerprints)) + 1
         self._factor = np.pad(span.factor, (0, self._capacity - self._rank))
         self._fingerprints = np.pad(span.prints, (0, self._capacity - self._rank))
 
     @cached_property
     def _members(self) -> Array:
-        members, earlier = np.zeros((self._capacity, self.atoms), np.uint8), self._span.members
+        members = np.zeros((self._capacity, self.atoms), np.uint8)
+        earlier = self._span.members
         for rows in _iter_slices(len(earlier)):
             members[rows] = np.unpackbits(earlier[rows], 1, len(self._span.diagonal) + 1).take(
                 self._parent, 1
@@ -225,8 +229,10 @@ class SpanExtension:
         The result is a pair of arrays, `(residuals, weights)`. Each residual is orthogonal to the basis of accepted
         aggregates, and equals `vector + weights @ basis`.
         """
-        rank, residuals = self._rank, vectors.astype(float)
-        factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._capacity))
+        rank = self._rank
+        residuals = vectors.astype(float)
+        factor = self._factor[:rank, :rank]
+        weights = np.zeros((len(vectors), self._capacity))
         # The second pass removes the rounding errors of the first.
         for _ in range(2 if rank else 0):
             weighted = residuals * self._sizes
@@ -248,13 +254,17 @@ class SpanExtension:
         self, vector: Array, direction: Array, weights: Array, *, is_released: bool
     ) -> bool:
         rank = self._rank + 1
-        self._members[rank - 1], self._factor[rank - 1] = vector, weights
-        merged, diagonal = pd.factorize(2 * self._merged + vector)[0], self._diagonal + direction**2
+        self._members[rank - 1] = vector
+        self._factor[rank - 1] = weights
+        merged = pd.factorize(2 * self._merged + vector)[0]
+        diagonal = self._diagonal + direction**2
         passes = is_released or self._isolation.is_safe(
             merged, diagonal, partial(self._compute_projection, rank)
         )
         if passes:
-            self._merged, self._diagonal, self._rank = merged, diagonal, rank
+            self._merged = merged
+            self._diagonal = diagonal
+            self._rank = rank
         return passes
 
     def _compute_projection(self, rank: int, atoms: Array) -> Array:
@@ -277,7 +287,8 @@ class SpanExtension:
 
         Rows that contribute to exactly the same aggregates in the result are merged into one set.
         """
-        rank, (merged, distinct) = self._rank, pd.factorize(self._merged)
+        rank = self._rank
+        merged, distinct = pd.factorize(self._merged)
         examples = np.zeros(len(distinct), np.int64)
         examples[merged] = np.arange(self.atoms)
         return Span(

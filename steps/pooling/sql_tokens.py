@@ -112,7 +112,8 @@ def _sanitize_token(token: Token, window: Sequence[str]) -> tuple[TokenType, str
 
 
 def _validate_nesting_and_clauses(token_texts: Sequence[str]) -> None:
-    open_scopes, clauses = list[str](), Counter[str]()
+    open_scopes = list[str]()
+    clauses = Counter[str]()
     for before, current, after in zip(["", *token_texts], token_texts, [*token_texts[1:], ""], strict=False):
         if current in ("(", "CASE"):
             open_scopes.append(before if current == "(" else current)
@@ -144,7 +145,9 @@ def _validate_nesting_and_clauses(token_texts: Sequence[str]) -> None:
 
 def extract_select_items(sql: str, tokens: Sequence[Token]) -> list[str]:
     """Return the source text of each item in the SELECT list, without comments."""
-    texts, depth, end = [""], 0, 0
+    texts = [""]
+    depth = 0
+    end = 0
     for token in tokens[1:]:
         depth += (token.token_type == TokenType.L_PAREN) - (token.token_type == TokenType.R_PAREN)
         if (depth, token.token_type) == (0, TokenType.FROM):

@@ -84,7 +84,8 @@ def _iter_histogram_rows(
     edges = require_key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
     bounds = ("-inf", *edges, "inf")
     for row, pooled_row in zip(source.rows, pooled.rows, strict=True):
-        cell, common = row.cells[0], pooled_row.cells[0]
+        cell = row.cells[0]
+        common = pooled_row.cells[0]
         if isinstance(cell, PooledBins) and isinstance(common, PooledBins):
             has_all_sites = len(cell.sites) == len(source.sites) + len(source.missing)
             for span in iter_interval_counts(cell, find_common_interval_ends(common, len(edges))):

@@ -188,10 +188,8 @@ def _strip_ml_metadata(frame: Any) -> Any:
 
     Spark ML stores one column's values in another column's metadata, which would be written to Parquet files.
     """
-    labeled, quote = (
-        {col.name for col in frame.schema if "ml_attr" in col.metadata},
-        SparkEngine(None).quote_identifier,
-    )
+    labeled = {col.name for col in frame.schema if "ml_attr" in col.metadata}
+    quote = SparkEngine(None).quote_identifier
     bare = (
         frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labeled else frame[quote(name)]
         for name in frame.columns
@@ -205,10 +203,8 @@ def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], origina
     `sources` maps each new column name to an existing column name. If a name maps to `None`, an all-null column is
     created, with the type of the same-named column in the DataFrame `original_frame`.
     """
-    quote, types = (
-        SparkEngine(None).quote_identifier,
-        {name.lower(): kind for name, kind in original_frame.dtypes},
-    )
+    quote = SparkEngine(None).quote_identifier
+    types = {name.lower(): kind for name, kind in original_frame.dtypes}
     return frame.selectExpr(
         *(
             f"{f'cast(null as {types[new.lower()]})' if old is None else quote(old)} as {quote(new)}"

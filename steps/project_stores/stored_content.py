@@ -131,7 +131,8 @@ def is_data_reference(value: object) -> bool:
     These objects are recognized by their methods for fetching data. Pickling them captures how to reach the data, not
     the data itself.
     """
-    pending, seen = [value], dict[int, object]()
+    pending = [value]
+    seen = dict[int, object]()
     while pending and len(seen) < _PARTS_MAX:
         part: Any = pending.pop()
         if id(part) in seen or is_table(part):

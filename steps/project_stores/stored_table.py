@@ -88,7 +88,8 @@ def restrict_for_store(
         `UnwritableError`: if the permit can't be enforced on the output, the permit differs between partitions, or the
             existing table has different columns.
     """
-    first, kind = output.permitted, value.__class__
+    first = output.permitted
+    kind = value.__class__
     if is_spark_frame_class(kind):
         return _restrict_spark_frame_for_store(
             value, permitted, first, find_existing_table, had_data=had_data
@@ -107,7 +108,8 @@ def restrict_for_store(
     part = restrict_table(value, first, preserve_type=True)
     if part.value is not value or part.table is not None:
         # The step lives as long as its run, so don't let the summary keep the table in memory.
-        value, summary = part.value, replace(summary, restricted=replace(part, table=None, value=None))
+        value = part.value
+        summary = replace(summary, restricted=replace(part, table=None, value=None))
     if part.table is not None:
         require_uniform_partitions(permitted)
         summary = replace(
@@ -338,7 +340,9 @@ class _StoredTable(TableToCheck):
     def __init__(self, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary) -> None:
         withheld = summary.restricted.columns_withheld if summary.restricted is not None else ()
         super().__init__(seen.names, seen.read_columns, "older", fold_case, withheld, "The table")
-        self.seen, self.output, self.summary = seen, output, summary
+        self.seen = seen
+        self.output = output
+        self.summary = summary
         self.has_store_added_column = False
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
@@ -353,7 +357,8 @@ class _StoredTable(TableToCheck):
                 yield from (name for name in nested if part.column(name).null_count < part.num_rows)
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
-        summary, returned = self.summary, [*(self.summary.names or ()), *self.withheld]
+        summary = self.summary
+        returned = [*(self.summary.names or ()), *self.withheld]
         for name in names:
             is_added = summary.names is not None and not find_matching_columns(returned, name)
             if not self._has_values(

@@ -204,7 +204,8 @@ class EngineTableLocation(AssetLocation):
         self, lifecycle: StepLifecycle, target: ConnectedTable, query: Query
     ) -> None:
         """Refuse a query that reads a governed table that isn't a declared input. Warn about other undeclared reads."""
-        engine, read = target.engine, find_referenced_tables(target, query.sql)
+        engine = target.engine
+        read = find_referenced_tables(target, query.sql)
         for name in sorted(
             read.difference(target.find_matching_assets(read, self._declared_tables).values())
         ):

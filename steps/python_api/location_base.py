@@ -38,7 +38,8 @@ class AssetLocation(ABC):
     uses_load_and_save = False
 
     def __init__(self, asset: Asset) -> None:
-        self.asset, self.name = asset, escape_asset_name(asset.name)
+        self.asset = asset
+        self.name = escape_asset_name(asset.name)
         self.is_partner_asset = has_member_prefix(asset.name)
 
     @property

@@ -90,7 +90,9 @@ class StoreLocation(AssetLocation):
         return self._output.versions[0]
 
     def discard_output(self) -> None:
-        output, self._output, self._ungoverned = self._output, None, None
+        output = self._output
+        self._output = None
+        self._ungoverned = None
         if output is not None:
             with closing(output):
                 output.discard()
@@ -218,5 +220,6 @@ def _resolve_local_node_input(asset: Asset, default: Store, node: LocalNode) -> 
         " classes are inherited from it.",
         asset.name,
     )
-    location.name, location.is_partner_asset = f"{EXTERNAL_DOMAIN}/{location.name}", False
+    location.name = f"{EXTERNAL_DOMAIN}/{location.name}"
+    location.is_partner_asset = False
     return location

@@ -37,10 +37,12 @@ class SavedTable(SavedOutput):
         verify_stored: Callable[[StepLifecycle, OutputUnderPermit, ValueSummary], MeasuredVersion],
     ) -> None:
         super().__init__(lifecycle, [asset.slot], table)
-        self._asset, self._verify_stored = asset, verify_stored
+        self._asset = asset
+        self._verify_stored = verify_stored
 
     def apply_permit(self) -> None:
-        asset, (permitted,) = self._asset, self.permitted
+        asset = self._asset
+        (permitted,) = self.permitted
         self.under_permit = OutputUnderPermit(
             self.lifecycle.response, permitted, asset.columns or (), asset.load
         )

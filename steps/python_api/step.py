@@ -233,7 +233,9 @@ class Step:
     def __init__(
         self, course: StepLifecycle, inputs: Sequence[AssetLocation], outputs: Sequence[AssetLocation]
     ) -> None:
-        self._lifecycle, self._inputs, self._outputs = course, inputs, outputs
+        self._lifecycle = course
+        self._inputs = inputs
+        self._outputs = outputs
         self._written: dict[int, AssetLocation] = {}
         self._columns_read: dict[str, set[str]] = {}
         self._is_open = True
@@ -391,7 +393,8 @@ class Step:
 
     def _read_input_version(self, location: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
         """Return the stored version of an input, verified against its record if it is governed or a partner's asset."""
-        asset, partition = location.to_input_asset(self._lifecycle, loads=loads), location.asset.partition
+        asset = location.to_input_asset(self._lifecycle, loads=loads)
+        partition = location.asset.partition
         try:
             if not self._needs_verification(location):
                 return asset.read_current(partition)
@@ -479,7 +482,8 @@ class Step:
         """Check all outputs, and only then record them."""
         # A query may read a table that the block wrote directly, so those tables are checked first.
         self._written = {id(out): out for out in self._outputs if out.asset.writes_itself} | self._written
-        lifecycle, written = self._lifecycle, list(self._written.values())
+        lifecycle = self._lifecycle
+        written = list(self._written.values())
         for location in self._outputs:
             if id(location) not in self._written:
                 log.warning(
@@ -509,7 +513,9 @@ class Step:
 
     def _report_version(self, asset: Asset, version: NewVersion) -> None:
         """Add a recorded version to `versions`, and log warnings about how it differs from what the block wrote."""
-        lifecycle, restricted_table, content = self._lifecycle, version.restricted, version.measured
+        lifecycle = self._lifecycle
+        restricted_table = version.restricted
+        content = version.measured
         messages = [message for _, message in iter_withheld_log_messages(asset.name, [version])]
         written = content.columns if content is not None else ()
         messages += [
@@ -530,7 +536,8 @@ class Step:
             messages.append(report_refused_copies(lifecycle.client, request, [copied])[0])
         for message in filter(None, messages):
             log.warning("Comity: %s", message)
-        rows, columns = content.rows if content is not None else 0, tuple(written)
+        rows = content.rows if content is not None else 0
+        columns = tuple(written)
         withheld = (
             (tuple(restricted_table.columns_withheld), restricted_table.rows_withheld)
             if restricted_table is not None
@@ -630,10 +637,8 @@ def _request_permit(
         `StepError`: if the step may not run.
         `ConfigError`: if an asset's name is invalid.
     """
-    start_time, wait_s = (
-        time.monotonic(),
-        min(wait_max_s, permit_requests.WAIT_SLICE_S) or permit_requests.FIRST_WAIT_S,
-    )
+    start_time = time.monotonic()
+    wait_s = min(wait_max_s, permit_requests.WAIT_SLICE_S) or permit_requests.FIRST_WAIT_S
     request = replace(request, context=measure_context(code), wait_s=wait_s)
 
     def log_waiting(response: StepResponse, needs: str, remaining_s: float) -> None:
@@ -653,7 +658,9 @@ def _request_permit(
     except (ConfigError, NodeError) as exc:
         raise build_node_access_error(f"Cannot get a decision for step {request.step}", exc) from exc
     for number, location in enumerate(locations):
-        asset, store, is_input = location.asset, location.store, number < len(request.inputs)
+        asset = location.asset
+        store = location.store
+        is_input = number < len(request.inputs)
         if problem := explain_invalid_asset_name(location.name, governed):
             raise ConfigError(problem)
         # A local node renames its samples and external inputs, so their names don't match their records.
@@ -706,7 +713,8 @@ def _describe_export_indicator(location: AssetLocation) -> str:
 
 
 def _build_output_spec(location: AssetLocation) -> OutputSpec:
-    asset, store = location.asset, location.store
+    asset = location.asset
+    store = location.store
     return OutputSpec(
         location.name,
         asset.partition,

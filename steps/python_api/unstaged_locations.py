@@ -82,7 +82,8 @@ class UnstagedLocation(AssetLocation):
             )
 
     def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
-        output, asset = self._output, self.asset
+        output = self._output
+        asset = self.asset
         self._save((output and output.value_summary) or ValueSummary())
         lifecycle.has_appended |= (
             asset.save is not None and asset.write_mode == "append" and not asset.merge_on
@@ -169,7 +170,8 @@ class LoadSaveLocation(UnstagedLocation):
         return measure_loaded_value(convert_to_arrow(table) if is_lazy(table) else table)
 
     def _save(self, summary: ValueSummary) -> None:
-        table, is_frame = self._table, is_spark_batch_frame(self._table)
+        table = self._table
+        is_frame = is_spark_batch_frame(self._table)
         if self._lake is not None and not is_frame:
             table = self._lake.conform_to_table(table, summary.restricted)
         with ExitStack() as stack:

@@ -95,7 +95,8 @@ def run_check_job(job: FileCheckJob) -> JobResult:
 
 
 def _check_file(job: FileCheckJob) -> CheckedFile:
-    table, permitted = open_uploaded_table(open_plaintext(job)), job.permitted
+    table = open_uploaded_table(open_plaintext(job))
+    permitted = job.permitted
     if job.is_received:
         # A bundle doesn't list the classified columns that its writer searched for in JSON.
         permitted = replace(permitted, classified_keys="")

@@ -52,7 +52,8 @@ def _start_cipher(key: bytes, position: int) -> Any:
 
 class _EncryptingWriter:
     def __init__(self, write: Callable[[bytes], int], key: bytes) -> None:
-        self._write, self._cipher = write, _start_cipher(key, 0)
+        self._write = write
+        self._cipher = _start_cipher(key, 0)
 
     def write(self, data: bytes) -> int:
         return self._write(self._cipher.update(data))

@@ -25,7 +25,8 @@ class UploadedParquet:
     file_format: FileFormat = "parquet"
 
     def __init__(self, open_view: OpenView) -> None:
-        self._open_view, self.size = open_view, open_view().seek(0, os.SEEK_END)
+        self._open_view = open_view
+        self.size = open_view().seek(0, os.SEEK_END)
         self.metadata = pq.read_metadata(open_view())
         self.schema = self.open_reader().schema_arrow
         self.row_groups: list[Any] = [
@@ -69,7 +70,8 @@ class UploadedCsv:
     file_format: FileFormat = "csv"
 
     def __init__(self, open_view: OpenView) -> None:
-        self._open_view, self.size = open_view, open_view().seek(0, os.SEEK_END)
+        self._open_view = open_view
+        self.size = open_view().seek(0, os.SEEK_END)
         head = open_view().read(BATCH_BYTES)
         self.schema = pa.schema([(name, pa.string()) for name in csv_cells.read_csv_header(head)])
         header = head.lstrip(b"\r\n")
@@ -83,7 +85,8 @@ class UploadedCsv:
             self.rows = sum(map(len, self.iter_batches(self.schema.names[:1])))
 
     def iter_batches(self, names: Sequence[str]) -> Iterator[Table]:
-        view, csv = self._open_view(), csv_cells.arrow_csv
+        view = self._open_view()
+        csv = csv_cells.arrow_csv
         if view.seek(self._rows_offset) == self.size:
             return
         read = csv.ReadOptions(

@@ -105,7 +105,8 @@ def _canonicalize_column(column: Any) -> Iterable[Any]:
     values.
     """
     column = decode_dictionary(column)
-    kind, types = column.type, pa.types
+    kind = column.type
+    types = pa.types
     if column.null_count == len(column):
         return (pa.nulls(len(column), pa.float64()),)
     if types.is_boolean(kind):

@@ -33,7 +33,8 @@ class InputRejectedError(FileError):
 
     def __init__(self, message: str, causes: list[CodedReason], digest: str) -> None:
         super().__init__(message)
-        self.causes, self.digest = causes, digest
+        self.causes = causes
+        self.digest = digest
 
 
 def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[CodedReason]:
@@ -162,7 +163,8 @@ def find_accepted_version(
         latest = asset.read_current(partition)
         if (latest.digest, latest.sidecar) != (version.digest, version.sidecar):
             # The writer has just committed a new version.
-            version, response = latest, request_read(latest)
+            version = latest
+            response = request_read(latest)
     if (
         stored_asset
         and response.put_back
@@ -190,7 +192,8 @@ def _recover_staged(
     asset: StoredAsset, partition: str, request_read: Callable[[StoredVersion[C]], ReadResponse]
 ) -> StoredVersion[C] | None:
     """Commit and return a recorded version whose writer exited before committing it. Return `None` if there is none."""
-    storage, slot = asset.storage, AssetPartition(asset.path, partition)
+    storage = asset.storage
+    slot = AssetPartition(asset.path, partition)
     for staged in storage.iter_staged_versions(slot):
         response = request_read(staged)
         if not response.admitted or not response.sidecar:
@@ -235,7 +238,8 @@ def recover_interrupted_writes(
         `FileError`: if a file operation fails.
         `NodeError`: if the node doesn't respond.
     """
-    storage, slot = asset.storage, AssetPartition(asset.path, partition)
+    storage = asset.storage
+    slot = AssetPartition(asset.path, partition)
     for staged in storage.iter_staged_versions(slot):
         request = ReadRequest("", asset.name, staged.digest, staged.size, partition, realm=realm)
         response = client.verify_input(request)

@@ -500,6 +500,7 @@ def iter_write_batches(versions: Iterable[T], get_table: Callable[[T], StorableT
         size += get_table(version).size
         if len(batch) == BATCH_VERSIONS_MAX or size >= BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch

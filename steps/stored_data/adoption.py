@@ -110,7 +110,8 @@ class _Adoption:
 
     def _compare_with_record(self, selected: SelectedPartition) -> None:
         """Add a partition to `unchanged` or `reshaped` if it belongs there."""
-        stored, record = selected.stored, selected.record
+        stored = selected.stored
+        record = selected.record
         with selected.catch_read_errors():
             if stored.matches(record) or stored.is_compacted(record):
                 self.unchanged.add(selected)
@@ -122,7 +123,8 @@ class _Adoption:
         self, partitions: Sequence[SelectedPartition]
     ) -> tuple[list[SelectedPartition], list[SelectedPartition]]:
         """Have the node plan the adoption, and return the partitions to adopt, without and with filter lists."""
-        project, records = self.project, self.project.records
+        project = self.project
+        records = self.project.records
         candidates = [self._describe_candidate(selected) for selected in partitions]
         # Tracing classes takes a request for each asset, so first find out which partitions need a new record at all.
         first_plans = records.plan_adoption(candidates, ProjectGraph())
@@ -139,7 +141,8 @@ class _Adoption:
         untraced = sorted(name for name, traced in upstream.items() if traced.is_untraced)
         uncompiled = sorted(name for name, traced in upstream.items() if traced.is_uncompiled)
         graph = ProjectGraph(project.parents if stale else {}, untraced, sorted(changed), uncompiled)
-        plain, filtered = list[SelectedPartition](), list[SelectedPartition]()
+        plain = list[SelectedPartition]()
+        filtered = list[SelectedPartition]()
         plans = records.plan_adoption([candidate for _, candidate in stale], graph)
         for (selected, _), plan in zip(stale, plans, strict=True):
             traced = upstream.get(selected.asset.name)
@@ -165,7 +168,9 @@ class _Adoption:
                 self.to_describe.add(selected.asset.name)
 
     def _describe_candidate(self, selected: SelectedPartition) -> AdoptionCandidate:
-        asset, stored, record = selected.asset, selected.stored, selected.record
+        asset = selected.asset
+        stored = selected.stored
+        record = selected.record
         is_match = stored.matches(record)
         digest = "" if stored.content.bound_by == "nothing" else stored.content.digest
         return AdoptionCandidate(
@@ -183,7 +188,8 @@ class _Adoption:
 
     def request_and_record(self, partitions: Sequence[SelectedPartition]) -> None:
         """Request a permit for partitions with the same purpose, and record those whose rows comply with it."""
-        project, wait_s = self.project, self.project.options.wait_s
+        project = self.project
+        wait_s = self.project.options.wait_s
         request = replace(
             project.build_request("adopt", partitions), context=measure_context(project.code), wait_s=wait_s
         )
@@ -275,7 +281,9 @@ class _Adoption:
         self, lifecycle: StepLifecycle, selected: SelectedPartition, output: PermittedOutput
     ) -> MeasuredVersion:
         """Check and hash a partition. Only the rows of its latest record inherit that record's restrictions."""
-        stored, record, was_unchanged = selected.stored, selected.record, selected in self.unchanged
+        stored = selected.stored
+        record = selected.record
+        was_unchanged = selected in self.unchanged
         if not was_unchanged:
             require_restrictions_kept(record.restrictions, output)
         content = stored.measure_for_adoption(lifecycle, output, selected.asset.subject)
@@ -325,7 +333,8 @@ class _Adoption:
                 )
 
     def finish_report(self) -> AdoptionReport:
-        report, outcomes = self.report, self.outcomes - {"ungoverned"}
+        report = self.report
+        outcomes = self.outcomes - {"ungoverned"}
         report["left_out"] += [
             SkippedAsset(
                 asset=asset.display_name if kind else asset.name, partitions=len(reasons), why=reasons[0]
@@ -354,7 +363,8 @@ def adopt_project(project: StoredProject, say: Callable[[str], None]) -> Adoptio
     report = AdoptionReport(
         outcome="ungoverned", intent="", adopted=[], known=0, left_out=[], causes=[], needs=[]
     )
-    adoption, governed = _Adoption(project, say, report), read_governed_assets(Path(project.options.home))
+    adoption = _Adoption(project, say, report)
+    governed = read_governed_assets(Path(project.options.home))
     plain, filtered = adoption.plan(adoption.list_stored_partitions(governed))
     if (count := len(plain) + len(filtered)) > INTENT_PARTITIONS_MAX:
         raise ConfigError(
@@ -399,12 +409,14 @@ def _iter_batches(
     for selected in partitions:
         groups[project.get_purpose(selected.asset)].append(selected)
     for group in groups.values():
-        batch, total = list[SelectedPartition](), 0
+        batch = list[SelectedPartition]()
+        total = 0
         for selected in group:
             count = sum(bool(note.classes) for note in selected.asset.notes)
             if batch and total + count > CLASSIFIED_COLUMNS_MAX:
                 yield batch
-                batch, total = [], 0
+                batch = []
+                total = 0
             batch.append(selected)
             total += count
         yield batch
@@ -412,7 +424,8 @@ def _iter_batches(
 
 def _require_permitted(lifecycle: StepLifecycle, selected: SelectedPartition) -> PermittedOutput:
     """Return a partition's part of the permit, or raise `_NotAdoptableError` if it has none or can't be checked."""
-    name, response = selected.asset.name, lifecycle.response
+    name = selected.asset.name
+    response = lifecycle.response
     output = lifecycle.find_output(name, selected.partition)
     if response.outcome == "ungoverned":
         raise _NotAdoptableError(

@@ -185,7 +185,8 @@ class StoredDbtModels:
     def __init__(self, tables: LiveTables) -> None:
         self.tables = tables
         self.hook_writes: Sequence[HookWrite] = ()
-        self.assets, self._rules = tables.models, RelationRules(RelationsResponse())
+        self.assets = tables.models
+        self._rules = RelationRules(RelationsResponse())
         self._recorded: dict[PartitionName, InputRelation] = {}
 
     def load_relations(self, client: StoredDataClient, names: Sequence[PartitionName]) -> None:
@@ -220,7 +221,8 @@ class StoredDbtModels:
         tables = [
             self.tables.open_table(asset, each, target) for each in (None, built if is_inspection else None)
         ]
-        own, readable = tables[0], [table for table in tables if not table.description.error]
+        own = tables[0]
+        readable = [table for table in tables if not table.description.error]
         if own.description.error and not own.description.is_missing:
             if is_inspection:
                 raise ConfigError(own.description.error)

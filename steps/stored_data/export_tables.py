@@ -34,7 +34,8 @@ class ExportTables:
     """
 
     def __init__(self, project: StoredProject, skipped: list[SkippedAsset]) -> None:
-        self._project, self._skipped = project, skipped
+        self._project = project
+        self._skipped = skipped
         known = project.records.fetch_known_relations()
         project.dbt.hook_writes = known.hook_writes
         self._recorded = {relation.key for relation in known.relations}

@@ -148,7 +148,8 @@ def inspect_project(project: StoredProject, say: Callable[[str], None]) -> Inspe
     Raises:
         `ComityError`: if an asset doesn't exist, or the node doesn't respond.
     """
-    inspection, left_out = _Inspection(project), list[SkippedAsset]()
+    inspection = _Inspection(project)
+    left_out = list[SkippedAsset]()
     exports = ExportTables(project, left_out)
     for batch in project.iter_batches(exports.assets, say, is_inspection=True):
         inspection.inspect_batch(batch)
@@ -210,7 +211,8 @@ def _explain_skip(selected: SelectedPartition) -> str:
 
 def _has_nothing_to_compare(selected: SelectedPartition, permitted: PermittedOutput | None) -> bool:
     """Check whether Comity finds no data, and states nothing about any, as for a step that sends a notification."""
-    stored, record = selected.stored, selected.record
+    stored = selected.stored
+    record = selected.record
     if not record.actuation:
         return not stored.is_readable and not stored.content.seal
     is_restricted = permitted is not None and (permitted.export is not None or is_withholding_data(permitted))
@@ -229,7 +231,8 @@ def _is_proven(selected: SelectedPartition) -> bool:
 def _compare_and_check(
     selected: SelectedPartition, permitted: PermittedOutput | None, result: InspectionResult
 ) -> InspectionResult:
-    stored, record = selected.stored, selected.record
+    stored = selected.stored
+    record = selected.record
     is_hook_write = False
     if permitted is not None and (permitted.export is not None or is_withholding_data(permitted)):
         stored.hash_if_deferred()
@@ -274,7 +277,8 @@ def _list_unapplied_filters(record: LatestRecord, permitted: PermittedOutput | N
 
 
 def _compare_with_record(selected: SelectedPartition, *, is_hook_write: bool) -> tuple[InspectionStatus, str]:
-    stored, record = selected.stored, selected.record
+    stored = selected.stored
+    record = selected.record
     if not record.actuation:
         return "changed", "The stored data has no record."
     if difference := stored.explain_other_table():

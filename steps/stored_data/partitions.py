@@ -113,7 +113,8 @@ class StoredPartition:
         """
         if not (self.columns and record.columns):
             return [], []
-        old, new = set(map(str.casefold, record.columns)), set(map(str.casefold, self.columns))
+        old = set(map(str.casefold, record.columns))
+        new = set(map(str.casefold, self.columns))
         removed = [
             name for name in record.columns if name.casefold() not in new and NESTED_SEPARATOR not in name
         ]

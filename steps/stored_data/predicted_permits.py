@@ -42,7 +42,8 @@ class PermitPrediction:
 
     def predict_permits(self, partitions: Sequence[SelectedPartition]) -> None:
         """Have the node evaluate the policy for each partition, with the classes that its columns inherit."""
-        observed, unobserved = list[SelectedPartition](), list[SelectedPartition]()
+        observed = list[SelectedPartition]()
+        unobserved = list[SelectedPartition]()
         for selected in partitions:
             record = selected.record
             with selected.catch_read_errors():
@@ -79,11 +80,13 @@ class PermitPrediction:
         request = replace(
             project.build_request(INSPECTION[1], partitions), purpose=self._get_purpose(partitions[0])
         )
-        exports, outputs = StepExports(project.client, request, project.code.root), list[PermittedOutput]()
+        exports = StepExports(project.client, request, project.code.root)
+        outputs = list[PermittedOutput]()
         try:
             response = project.client.explain(request)
         except DENIAL_ERRORS as exc:
-            problem, is_refused = str(exc), False
+            problem = str(exc)
+            is_refused = False
         else:
             # A step that waits, for example for an approval, gets the same restrictions once it may run.
             outputs = [
@@ -121,7 +124,8 @@ class PermitPrediction:
 
 
 def _is_known_to_differ(selected: SelectedPartition) -> bool:
-    stored, record = selected.stored, selected.record
+    stored = selected.stored
+    record = selected.record
     if stored.is_comparable(record):
         return not stored.matches(record)
     return not record.actuation or any(stored.list_column_changes(record))

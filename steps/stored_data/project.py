@@ -176,7 +176,8 @@ class StoredProject(ABC):
         tables: LiveTables,
         credential: str = "",
     ) -> None:
-        self.options, self.parents = options, parents
+        self.options = options
+        self.parents = parents
         self.credential = detect_preview(os.environ) or options.credential or credential
         node = (
             NodeClient.from_directory(options.home)
@@ -240,7 +241,8 @@ class StoredProject(ABC):
     ) -> Iterator[list[SelectedPartition]]:
         """Yield the assets' partitions in batches, with their stored data hashed, and report the progress."""
         partitions = self._list_partitions(assets)
-        remaining, done = iter(partitions), 0
+        remaining = iter(partitions)
+        done = 0
         while batch := list(islice(remaining, PARTITIONS_PER_BATCH)):
             say(f"reading {batch[0].asset.display_name} ({done + 1:,} of {len(partitions):,})")
             self.dbt.load_relations(

@@ -52,11 +52,9 @@ def add_upstream_classes(
 
     `is_observed` means that governed steps wrote the data, and so read upstream columns only after they were masked.
     """
-    columns, assets, has_new_columns = (
-        defaultdict[str, set[str]](set),
-        set[SelectedAsset](),
-        set[str](),
-    )
+    columns = defaultdict[str, set[str]](set)
+    assets = set[SelectedAsset]()
+    has_new_columns = set[str]()
     for selected in partitions:
         stored, recorded = selected.stored.columns, {name.casefold() for name in selected.record.columns}
         assets.add(selected.asset)
@@ -138,7 +136,8 @@ def _trace_upstream_classes(
 
 def list_with_ancestors(project: StoredProject, keys: Iterable[str]) -> list[str]:
     """List assets and this organization's assets upstream of them, with sources before their readers."""
-    found, pending = dict[str, list[str]](), list(keys)
+    found = dict[str, list[str]]()
+    pending = list(keys)
     while pending:
         key = pending.pop()
         if key not in found and project.is_own_asset(key):

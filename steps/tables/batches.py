@@ -251,7 +251,9 @@ def iter_even_batches(tables: Iterable[Table], size: int = 0) -> Iterator[Table]
         while table.num_rows - at >= size - rows:
             needed = size - rows
             yield pa.concat_tables([*pending, table.slice(at, needed)])
-            at, pending, rows = at + needed, [], 0
+            at = at + needed
+            pending = []
+            rows = 0
         if at < table.num_rows:
             pending.append(table.slice(at))
             rows += table.num_rows - at

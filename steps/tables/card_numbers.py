@@ -67,7 +67,8 @@ class CardNumberCounter:
     def add(self, text: TextBytes) -> None:
         starts = _find_number_starts(text)
         is_bare = text.digit[starts + 4]
-        bare, grouped = starts[is_bare], starts[~is_bare]
+        bare = starts[is_bare]
+        grouped = starts[~is_bare]
         for layouts, sample in self._samples.items():
             numbers = [
                 _read_numbers(text, bare if layout[4] == "0" else grouped, layout) for layout in layouts
@@ -102,11 +103,13 @@ def _find_number_starts(text: TextBytes) -> Any:
 
     Digits that belong to a timestamp, or to a longer word or identifier, are skipped.
     """
-    chars, digit = text.chars, text.digit
+    chars = text.chars
+    digit = text.digit
     starts = text.find_positions(
         (-1, ~text.in_word), *((distance, digit) for distance in _COMMON_DIGIT_OFFSETS)
     )
-    first, before = chars[starts], chars[starts - 1]
+    first = chars[starts]
+    before = chars[starts - 1]
     is_time = (first <= ord("1")) | ((first == ord("2")) & (chars[starts + 1] == ord("0")))
     starts = starts[~is_time & (before != ord("+"))]
     before = chars[starts - 1]
@@ -137,7 +140,8 @@ def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
         starts = starts[~(text.digit[starts - len(before) - 1] & np.all(before, axis=0))]
     columns = np.lib.stride_tricks.sliding_window_view(text.chars, len(layout))[starts].T.copy()
     is_gap = np.array([char != "0" for char in layout])
-    digits, gaps = columns[~is_gap] - np.uint8(ord("0")), columns[is_gap]
+    digits = columns[~is_gap] - np.uint8(ord("0"))
+    gaps = columns[is_gap]
     is_separator = gaps == ord(".") if "." in layout else (gaps == ord(" ")) | (gaps == ord("-"))
     matches_layout = (digits < _BASE).all(axis=0) & is_separator.all(axis=0)
     powers = _BASE ** np.arange(len(digits), dtype="uint64")[::-1]

@@ -79,10 +79,8 @@ def matches_declared_type(actual: str, expected: str) -> bool:
     For example, `BIGINT`, `Int64`, and `integer` are all integers. A column with no values matches every type, and an
     unrecognized declared type matches every column.
     """
-    allowed_families, family = (
-        _DECLARED_TYPE_FAMILIES.get(_strip_type_parameters(expected)),
-        _ARROW_TYPE_FAMILIES.get(_strip_type_parameters(actual)),
-    )
+    allowed_families = _DECLARED_TYPE_FAMILIES.get(_strip_type_parameters(expected))
+    family = _ARROW_TYPE_FAMILIES.get(_strip_type_parameters(actual))
     return allowed_families is None or family is None or family in allowed_families
 
 
@@ -236,7 +234,8 @@ def _build_window_mask(values: Any, start: datetime, end: datetime) -> Any:
         )
     zone = getattr(values.type, "tz", None)
     times = values.cast(pa.timestamp("us", tz=zone), safe=False)
-    first, last = start.astimezone(UTC), end.astimezone(UTC)
+    first = start.astimezone(UTC)
+    last = end.astimezone(UTC)
     if zone is not None:
         return _build_range_mask(times, first, last)
     local_start = start.replace(tzinfo=None)

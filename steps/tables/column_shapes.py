@@ -42,11 +42,13 @@ class _ColumnSample:
 
     def __init__(self) -> None:
         self.parts: list[Any] = []
-        self._step, self._cells = 1, 0
+        self._step = 1
+        self._cells = 0
 
     def add(self, cells: Any) -> None:
         non_null = _decode_column(cells).drop_null()
-        first, self._cells = self._cells, self._cells + len(non_null)
+        first = self._cells
+        self._cells = self._cells + len(non_null)
         while self._cells > self._step * SHAPE_ROWS:
             self._step *= 2
             self._drop_every_other_value()

@@ -415,7 +415,8 @@ def hash_strings(texts: Any | Sequence[str]) -> Any:
     bounds = np.frombuffer(array.buffers()[1], "int64")[array.offset :][: len(array) + 1]
     padded = concatenate_string_bytes(array) + bytes(_WORD_BYTES)
     words: Any = np.ndarray(len(padded) - _WORD_BYTES + 1, "<u8", padded, strides=(1,))
-    starts, sizes = bounds[:-1] - bounds[0], np.diff(bounds)
+    starts = bounds[:-1] - bounds[0]
+    sizes = np.diff(bounds)
     hashes = sizes.astype("uint64") * _MIXER
     long = np.flatnonzero(sizes > _SHORT_BYTES)
     hashes[long] = np.array(list(map(hash, array.take(long).to_pylist())), "int64").view("uint64")

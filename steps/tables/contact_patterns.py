@@ -160,7 +160,8 @@ def normalize_typography(text: str) -> str:
     """Replace Unicode separators and full-width characters with the ASCII characters that the finders expect."""
     position = 0
     while match := _TYPOGRAPHIC.search(text, position):
-        text, position = text.replace(match[0], _ASCII_EQUIVALENTS[match[0]]), match.end()
+        text = text.replace(match[0], _ASCII_EQUIVALENTS[match[0]])
+        position = match.end()
     return text
 
 
@@ -301,9 +302,12 @@ def _find_ibans(text: str) -> Iterator[str]:
     for match in _IBAN.finditer(text.replace("_", ROW_SEPARATOR)):
         if not (length := _get_iban_length(match[0])):
             continue
-        words, number, end = re.finditer(r"\w+", match[1]), match[0], match.end()
+        words = re.finditer(r"\w+", match[1])
+        number = match[0]
+        end = match.end()
         while len(number) < length and (word := next(words, None)):
-            number, end = number + word[0], match.end() + word.end()
+            number = number + word[0]
+            end = match.end() + word.end()
         if (
             len(number) == length
             and _IBAN_LAYOUT.fullmatch(text, match.start(), end)

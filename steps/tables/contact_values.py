@@ -166,7 +166,8 @@ def detect_contact_kind(batches: Iterable[Any]) -> ContactKind | None:
 
     The result is only advisory. A column of phone numbers without country codes is detected too.
     """
-    scanner, is_national = PiiScanner(), False
+    scanner = PiiScanner()
+    is_national = False
     for cells in batches:
         scanner.add(cells)
         samples = (

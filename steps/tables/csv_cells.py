@@ -201,7 +201,8 @@ def _read_columns(
     data: bytes, width: int, positions: Iterable[int], row_bytes_max: int = ROW_BYTES_MAX, **null_options: Any
 ) -> Any:
     """Read the CSV columns at `positions` as strings. `null_options` are Arrow's options for recognizing nulls."""
-    keys, selected_keys = list(map(str, range(width))), list(map(str, positions))
+    keys = list(map(str, range(width)))
+    selected_keys = list(map(str, positions))
     convert_options = arrow_csv.ConvertOptions(
         include_columns=selected_keys, column_types=dict.fromkeys(selected_keys, pa.string()), **null_options
     )
@@ -543,7 +544,8 @@ def _read_quoted_text_columns(data: bytes, quoted: Any, unquoted: Any) -> dict[i
 
     Unquoted missing values are allowed in these columns, because R writes a missing string as an unquoted `NA`.
     """
-    width, positions = len(quoted[1]), np.flatnonzero(quoted[1]).tolist()
+    width = len(quoted[1])
+    positions = np.flatnonzero(quoted[1]).tolist()
     columns = _read_nullable_strings(data, width, positions, MISSING_VALUES)
     if not unquoted.any():
         return {position: column for position, column in columns.items() if has_numeric_collisions(column)}

@@ -316,7 +316,8 @@ class CsvLayout:
         Raises:
             `UnwritableError`: if a row doesn't match the header, or is a footnote.
         """
-        last, uses_all_columns = self.used_columns[-1], len(self.used_columns) == len(self.names)
+        last = self.used_columns[-1]
+        uses_all_columns = len(self.used_columns) == len(self.names)
         above = max(above, self.lines_above_header)
         rows_to_skip = 1 + self.has_units_row if above == self.lines_above_header else 0
         is_below_gap = False
@@ -826,7 +827,8 @@ def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) 
         units: whether the second row contains units of measurement, according to the user. `None` if the user didn't
             say.
     """
-    lines, cells = [line for line, _ in rows], [row for _, row in rows]
+    lines = [line for line, _ in rows]
+    cells = [row for _, row in rows]
     roles: list[str] = []
     for position, row in enumerate(
         cells[: 1 if units is not None else 2 if header else HEADER_CANDIDATE_ROWS]
@@ -909,7 +911,8 @@ def _classify_row(row: Row, below: Sequence[Row]) -> Literal["names", "values", 
     Text above a column of numbers suggests a header. A cell that resembles the cells below it suggests data.
     """
     # A row of units can consist only of symbols, such as `-` and `%`.
-    looks_like_header, resembles_data = not any(map(str.isalnum, "".join(row))), False
+    looks_like_header = not any(map(str.isalnum, "".join(row)))
+    resembles_data = False
     values: list[tuple[int, str, Row]] = []
     for position, cell in enumerate(map(str.strip, row)):
         if _MISSING_VALUE.match(cell):

@@ -227,7 +227,8 @@ def _encode_variable_width(column: Any) -> Iterator[Any]:
     for chunk in chunks:
         _, offsets, data = chunk.buffers()
         ends = np.frombuffer(offsets, dtype="<i8")[chunk.offset : chunk.offset + len(chunk) + 1]
-        first, last = int(ends[0]), int(ends[-1])
+        first = int(ends[0])
+        last = int(ends[-1])
         yield _as_byte_view((ends[1:] - first + base_offset).astype("<i8", copy=False))
         base_offset += last - first
         spans.append((data, first, last))

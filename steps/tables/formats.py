@@ -48,7 +48,9 @@ class FileFormatError(UnwritableError):
         self, problem: str, advice: str = "", setting: str = "", retry: CsvSettings | None = None
     ) -> None:
         super().__init__(CodedReason("not_a_table", message=f"{problem} {advice}".rstrip()), problem)
-        self.advice, self.setting, self.retry = advice, setting, retry
+        self.advice = advice
+        self.setting = setting
+        self.retry = retry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -129,7 +129,8 @@ def restore_frame(flat: Any, layout: FrameLayout | None) -> Any:
     """Restore the original index and column labels of a flattened DataFrame, for the columns that it still has."""
     if layout is None or not flat.columns.is_unique:
         return flat
-    layout, frame = layout.select(list(flat.columns)), flat.copy(deep=False)
+    layout = layout.select(list(flat.columns))
+    frame = flat.copy(deep=False)
     if layout.index:
         frame = frame.set_index(layout.index)
         frame.index.names = [None if name in layout.unnamed else name for name in layout.index]

@@ -46,7 +46,8 @@ def map_leaves(column: Any, transform: Callable[[Any, int], Any]) -> Any:
 
 
 def _map_array_leaves(array: Any, transform: Callable[[Any, int], Any], leaf_indices: Iterator[int]) -> Any:
-    data_type, nesting = array.type, get_nesting_kind(array.type)
+    data_type = array.type
+    nesting = get_nesting_kind(array.type)
     if not nesting:
         return transform(array, next(leaf_indices))
     missing = array.is_null()

@@ -32,7 +32,8 @@ class OpenFile:
         """
         self.handle = os.dup(path) if isinstance(path, int) else os.open(path, _READ_FLAGS)
         status = os.fstat(self.handle)
-        self.mtime_ns, self.size = status.st_mtime_ns, status.st_size
+        self.mtime_ns = status.st_mtime_ns
+        self.size = status.st_size
 
     def __del__(self) -> None:
         if hasattr(self, "handle"):
@@ -50,7 +51,8 @@ class OpenFile:
 
     def compute_digest(self) -> str:
         """Return the file's hex SHA-256 digest, or raise `OSError` if the file was modified after it was opened."""
-        hasher, view = hashlib.sha256(), self.open_view()
+        hasher = hashlib.sha256()
+        view = self.open_view()
         while chunk := view.read(READ_CHUNK_BYTES):
             hasher.update(chunk)
         return hasher.hexdigest()
@@ -60,7 +62,8 @@ class FileView(io.RawIOBase):
     """A binary stream over an `OpenFile` that has its own read position, and ends after `size` bytes."""
 
     def __init__(self, file: OpenFile, size: int | None = None) -> None:
-        self._file, self._size = file, file.size if size is None else size
+        self._file = file
+        self._size = file.size if size is None else size
         self._position = 0
 
     def readable(self) -> bool:

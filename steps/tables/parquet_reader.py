@@ -53,7 +53,8 @@ class ParquetReader:
     """
 
     def __init__(self, source: Any, int96_scan: Int96ScanResult | None = None) -> None:
-        self._source, self._int96_scan = source, int96_scan
+        self._source = source
+        self._int96_scan = int96_scan
         self._file = self._open_file("ns")
         self.rows = int(self._file.metadata.num_rows)
 
@@ -92,7 +93,8 @@ class ParquetReader:
             return Int96ScanResult(frozenset(), has_nanoseconds=False)
         fields = zip(self._file.schema_arrow, self._microsecond_file.schema_arrow, strict=True)
         names = [fine.name for fine, coarse in fields if fine.type != coarse.type]
-        out_of_range, has_nanoseconds = set[str](), False
+        out_of_range = set[str]()
+        has_nanoseconds = False
         for batches in self._iter_batches_in_both_units(_SCAN_ROWS, names, names):
             for name in names:
                 for fine, coarse in zip(
@@ -133,7 +135,8 @@ class ParquetReader:
 
     def read(self, columns: Sequence[str] | None = None) -> Any:
         """Read all rows into an Arrow table, optionally with only the given columns."""
-        table, out_of_range = self._file.read(columns=columns), self._find_out_of_range_columns(columns)
+        table = self._file.read(columns=columns)
+        out_of_range = self._find_out_of_range_columns(columns)
         return (
             _replace_out_of_range_columns(
                 table, self._microsecond_file.read(columns=out_of_range).select(out_of_range)
@@ -217,7 +220,8 @@ def _compute_nanosecond_remainder(fine: Any, coarse: Any) -> Any:
 
 def _replace_out_of_range_columns(table: Any, coarse: Any) -> Any:
     for field, column in zip(coarse.schema, coarse.columns, strict=True):
-        times, fine = column, table[field.name]
+        times = column
+        fine = table[field.name]
         if pa.types.is_timestamp(field.type):
             is_negative = pc.equal(_compute_nanosecond_remainder(fine, column), _NEGATIVE_TIME_REMAINDER)
             times = pc.if_else(is_negative, fine.cast(field.type, safe=False), column)

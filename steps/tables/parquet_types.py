@@ -188,7 +188,8 @@ def has_unused_hints(schema: Any, read_batches: Callable[[list[str]], Iterable[A
     ).items():
         if name not in schema.names:
             return True
-        unused, batches = [set(texts) - {None} for texts in hint.categories], iter(read_batches([name]))
+        unused = [set(texts) - {None} for texts in hint.categories]
+        batches = iter(read_batches([name]))
         while any(unused):
             if (batch := next(batches, None)) is None:
                 return True

@@ -60,7 +60,8 @@ def collect_subjects(
         raise build_unwritable_error(
             NOT_INDEXED, f"{prefix} is missing from the table or is withheld by the permit."
         )
-    texts, rows = set[str](), 0
+    texts = set[str]()
+    rows = 0
     for table in read_columns([column]):
         rows += table.num_rows
         if has_rounded_ids(table.column(column)):

@@ -79,7 +79,8 @@ class TextBytes:
         A snippet is a word that starts with a country code and check digits, plus any groups of characters that follow
         the word, as in `DE89 3704 0044`.
         """
-        letter, digit = self.letter, self.digit
+        letter = self.letter
+        digit = self.digit
         may_precede = ~self.in_word
         may_precede[2:] |= letter[2:] & letter[1:-1] & letter[:-2]
         positions = self.find_positions((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
@@ -89,7 +90,8 @@ class TextBytes:
         ]
         is_in_path = (self.chars[positions - 1] == ord("/")) & (self.chars[positions + 4] == ord("/"))
         positions = positions[~is_in_path]
-        is_capital, in_word = self.chars[positions] <= ord("Z"), self.in_word
+        is_capital = self.chars[positions] <= ord("Z")
+        in_word = self.in_word
         is_grouped = ~in_word[positions + 5] & in_word[positions + 9] & ~in_word[positions + 10]
         positions = positions[digit[positions + 2] | (digit[positions + 4] & (is_capital | is_grouped))]
         for distance in range(len("DE"), _IBAN_CHARS_MIN):

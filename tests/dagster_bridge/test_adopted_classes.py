@@ -47,7 +47,9 @@ when { resource.column_class == "personal" };
 
 class Project:
     def __init__(self, harness, folder):
-        self.harness, self.node, self.file = harness, harness.member(NORTH), folder / "adopted_classes.py"
+        self.harness = harness
+        self.node = harness.member(NORTH)
+        self.file = folder / "adopted_classes.py"
         self.file.write_text(PROJECT.format(folder=str(folder / "data"), home=str(self.node.home)))
 
     def create_coalition(self, export_entry="", **entries):

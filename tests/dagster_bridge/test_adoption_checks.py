@@ -10,7 +10,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("adoption_checks")]
 EMAILS = ["ada@mail.example", "bo@mail.example"]
 PSEUDONYMS = ["p_" + "a" * 32, "p_" + "b" * 32]
 KEEP = 'outgoing\nkeep = ["ward", "notes"]\n'
-OK, VIOLATES, UNPROVEN = "complies", "violates", "unproven"
+OK = "complies"
+VIOLATES = "violates"
+UNPROVEN = "unproven"
 
 
 def build_table(**columns):

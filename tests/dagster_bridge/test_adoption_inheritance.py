@@ -62,7 +62,8 @@ def report_check(project, asset, *, passed):
 
 @pytest.mark.parametrize("has_own_coalition", [False, True])
 def test_partner_remains_an_owner_or_the_asset_is_skipped(project, has_own_coalition):
-    coalition, partner = "home" if has_own_coalition else "study", project.harness.member(INSTITUTE)
+    coalition = "home" if has_own_coalition else "study"
+    partner = project.harness.member(INSTITUTE)
     if has_own_coalition:
         project.set_policy({})
     shared = {"*/sales": "internal", "*/buyers": "internal"} if has_own_coalition else {"*/**": "internal"}
@@ -167,7 +168,8 @@ def test_failed_check_persists_until_the_data_changes(project, start):
 @pytest.mark.parametrize("invalidated", [-1, 0], ids=["latest", "earlier"])
 def test_corrected_source_is_adoptable_after_an_invalidation(project, start, invalidated):
     start()
-    path, versions = project.add_external("source", build_table(0)), []
+    path = project.add_external("source", build_table(0))
+    versions = []
     project.add("derived", build_table(1), deps=["source"])
     for number in range(3):
         build_table(number).to_csv(path, index=False)

@@ -247,7 +247,8 @@ def test_reason_for_corrupt_data_contains_no_values(project, has_record):
     for path in project.data.rglob("*"):
         if path.is_file() and path.suffix != ".comity":
             path.write_bytes(f"c{SECRET}\nward\n1,2,{SECRET}\n".encode())
-    results, adoption = project.inspect(), project.adopt()
+    results = project.inspect()
+    adoption = project.adopt()
     assert all(results[store]["status"] in ("unreadable", "changed") for store in stores), results
     assert "adopted" not in adoption.values()
     assert SECRET not in str((results, adoption))

@@ -20,7 +20,8 @@ CHOSEN = {"comity init clinic.example": "comity init clinic.example --listen 127
 def edit_rules(page: str, folder: Path) -> None:
     """Make the change that the page has people make in an editor."""
     (entry,) = re.findall(r"^```toml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    policy, proposed = folder / "policy.toml", "".join(entry.splitlines(keepends=True)[:-2])
+    policy = folder / "policy.toml"
+    proposed = "".join(entry.splitlines(keepends=True)[:-2])
     assert proposed in policy.read_text()
     policy.write_text(policy.read_text().replace(proposed, entry))
 
@@ -33,7 +34,9 @@ def try_rules(terminal: QuickTerminal) -> None:
 
 
 def test_quickstart_walkthrough_governs_existing_project(place: Path) -> None:
-    page, terminal, tables = QUICKSTART.read_text(), QuickTerminal(place), list[list[str]]()
+    page = QUICKSTART.read_text()
+    terminal = QuickTerminal(place)
+    tables = list[list[str]]()
     try:
         for step in iter_page_steps(page):
             if isinstance(step, DocumentedFile):
@@ -54,7 +57,8 @@ def test_quickstart_walkthrough_governs_existing_project(place: Path) -> None:
 
 
 def test_readme_example_matches_the_quickstart() -> None:
-    readme, quickstart = (QUICKSTART.parents[1] / "README.md").read_text(), QUICKSTART.read_text()
+    readme = (QUICKSTART.parents[1] / "README.md").read_text()
+    quickstart = QUICKSTART.read_text()
     project, entry = (
         re.findall(rf"^```{language}\n.*?^```$", quickstart, re.MULTILINE | re.DOTALL)[0]
         for language in ("python", "toml")

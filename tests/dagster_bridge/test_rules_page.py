@@ -139,7 +139,8 @@ def shown_table(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
     path = title.split()[0]
     after = table_after(block("cedar") + rule, names, path, before, facts)
     assert table_after(block("cedar"), names, path, before, facts) == before
-    left, right = aligned(before), aligned(after)
+    left = aligned(before)
+    right = aligned(after)
     right += [""] * (len(left) - len(right))
     wide = max(len(left[0]), len(path) + len(" before")) + 6
     pairs = [f"{one:{wide}}{other}".rstrip() for one, other in zip(left, right, strict=True)]
@@ -149,7 +150,8 @@ def shown_table(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
 def shown_cases(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
     """The example of a rule about a whole asset: what becomes of it in several cases. Without the rule it runs."""
     header, *cases = map(columns_of, lines)
-    rows, header = [header], header[:-1]
+    rows = [header]
+    header = header[:-1]
     for case in cases:
         path, *values = case[: len(header)]
         facts = dict(zip(header[1:], values, strict=True))

@@ -45,7 +45,8 @@ def test_export_has_a_warning_whenever_it_stores_a_withheld_column(tmp_path, mon
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setitem(sys.modules, "warned_export", None)
     with run_study_harness() as harness:
-        node, file = harness.member(NORTH), tmp_path / "warned_export.py"
+        node = harness.member(NORTH)
+        file = tmp_path / "warned_export.py"
         file.write_text(PROJECT.format(folder=str(tmp_path / "data"), home=str(node.home)))
         harness.create_coalition("home", [node], build_policy('keep = ["ward", "days"]\nwithhold = ["name"]'))
         node.comity("audit-mode", "start", "export")

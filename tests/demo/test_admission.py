@@ -19,7 +19,8 @@ from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("demo")]
 
-DRAFTER, MEMBERS = "institute", ("north", "south")
+DRAFTER = "institute"
+MEMBERS = ("north", "south")
 ENROLMENT = f"{REGISTRY}/enrolment"
 DEFINITIONS = """\
 import os

@@ -132,7 +132,9 @@ def test_two_organization_demo_runs_and_passes_audit(place: Path) -> None:
 @pytest.mark.xdist_group("demo")
 def test_full_demo_confirms_all_its_claims(served: ServedDemo) -> None:
     status = served.stop()
-    told, said, place = "".join(served.told), served.parse_result(), served.place
+    told = "".join(served.told)
+    said = served.parse_result()
+    place = served.place
     assert status == 0, told
     assert f"comity verify {place}/results/survival.bundle" in told
     assert said["organizations"] == 4
@@ -152,7 +154,8 @@ def test_full_demo_confirms_all_its_claims(served: ServedDemo) -> None:
         assert proof["records"] or proof["runs"]
         assert all(RECORD.fullmatch(record) for record in proof["records"].values()), proof
         assert all(uuid.UUID(run) for run in proof["runs"].values()), proof
-    bundle, roots = Path(said["bundle"]), Path(said["roots"])
+    bundle = Path(said["bundle"])
+    roots = Path(said["roots"])
     report = verify_bundle(bundle.read_bytes(), parse_roots(roots.read_text(encoding="utf-8")), ENGINES)
     assert report.level == "re-judged"
     assert said["lineage_records"] == report.records

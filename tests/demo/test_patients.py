@@ -22,10 +22,8 @@ pytestmark = pytest.mark.slow
 
 def test_every_patient_belongs_to_exactly_one_clinic() -> None:
     patients = load_all_patients()
-    north, south = (
-        select_clinic_patients(patients, NORTH_INSTITUTIONS),
-        select_clinic_patients(patients, SOUTH_INSTITUTIONS),
-    )
+    north = select_clinic_patients(patients, NORTH_INSTITUTIONS)
+    south = select_clinic_patients(patients, SOUTH_INSTITUTIONS)
     assert (len(patients), len(north), len(south)) == (228, 93, 135)
     assert sorted([*north.index, *south.index]) == sorted(patients.index)
 

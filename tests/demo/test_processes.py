@@ -177,7 +177,8 @@ def test_accounts_cannot_read_each_others_directories(tmp_path: Path) -> None:
     places = {name: account.create_folder(tmp_path / name) for name, account in accounts.by_name.items()}
     for name, account in accounts.by_name.items():
         account.write_file(places[name] / "secret", b"of " + name.encode())
-    one, two = accounts.by_name["one"], accounts.by_name["two"]
+    one = accounts.by_name["one"]
+    two = accounts.by_name["two"]
     assert can_read(one, places["one"] / "secret")
     if accounts.separate:
         assert not can_read(two, places["one"])

@@ -82,7 +82,8 @@ async def test_officer_approves_from_cli_without_browser(
     # The coalition of this test has another name than the demo's.
     monkeypatch.setattr("demo_main.commands.STUDY", "")
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         await publish_automation_credential(north)
         asked = await submit_step(
             north, build_step_request("pooled", context=MEASURED, purpose=PURPOSE, wait_s=UNTIL_SETTLED_S)
@@ -111,7 +112,8 @@ async def test_officer_approves_from_cli_without_browser(
 def test_only_stopped_nodes_are_restarted(tmp_path: Path) -> None:
     out = io.StringIO()
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
-    north, board = FakeNode(members.north, is_running=False), FakeNode(members.board)
+    north = FakeNode(members.north, is_running=False)
+    board = FakeNode(members.board)
     stage = stage_at(tmp_path, out, north=north, board=board)
     restart_stopped_nodes(stage)
     assert (north.starts, board.starts) == (["north"], [])

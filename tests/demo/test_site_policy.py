@@ -37,7 +37,8 @@ RELEASED = ("time", "status", "sex", "ph.ecog", "age_decade")
 
 @pytest.fixture
 def world() -> MemoryCoalition:
-    policy, taxonomy = read_policy(SITE / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
+    policy = read_policy(SITE / "policy.toml").policy
+    taxonomy = read_taxonomy(SITE / "taxonomy.toml")
     world = MemoryCoalition(FOUR_MEMBERS, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
     world.distribute_records(world[NORTH].owner_policy(any_=("live", 0)))
     world.distribute_records(world[SOUTH].owner_policy(any_=("standing", START + YEAR)))
@@ -61,12 +62,14 @@ def ask(
     **more: Any,
 ) -> tuple[SignedRecord, Any]:
     """File an intent for the study, with its evidence, and carry it to where it stands."""
-    down, offered = more.pop("down", ()), more.pop("offered", ())
+    down = more.pop("down", ())
+    offered = more.pop("offered", ())
     columns = columns_of(world, "*/released") if asset == "released" else ()
     crossings = more.pop(
         "crossings", (build_crossing_input(member.name, **PATIENTS),) if asset == "released" else ()
     )
-    name, items = f"{member.name}/{asset}", (OutputPartition(generation=1),)
+    name = f"{member.name}/{asset}"
+    items = (OutputPartition(generation=1),)
     group = PartitionGroup(
         asset=name,
         items=items,
@@ -128,7 +131,8 @@ def pooled(world: MemoryCoalition, inputs: tuple[bytes, ...]) -> SignedRecord:
 def approved(world: MemoryCoalition, intent: SignedRecord, who: str) -> Any:
     """Where an intent of the institute stands after somebody of Clinic South has approved it."""
     world.distribute_records(world[SOUTH].approve(who, intent))
-    requester, now = world[INSTITUTE].requester, START + 2
+    requester = world[INSTITUTE].requester
+    now = START + 2
     world.dispatch_effects(requester, requester.handle(now, RevoteRequested(intent.id)), now, frozenset())
     return requester.get_tracked_intent(intent.id)
 
@@ -244,7 +248,8 @@ def test_step_without_measured_code_is_deferred(world: MemoryCoalition) -> None:
 def test_rule_added_by_clinic_suppresses_small_counts_in_drafts(tmp_path: Path) -> None:
     for name, content in build_amended_policy().items():
         (tmp_path / name).write_bytes(content)
-    policy, taxonomy = read_policy(tmp_path / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
+    policy = read_policy(tmp_path / "policy.toml").policy
+    taxonomy = read_taxonomy(SITE / "taxonomy.toml")
     world = MemoryCoalition(FOUR_MEMBERS, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
     _, tracked = ask(world, world[INSTITUTE], "drafts/events")
     (claim,) = tracked.permit.body.claims

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.slow
 
 
 async def test_deleted_refusal_is_detected_only_against_earlier_report(place):
-    earlier, later, copy = place / "earlier", place / "later", place / "copy"
+    earlier = place / "earlier"
+    later = place / "later"
+    copy = place / "copy"
     place.mkdir()
     async with run_solo_node(place) as house:
         await publish_automation_credential(house)

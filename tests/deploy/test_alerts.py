@@ -121,7 +121,8 @@ def test_alert_rules_reference_only_registered_metrics() -> None:
 async def test_node_exports_every_metric_used_by_alert_rules(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
         home: NodeDirectory = houses[NORTH].home
-        wait, last_read = PollTimer(30), ("comity_member_read_timestamp_seconds", (("member", SOUTH),))
+        wait = PollTimer(30)
+        last_read = ("comity_member_read_timestamp_seconds", (("member", SOUTH),))
         while (said := await scrape_metrics(home)).get(last_read, 0) <= 0:
             await wait.pause_async()
         assert {name for name, _ in said} >= series_named() - PROMETHEUS_OWN

@@ -28,7 +28,9 @@ pytestmark = pytest.mark.slow
 
 MANUAL = (ROOT / "docs/kubernetes.md").read_text() + (ROOT / "docs/upgrade.md").read_text()
 DAGSTER_VALUES = yaml.safe_load((ROOT / "deploy/helm/dagster-values.yaml").read_text())
-INSTALL, SERVE, PARTNERS = "Install the node", "Serve metrics and the web UI", "Connect to partners"
+INSTALL = "Install the node"
+SERVE = "Serve metrics and the web UI"
+PARTNERS = "Connect to partners"
 SIGNED = "--organization-key - < organization.pem"
 
 

@@ -304,7 +304,8 @@ def test_bypassing_pipeline_gets_no_unlisted_column_to_bucket(study, exporter):
 
 
 def test_held_run_starts_in_its_pod_once_approved(study):
-    clinic, dagster = study.clinic, study.dagster
+    clinic = study.clinic
+    dagster = study.dagster
     clinic.run_on_node("comity key new officer.pem")
     clinic.sign(
         "comity credential issue --coalition clinic.example --subject officer/7f3a --kind person --class data-steward"
@@ -326,7 +327,8 @@ def test_held_run_starts_in_its_pod_once_approved(study):
 
 
 def test_deleting_node_pod_during_run_loses_no_record(cluster, study):
-    clinic, dagster = study.clinic, study.dagster
+    clinic = study.clinic
+    dagster = study.dagster
     run = dagster.launch("patients", "partner_export", pause="true")
     dagster.wait_for_pause(run)
     before = clinic.list_records()
@@ -391,7 +393,8 @@ def watch_waiting_runs(dagster: Dagster, running: list[str], held: list[str], un
 
 
 def test_ten_minute_outage_during_backfill_only_delays_governed_runs(cluster, study, prometheus, capsys):
-    clinic, dagster = study.clinic, study.dagster
+    clinic = study.clinic
+    dagster = study.dagster
     # Other tests record versions of the export that aren't in Dagster's storage.
     study.export()
     baseline = measure_ungoverned_start_delays(dagster, "node up")
@@ -406,7 +409,8 @@ def test_ten_minute_outage_during_backfill_only_delays_governed_runs(cluster, st
     cluster.run("kubectl cordon machine")
     [starting] = dagster.launch_backfill("visits", "starting")
     wait_for(lambda: dagster.list_pods(starting), "the pending pod")
-    running, stopped_at = [*paused, starting], time.time()
+    running = [*paused, starting]
+    stopped_at = time.time()
 
     with remove_node_pod(cluster):
         gone_at = time.time()

@@ -18,7 +18,8 @@ from waiting import PollTimer
 pytestmark = pytest.mark.slow
 
 WITHIN_S = 180.0
-PORT, PROXY_PORT = 4001, 3128
+PORT = 4001
+PROXY_PORT = 3128
 INTENT = """\
 step = "visits"
 purpose = "research"
@@ -50,7 +51,9 @@ class Site:
     """An organization, whose commands all run on its host."""
 
     def __init__(self, network, place, name, **variables):
-        self.network, self.host, self.member = network, network.add_host(), f"{name}.example"
+        self.network = network
+        self.host = network.add_host()
+        self.member = f"{name}.example"
         self.folder = place / name
         self.folder.mkdir()
         proxies = dict.fromkeys(("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"), "")
@@ -144,11 +147,10 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
         )
         network.start(network.bridge.wrap_command(*command), "Accepting connections")
         token, variables = make_token(place / "hsm", "p256")
-        institute, registry = Site(network, place, "institute"), Site(network, place, "registry")
-        north, south = (
-            Site(network, place, "north", **variables),
-            Site(network, place, "south", HTTPS_PROXY=proxy),
-        )
+        institute = Site(network, place, "institute")
+        registry = Site(network, place, "registry")
+        north = Site(network, place, "north", **variables)
+        south = Site(network, place, "south", HTTPS_PROXY=proxy)
         sites = (institute, north, south, registry)
         institute.host.enable_firewall(port=PORT)
         north.host.enable_firewall()

@@ -41,7 +41,8 @@ IGNORED = ROOT / "deploy/Dockerfile.dockerignore"
 MANIFEST = (ROOT / "deploy/kubernetes.yaml").read_text()
 SET, *SERVICES = yaml.safe_load_all(MANIFEST)
 POD = SET["spec"]["template"]["spec"]
-(PREPARE,), (NODE,) = POD["initContainers"], POD["containers"]
+(PREPARE,) = POD["initContainers"]
+(NODE,) = POD["containers"]
 EXAMPLES = re.findall(r"^#     (.*)$", MANIFEST, re.MULTILINE)
 RELEASED_PROBE = "comity node status --json"
 """Manifests deployed from 0.5.0 still run this probe after their image is upgraded."""
@@ -231,7 +232,8 @@ def test_commands_and_probes_work_with_only_the_images_user_and_packages(place: 
     user = int(last("USER").partition(":")[0])
     if user in {entry.pw_uid for entry in pwd.getpwall()}:
         skip_or_fail_in_ci(f"user {user} has a passwd entry on this machine")
-    volume, prefix = place / "volume", place / "opt"
+    volume = place / "volume"
+    prefix = place / "opt"
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
     assert init.removeprefix("comity ") in (ROOT / "docs/operate.md").read_text()
     probes = {shlex.join(NODE[key]["exec"]["command"]) for key in NODE if key.endswith("Probe")}

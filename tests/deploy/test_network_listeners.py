@@ -19,7 +19,8 @@ from system_tools import TOOL_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
-METRICS_PORT, WEB_UI_PORT = 9464, 8410
+METRICS_PORT = 9464
+WEB_UI_PORT = 8410
 TOKEN = "0123456789abcdef"
 PUBLIC = {"Host": "comity.clinic.example", "Origin": "https://comity.clinic.example"}
 LOCAL = {"Host": "localhost", "Origin": "http://localhost", "X-Forwarded-For": "127.0.0.1"}
@@ -47,7 +48,8 @@ class Client:
 
 def check_web_ui(client: Client, member: ProcessMember) -> None:
     (code,) = re.findall(rf"{PUBLIC['Origin']}/#code=([\w-]+)", member.run_for_output("page"))
-    login, content_type = json.dumps({"code": code}), {"Content-Type": "application/json"}
+    login = json.dumps({"code": code})
+    content_type = {"Content-Type": "application/json"}
     rejected = (
         (LOCAL, "host_wrong"),
         ({"X-Forwarded-Host": PUBLIC["Host"]}, "host_wrong"),
@@ -60,7 +62,8 @@ def check_web_ui(client: Client, member: ProcessMember) -> None:
 
     _, body, set_cookie = client.request(WEB_UI_PORT, "/api/login", PUBLIC | content_type, login)
     assert re.fullmatch(r"__Host-.*; HttpOnly; SameSite=Strict; .*; Secure", set_cookie)
-    cookie, key = {"Cookie": set_cookie.partition(";")[0]}, {"X-Comity-Page-Key": json.loads(body)["key"]}
+    cookie = {"Cookie": set_cookie.partition(";")[0]}
+    key = {"X-Comity-Page-Key": json.loads(body)["key"]}
     for headers, status in (({}, 401), (cookie, 401), (key, 401), (cookie | key, 200)):
         assert client.request(WEB_UI_PORT, "/api/people", PUBLIC | headers)[0] == status
 

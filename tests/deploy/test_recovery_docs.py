@@ -34,7 +34,8 @@ def test_operate_docs_link_to_recovery_docs() -> None:
 
 def test_backup_and_restore_work_as_documented() -> None:
     with create_short_temp_dir() as place:
-        old, new = create_coalition(place, (NORTH,))[NORTH], NodeDirectory(place / "new")
+        old = create_coalition(place, (NORTH,))[NORTH]
+        new = NodeDirectory(place / "new")
         words = {
             "/backups/comity.backup": place / "backup",
             "DIR": new.path,

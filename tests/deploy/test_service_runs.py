@@ -191,10 +191,8 @@ def booted(process: subprocess.Popen[bytes], ear: socket.socket, console: Path) 
 def machine() -> Iterator[Machine]:
     if os.geteuid() != 0:
         skip_or_fail_in_ci("a container with a systemd of its own needs root")
-    nspawn, unshare = (
-        require_tool("systemd-nspawn", "systemd-container"),
-        require_tool("unshare", "util-linux"),
-    )
+    nspawn = require_tool("systemd-nspawn", "systemd-container")
+    unshare = require_tool("unshare", "util-linux")
     with (
         create_short_temp_dir() as place,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear,

@@ -62,7 +62,8 @@ class Services(StudyHarness):
     """Each node is a process under the filter."""
 
     def __init__(self, place: Path, filtered: list[str]) -> None:
-        self.place, self._filtered = place, filtered
+        self.place = place
+        self._filtered = filtered
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, member: StudyMember) -> None:
@@ -98,8 +99,10 @@ class Services(StudyHarness):
 @pytest.mark.slow
 def test_main_node_features_work_under_syscall_filter(filtered: list[str]) -> None:
     with create_short_temp_dir() as place:
-        here, (port,) = Services(place, filtered), find_free_ports(1)
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        here = Services(place, filtered)
+        (port,) = find_free_ports(1)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         update_node_config(
             north, agents_data=("data",), agents_results="results", page_listen=f"127.0.0.1:{port}"
         )

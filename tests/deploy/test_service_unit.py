@@ -107,7 +107,8 @@ def test_init_and_doctor_recommend_copying_unit_out_of_node_directory(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(place)
-    home, root = NodeDirectory(place / "a node"), root_with_the_unit(place)
+    home = NodeDirectory(place / "a node")
+    root = root_with_the_unit(place)
     printed = run_comity("init", "clinic.example", "--closed", "--home", home.path).output
     copy, enable = re.findall(r"sudo (.*)", printed)
     assert enable == "systemctl enable --now comity-node"

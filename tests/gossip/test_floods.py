@@ -56,8 +56,10 @@ def test_gate_bounds_tracked_addresses_and_groups_ipv6_by_network() -> None:
 
 @pytest.mark.slow
 async def test_member_and_invitee_connect_during_handshake_flood(nursery: trio.Nursery) -> None:
-    road, seed = TransportHarness("noise", nursery), derive_seed("guest")
-    north, south = await road.start("north", echo), await road.start("south", echo)
+    road = TransportHarness("noise", nursery)
+    seed = derive_seed("guest")
+    north = await road.start("north", echo)
+    south = await road.start("south", echo)
     north.transport.set_peers([Peer(south.name, south.key)])
     inviter: Any = north.transport
     await nursery.start(inviter.serve_invitee, derive_invitee_key(seed), echo)

@@ -69,7 +69,8 @@ async def test_messages_from_unknown_author_are_dropped(
     north, south, board = await in_line(gossiping, "north", "south", "board")
     # The board no longer goes by what north is; south does, and forwards.
     board.transport.set_peers([south.peer])
-    ear, near = GossipRecorder(board, nursery), GossipRecorder(south, nursery)
+    ear = GossipRecorder(board, nursery)
+    near = GossipRecorder(south, nursery)
     said = await publish_until_received(north, near, b"of a stranger")
     later = await publish_until_received(south, ear, b"of a member")
     assert {message.author for message in ear.heard} == {south.name}

@@ -40,7 +40,10 @@ class Invitation:
     def __init__(
         self, nursery: trio.Nursery, north: TransportNode, south: TransportNode, *, is_relayed: bool
     ) -> None:
-        self.nursery, self.north, self.south, self.is_relayed = nursery, north, south, is_relayed
+        self.nursery = nursery
+        self.north = north
+        self.south = south
+        self.is_relayed = is_relayed
         self.scope = trio.CancelScope()
 
     async def expect(self, seed: bytes = SEED) -> Any:
@@ -159,7 +162,8 @@ async def test_relay_limits_invitees_per_member_and_requires_member_connection(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "ADMIT_RETRY_DELAY_S", 0.1)
-    north, south = invitation.north, invitation.south
+    north = invitation.north
+    south = invitation.south
     south.transport.set_peers([])
     await invitation.until(ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
@@ -173,7 +177,8 @@ async def test_endless_handshake_through_relay_is_disconnected(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
-    south, answers = invitation.south, b""
+    south = invitation.south
+    answers = b""
     guest = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
     pipe = await guest.open_connection()
     await pipe.write(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)

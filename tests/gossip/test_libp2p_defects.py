@@ -210,7 +210,8 @@ async def test_libp2p_allows_impersonation_with_public_key_alone(
 
 @pytest.mark.slow
 async def test_libp2p_dial_peer_takes_quarter_second(hosts: Shutter) -> None:
-    (a, swarm), (b, _) = upstream("a"), upstream("b")
+    a, swarm = upstream("a")
+    b, _ = upstream("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
     began = trio.current_time()
@@ -223,7 +224,8 @@ async def test_libp2p_dial_peer_takes_quarter_second(hosts: Shutter) -> None:
 
 @pytest.mark.slow
 async def test_libp2p_does_not_redial_peer_after_failed_dial(hosts: Shutter) -> None:
-    (a, swarm), (b, _) = upstream("a"), upstream("b")
+    a, swarm = upstream("a")
+    b, _ = upstream("b")
     await hosts.start(a, b)
     dead = Multiaddr("/ip4/127.0.0.1/tcp/1")
     a.get_peerstore().add_addrs(b.get_id(), [dead], 60)
@@ -242,7 +244,8 @@ async def test_libp2p_does_not_redial_peer_after_failed_dial(hosts: Shutter) -> 
 
 
 async def test_libp2p_dials_only_one_of_several_addresses(hosts: Shutter) -> None:
-    (a, swarm), (b, _) = upstream("a"), upstream("b")
+    a, swarm = upstream("a")
+    b, _ = upstream("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), [Multiaddr("/ip4/127.0.0.1/tcp/1"), *b.get_transport_addrs()], 60)
     try:
@@ -255,7 +258,8 @@ async def test_libp2p_dials_only_one_of_several_addresses(hosts: Shutter) -> Non
 @pytest.mark.slow
 async def test_libp2p_leaks_inbound_connection_slots(hosts: Shutter) -> None:
     """In libp2p 250 places by default; here one, so that the second connection is refused."""
-    (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(2, 1, 1, 2))
+    a, dialling = upstream("a")
+    b, swarm = upstream("b", ConnectionConfig(2, 1, 1, 2))
     await hosts.start(a, b)
     address = b.get_transport_addrs()[0]
     await dialling.dial_addr(address, b.get_id())
@@ -294,7 +298,8 @@ async def test_libp2p_silently_ignores_listen_failure(hosts: Shutter) -> None:
 
 
 async def test_libp2p_lets_two_hosts_listen_on_same_port(hosts: Shutter) -> None:
-    (a, _), (b, _) = upstream("a"), upstream("b")
+    a, _ = upstream("a")
+    b, _ = upstream("b")
     await hosts.start(a)
     await hosts.start(b, address=a.get_transport_addrs()[0])
     assert b.get_transport_addrs() == a.get_transport_addrs(), mended("the shared port")
@@ -302,7 +307,8 @@ async def test_libp2p_lets_two_hosts_listen_on_same_port(hosts: Shutter) -> None
 
 @pytest.mark.slow
 async def test_libp2p_auto_dials_known_peers_despite_zero_watermark(hosts: Shutter) -> None:
-    (a, swarm), (b, _) = upstream("a", ConnectionConfig(min_connections=0, low_watermark=0)), upstream("b")
+    a, swarm = upstream("a", ConnectionConfig(min_connections=0, low_watermark=0))
+    b, _ = upstream("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
     with trio.fail_after(DEADLINE_S):
@@ -323,7 +329,8 @@ async def test_libp2p_auto_dials_known_peers_despite_zero_watermark(hosts: Shutt
 
 @pytest.mark.slow
 async def test_libp2p_connection_close_takes_200_ms(hosts: Shutter) -> None:
-    (a, swarm), (b, _) = upstream("a"), upstream("b")
+    a, swarm = upstream("a")
+    b, _ = upstream("b")
     await hosts.start(a, b)
     conn = await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
     began = trio.current_time()
@@ -333,7 +340,8 @@ async def test_libp2p_connection_close_takes_200_ms(hosts: Shutter) -> None:
 
 @pytest.mark.slow
 async def test_libp2p_keeps_connections_above_per_peer_limit(hosts: Shutter) -> None:
-    (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(max_connections_per_peer=1))
+    a, dialling = upstream("a")
+    b, swarm = upstream("b", ConnectionConfig(max_connections_per_peer=1))
     await hosts.start(a, b)
     for _ in range(2):
         await dialling.dial_addr(b.get_transport_addrs()[0], b.get_id())
@@ -353,7 +361,8 @@ async def speak_no_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> IN
 
 @pytest.mark.slow
 async def test_libp2p_host_crashes_on_non_utf8_protocol_name(noise: TransportHarness, hosts: Shutter) -> None:
-    (attacker, dialling), (victim, _) = upstream("visitor"), upstream("b")
+    attacker, dialling = upstream("visitor")
+    victim, _ = upstream("b")
     await hosts.start(attacker)
 
     async def fall() -> None:

@@ -80,7 +80,8 @@ def introduce(ends: list[TransportNode], *relays: TransportNode) -> None:
 async def behind_hub(
     nursery: trio.Nursery, *, agrees: bool
 ) -> tuple[TransportNode, TransportNode, TransportNode]:
-    north, south = await started(nursery, "north"), await started(nursery, "south")
+    north = await started(nursery, "north")
+    south = await started(nursery, "south")
     hub = await started(nursery, "hub", relays_files=agrees)
     introduce([north, south], hub)
     await north.wait_for_peer(south)
@@ -119,7 +120,8 @@ class Link:
             nursery.start_soon(self._join, middle, await trio.open_tcp_stream(host, port))
             return near
 
-        north, south = await started(nursery, "north", proxy=connect), await started(nursery, "south")
+        north = await started(nursery, "north", proxy=connect)
+        south = await started(nursery, "south")
         south.transport.set_file_handler(handler)
         introduce([north], south)
         await north.wait_for_peer(south)
@@ -231,7 +233,8 @@ async def test_connection_survives_stream_closed_mid_response(
     )
     north, south = sites[:2]
     south.transport.set_file_handler(part)
-    events, rng = north.transport.subscribe(), Random(1)
+    events = north.transport.subscribe()
+    rng = Random(1)
     for _ in range(25):
         async with trio.open_nursery() as transfer:
             await fetch(north, south)
@@ -274,7 +277,8 @@ async def test_file_request_to_older_release_fails_as_unsupported(noise: Transpo
 
 
 async def test_each_coalition_serves_its_own_files_to_its_own_peers(nursery: trio.Nursery) -> None:
-    first, second = bytes([1]) * 32, bytes([2]) * 32
+    first = bytes([1]) * 32
+    second = bytes([2]) * 32
     north, south = [await started(nursery, name, coalition=first) for name in ("north", "south")]
     introduce([north], south)
     asker, server = (site.transport.with_coalition(second, echo_payload) for site in (north, south))

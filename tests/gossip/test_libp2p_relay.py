@@ -128,7 +128,8 @@ async def asks(
     asker: TransportNode, other: TransportNode, named: TransportNode, *, protocol: TProtocol = RELAY_PROTOCOL
 ) -> MuxedByteStream | None:
     """Name a peer on a new stream. Returns the stream if a handshake begins on it."""
-    swarm, other_id = inside(asker)._swarm, derive_peer_id(other.key)
+    swarm = inside(asker)._swarm
+    other_id = derive_peer_id(other.key)
     conn = get_direct_connection(swarm, other_id) or swarm.get_connections(other_id)[-1]
     with suppress(TransportError):
         pipe = MuxedByteStream(await open_stream(conn, [protocol]))
@@ -166,7 +167,8 @@ async def test_relay_sees_no_plaintext_of_requests_or_gossip(
     await through(hub.name, north, south)
     longest = (b"a secret" * FRAME_BYTES_MAX)[:FRAME_BYTES_MAX]
     assert await north.request_cosignature(south, longest, PATIENCE_S) == longest
-    speaker, listener = inside(north).gossip, inside(south).gossip
+    speaker = inside(north).gossip
+    listener = inside(south).gossip
     assert speaker is not None
     assert listener is not None
     heard = listener.subscribe_to_messages()

@@ -229,7 +229,8 @@ async def test_peers_dialing_each_other_simultaneously_connect(noise: TransportH
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as dialling:
             for one, other in ((north, south), (south, north)):
-                address, peer_id = other.peer.addresses[0], derive_peer_id(other.key)
+                address = other.peer.addresses[0]
+                peer_id = derive_peer_id(other.key)
                 dialling.start_soon(swarm_of(one).dial, address, peer_id)
         while len(swarm_of(north).get_connections()) < 2:
             await trio.testing.wait_all_tasks_blocked(0.005)
@@ -332,7 +333,8 @@ async def test_repeated_reconnects_leak_no_resources(bare: Bare, north: Transpor
     await visit()
     with trio.fail_after(DEADLINE_S):
         await trio.testing.wait_all_tasks_blocked(0.25)
-    tasks, opened = trio.lowlevel.current_statistics().tasks_living, descriptors()
+    tasks = trio.lowlevel.current_statistics().tasks_living
+    opened = descriptors()
     for _ in range(5):
         await visit()
     with trio.fail_after(DEADLINE_S):
@@ -431,7 +433,8 @@ async def test_sockets_set_nodelay_keepalive_and_user_timeout(noise: TransportHa
 
 async def test_stopping_leaves_no_listener_task_or_descriptor(noise: TransportHarness) -> None:
     await noise.start_pair(echo_payload, echo_payload)
-    tasks, opened = trio.lowlevel.current_statistics().tasks_living, descriptors()
+    tasks = trio.lowlevel.current_statistics().tasks_living
+    opened = descriptors()
     third = await noise.start("east", echo_payload)
     fourth = await noise.start("west", echo_payload)
     third.transport.set_peers([fourth.peer])

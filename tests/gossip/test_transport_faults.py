@@ -35,7 +35,8 @@ async def fault_of(site: TransportNode, other: str, wanted: ConnectionFault) -> 
 
 
 async def test_stopped_peer_is_reported_as_unreachable(noise: TransportHarness) -> None:
-    north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
+    north = await noise.start("north", echo_payload)
+    south = await noise.start("south", echo_payload)
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
@@ -43,7 +44,8 @@ async def test_stopped_peer_is_reported_as_unreachable(noise: TransportHarness) 
 
 
 async def test_different_node_at_peer_address_is_reported_as_key_mismatch(noise: TransportHarness) -> None:
-    north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
+    north = await noise.start("north", echo_payload)
+    south = await noise.start("south", echo_payload)
     (address,) = south.peer.addresses
     north.transport.set_peers([Peer(south.name, derive_public_key("another"), (address,))])
     found = await fault_of(north, south.name, ConnectionFault.OTHER_KEY)
@@ -51,7 +53,8 @@ async def test_different_node_at_peer_address_is_reported_as_key_mismatch(noise:
 
 
 async def test_reports_rejection_until_peer_lists_our_key(noise: TransportHarness) -> None:
-    north, south = await noise.start("north", echo_payload), await noise.start("south", echo_payload)
+    north = await noise.start("north", echo_payload)
+    south = await noise.start("south", echo_payload)
     north.transport.set_peers([south.peer])
     await fault_of(north, south.name, ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])

@@ -123,7 +123,9 @@ async def test_subscriber_receives_current_peers_and_then_each_change_once() -> 
 @pytest.mark.trio
 async def test_slow_subscriber_is_closed_without_blocking_others() -> None:
     presence = PresenceTracker()
-    slow, gone, quick = presence.subscribe(), presence.subscribe(), presence.subscribe()
+    slow = presence.subscribe()
+    gone = presence.subscribe()
+    quick = presence.subscribe()
     gone.close()
     for number in range(EVENTS_MAX + 1):
         presence.set_peer_connected("a", up=number % 2 == 0)

@@ -94,7 +94,8 @@ class Firefox:
 @contextmanager
 def firefox(folder):
     """A browser whose profile and downloads are in a folder."""
-    programs, (port, other) = install_conda_environment("firefox", *PACKAGES), find_free_ports(2)
+    programs = install_conda_environment("firefox", *PACKAGES)
+    port, other = find_free_ports(2)
     (folder / "profile").mkdir(exist_ok=True)
     command = [programs / "geckodriver", "--host=127.0.0.1", f"--port={port}", f"--websocket-port={other}"]
     settings = {"HOME": str(folder), "PATH": os.environ["PATH"], "MOZ_CRASHREPORTER_DISABLE": "1"}

@@ -144,7 +144,8 @@ def test_withdrawal_deletes_all_object_versions(server, study, statuses):
 
 
 def test_deletion_is_not_signed_until_object_lock_is_removed(server, study):
-    shared, files = new_bucket(server, "locked", ObjectLockEnabledForBucket=True), create_s3_client(server)
+    shared = new_bucket(server, "locked", ObjectLockEnabledForBucket=True)
+    files = create_s3_client(server)
     study.release(**shared)
     versions = files.call_s3("list_object_versions", Bucket="locked")["Versions"]
 

@@ -119,7 +119,9 @@ class Site:
     """An orchestrator's folder and processes."""
 
     def __init__(self, name, folder, home):
-        self.name, self.folder, self.children = name, folder, []
+        self.name = name
+        self.folder = folder
+        self.children = []
         self.programs = install_python_environment(name, *PACKAGES[name], "-e", ".[tables,duckdb]")
         (self.port,) = find_free_ports(1)
         self.variables = build_child_env(
@@ -148,7 +150,8 @@ class Site:
             wait.pause()
 
     def tries(self, name, at_least=1):
-        file, wait = self.folder / f"{name}.tries", PollTimer(150)
+        file = self.folder / f"{name}.tries"
+        wait = PollTimer(150)
         file.touch()
         while len(lines := file.read_text().splitlines()) < at_least:
             wait.pause(f"{name} has only the tries {lines}: see the logs in {self.folder}")

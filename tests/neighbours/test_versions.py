@@ -39,9 +39,11 @@ def python(version):
 def programs(request):
     if request.param == "lowest":
         # The demo seals an asset. The oldest Airflow runs with the lowest `cryptography`.
-        version, choice = "3.11", ("--resolution", "lowest-direct", "cryptography>=50")
+        version = "3.11"
+        choice = ("--resolution", "lowest-direct", "cryptography>=50")
     else:
-        version, choice = "3.13", ("--constraint", "scripts/tested_versions/comity.txt")
+        version = "3.13"
+        choice = ("--constraint", "scripts/tested_versions/comity.txt")
     # With the ranges among the arguments, an edit of one makes the environment anew.
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
@@ -60,7 +62,8 @@ def test_demo_passes_all_its_checks(programs, tmp_path):
 @pytest.fixture(scope="module")
 def inspecting_proxy(tmp_path_factory):
     """The address and the root of mitmproxy. It sends every request to a login provider on the loopback."""
-    folder, (port,) = tmp_path_factory.mktemp("proxy"), find_free_ports(1)
+    folder = tmp_path_factory.mktemp("proxy")
+    (port,) = find_free_ports(1)
     program = install_python_environment("mitmproxy", "mitmproxy==12.3.1", python=python("3.13")) / "mitmdump"
     root = write_self_signed_certificate(folder, "proxy.example", critical=False).rename(
         folder / "mitmproxy-ca.pem"
@@ -75,7 +78,8 @@ def inspecting_proxy(tmp_path_factory):
         options += ["listen_host=127.0.0.1", f"map_remote=|^https?://[^/]+|{provider.issuer}"]
         provider.issuer = f"https://{HOST}"
         command = [program, *(f"--set={option}" for option in options)]
-        log, wait = folder / "log", PollTimer(60)
+        log = folder / "log"
+        wait = PollTimer(60)
         child = start_process("mitmdump", command, log, build_child_env(PYTHONUNBUFFERED="1"))
         try:
             while "listening" not in log.read_text():
@@ -89,7 +93,8 @@ def test_login_through_inspecting_proxy_requires_trusted_root_certificate(progra
     address, root = inspecting_proxy
 
     def log_in(**variables):
-        command, variables = [programs / "python", "-Pc", LOG_IN], {"HTTPS_PROXY": address, **variables}
+        command = [programs / "python", "-Pc", LOG_IN]
+        variables = {"HTTPS_PROXY": address, **variables}
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
     assert "CERTIFICATE_VERIFY_FAILED" in log_in().stderr

@@ -45,7 +45,8 @@ def silent_log() -> Iterator[None]:
 @pytest.fixture
 def services(monkeypatch: pytest.MonkeyPatch) -> list:
     """Return a list that collects the service of each node that a step is submitted to."""
-    seen, prepare = [], step_requests.prefetch_step_inputs
+    seen = []
+    prepare = step_requests.prefetch_step_inputs
 
     async def noting(service, *forms) -> None:
         seen.append(service)

@@ -37,10 +37,8 @@ pytestmark = pytest.mark.slow
 def drafted(home: NodeDirectory, path: Path) -> Path:
     """Write the next configuration version, drafted some time ago."""
     held = read_coalition_file(home.coalition)
-    author, policy = (
-        create_signing_context(home).load_organization_identity(None, held.coalition),
-        build_policy_body(f"{RULES}\n// New.\n"),
-    )
+    author = create_signing_context(home).load_organization_identity(None, held.coalition)
+    policy = build_policy_body(f"{RULES}\n// New.\n")
     file = draft_next_epoch(held, author, DRAFTED + 1, policies=[NamedPolicy("main", policy)])
     write_coalition_file(path, sign_coalition_file(file, home))
     return path
@@ -54,7 +52,8 @@ async def test_join_waits_for_starting_node_and_delivers_new_epoch(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
-    words, read = ("coalition", "join", drafted(home, place / "next.toml")), read_node_directory(home)
+    words = ("coalition", "join", drafted(home, place / "next.toml"))
+    read = read_node_directory(home)
     monkeypatch.setattr(in_process_nodes, "read_node_directory", lambda _: read)
     said: list[CommandResult] = []
 

@@ -18,7 +18,8 @@ from comity.protocol.serialization.name_escaping import (
     qualify_asset_pattern,
 )
 
-OWN, PARTNER = "north.example", "south.example"
+OWN = "north.example"
+PARTNER = "south.example"
 CASES = escape_asset_name("Fälle")
 
 

@@ -23,7 +23,8 @@ MIB = 1_048_576
 FORMS = list_protocol_structs()
 SHORT_MAP = 16
 """Entries from which on a map's head has more than one byte."""
-EXAMPLES, THOROUGH_EXAMPLES = 2, 8
+EXAMPLES = 2
+THOROUGH_EXAMPLES = 8
 """For each of a hundred forms, which share one codec. The thorough profile is for laws of one type."""
 
 

@@ -61,7 +61,8 @@ def plain(value: Any) -> Any:
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", VECTORS["accepted"], ids=lambda case: case["name"])
 def test_canonical_encoding_is_accepted(case: dict[str, Any]) -> None:
-    data, value = bytes.fromhex(case["hex"]), plain(case["value"])
+    data = bytes.fromhex(case["hex"])
+    value = plain(case["value"])
     assert decode_value(data, MIB) == value
     assert type(decode_value(data, MIB)) is type(value)
     assert encode(value) == data == encode_with_reference(value)

@@ -38,7 +38,8 @@ from comity.protocol.serialization.encoding import decode, encode
 
 pytestmark = pytest.mark.slow_file
 
-ITEMS, COLUMNS = 4, 3
+ITEMS = 4
+COLUMNS = 3
 FULL = build_full_extent(ITEMS, COLUMNS)
 NO_TABLE = build_full_extent(ITEMS, 0)
 
@@ -98,10 +99,8 @@ def test_meet_of_ranges_is_intersection(left: frozenset[int], right: frozenset[i
 def test_extents_are_ordered_by_inclusion(
     items: frozenset[int], columns: frozenset[int], more: frozenset[int], other: frozenset[int]
 ) -> None:
-    inner, outer = (
-        Extent(convert_indices_to_ranges(items), convert_indices_to_ranges(columns)),
-        Extent(convert_indices_to_ranges(more), convert_indices_to_ranges(other)),
-    )
+    inner = Extent(convert_indices_to_ranges(items), convert_indices_to_ranges(columns))
+    outer = Extent(convert_indices_to_ranges(more), convert_indices_to_ranges(other))
     assert is_extent_within(inner, outer) == (items <= more and columns <= other)
     common = intersect_extents(inner, outer)
     assert is_extent_within(common, inner)
@@ -289,10 +288,8 @@ def test_outcome_round_trips_through_encoding(outcome: Outcome) -> None:
 
 @pytest.mark.quick
 def test_obligations_with_different_parameter_types_are_distinct() -> None:
-    text, number = (
-        Obligation(code="a", parameters={"rows": "5"}),
-        Obligation(code="a", parameters={"rows": 5}),
-    )
+    text = Obligation(code="a", parameters={"rows": "5"})
+    number = Obligation(code="a", parameters={"rows": 5})
     assert len(merge_reasons((text, number), (number,))) == 2
     assert not contains_all_reasons((text,), (number,))
     assert msgspec.structs.replace(text, parameters={"rows": 5}) == number

@@ -120,7 +120,8 @@ def test_arrival_order_and_repetition_do_not_matter(arrived: list[AnyRecord], di
 @pytest.mark.slow
 @given(arrivals, arrivals)
 def test_states_converge_after_exchanging_all_records(left: list[AnyRecord], right: list[AnyRecord]) -> None:
-    one, other = GovernanceIndex(left), GovernanceIndex(right)
+    one = GovernanceIndex(left)
+    other = GovernanceIndex(right)
     for record in right:
         one.add(record)
     for record in left:
@@ -131,7 +132,8 @@ def test_states_converge_after_exchanging_all_records(left: list[AnyRecord], rig
 @pytest.mark.slow
 @given(arrivals)
 def test_query_results_match_naive_set_model(arrived: list[AnyRecord]) -> None:
-    state, held = GovernanceIndex(arrived), {r.id: r for r in arrived}
+    state = GovernanceIndex(arrived)
+    held = {r.id: r for r in arrived}
     assert {r.id for r in state.find_adverse_records(SUBJECTS, anybody)} == {
         i for i, r in held.items() if r.is_adverse() and set(r.header.subject) & set(SUBJECTS)
     }

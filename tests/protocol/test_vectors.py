@@ -61,7 +61,8 @@ def test_independent_implementation_of_specification_reproduces_vector(kind: str
     assert hashlib.sha256(signed).hexdigest() == case["id"]
     signatures: list[list[Any]] = []
     for signature in case["signatures"]:
-        public, value = bytes.fromhex(signature["public_key"]), bytes.fromhex(signature["value"])
+        public = bytes.fromhex(signature["public_key"])
+        value = bytes.fromhex(signature["value"])
         identity = hashlib.sha256(
             b"comity key v1\x00" + signature["suite"].encode() + b"\x00" + public
         ).digest()
@@ -117,8 +118,10 @@ def test_missing_extra_and_changed_vector_files_are_reported(copy: Path) -> None
 
 def test_checkpoint_and_cosignature_verify_in_c2sp_format() -> None:
     """Text of a checkpoint (tlog-checkpoint) and message of a cosignature (cosignature/v1), without our record."""
-    checkpoint, cosignature = vector("checkpoint"), vector("cosignature")
-    body, said = value_of(checkpoint["body"]), value_of(cosignature["body"])
+    checkpoint = vector("checkpoint")
+    cosignature = vector("cosignature")
+    body = value_of(checkpoint["body"])
+    said = value_of(cosignature["body"])
     assert said["checkpoint"].hex() == checkpoint["id"]
     assert cosignature["header"]["subject"] == [{"$hex": checkpoint["id"]}]
     root = base64.b64encode(body["root"]).decode()

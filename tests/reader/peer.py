@@ -37,11 +37,19 @@ from reader_records import (
     verify_record,
 )
 
-NOISE, YAMUX, REQUEST = TProtocol("/noise"), TProtocol("/yamux/1.0.0"), TProtocol("/comity/request/1.0.0")
-FRAME_BYTES_MAX, LENGTH_MAX = 4 << 20, (4 << 20) + 17
-PAGE_BYTES_MAX, PAGE_RECORDS_MAX, IN_FLIGHT_MAX = 64 << 10, 128, 32
-ANSWER_S, CLOSE_S = 10.0, 5.0
-ASKING, ANSWERING, FAILING = 1, 2, 3
+NOISE = TProtocol("/noise")
+YAMUX = TProtocol("/yamux/1.0.0")
+REQUEST = TProtocol("/comity/request/1.0.0")
+FRAME_BYTES_MAX = 4 << 20
+LENGTH_MAX = (4 << 20) + 17
+PAGE_BYTES_MAX = 64 << 10
+PAGE_RECORDS_MAX = 128
+IN_FLIGHT_MAX = 32
+ANSWER_S = 10.0
+CLOSE_S = 5.0
+ASKING = 1
+ANSWERING = 2
+FAILING = 3
 GOVERNANCE = frozenset(
     {
         *("node_certificate", "address", "taxonomy", "policy", "owner_policy", "credential", "revocation"),
@@ -89,7 +97,8 @@ class Wire:
             if not data:
                 raise EOFError
             self.rest += data
-        data, self.rest = self.rest[:count], self.rest[count:]
+        data = self.rest[:count]
+        self.rest = self.rest[count:]
         return data
 
     async def receive(self) -> tuple[int, int, bytes]:
@@ -254,7 +263,8 @@ class Asking:
                 event.set()
 
     async def payload(self, payload: bytes, within_s: float = ANSWER_S) -> bytes:
-        request, self.ids = self.ids, self.ids + 1
+        request = self.ids
+        self.ids = self.ids + 1
         event, answers = self.open[request] = (trio.Event(), list[tuple[int, bytes]]())
         try:
             await self.wire.send(ASKING, request, payload)
@@ -419,7 +429,8 @@ class PeerNode:
             after = 0
         records: list[bytes] = []
         epochs: list[bytes] = []
-        size, position = 0, after
+        size = 0
+        position = after
         for record_id in feed[after : after + PAGE_RECORDS_MAX]:
             record, data = self.library.held[record_id]
             size += len(data)

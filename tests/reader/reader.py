@@ -44,7 +44,8 @@ from reader_records import (
     verify_record,
 )
 
-BUNDLE_BYTES_MAX, ROOTS_BYTES_MAX = 64 << 20, 64 << 10
+BUNDLE_BYTES_MAX = 64 << 20
+ROOTS_BYTES_MAX = 64 << 10
 LEASE_S = 600
 TERMS_MAX = 32
 MODES = ("refuse", "defer", "restrict", "execute")
@@ -195,7 +196,8 @@ def verify_closure(bundle: Bundle) -> None:
 
 def check_certificate(bundle: Bundle, record: Record) -> None:
     """Permit or refusal: bundle.md section 3.5."""
-    intent, ask = bundle.find(record.body["intent"], "intent"), bundle.find(record.body["ask"], "ask")
+    intent = bundle.find(record.body["intent"], "intent")
+    ask = bundle.find(record.body["ask"], "ask")
     epoch = bundle.epochs.get(record.body["epoch"])
     if epoch is None or intent is None or ask is None:
         raise Bad("permit_wrong", record.id)
@@ -317,7 +319,8 @@ def carriers(bundle: Bundle) -> set[bytes]:
 
 def inputs_of(bundle: Bundle, permit: Record) -> set[bytes]:
     """The inputs of the classes that a permit claims which its ask relies on."""
-    intent, ask = bundle.find(permit.body["intent"], "intent"), bundle.find(permit.body["ask"], "ask")
+    intent = bundle.find(permit.body["intent"], "intent")
+    ask = bundle.find(permit.body["ask"], "ask")
     if intent is None or ask is None:
         return set()
     classes = intent.body["classes"]
@@ -336,7 +339,8 @@ def check_start(bundle: Bundle, start: Record) -> None:
 
 
 def check_actuation(bundle: Bundle, made: Record) -> None:
-    permit, intent = bundle.find(made.body["permit"], "permit"), bundle.find(made.body["intent"], "intent")
+    permit = bundle.find(made.body["permit"], "permit")
+    intent = bundle.find(made.body["intent"], "intent")
     if permit is None or intent is None:
         raise Bad("lineage_wrong", made.id)
     epoch = bundle.epochs.get(permit.body["epoch"])
@@ -349,7 +353,8 @@ def check_actuation(bundle: Bundle, made: Record) -> None:
         raise Bad("start_foreign", made.id)
     same = ("permit", "intent", "asset", "attempt")
     need(all(start.body.get(n) == made.body.get(n) for n in same), "start_foreign", made)
-    first, partition = start.body.get("partition", ""), made.body.get("partition", "")
+    first = start.body.get("partition", "")
+    partition = made.body.get("partition", "")
     need(first == partition or first < partition <= start.body.get("last", ""), "start_foreign", made)
     need(start.header["at"] < permit.body["expires"], "permit_expired", made)
     need(made.body["attempt"] <= intent.body["attempts_max"], "attempts_used", made)

@@ -16,7 +16,10 @@ import msgpack
 
 TYPE = "application/vnd.comity.record.v1+msgpack"
 BUNDLE_RECORDS_MAX = 100_000
-ITEMS_MAX, DEPTH_MAX, STRING_BYTES_MAX, NAME_BYTES_MAX = 10_000, 16, 65_536, 255
+ITEMS_MAX = 10_000
+DEPTH_MAX = 16
+STRING_BYTES_MAX = 65_536
+NAME_BYTES_MAX = 255
 VALUES_MAX = 262_144
 OWNER_RULES_BYTES_MAX = 8_192
 EMPTY: tuple[Any, ...] = (False, 0, "", b"", [], {})
@@ -27,7 +30,8 @@ class Bad(Exception):  # noqa: N818  # what is bad is the bundle, not the progra
 
     def __init__(self, reason: str, record_id: bytes | None = None) -> None:
         super().__init__(reason, record_id)
-        self.reason, self.record_id = reason, record_id
+        self.reason = reason
+        self.record_id = record_id
 
     def __str__(self) -> str:
         return self.reason + (f" in {self.record_id.hex()}" if self.record_id else "")
@@ -106,7 +110,8 @@ def counted_values(value: Any) -> int:
 
 # names.md, and the tables of forms ---------------------------------------------------------------------------
 
-LD, PC = "[a-z0-9]", "[A-Za-z0-9_]"
+LD = "[a-z0-9]"
+PC = "[A-Za-z0-9_]"
 LABEL = f"{LD}(?:[a-z0-9-]{{0,61}}{LD})?"
 SEGMENT = f"{LD}(?:[a-z0-9._-]{{0,126}}{LD})?"
 PART = f"{PC}(?:[A-Za-z0-9_.-]{{0,126}}{PC})?"

@@ -233,10 +233,8 @@ def check_version(bundle, question, member, folder):
 def check_answer(bundle, question, site, file):
     """Apply checks 7 and 8. Return the ID of the answer's version, and the answer."""
     version, intent, terms = check_version(bundle, question, site, "_answers")
-    offer, asker = (
-        bundle.find(bytes.fromhex(intent.body["code"]["revision"]), "offer"),
-        question.header["member"],
-    )
+    offer = bundle.find(bytes.fromhex(intent.body["code"]["revision"]), "offer")
+    asker = question.header["member"]
     require(offer and (offer.header["member"], offer.body["terms"]) == (site, question.body["terms"]))
     require(asker in offer.body.get("askers", [asker]))
     require_digest(version, file["content"], file.get("salt", b""))
@@ -251,17 +249,20 @@ def verify_proof(data, roots):
     proof = decode(data.removeprefix(MAGIC))
     bundle = verified(proof["bundle"], roots["coalition"], roots["epoch_number"], roots["epoch"])
     question = find_target(bundle, "question")
-    asker, asked = question.header["member"], set(question.body["sites"])
+    asker = question.header["member"]
+    asked = set(question.body["sites"])
     version, intent, terms = check_version(bundle, question, asker, "_pooled")
     require(
         intent.body["credential"] == question.body["credential"] and asker in terms.get("askers", [asker])
     )
 
-    missing, absent = set(proof.get("missing", [])), asked - proof["answers"].keys()
+    missing = set(proof.get("missing", []))
+    absent = asked - proof["answers"].keys()
     require(proof["answers"].keys() <= asked)
     require(missing == absent if question.body.get("fixed_sites") else missing <= absent)
 
-    inputs, answers = set(), {}
+    inputs = set()
+    answers = {}
     for site, file in proof["answers"].items():
         version_id, answers[site] = check_answer(bundle, question, site, file)
         inputs.add(version_id)

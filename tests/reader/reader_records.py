@@ -29,7 +29,8 @@ from reader_forms import (
 )
 
 RECORD_BYTES_MAX = 1_318_912
-HEADER_BYTES_MAX, BODY_BYTES_MAX = 8_192, 1 << 20
+HEADER_BYTES_MAX = 8_192
+BODY_BYTES_MAX = 1 << 20
 SMALLER = {"vote": 491_520, "ask": 65_536, "actuation": 491_520}
 SIGNATURES_MAX = 64
 
@@ -154,7 +155,8 @@ def valid(suite: str, value: bytes, signature: tuple[bytes, str, bytes], signed:
         and len(signature[2]) == 64
         and (key := p256_key({"suite": suite, "value": value}))
     ):
-        r, s = int.from_bytes(signature[2][:32]), int.from_bytes(signature[2][32:])
+        r = int.from_bytes(signature[2][:32])
+        s = int.from_bytes(signature[2][32:])
         try:
             key.verify(utils.encode_dss_signature(r, s), signed, ec.ECDSA(SHA256()))
         except InvalidSignature:
@@ -203,7 +205,8 @@ def check_constitution(epoch: Record) -> None:
     body = epoch.body
     names = [member["id"] for member in body["members"]]
     need(ascends(names), "epoch_wrong", epoch)
-    keys, namespaces = set(), set()
+    keys = set()
+    namespaces = set()
     for member in body["members"]:
         for key in member["keys"]:
             need(
@@ -235,7 +238,8 @@ def check_epoch(epoch: Record, chain: Sequence[Record], commits: Iterable[Record
     check_constitution(epoch)
     before = chain[-1] if chain else None
     by_ballot = before is not None and "ballot_keys" in before.body
-    header, body = epoch.header, epoch.body
+    header = epoch.header
+    body = epoch.body
     if before is None:
         need("coalition" not in header and "previous" not in body, "epoch_wrong", epoch)
     else:
@@ -261,7 +265,8 @@ def check_epoch(epoch: Record, chain: Sequence[Record], commits: Iterable[Record
 
     signed = who(signers)
     if before is not None and by_ballot:
-        old, new = entries(before), entries(epoch)
+        old = entries(before)
+        new = entries(epoch)
         changed = {m for m, entry in new.items() if m not in old or entry != old[m][: len(entry)]}
         need(len(signed[0]) >= quorum(before) and changed <= signed[1], "epoch_unsigned", epoch)
     else:
@@ -335,7 +340,8 @@ def depended_on(header: dict[str, Any], body: dict[str, Any]) -> Iterator[bytes]
 
 def said_once(record: Record) -> tuple[Any, ...]:
     """What its author may say only once."""
-    header, body = record.header, record.body
+    header = record.header
+    body = record.body
     if record.kind == "actuation":
         return (
             header.get("outcome"),
@@ -348,7 +354,8 @@ def said_once(record: Record) -> tuple[Any, ...]:
 
 
 def check_proof(record: Record, own: dict[tuple[str, bytes, bool], Key], vouched: dict[bytes, Key]) -> None:
-    rule, kind = record.body["rule"], RULES.get(record.body["rule"])
+    rule = record.body["rule"]
+    kind = RULES.get(record.body["rule"])
     if kind is None:
         return
     try:
@@ -404,10 +411,12 @@ def verify_record(
         check_proof(record, own, vouched)
     need(record.kind != "owner_policy" or record.header.get("name") == "owner", "name_wrong", record)
     if record.kind in {"node_certificate", "credential"}:
-        body, role = record.body, "node" if record.kind == "node_certificate" else "subject"
+        body = record.body
+        role = "node" if record.kind == "node_certificate" else "subject"
         domain = body["node" if role == "node" else "subject"].removeprefix("spiffe://").split("/")[0]
         need(domain == key.member, "author_wrong", record)
         need(admissible(body["key"]), "key_inadmissible", record)
-        begin, end = max(key.begin, body["not_before"]), min(key.end, body["not_after"])
+        begin = max(key.begin, body["not_before"])
+        end = min(key.end, body["not_after"])
         vouched[record.id] = Key(key.member, role, "ed25519", body["key"]["value"], key.root, begin, end)
     return record

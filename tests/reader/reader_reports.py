@@ -25,7 +25,8 @@ UNCHECKED = (
     "whether rows are missing under a filter",
     "proofs of two histories, the operator's note of a copied store, and the votes' judgements",
 )
-LATE_S, COSIGNED_AHEAD_S = 600, 30
+LATE_S = 600
+COSIGNED_AHEAD_S = 30
 FILTERS = ("classes", "assets", "purposes", "people", "agents", "partners", "outcomes")
 TIMELINE = {"epoch", "owner_policy", "revocation", "suspension", "misbehaviour"}
 CONTROLS = ("log_begins", "records_lost", "pruned", "audit_mode")
@@ -117,13 +118,15 @@ def new_row(outcome: str, at: int, **columns: Any) -> Map:
 
 def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator[Map]:
     """The rows that an observation about copies can have: one for each version that fits its subject."""
-    header, outcome = record.header, COPIES[record.body["claim"], record.header["outcome"]]
+    header = record.header
+    outcome = COPIES[record.body["claim"], record.header["outcome"]]
     outcome = "result_approved" if outcome == "copy_approved" and "shown" in record.body else outcome
     parameters = record.body.get("parameters", {})
     if (outcome, parameters.get("way"), "permit" in parameters) == ("copied", "node", False):
         outcome = "may_fetch"
     for version in (r for r in about if r.header.get("outcome") == "promoted"):
-        asset, member = version.body["asset"], header["member"]
+        asset = version.body["asset"]
+        member = header["member"]
         subjects = {"copy_approved": sha(asset.encode()), "deleted": sha(b"deleted" + version.id)}
         signer_fits = bool(credentials(record, records)) == (outcome == "looked")
         counts = outcome not in WRITERS_ONLY or (signer_fits and member == version.header["member"])
@@ -161,10 +164,8 @@ def derive_recipient_row(record: Record, row: Map, records: Records) -> Map:
 
 def derive_basis(row: Map, member: str) -> str:
     """Section 4.5."""
-    is_written, is_sent = (
-        row["decision"] and row["versions"],
-        row["outcome"] in {"copied", "delivery_reported"},
-    )
+    is_written = row["decision"] and row["versions"]
+    is_sent = row["outcome"] in {"copied", "delivery_reported"}
     if row["member"] != member:
         return (
             "stated" if is_sent or (is_written and (row["classes_left"] or member in row["owners"])) else ""
@@ -231,7 +232,8 @@ def derive_status(
         == ([decision.id], decision.header["authority"])
         and index in read_stop_outputs(r.header, r.body)
     }
-    group, run = intent.body["classes"][index], intent.body["run"]
+    group = intent.body["classes"][index]
+    run = intent.body["run"]
     ranges = [r for c in decision.body.get("claims", []) if c["index"] == index for r in c["extent"]["items"]]
     permitted = {
         item.get("partition", "") for first, last in ranges for item in group["items"][first : last + 1]
@@ -268,7 +270,9 @@ def class_rows(
             f"{v.header['member']}: {v.body['judgements'][index]['outcome']['mode']}" for v in votes
         )
 
-    member, asset, rows = intent.header["member"], intent.body["classes"][index]["asset"], []
+    member = intent.header["member"]
+    asset = intent.body["classes"][index]["asset"]
+    rows = []
     related = [r for r in about if intent.id in (r.body.get("intent"), *r.header.get("subject", []))]
     related.sort(key=lambda r: (r.body.get("t", 0), r.header["at"], r.id))
     decisions = [r for r in related if r.kind in {"permit", "refusal"} and r.header["member"] == member]
@@ -317,12 +321,16 @@ class Report:
     """A report with a verified statement (section 2). A failed MUST and a finding both raise `Bad`."""
 
     def __init__(self, files: dict[str, bytes], trusted: str) -> None:
-        self.roots, self.digest = read_roots(files["roots.toml"]), sha(files["statement.json"])
+        self.roots = read_roots(files["roots.toml"])
+        self.digest = sha(files["statement.json"])
         need(fingerprint(self.roots) == trusted, "the roots have another fingerprint")
         statement = self.statement = json.loads(files["statement.json"])
         need(statement["v"] in {4, 5, 6, 7, 8, 9} and statement["claim"] == "audit", "the form is unknown")
-        self.member, self.log, question = statement["member"], statement["log"], statement["question"]
-        self.since, self.before = question["since"], question["before"]
+        self.member = statement["member"]
+        self.log = statement["log"]
+        question = statement["question"]
+        self.since = question["since"]
+        self.before = question["before"]
         self.has_filter = any(question[name] for name in FILTERS)
         bundle = self.bundle(files["statement.bundle"])
         signed = bundle.records[bundle.targets[0]]
@@ -341,7 +349,8 @@ class Report:
         self.headers: dict[int, Map] = {}
         self.trees: dict[str, dict[tuple[int, int], bytes]] = {}
         self.marks: list[Mark] = []
-        self.size, self.gap = 0, False
+        self.size = 0
+        self.gap = False
 
     def bundle(self, data: bytes) -> Bundle:
         return verified(data, self.roots["coalition"], self.roots["epoch_number"], self.roots["epoch"])
@@ -356,10 +365,12 @@ class Report:
 
     def read_tree(self, number: int, origin: str, size: int) -> None:
         nodes = self.trees[origin] = {}
-        data, subtrees = self.files[f"log/{number}.ids"], self.log.get("subtrees", {}).get(origin, [])
+        data = self.files[f"log/{number}.ids"]
+        subtrees = self.log.get("subtrees", {}).get(origin, [])
         need(self.log.get("after") or not subtrees, "a whole report has subtrees")
         need(len(data) == 32 * (size - sum(tree[1] for tree in subtrees)), "the number of ids is wrong")
-        end, leaves = 0, list[int]()
+        end = 0
+        leaves = list[int]()
         for first, count, digest in subtrees:
             aligned = count > 0 and count.bit_count() == 1 and first % count == 0
             need(aligned and end <= first <= size - count, "a subtree is misplaced")
@@ -385,7 +396,8 @@ class Report:
         outside = {public_key(text): text.split("+")[0] for text in self.log["witnesses"]}
         cosigners = []
         for certificate in certificates:
-            value, member = certificate.body["key"]["value"], certificate.header["member"]
+            value = certificate.body["key"]["value"]
+            member = certificate.header["member"]
             outside.pop(value, None)
             stolen = any("compromised_since" in r.body for r in revoked(certificate, records, {}))
             if value == key if member == self.member else value not in own and not stolen:
@@ -447,7 +459,8 @@ class Report:
     def check_headers(self) -> None:
         """Section 3, checks 5 to 7."""
         need(self.includes_bounds(self.marks), "the range is too narrow")
-        prunings, gone = sorted(self.changes("pruned"), key=lambda change: change["position"]), []
+        prunings = sorted(self.changes("pruned"), key=lambda change: change["position"])
+        gone = []
         for place, data in zip(range(*self.log["headers"]), self.lines("log/headers"), strict=True):
             leaf = self.ids[place]
             if data:
@@ -504,7 +517,8 @@ class Report:
 
     def check_record(self, record_id: bytes, rows: list[Map], bundles: list[Bundle]) -> None:
         records = {i: record for bundle in bundles for i, record in bundle.records.items()}
-        record, about = records[record_id], [records[i] for i in {i for b in bundles for i in b.targets}]
+        record = records[record_id]
+        about = [records[i] for i in {i for b in bundles for i in b.targets}]
         if record.kind == "intent":
             classes = range(len(record.body["classes"]))
             derived = [row for i in classes for row in class_rows(record, i, about, records, self.statement)]
@@ -523,7 +537,8 @@ class Report:
 
     def check_missing(self, pruned: int) -> None:
         """Section 5. Form 4 has no bodies of observations."""
-        own, bodies = self.own_headers(), dict[int, bytes]()
+        own = self.own_headers()
+        bodies = dict[int, bytes]()
         if self.statement["v"] >= 5:
             places = [place for place, header in own.items() if header["kind"] == "observation"]
             bodies = dict(zip(places, self.lines("log/observations"), strict=True))
@@ -540,8 +555,11 @@ class Report:
         }
         permits = [(h.get("subject"), h["at"]) for h in self.headers.values() if h["kind"] == "permit"]
         for place, header in own.items():
-            name, kind, outcome = self.ids[place].hex(), header["kind"], header.get("outcome", "")
-            subject, shown = header.get("subject", [b""])[0].hex(), True
+            name = self.ids[place].hex()
+            kind = header["kind"]
+            outcome = header.get("outcome", "")
+            subject = header.get("subject", [b""])[0].hex()
+            shown = True
             if header["at"] < pruned:
                 continue
             if kind in {"intent", "vote"}:
@@ -665,7 +683,8 @@ class Report:
         )
         if self.log["headers"] is not None and not self.has_filter:
             self.check_missing(pruned)
-        coverage, unproved = self.statement["coverage"], sum(not row["bundle"] for row in self.rows)
+        coverage = self.statement["coverage"]
+        unproved = sum(not row["bundle"] for row in self.rows)
         need(not coverage["missing"] and not coverage["missing_count"], "the node misses records")
         if earlier:
             earlier.result()
@@ -686,7 +705,8 @@ def verify(
 ) -> Map:
     """The result for a report's files by path, under the roots with the fingerprint `trusted`."""
     try:
-        report, earlier = Report(files, trusted), Report(after, trusted) if after else None
+        report = Report(files, trusted)
+        earlier = Report(after, trusted) if after else None
         if earlier and report.log.get("after") and report.log["after"]["statement"] != earlier.digest.hex():
             return {"status": 2, "reason": "the short report names another earlier report"}
         return report.result(earlier, witness)

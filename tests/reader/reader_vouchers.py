@@ -63,7 +63,8 @@ def chain_of(carried: list[Record]) -> list[Record]:
 
 def author_of(word: Form, statement: Form, epoch: Record) -> tuple[str, bytes]:
     """The member and key of a sound word."""
-    certificate, said = read_record(word["certificate"]), read_record(word["observation"])
+    certificate = read_record(word["certificate"])
+    said = read_record(word["observation"])
     need((certificate.kind, said.kind) == ("node_certificate", "observation"), "word_wrong")
     need(
         certificate.header["coalition"] == said.header["coalition"] == statement["coalition"], "word_foreign"
@@ -74,7 +75,8 @@ def author_of(word: Form, statement: Form, epoch: Record) -> tuple[str, bytes]:
     meant = [digest_of("voucher", statement=known("VoucherStatement", statement))]
     stated = said.header["outcome"], said.body["claim"], said.header.get("subject")
     need(stated == ("observed", "vouched", meant), "word_wrong")
-    key, at = keys[certificate.id], said.header["at"]
+    key = keys[certificate.id]
+    at = said.header["at"]
     need(key.begin <= at < key.end and statement["not_after"] <= at + VOUCHER_S, "word_untimely")
     return said.author
 
@@ -112,11 +114,13 @@ def is_superseded(bundle: Bundle, voucher: Record, adverse: list[Record], t: int
 
 def covered_under(bundle: Bundle, permit: Record, recognised: dict[bytes, Form]) -> tuple[Covered, list[str]]:
     """The keys that the ask's vouchers cover, and why the other vouchers do not count."""
-    t, relied = permit.body["t"], sorted(set(relied_on(bundle, bundle.records[permit.body["ask"]])))
+    t = permit.body["t"]
+    relied = sorted(set(relied_on(bundle, bundle.records[permit.body["ask"]])))
     named = [i for vote in permit.body["votes"] for i in bundle.records[vote].body.get("adverse", [])]
     adverse = [record for i in relied + named if (record := bundle.find(i, "recognised_epoch"))]
     covered: Covered = {}
-    left, reasons = set(), []
+    left = set()
+    reasons = []
     vouchers = filter(None, (bundle.find(i, "voucher") for i in relied))
     for voucher in sorted(vouchers, key=lambda voucher: (voucher.body["statement"]["not_after"], voucher.id)):
         try:
@@ -147,8 +151,11 @@ def keys_in(entry: Form) -> set[bytes]:
 
 def check_crossing(crossing: Form, recognition: Form, epoch: Record, permit: Record) -> None:
     """Section 4.1."""
-    state, below, classes = crossing["state"], crossing["vouched"]["state"], recognition.get("classes", {})
-    data, columns = below.get("data_classes", []), below.get("column_classes", [])
+    state = crossing["state"]
+    below = crossing["vouched"]["state"]
+    classes = recognition.get("classes", {})
+    data = below.get("data_classes", [])
+    columns = below.get("column_classes", [])
     need(
         classes.keys() >= {*data, *(entry["column_class"] for entry in columns)}, "class_untranslated", permit
     )
@@ -211,7 +218,8 @@ def flags_of(bundle: Bundle, intent: Record, covered: Covered) -> list[bool]:
 
 
 def check_permit(bundle: Bundle, permit: Record) -> Covered:
-    intent, epoch = bundle.records[permit.body["intent"]], bundle.epochs[permit.body["epoch"]]
+    intent = bundle.records[permit.body["intent"]]
+    epoch = bundle.epochs[permit.body["epoch"]]
     recognised = recognitions(bundle, epoch, permit.body["t"])
     covered, reasons = covered_under(bundle, permit, recognised)
     flags = flags_of(bundle, intent, covered)
@@ -231,7 +239,8 @@ def vouchings(bundle: Bundle) -> set[Vouching]:
     covered = {record.id: check_permit(bundle, record) for record in carrying if record.kind == "permit"}
     found: set[Vouching] = set()
     for made in (record for record in carrying if record.kind == "actuation"):
-        permit, intent = bundle.records[made.body["permit"]], bundle.records[made.body["intent"]]
+        permit = bundle.records[made.body["permit"]]
+        intent = bundle.records[made.body["intent"]]
         claim = covering_claim(made, permit, intent)
         assert claim is not None
         keys = covered[permit.id].keys() & keys_of(intent, intent.body["classes"][claim["index"]])

@@ -44,7 +44,8 @@ with pytest.MonkeyPatch.context() as patch:
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio]
 WITHIN_S = 20.0
-NORTH_SEED, SOUTH_SEED = sha256(b"transport of north"), sha256(b"transport of south")
+NORTH_SEED = sha256(b"transport of north")
+SOUTH_SEED = sha256(b"transport of south")
 DAY = 86_400
 
 
@@ -66,7 +67,8 @@ class Meeting:
     code: str = "governance_missing"
 
     def __post_init__(self) -> None:
-        north, south = self.world[NORTH], self.world[SOUTH]
+        north = self.world[NORTH]
+        south = self.world[SOUTH]
         self.certificates = [
             north.certify("n2", transport_key=transport_key(NORTH_SEED)),
             south.certify("n2", transport_key=transport_key(SOUTH_SEED)),

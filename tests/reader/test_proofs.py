@@ -131,13 +131,15 @@ def test_merging_specification_example_yields_documented_bytes():
 
 def generate_cells(random: Random) -> list[dict[str, Any]]:
     def generate_count():
-        high, cause = random.choice(["7", "07", "12", None]), random.choice(get_args(InexactCause))
+        high = random.choice(["7", "07", "12", None])
+        cause = random.choice(get_args(InexactCause))
         return {"type": "count", "low": "7", "high": high, "cause": cause}
 
     def maybe_withhold(cell, *causes):
         return random.choice([cell, cell, {"type": "withheld", "cause": random.choice(causes)}])
 
-    values, totals = str(random.randint(5, 13)), ["0", "1200", "0.050", "1e60", "3E-70", f"1.{'0' * 49}5"]
+    values = str(random.randint(5, 13))
+    totals = ["0", "1200", "0.050", "1e60", "3E-70", f"1.{'0' * 49}5"]
     others = [
         {"type": "sum", "total": random.choice(["", "-"]) + random.choice(totals), "values": values},
         {"type": "sum", "total": random.choice(totals), "values": values},
@@ -302,7 +304,8 @@ def test_requester_cannot_remove_site_from_proof(asker, tmp_path, condition, mis
 @pytest.mark.slow
 def test_selecting_fewer_sites_runs_new_query_with_exact_proof(asker, tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_STORE", str(tmp_path))
-    sql, proof = TOTAL_SQL.format("visits"), tmp_path / "proof"
+    sql = TOTAL_SQL.format("visits")
+    proof = tmp_path / "proof"
     asker.comity("pool", sql)
     asker.comity("pool", sql, "--sites", NORTH, "--proof", proof, "--asset", "total")
     verified = verify_with_both(proof, get_roots_path(asker))

@@ -67,7 +67,8 @@ FLIPS = 150
 @pytest.fixture(autouse=True, scope="module")
 def _read_once() -> Iterator[None]:
     """The bundles share most of their records, and the reader decodes slowly. A failure is not remembered."""
-    read_body, with_bodies = reader_records.read_body, {}
+    read_body = reader_records.read_body
+    with_bodies = {}
 
     def remembered(record: Any) -> Any:
         parts = (record.signed, record.body_bytes, *record.signatures)
@@ -102,7 +103,8 @@ def said_by_the_product(data: bytes, roots: Any) -> str:
 
 def both_say(data: bytes, roots: Any, case: object) -> str:
     """What both say; a code has to be the same too, for programs read codes."""
-    ours, theirs = said_by_the_reader(data, roots), said_by_the_product(data, roots)
+    ours = said_by_the_reader(data, roots)
+    theirs = said_by_the_product(data, roots)
     assert ours == theirs, f"{case}: the reader says {ours}, the product {theirs}"
     return ours
 
@@ -144,7 +146,8 @@ def test_both_readers_verify_exported_bundles(name: str) -> None:
 )
 def test_both_readers_require_signature_of_attested_context(by: Any, said: str) -> None:
     world = MemoryCoalition(publishers=(NORTH,), edition=Edition.THIRD)
-    north, content = world[NORTH], Content(digest=bytes(32), size=1, media_type="text/csv")
+    north = world[NORTH]
+    content = Content(digest=bytes(32), size=1, media_type="text/csv")
     intent = north.intent("plain/a")
     evidence = build_attestation(north, intent.id, lambda nonce: nitro(nonce, START))
     world.distribute_records(sign_reference_values(north), sign_reference_values(north, **evidence.machines))
@@ -173,7 +176,8 @@ def test_both_readers_verify_bundle_after_ballot() -> None:
 
 def test_both_readers_verify_golden_bundle_with_two_ballots() -> None:
     vector = json.loads((HERE.parent / "vectors/bundles/ballots.json").read_text(encoding="utf-8"))
-    data, roots = bytes.fromhex(vector["bundle"]), parse_roots(vector["roots"])
+    data = bytes.fromhex(vector["bundle"])
+    roots = parse_roots(vector["roots"])
     assert reader.read_roots(vector["roots"].encode())["epoch"] == roots.epoch
     assert roots.epoch_number == 2
     assert both_say(data, roots, "two ballots") == "verified"
@@ -195,7 +199,8 @@ def test_bundle_with_flipped_bit_is_rejected(name: str) -> None:
 
 def refused_by_both(data: bytes) -> bool:
     """Damage breaks several rules at once, so only the verdict is compared, and not the code."""
-    ours, theirs = said_by_the_reader(data, ROOTS), said_by_the_product(data, ROOTS)
+    ours = said_by_the_reader(data, ROOTS)
+    theirs = said_by_the_product(data, ROOTS)
     assert (ours == "verified") == (theirs == "verified"), f"the reader says {ours}, the product {theirs}"
     return ours != "verified"
 
@@ -236,7 +241,8 @@ def test_unsorted_or_duplicate_records_are_malformed(name: str) -> None:
 
 @pytest.mark.slow
 def test_record_not_needed_by_any_target_is_rejected() -> None:
-    bundle, other = opened("permitted"), opened("refused")
+    bundle = opened("permitted")
+    other = opened("refused")
     added = 0
     for record in other["records"]:
         if record not in bundle["records"]:
@@ -362,7 +368,9 @@ def test_roots_fingerprint_matches_specification_and_invalid_roots_are_rejected(
 @pytest.mark.slow
 def test_reader_exit_code_reflects_verification_result(tmp_path: Path) -> None:
     coalition = ROOTS.coalition.hex()
-    roots, bundle, damaged = tmp_path / "roots.toml", tmp_path / "good.bundle", tmp_path / "bad.bundle"
+    roots = tmp_path / "roots.toml"
+    bundle = tmp_path / "good.bundle"
+    damaged = tmp_path / "bad.bundle"
     roots.write_text(
         f'name = "test"\ncoalition = "{coalition}"\nepoch_number = 0\nepoch = "{coalition}"\n'
         "made = 2027-01-15T08:00:00Z\n"

@@ -39,7 +39,8 @@ def differs_only_in_wording(files: dict[str, bytes], other: dict[str, bytes]) ->
 @pytest.mark.mostly_slow(19)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case['report']}: {case['about']}")
 def test_report_vector_gives_expected_result(case: dict[str, Any]) -> None:
-    files, after = unzipped(case["report"]), unzipped(case["after"]) if "after" in case else None
+    files = unzipped(case["report"])
+    after = unzipped(case["after"]) if "after" in case else None
     result = reports.verify(files, case["fingerprint"], after, case.get("witness", ""))
     good = (unzipped(other["report"]) for other in CASES if other["result"]["status"] == 0)
     if case["result"]["status"] == 1 and any(differs_only_in_wording(files, other) for other in good):

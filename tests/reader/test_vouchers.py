@@ -33,16 +33,15 @@ with pytest.MonkeyPatch.context() as patch:
     reader: Any = import_module("reader")
     vouchers: Any = import_module("reader_vouchers")
 
-EAST, WEST = "east.example", "west.example"
+EAST = "east.example"
+WEST = "west.example"
 SIGNERS = (NORTH, SOUTH, EAST)
 
 
 def both_say(world, target):
     """What the reader and the product make of a bundle: its vouchings, or why it is bad."""
-    data, roots = (
-        export_bundle([target.id], world[target.header.member].holdings).to_bytes(),
-        build_genesis_roots(world),
-    )
+    data = export_bundle([target.id], world[target.header.member].holdings).to_bytes()
+    roots = build_genesis_roots(world)
     bundle = reader.verified(data, roots.coalition, 0, roots.epoch)
     try:
         ours = vouchers.vouchings(bundle)
@@ -62,7 +61,8 @@ class Story:
 
     def __init__(self, *, later=False, ballots=False):
         region = self.region = MemoryCoalition((*SIGNERS, WEST), edition=Edition.FOURTH, ballots=ballots)
-        version, pin = materialize_released_asset(region, SOUTH), {}
+        version = materialize_released_asset(region, SOUTH)
+        pin = {}
         if later:
             epoch = build_next_epoch(region, START - 10, certificate="ballot" if ballots else "unanimous")
             pin = {"epoch": epoch.id, "epoch_number": 1}
@@ -83,9 +83,11 @@ class Story:
 
     def signed(self, **changes):
         """The fields of a voucher whose changed statement a quorum below has signed."""
-        statement, words = replace(self.body.statement, **changes), []
+        statement = replace(self.body.statement, **changes)
+        words = []
         for member in (self.region[name] for name in SIGNERS):
-            body, subject = Observation(NO_SALT, "vouched"), (statement.compute_digest(),)
+            body = Observation(NO_SALT, "vouched")
+            subject = (statement.compute_digest(),)
             said = member.node.create_record("observation", body, START, subject=subject, outcome="observed")
             words.append(VoucherSignature(said.to_bytes(), member.certificate.to_bytes()))
         return {"statement": statement, "words": tuple(words)}
@@ -105,11 +107,13 @@ class Story:
 
     def lied(self, crossing=None, **changes):
         """The good permit and its votes, signed again for another crossing or another voucher."""
-        holdings, good = self.upper[NORTH].holdings, decode_body(self.permit)
+        holdings = self.upper[NORTH].holdings
+        good = decode_body(self.permit)
 
         def again(record_id, **changes):
             held = holdings.get(record_id)
-            header, body = held.header, replace(held.body, salt=NO_SALT, **changes)
+            header = held.header
+            body = replace(held.body, salt=NO_SALT, **changes)
             said = self.upper[header.member].node.create_record(
                 header.kind, body, header.at, subject=header.subject
             )
@@ -138,7 +142,8 @@ def test_both_readers_report_quorum_vouching_for_cross_coalition_input(later, ba
 
 def test_both_readers_trace_pooled_result_into_third_coalition():
     story = Story()
-    alliance, regional = story.upper, story.upper[NORTH].record_materialization(story.permit)
+    alliance = story.upper
+    regional = story.upper[NORTH].record_materialization(story.permit)
     copy_execution_records(alliance, NORTH, INSTITUTE)
     intent = alliance[INSTITUTE].intent("shared/pooled", inputs=[regional.id])
     pooled = alliance[INSTITUTE].record_materialization(obtain_permit(alliance, intent))

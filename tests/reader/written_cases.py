@@ -42,8 +42,10 @@ from written_spellings import (
     VERIFIED,
 )
 
-VOTES, REFUSALS = ("vote_1a", "vote_1b", "vote_1c"), ("vote_3a", "vote_3b", "vote_3c")
-CLAIM, CONTENT = "permit_1.body.claims.0", "made_1.body.content"
+VOTES = ("vote_1a", "vote_1b", "vote_1c")
+REFUSALS = ("vote_3a", "vote_3b", "vote_3c")
+CLAIM = "permit_1.body.claims.0"
+CONTENT = "made_1.body.content"
 STATE = "body.judgements.0.state"
 OTHER_GROUPS = {**GROUPS, "parameters": {"column": "k", "rows": 6}}
 SECOND_NODE = {  # the key of a second node of `a`
@@ -480,7 +482,8 @@ def proof(rule: str, one: str, by: str = "b.node") -> Callable[[Any], object]:
 
 
 PROVED = {"targets": ids_of("proof"), "without": ["taxonomy", "policy"]}
-TWO_VOTES, TWO_MADE = proof("two_votes", "vote_1a"), proof("two_actuations", "made_1")
+TWO_VOTES = proof("two_votes", "vote_1a")
+TWO_MADE = proof("two_actuations", "made_1")
 UNGOVERNED = ["taxonomy", "policy"]
 PROOFS: dict[str, tuple[dict[str, Any], str, Callable[[Any], object]]] = {
     "two votes": ({}, VERIFIED, TWO_VOTES),

@@ -17,8 +17,11 @@ from writer import (
     reverse,
 )
 
-VERIFIED, MALFORMED, UNREADABLE = "verified", "malformed", "record_unreadable"
-GROUP, OWN = "intent_1.body.classes.0", "body.judgements.0.outcome"
+VERIFIED = "verified"
+MALFORMED = "malformed"
+UNREADABLE = "record_unreadable"
+GROUP = "intent_1.body.classes.0"
+OWN = "body.judgements.0.outcome"
 NOWHERE = bytes(32)
 IDENTITY = {"suite": "ed25519", "value": bytes([1]) + bytes(31)}
 SMALL_ORDER = {"suite": "ed25519", "value": bytes(32)}

@@ -21,7 +21,8 @@ from dagster_runs import materialize
 from fake_node import FakeNode, create_fake_node_directory, make_restrict_decider
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-KEY, TABLE = dg.AssetKey("released"), pd.DataFrame({"days": [1], "name": ["Ada"]})
+KEY = dg.AssetKey("released")
+TABLE = pd.DataFrame({"days": [1], "name": ["Ada"]})
 PERMITTED = PermittedOutput("clinic.example/released", "", "execute", [], all_columns=True)
 
 

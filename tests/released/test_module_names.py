@@ -44,7 +44,8 @@ def definitions(source: str) -> Iterator[tuple[str, list[str]]]:
 
 
 def lost_names(module_name: str, source: str) -> Iterator[str]:
-    module, defined = import_module(module_name), dict(definitions(source))
+    module = import_module(module_name)
+    defined = dict(definitions(source))
     if "__all__" in defined:
         return
     for name, parameters in defined.items():
@@ -82,7 +83,8 @@ def test_asking_builds_a_step_under_its_earlier_names() -> None:
 
 
 def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
-    intent, details = build_sample_records()["intent"], {"standing": "open", "purpose": "forged"}
+    intent = build_sample_records()["intent"]
+    details = {"standing": "open", "purpose": "forged"}
     shown = asking.shown_intent(details, intent)
     assert (shown["standing"], shown["purpose"]) == (
         "open",

@@ -53,8 +53,13 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
-FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
-SIXTH, SEVENTH = "ff3d8104", "a5fcb494"
+FIRST = "b058463"
+SECOND = "9728908"
+THIRD = "19b90f8f"
+FOURTH = "d07f2370"
+FIFTH = "8a8ae316"
+SIXTH = "ff3d8104"
+SEVENTH = "a5fcb494"
 EIGHTH = "50a9b657"
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
@@ -276,7 +281,8 @@ def make_next_versions(study: Study) -> None:
 
 def go_on_with_what_waited(study: Study) -> None:
     """What waited for an approval, and for a member, is permitted under the same intent."""
-    ids, steps = study.made["ids"], study.made["steps"]
+    ids = study.made["ids"]
+    steps = study.made["steps"]
     officer = "--key officer.pem --credential {officer} --passphrase-file passphrase --yes"
     study.comity("approve {deferred} " + officer)
     for name, intent in (("letters/second", ids["deferred"]), ("held", ids["held"])):
@@ -359,7 +365,8 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
 
 @pytest.mark.parametrize("study", [FOURTH], indirect=True)
 def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -> None:
-    program, tables = runpy.run_path(str(study.release / "program.py")), study.made["tables"]
+    program = runpy.run_path(str(study.release / "program.py"))
+    tables = study.made["tables"]
     clinic, institute, ministry = (study.folder / name for name in ("clinic", "institute", "ministry"))
     derive = program["derive"]
     with run_study_harness() as here:
@@ -375,7 +382,8 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
         assert derive(institute, "pooled", "clinic.example/released") == tables["patients"]
 
         # The result waits until the officer has approved it.
-        files, bridge = program["store"](clinic), StudyMember("clinic.example", clinic).bridge
+        files = program["store"](clinic)
+        bridge = StudyMember("clinic.example", clinic).bridge
         assert files.copy_approved(bridge) == ([], [])
         officer = "counts --key officer.pem --credential {officer}"
         parts = study.comity(f"release show {officer}")["parts"]
@@ -417,7 +425,8 @@ def test_rule_lines_and_proposed_rules_write_what_they_wrote(
 
     Both nodes stop a step if the project's `policy.toml` no longer compiles to the policy in force.
     """
-    project, tables = study.folder / f"{home}-project", study.made["tables"][home]
+    project = study.folder / f"{home}-project"
+    tables = study.made["tables"][home]
     member = StudyMember(f"{home}.example", study.folder / home)
     monkeypatch.chdir(project)
 
@@ -512,7 +521,8 @@ def check_shares(study: Study) -> None:
     assert practice.run("all_days").success
     assert practice.names["READ"] == {"all_days": fetched["all_days"]}
 
-    asset, home = "clinic.example/partner_export", study.folder / "practice"
+    asset = "clinic.example/partner_export"
+    home = study.folder / "practice"
     with (
         pytest.raises(ComityError, match="share"),
         step(inputs=[asset], outputs=["survival"], home=home, store="practice-tables") as excluded,
@@ -522,7 +532,8 @@ def check_shares(study: Study) -> None:
 
 def check_closed_exports(study: Study) -> None:
     """Add a column upstream. Neither the local export nor the share gains it."""
-    tables, project = study.made["tables"], study.folder / "project"
+    tables = study.made["tables"]
+    project = study.folder / "project"
     with chdir(project):
         clinic = Pipeline(project / "definitions.py", study.folder, EXTRA_COLUMN="diagnosis")
         assert clinic.run("patients", "registry_export", "partner_export").success
@@ -589,7 +600,8 @@ def test_adopted_tables_opt_outs_and_trusted_workloads_survive_the_upgrade(study
 def move_workload_issuer(study: Study, url: str) -> None:
     """Point the trusted workload at a running issuer, because the doctor fetches the issuer's keys."""
     (workload,) = study.made["said"]["worker list"]
-    issuer, file = workload["trust"]["issuer"], study.folder / "clinic/workers/prod.json"
+    issuer = workload["trust"]["issuer"]
+    file = study.folder / "clinic/workers/prod.json"
     file.write_text(file.read_text().replace(issuer["url"], url))
     issuer["url"] = url
 
@@ -620,7 +632,8 @@ def list_warning_codes(study: Study, asset: str) -> set[str]:
 
 def check_opt_outs(study: Study) -> None:
     """Filter an export with the list that 0.6.0 indexed, and then with a longer version of that list."""
-    export, file = study.made["tables"]["export"], "clinic-tables/registry_export.parquet"
+    export = study.made["tables"]["export"]
+    file = "clinic-tables/registry_export.parquet"
     run_clinic_project(study, "registry_export")
     assert pd.read_parquet(file).to_dict("list") == export
     run_clinic_project(study, "opt_outs", "registry_export", OPT_OUTS="25")
@@ -674,7 +687,8 @@ def test_checked_shares_inspections_and_blocked_steps_survive_the_upgrade(study:
 
 @pytest.mark.parametrize("study", [EIGHTH], indirect=True)
 def test_dbt_relations_keep_their_protections_whether_or_not_the_node_is_running(study: Study) -> None:
-    shop, request = StudyMember("shop.example", study.folder / "shop"), RelationsRequest(["renamed"])
+    shop = StudyMember("shop.example", study.folder / "shop")
+    request = RelationsRequest(["renamed"])
     saved = look_up_relations(lambda: shop.bridge, shop.home, request)
     with run_study_harness() as here:
         here.start(shop)

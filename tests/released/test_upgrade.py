@@ -44,8 +44,13 @@ from witness_simulation import build_cosign_request, build_log_leaves
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
-SIXTH, SEVENTH = "ff3d8104", "a5fcb494"
+FIRST = "b058463"
+SECOND = "9728908"
+THIRD = "19b90f8f"
+FOURTH = "d07f2370"
+FIFTH = "8a8ae316"
+SIXTH = "ff3d8104"
+SEVENTH = "a5fcb494"
 EIGHTH = "50a9b657"
 
 
@@ -113,7 +118,8 @@ def make_partitions(client: NodeClient, keys: list[str]) -> None:
 def make_from_partitions(by: OrganizationProcess, count: int) -> None:
     """Make an asset from so many partitions of another one. `pytest -rP` shows what it takes."""
     client = NodeClient.of_home(by.home, timeout_s=60)
-    keys, began = [f"day-{number}" for number in range(count)], time.monotonic()
+    keys = [f"day-{number}" for number in range(count)]
+    began = time.monotonic()
     for position in range(0, count, 500):
         make_partitions(client, keys[position : position + 500])
     read = [InputSpec("plain/days", key) for key in keys]
@@ -149,7 +155,8 @@ def read_an_indexed_version(new: OrganizationProcess, old: OrganizationProcess) 
 
 def prove_two_histories(by: OrganizationProcess, against: OrganizationProcess) -> bytes:
     """Show a node that does not run two histories with the key of another member. Returns the id of its proof."""
-    home, other = NodeDirectory(by.home), read_node_directory(NodeDirectory(against.home))
+    home = NodeDirectory(by.home)
+    other = read_node_directory(NodeDirectory(against.home))
     author = SigningIdentity(against.member, SigningKey.from_seed(other.node_seed), bytes(32))
     with closing(Store(home.store)) as store:
         core = build_core(read_node_directory(home), store, SystemClock())
@@ -312,7 +319,8 @@ def test_members_upgrade_one_by_one_while_they_decide(
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()))
         first, *others = members.values()
-        client, most = NodeClient.of_home(first.home), EDITION_LIMITS[Edition.FIRST].classes
+        client = NodeClient.of_home(first.home)
+        most = EDITION_LIMITS[Edition.FIRST].classes
         with pytest.raises(
             NodeError, match=f"{most + 8} assets at once, but the coalition's limit is {most}"
         ) as told:
@@ -325,6 +333,7 @@ def test_members_upgrade_one_by_one_while_they_decide(
         make_from_partitions(first, 10_000 if thorough else 400)
 
         # Decisions made with the release are judged again, by the rules of then.
-        bundle, roots = first.home.parent / "before.bundle", first.home / "roots.toml"
+        bundle = first.home.parent / "before.bundle"
+        roots = first.home / "roots.toml"
         first.run_command("lineage", "export", "plain/before", "--out", bundle)
         assert run_comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"

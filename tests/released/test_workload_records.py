@@ -31,7 +31,8 @@ from trusted_workload import RUNS, TrustedWorkload
 from workload_issuer import run_workload_issuer
 
 pytestmark = pytest.mark.slow
-RELEASE, ASSET = "ff3d8104", f"{NORTH}/plain/a"
+RELEASE = "ff3d8104"
+ASSET = f"{NORTH}/plain/a"
 RELEASED_SCHEMA = 8
 COMITY = (sys.executable, "-P", "-m", "comity.node.cli")
 
@@ -71,7 +72,8 @@ def test_released_node_and_verifier_accept_workload_observations(released_enviro
         new.kill()
         old.kill()
         revert_to_released_schema(old.home)
-        config, listen = new.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
+        config = new.home / "node.toml"
+        listen = f"127.0.0.1:{find_free_ports(1)[0]}"
         write_config(config, replace(read_config(config), workers_listen=listen), replace=True)
         new.start()
         start = (*COMITY, "node", "start", "--json", "--home", old.home, "--log-file", old.log)

@@ -53,7 +53,8 @@ def here():
 @pytest.fixture
 def asked(monkeypatch):
     """The requests of partners, each with a function that puts it to the writer again."""
-    seen, answer = [], sealing_keys.handle_peer_key_request
+    seen = []
+    answer = sealing_keys.handle_peer_key_request
 
     def for_peer(core, home, request):
         seen.append((request, lambda changed: answer(core, home, changed)))
@@ -73,8 +74,10 @@ def refusal(asked, **changes) -> str:
 @pytest.mark.quick
 def test_permit_gets_only_its_input_keys_and_none_after_adverse_record(here, asked):
     study = create_sealed_study(here)
-    north, institute = study.north, study.institute
-    old, _ = study.release(1), study.release(2)
+    north = study.north
+    institute = study.institute
+    old = study.release(1)
+    _ = study.release(2)
     got = fetch_decryption_keys(institute, institute.step("pooled", RELEASED))
     assert {each.asset for each in got} == {RELEASED}
     assert refusal(asked) == ""
@@ -89,7 +92,8 @@ def test_permit_gets_only_its_input_keys_and_none_after_adverse_record(here, ask
         )
 
     # The writer's own step cannot record a version under the seal of another.
-    answer, own = north.step("released"), KeyUnwrapper()
+    answer = north.step("released")
+    own = KeyUnwrapper()
     started = north.bridge.start_output(
         StartRequest(answer.intent, "released", recipient=Recipient(own.public))
     )
@@ -109,7 +113,9 @@ def test_permit_gets_only_its_input_keys_and_none_after_adverse_record(here, ask
 
 def test_keys_are_denied_after_invalidation_stricter_rule_or_missing_release(here, asked):
     study = create_sealed_study(here)
-    north, institute, both = study.north, study.institute, [study.north, study.institute]
+    north = study.north
+    institute = study.institute
+    both = [study.north, study.institute]
     version = study.release()
     assert study.read_as_institute().equals(build_marked_table())
     north.comity("verification", "publish", version, "--failed")
@@ -135,9 +141,11 @@ def test_keys_are_denied_after_invalidation_stricter_rule_or_missing_release(her
 
 
 def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(here, asked, caplog):
-    south, east = here.member(SOUTH), here.member(EAST)
+    south = here.member(SOUTH)
+    east = here.member(EAST)
     study = create_sealed_study(here, SEALED_POLICY, "", south, east)
-    north, institute = study.north, study.institute
+    north = study.north
+    institute = study.institute
     north.comity(*STANDING)
     study.release()
     assert study.read_as_institute().equals(build_marked_table())
@@ -191,7 +199,9 @@ def test_only_attested_process_gets_keys_at_tier_two(here, asked, monkeypatch):
         "pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2"
     )
     study = create_sealed_study(here, SEALED_POLICY, rule)
-    institute, tpm, root = study.institute, FakeTpm(), here.place / "root.crt"
+    institute = study.institute
+    tpm = FakeTpm()
+    root = here.place / "root.crt"
     study.release()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)
@@ -213,7 +223,8 @@ def test_only_attested_process_gets_keys_at_tier_two(here, asked, monkeypatch):
 
 
 def test_key_release_records_from_non_writer_are_ignored(here, monkeypatch):
-    study, for_step = create_sealed_study(here), sealing_keys.prepare_input_keys
+    study = create_sealed_study(here)
+    for_step = sealing_keys.prepare_input_keys
     version = bytes.fromhex(study.release())
     study.read_as_institute()
     before = study.list_key_holders()
@@ -236,8 +247,10 @@ def test_file_with_same_plaintext_is_readable_unless_its_version_is_invalidated(
     """Only before the fifth edition. From it on, no two sealed versions have the same digest."""
     with use_founding_edition(Edition.FOURTH):
         study = create_sealed_study(here)
-    north, copied = study.north, study.shared / f"{RELEASED}.parquet"
-    first, old = study.release(), copied.read_bytes()
+    north = study.north
+    copied = study.shared / f"{RELEASED}.parquet"
+    first = study.release()
+    old = copied.read_bytes()
     study.release(publish=[])
     assert study.read_as_institute().equals(build_marked_table())
     assert (f"{INSTITUTE}/automation/dagster", "permit", 2) in study.list_key_holders()

@@ -123,14 +123,19 @@ def killed(monkeypatch, method: str, work, when=lambda *_: True) -> None:
 @pytest.mark.parametrize("form", ["parquet", "csv"])
 def test_partner_cannot_confirm_guess_about_pending_or_declined_result(here, form):
     study = create_sealed_study(here, WAITS)
-    north, institute, officer = study.north, study.institute, officer_of(study.north)
-    store, own = study.build_step_options(north, format=form)["store"], north.home / f"data/released.{form}"
+    north = study.north
+    institute = study.institute
+    officer = officer_of(study.north)
+    store = study.build_step_options(north, format=form)["store"]
+    own = north.home / f"data/released.{form}"
 
     def partner_reads():
         with comity.step(inputs=[RELEASED], **study.build_step_options(institute)) as step:
             return int(step.read(RELEASED)["days"][0])
 
-    versions, guesses, salts = [], [], []
+    versions = []
+    guesses = []
+    salts = []
     for number in (1207, 35, 35):
         versions.append(study.release(number, format=form, versions=0))
         guesses.append(own.read_bytes())
@@ -180,8 +185,11 @@ def test_partner_cannot_confirm_guess_about_pending_or_declined_result(here, for
 
 def test_salt_survives_kills_rollback_and_in_place_sealing(here, monkeypatch):
     study = create_sealed_study(here, WAITS)
-    north, ours, officer = study.north, study.build_step_options(study.north), officer_of(study.north)
-    own, copied = north.home / "data", study.shared / f"{RELEASED}.parquet"
+    north = study.north
+    ours = study.build_step_options(study.north)
+    officer = officer_of(study.north)
+    own = north.home / "data"
+    copied = study.shared / f"{RELEASED}.parquet"
 
     def reads(asset="released"):
         with comity.step(inputs=[asset], **ours) as step:
@@ -200,7 +208,8 @@ def test_salt_survives_kills_rollback_and_in_place_sealing(here, monkeypatch):
     killed(monkeypatch, "commit_version", lambda: study.release(1))
     assert reads().equals(build_marked_table(1))
     assert not list(own.glob(".next/*.salt"))
-    first, wrong = north.get_latest_version("released")["actuation"], study.release(2)
+    first = north.get_latest_version("released")["actuation"]
+    wrong = study.release(2)
     north.comity("verification", "publish", wrong, "--failed")
     wait_until_truthy(lambda: north.get_latest_version("released")["actuation"] == first)
     assert reads().equals(build_marked_table(1))
@@ -250,7 +259,9 @@ def test_no_write_path_leaks_unsalted_digest_of_sealed_data(here, tmp_path, monk
         "summary", '@mode("restrict") @reason("no") @obliges("without_listed(column=name, list=drafts/no)")'
     )
     study = create_sealed_study(here, rules=listed)
-    north, ours, own = study.north, study.build_step_options(study.north), study.north.home / "data"
+    north = study.north
+    ours = study.build_step_options(study.north)
+    own = study.north.home / "data"
     study.release(35)
     run_source_step(
         comity.Asset("drafts/days", partition="2026"),
@@ -319,7 +330,8 @@ def test_no_write_path_leaks_unsalted_digest_of_sealed_data(here, tmp_path, monk
 
 def test_step_without_salt_support_is_refused_and_leaks_no_digest(here):
     study = create_sealed_study(here, WAITS)
-    north, guess = study.north, b"patients\n35\n"
+    north = study.north
+    guess = b"patients\n35\n"
     answer = north.step("released")
     start = north.bridge.start_output(StartRequest(answer.intent, "released", copies=True)).start
     content = (answer.intent, start, "released", hashlib.sha256(guess).hexdigest(), len(guess), "text/csv")
@@ -352,7 +364,9 @@ def test_step_without_salt_support_is_refused_and_leaks_no_digest(here):
 def test_fourth_edition_coalition_salts_digests_after_upgrade(here):
     with use_founding_edition(Edition.FOURTH):
         study = create_sealed_study(here, WAITS)
-    north, institute, own = study.north, study.institute, study.north.home / "data/released.parquet"
+    north = study.north
+    institute = study.institute
+    own = study.north.home / "data/released.parquet"
     here.create_coalition("home", [north], UNSEALED_POLICY)
     study.release()
     assert (

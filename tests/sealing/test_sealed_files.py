@@ -32,7 +32,8 @@ STORED = (
     "/50cfohVPh5g5p28VsZA8kxaqyJ3ReGlKmhqwY4SF/dOXDW2vFHp5l154ckLpUSrLq4QRMzfjBr3pVm6N1y6Qnb32Z4AAAAAAAAA"
     "BA=="
 )
-SECRET, PATH = bytes(range(32)), Path("file")
+SECRET = bytes(range(32))
+PATH = Path("file")
 HEADING = SealedFileHeader(
     "north.example/released", compute_secret_id(SECRET) + derive_seal_salt(bytes(32), "2026"), "2026"
 )
@@ -53,11 +54,9 @@ def test_chunked_decryption_matches_wycheproof_vectors():
     cases = [case for group in suite["testGroups"] for case in group["tests"]]
     assert len(cases) == suite["numberOfTests"] > 0
     for case in cases:
-        data, key, context = (
-            zlib.decompress(bytes.fromhex(case["ct"])),
-            bytes.fromhex(case["key"]),
-            bytes.fromhex(case["ctx"]),
-        )
+        data = zlib.decompress(bytes.fromhex(case["ct"]))
+        key = bytes.fromhex(case["key"])
+        context = bytes.fromhex(case["ctx"])
         if case["result"] == "valid":
             assert (
                 hashlib.sha512(decrypt_chunks(PATH, [data], key, context, len(data)).data).hexdigest()
@@ -73,7 +72,9 @@ def chunked(data: bytes, salt: bytes) -> list[bytes]:
     info = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0" + salt + HEADING.to_bytes()
     derived = hmac.digest(KEY, info + b"\1", "sha512")
     derived += hmac.digest(KEY, derived + info + b"\2", "sha512")
-    cipher, nonce, parts = AESGCM(derived[:32]), int.from_bytes(derived[32:44]), [salt + derived[44:76]]
+    cipher = AESGCM(derived[:32])
+    nonce = int.from_bytes(derived[32:44])
+    parts = [salt + derived[44:76]]
     for number, start in enumerate(range(0, len(data) + 1, CHUNK)):
         parts.append(cipher.encrypt((nonce ^ number).to_bytes(12), data[start : start + CHUNK], None))
     return parts
@@ -117,7 +118,8 @@ def test_file_has_specified_ciphertext_and_decrypts(size):
 
 
 def test_truncated_or_modified_file_fails_to_decrypt():
-    whole, random = sealed(b"rows" * 8), Random(1)
+    whole = sealed(b"rows" * 8)
+    random = Random(1)
     changed = [whole[:end] for end in range(len(MAGIC), len(whole))] + [
         whole + b"\0",
         whole[:-40] + b"x" + whole[-40:],

@@ -54,7 +54,9 @@ def here(tmp_path, monkeypatch):
 
 def test_script_and_partner_read_sealed_asset_only_under_permit(here):
     study = create_sealed_study(here, rules=SMALL)
-    north, institute, ours = study.north, study.institute, study.build_step_options(study.north)
+    north = study.north
+    institute = study.institute
+    ours = study.build_step_options(study.north)
     run_source_step("patients", build_marked_table(), **ours)
     run_copy_step("patients", "released", **ours)
     assert run_copy_step("patients", "drafts/groups", **ours).versions[0].rows_withheld == 3
@@ -80,7 +82,8 @@ def test_script_and_partner_read_sealed_asset_only_under_permit(here):
         in north.run_for_output("uses", "released")
     )
 
-    whole, other = copied.read_bytes(), (north.home / "data/patients.parquet").read_bytes()
+    whole = copied.read_bytes()
+    other = (north.home / "data/patients.parquet").read_bytes()
     changed = whole[:-100] + bytes([whole[-100] ^ 1]) + whole[-99:]
     for broken in (
         whole[:-1],
@@ -108,7 +111,8 @@ TOLD = dg.DagsterType(lambda _, value: dg.TypeCheck(success=True, description=va
 
 @pytest.mark.quick
 def test_dagster_seals_graphs_and_checks_and_denies_ungoverned_reads(here):
-    study, seen = create_sealed_study(here), []
+    study = create_sealed_study(here)
+    seen = []
 
     def assets():
         @dg.asset
@@ -147,7 +151,8 @@ def test_dagster_seals_graphs_and_checks_and_denies_ungoverned_reads(here):
 
         return [patients, released, has_rows, text, own, typed]
 
-    base, listed = study.north.home / "data", assets()
+    base = study.north.home / "data"
+    listed = assets()
     manager = GovernedFilesIOManager(base=str(base), home=str(study.north.home))
     defs = dg.Definitions(
         listed[:2] + listed[3:], asset_checks=listed[2:3], resources={"io_manager": manager}
@@ -208,13 +213,15 @@ def test_command_and_agent_get_plaintext_only_in_memory(here, tmp_path, monkeypa
 @pytest.mark.quick
 def test_officer_previews_and_approves_sealed_result_before_partner_reads(here):
     study = create_sealed_study(here, SEALED_POLICY + EACH_VERSION)
-    north, store = study.north, study.build_step_options(study.north)["store"]
+    north = study.north
+    store = study.build_step_options(study.north)["store"]
     officer = CredentialHolder.create(north, "person").issue_credential(
         "--class", "officer", "--action", "approve", "--asset", "*/**"
     )
     own = ("--key", officer.key, "--credential", officer.credential)
     # The second result has the same plaintext, and outlives the first.
-    first, _ = study.release(), study.release()
+    first = study.release()
+    _ = study.release()
     north.comity("verification", "publish", first, "--failed")
     assert MARKER in north.run_for_output("release", "show", "released", *own)
     assert (f"{NORTH}/{officer.name}", "look", 1) in study.list_key_holders()
@@ -233,7 +240,8 @@ def _records(answer):
 
 def test_versions_can_be_sealed_in_place_restored_and_unsealed(here, monkeypatch):
     study = create_sealed_study(here, UNSEALED_POLICY)
-    north, own = study.north, study.north.home.parent / "own"
+    north = study.north
+    own = study.north.home.parent / "own"
     ours = {"home": north.home, "store": comity.Files(own, exchange=study.shared, publish=["released"])}
     for number in (1, 2):
         run_source_step("released", build_marked_table(number), **ours)
@@ -313,7 +321,8 @@ def test_only_sealing_requires_recent_cryptography_package(here, monkeypatch):
 
 def test_staged_file_of_killed_step_does_not_replace_identical_version(here):
     study = create_sealed_study(here)
-    ours, staged = study.build_step_options(study.north), study.north.home / "data/.next"
+    ours = study.build_step_options(study.north)
+    staged = study.north.home / "data/.next"
     run_source_step("patients", build_marked_table(), **ours)
     with pytest.raises(KeyboardInterrupt), comity.step(outputs=["patients"], **ours) as step:  # noqa: PT012
         step.write("patients", build_marked_table())

@@ -68,7 +68,9 @@ def test_own_policy_seals_study_copy_and_withdrawal_revokes_key_access(here, tmp
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
     monkeypatch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
     study = SealedStudy(here, create_query_member(here, NORTH), here.member(INSTITUTE))
-    north, institute, ours = study.north, study.institute, study.build_step_options(study.north)
+    north = study.north
+    institute = study.institute
+    ours = study.build_step_options(study.north)
     # Gossip may or may not tell the clinic of the institute's versions.
     file = NodeDirectory(institute.home).config
     write_config(file, replace(read_config(file), gossip=False), replace=True)
@@ -89,7 +91,8 @@ def test_own_policy_seals_study_copy_and_withdrawal_revokes_key_access(here, tmp
     assert (study.shared / f"{RELEASED}.parquet").read_bytes().startswith(MAGIC)
     assert find_unencrypted_files(here.place) == []
     # A later request for `pooled` would bring its version to the clinic.
-    permitted, check = institute.step("pooled", RELEASED), Recipient(KeyUnwrapper().public)
+    permitted = institute.step("pooled", RELEASED)
+    check = Recipient(KeyUnwrapper().public)
     assert study.read_as_institute().equals(build_marked_table())
     assert {role for _, role, _ in study.list_key_holders()} == {"write", "permit"}
     assert fetch_decryption_keys(institute, permitted)
@@ -170,7 +173,8 @@ def test_bucket_is_sealed_in_place_and_readable_by_partner(here):
 
 def test_data_stays_sealed_with_rollback_preview_worker_and_large_table(here, monkeypatch):
     study = create_sealed_study(here)
-    north, ours = study.north, study.build_step_options(study.north)
+    north = study.north
+    ours = study.build_step_options(study.north)
 
     def read(asset, *kind, **options):
         with comity.step(inputs=[asset], outputs=["summary"], **ours | options) as step:
@@ -227,7 +231,8 @@ def test_sealed_output_to_older_edition_coalition_is_refused(here):
 
 @pytest.mark.quick
 def test_sealing_reports_file_unknown_to_restored_node(here):
-    north, own = here.member(NORTH), here.place / "own"
+    north = here.member(NORTH)
+    own = here.place / "own"
     here.create_coalition("home", [north], SEALED_POLICY)
     file = back_up_node(north)
     run_source_step("patients", build_marked_table(), home=north.home, store=own)

@@ -24,7 +24,8 @@ from shared_study import create_shared_study
 from study_coalitions import build_policy_toml
 
 SECRET = "Ann Smith"
-NESTED, HIDDEN = "column_not_restrictable", "staged_values_not_permitted"
+NESTED = "column_not_restrictable"
+HIDDEN = "staged_values_not_permitted"
 PERMIT = PermittedOutput(
     "north.example/released",
     "",

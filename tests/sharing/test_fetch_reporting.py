@@ -63,7 +63,8 @@ def report(study, name, *words):
 @pytest.fixture
 def call_clinic(here, monkeypatch):
     """Return a function that awaits `function(service)` in the clinic's node, for the coalition that it loaded last."""
-    initialize, services = CoalitionService.__init__, {}
+    initialize = CoalitionService.__init__
+    services = {}
 
     def initialize_and_save(service, core, runner):
         initialize(service, core, runner)
@@ -84,7 +85,8 @@ def exits(call_clinic):
 
 
 def test_overview_gives_only_the_real_cause_of_a_withheld_copy(here, call_clinic):
-    study, partition = create_shared_study(here), comity.Asset("released", partition="a")
+    study = create_shared_study(here)
+    partition = comity.Asset("released", partition="a")
     study.release(1, partition)
     study.north.comity("share", "released", "--stop", "--partition", "a")
     study.release(2, partition)
@@ -107,7 +109,8 @@ def assert_no_copy_is_due(*texts):
 
 @pytest.mark.quick
 def test_uses_shows_fetched_tables_with_latest_fetch_time(here, monkeypatch):
-    study, clock = create_shared_study(here), ShiftedClock(monkeypatch)
+    study = create_shared_study(here)
+    clock = ShiftedClock(monkeypatch)
     study.release(1)
     study.read()
     study.release(2)
@@ -129,7 +132,8 @@ def test_uses_shows_fetched_tables_with_latest_fetch_time(here, monkeypatch):
 
 def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
     study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
-    officer, north = study.create_release_officer(), study.north
+    officer = study.create_release_officer()
+    north = study.north
     study.release(1)
     approved = officer("approve", "released", "--yes")
     assert "can fetch this version" in approved
@@ -159,7 +163,8 @@ def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
 
 def test_released_result_can_be_refetched_after_approval_expires(here, monkeypatch):
     """The ids of records are random, so several partitions try both orders of the release and the fetch."""
-    study, clock = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION), ShiftedClock(monkeypatch)
+    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+    clock = ShiftedClock(monkeypatch)
     keys = list("abcdefgh")
     outputs = [comity.Asset("released", partition=key) for key in keys]
     with comity.step(outputs=outputs, **study.build_step_options(study.north)) as step:
@@ -196,7 +201,8 @@ def sign_approvals(study, row, count):
     )
     hand = create_signing_context(NodeDirectory(study.north.home).list_coalitions()[0])
     author = hand.load_holder_identity(held.key, hand.load_credential(held.credential))
-    version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
+    version = bytes.fromhex(row["version"])
+    digest = bytes.fromhex(row["digest"])
     for number in range(count):
         hand.deliver(
             sign_version_release_approval(author, version, digest, INSTITUTE, now() + 3_600 + number, now()),
@@ -253,7 +259,8 @@ def test_officer_previews_older_results_and_diffs_from_node_files(here, text):
     study.release(101)
     officer("approve", "released", "--yes")
     wait_until_truthy(lambda: copy_records(study))
-    older, _ = study.release(202), study.release(303)
+    older = study.release(202)
+    _ = study.release(303)
 
     rows, changes = officer("show", older).split("Changes since the last released version")
     assert "202" in rows.partition("First rows")[2]

@@ -105,7 +105,8 @@ def test_documented_limits(check):
 
 @pytest.mark.parametrize("encode", [to_parquet, to_csv])
 def test_damaged_file_with_an_extra_column_is_never_accepted(check, encode):
-    random, data = Random(99), encode(GOOD.assign(email=ADDRESS))
+    random = Random(99)
+    data = encode(GOOD.assign(email=ADDRESS))
     for _ in range(100):
         damaged = bytearray(data)
         damaged[random.randrange(len(data))] = random.randrange(256)

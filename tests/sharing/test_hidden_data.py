@@ -136,7 +136,8 @@ def test_row_group_that_the_footer_omits_is_found_before_between_and_after_the_o
 
 def test_lengths_in_the_footer_cannot_cover_leftovers(check):
     column = TABLE.select(["days"])
-    indexed, plain = to_parquet(column, **PAGE_INDEX), to_parquet(column)
+    indexed = to_parquet(column, **PAGE_INDEX)
+    plain = to_parquet(column)
     (index_chunk,) = split_footer(indexed)[1][4][0][1]
     (chunk,) = split_footer(plain)[1][4][0][1]
     lengths = (

@@ -93,7 +93,8 @@ def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monke
 
     start_web_ui(here, study.north)
     rows = {row["recipient"]: row for row in fetch_overview(study.north)["disclosures"]}
-    (forwarded,), (copy,) = rows[SOUTH]["details"], rows[INSTITUTE]["details"]
+    (forwarded,) = rows[SOUTH]["details"]
+    (copy,) = rows[INSTITUTE]["details"]
     assert (forwarded["how"], forwarded["via"], forwarded["derived_from"]) == (
         "forward",
         INSTITUTE,
@@ -285,7 +286,8 @@ def test_excluded_member_gets_no_pooled_query_result(here):
 
 
 def test_member_of_other_coalition_is_excluded_without_revealing_owner(here):
-    study, east = create_shared_study(here), here.member(EAST)
+    study = create_shared_study(here)
+    east = here.member(EAST)
     other = here.create_coalition(
         "other",
         [study.institute, east],

@@ -87,7 +87,8 @@ def test_placeholder_is_replaced_by_asset_merged_later(tmp_path):
 
 def test_partner_outage_and_dismissal_fail_only_dependent_step(here):
     others = [here.member(SOUTH), here.member(EAST)]
-    study, draft = create_shared_study(here, UNSEALED_POLICY, "", *others), here.place / "next.toml"
+    study = create_shared_study(here, UNSEALED_POLICY, "", *others)
+    draft = here.place / "next.toml"
     study.release()
     load_uncached(study)
     study.north.stop()

@@ -29,7 +29,8 @@ def extract_entry(message):
 
 @pytest.mark.parametrize("own_class", ["outgoing", "internal"])
 def test_suggested_entries_allow_the_column_in_an_upload_and_a_derived_table(here, tmp_path, own_class):
-    study, uploaded = create_shared_study(here, POLICY, PERSONAL_RULE), []
+    study = create_shared_study(here, POLICY, PERSONAL_RULE)
+    uploaded = []
     own_entry = '\n[[assets]]\npattern = "*/{}"\ndata_class = "{}"\n'
     here.create_coalition(
         "clinic", [study.north], POLICY + own_entry.format("upload", own_class), PERSONAL_RULE

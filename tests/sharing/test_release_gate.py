@@ -52,7 +52,9 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
     study = create_shared_study(here, top + build_policy(), check_shares="required")
     back_up_node(study.north)
     study.release(GOOD.assign(email=ADDRESS, name="Ann", id=[1001, 1002]))
-    previous, write, files = study.read(), DirectWrite(study.north.bridge), build_bad_files()
+    previous = study.read()
+    write = DirectWrite(study.north.bridge)
+    files = build_bad_files()
     assert {name: get_error_code(write.upload, file[0]) for name, file in files.items()} == {
         name: file[1] for name, file in files.items()
     }
@@ -73,7 +75,8 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
 
 def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
     study = create_shared_study(here, build_policy("open"), check_shares="basic")
-    early, wide = DirectWrite(study.north.bridge), to_parquet(GOOD.assign(email=ADDRESS))
+    early = DirectWrite(study.north.bridge)
+    wide = to_parquet(GOOD.assign(email=ADDRESS))
     early.upload(wide)
     # Only the organization's own coalition closes the export.
     here.create_coalition("home", [study.north], build_policy())
@@ -158,7 +161,8 @@ def test_reader_rejects_unrecorded_columns_in_an_exchange(here, tmp_path):
 
 
 def test_index_that_a_projects_store_drops_is_still_shared(here):
-    study, stored = create_shared_study(here, build_policy('outgoing\nkeep = ["ward", "days"]')), []
+    study = create_shared_study(here, build_policy('outgoing\nkeep = ["ward", "days"]'))
+    stored = []
     asset = comity.Asset(
         "released",
         save=lambda table: stored.append(table.reset_index(drop=True)),
@@ -177,7 +181,8 @@ def test_exports_without_listed_columns_are_checked(here):
         "*/released": "outgoing",
     }
     study = create_shared_study(here, 'closed = ["outgoing"]\n' + build_policy_toml(entries))
-    file, codes = to_parquet(GOOD.assign(email=ADDRESS)), []
+    file = to_parquet(GOOD.assign(email=ADDRESS))
+    codes = []
     for name in ("any", "dropped", "released"):
         study.north.comity("share", name)
         codes.append(get_error_code(lambda asset: DirectWrite(study.north.bridge, asset).upload(file), name))
@@ -188,7 +193,8 @@ def test_exports_without_listed_columns_are_checked(here):
 @contextmanager
 def pause_check(write):
     """Upload a compliant file, and yield the ID of the suspended process that checks it, with the upload's outcome."""
-    start, started = JobProcess.start, Queue()
+    start = JobProcess.start
+    started = Queue()
 
     def start_and_suspend(process):
         start(process)
@@ -197,10 +203,8 @@ def pause_check(write):
 
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as threads:
         patch.setattr(JobProcess, "start", start_and_suspend)
-        outcome, process = (
-            threads.submit(get_error_code, write.upload, to_parquet(GOOD)),
-            started.get(timeout=30),
-        )
+        outcome = threads.submit(get_error_code, write.upload, to_parquet(GOOD))
+        process = started.get(timeout=30)
         try:
             yield process.pid, outcome
         finally:

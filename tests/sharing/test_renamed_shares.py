@@ -12,7 +12,8 @@ from study_coalitions import NORTH, SOUTH, build_policy_toml
 pytestmark = pytest.mark.slow
 
 RAW = pd.DataFrame({"ward": ["north", "south"], "days": [4, 7], "name": "Ann", "id": ["1001", "1002"]})
-DENIED, REFUSED = ["export_unplaced"], ["fetch_refused"]
+DENIED = ["export_unplaced"]
+REFUSED = ["fetch_refused"]
 
 
 def create_study(here, own_entries, shared_entries=None, rules=""):
@@ -78,7 +79,8 @@ def test_only_data_that_another_share_protects_is_withheld(here):
         "*/unshared": 'outgoing\nmask = ["beds"]',
     }
     study = create_study(here, {**entries, "*/**": "internal"}, {"*/masked": 'open\nmask = { name = "x" }'})
-    unrelated, cities = RAW[["ward"]].assign(beds=3, floor=1), pd.DataFrame({"city": ["a", "b"], "age": 40})
+    unrelated = RAW[["ward"]].assign(beds=3, floor=1)
+    cities = pd.DataFrame({"city": ["a", "b"], "age": 40})
     assert study.north.comity("share", "filtered")[0]["warnings"] == []
     study.release(cities.assign(opted_out=False), "filtered")
     (warning,) = study.north.comity("share", "renamed")[0]["warnings"]
@@ -111,7 +113,8 @@ def test_version_with_unknown_columns_stays_withheld_under_a_new_entry(here, ent
 
 
 def test_new_coalition_for_the_new_name_does_not_bypass_the_own_policy(here):
-    study, south = create_study(here, {"*/released": EXPORT}), here.member(SOUTH)
+    study = create_study(here, {"*/released": EXPORT})
+    south = here.member(SOUTH)
     # This is the policy that `comity coalition invite --asset renamed --keep ...` generates.
     files = generate_shared_policy_files("new", ["*/renamed"], "study", is_closed=True, keep=["ward", "id"])
     here.create_coalition("new", [study.north, south], files["policy.toml"], PERSONAL_RULE)

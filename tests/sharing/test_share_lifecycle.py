@@ -200,7 +200,8 @@ def test_invalid_request_or_older_node_changes_nothing(study, monkeypatch):
 
 
 def test_stop_applies_per_coalition_and_survives_restart_and_restore(here):
-    study, south = create_shared_study(here), here.member(SOUTH)
+    study = create_shared_study(here)
+    south = here.member(SOUTH)
     here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
     study.north.comity("share", "released", "--to", SOUTH)
     study.release(7, comity.Asset("released", partition="a"))
@@ -214,7 +215,8 @@ def test_stop_applies_per_coalition_and_survives_restart_and_restore(here):
 
 
 def test_stop_follows_a_share_that_moves_to_another_coalition(here):
-    study, south = create_shared_study(here), here.member(SOUTH)
+    study = create_shared_study(here)
+    south = here.member(SOUTH)
     here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
     study.release(7, comity.Asset("released", partition="a"))
     study.north.comity("share", "released", "--stop", "--partition", "a")
@@ -226,7 +228,8 @@ def test_stop_follows_a_share_that_moves_to_another_coalition(here):
 
 def test_stop_covers_released_and_pending_results(here):
     study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
-    officer, asset = study.create_release_officer(), comity.Asset("released", partition="a")
+    officer = study.create_release_officer()
+    asset = comity.Asset("released", partition="a")
     study.release(1, asset)
     officer("approve", "released", "--yes")
     wait_until_truthy(study.institute.bridge.list_partner_assets)

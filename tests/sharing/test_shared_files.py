@@ -17,7 +17,8 @@ from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.exchange.sealing import SEALED_FOOTER, SealedFileHeader, derive_seal_salt
 from comity.protocol.limits import FILE_RANGE_BYTES
 
-ASSET, DATA = "north.example/released", b"0123456789"
+ASSET = "north.example/released"
+DATA = b"0123456789"
 DIGEST = hashlib.sha256(DATA).hexdigest()
 
 

@@ -52,7 +52,8 @@ def given(study) -> list[ShareRelease]:
 
 def after_ranges(monkeypatch, count, act):
     """Act once, in the reader's step, when it has got so many ranges."""
-    note, seen = fetching.SharedInput._report_progress, []
+    note = fetching.SharedInput._report_progress
+    seen = []
 
     def noting(self, size):
         note(self, size)
@@ -123,7 +124,8 @@ def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
     south = here.member(SOUTH)
     study = create_shared_study(here, UNSEALED_POLICY, "", south)
     study.north.comity("share", "drafts/other")
-    version, other = study.release(), study.release(asset="drafts/other")
+    version = study.release()
+    other = study.release(asset="drafts/other")
     assert refusal(study.read, south).codes == ["asset_not_shared"]
     assert [row.asset for row in south.bridge.list_partner_assets() if row.shared] == [
         f"{NORTH}/drafts/other"
@@ -138,7 +140,8 @@ def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
         )
 
     # Another member's node names the institute's permit.
-    own, request = south.step("pooled", RELEASED), fetches.build_file_request
+    own = south.step("pooled", RELEASED)
+    request = fetches.build_file_request
     study.north.comity("share", "released", "--to", SOUTH)
     share_client.fetch_file_range(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
     with monkeypatch.context() as patch:
@@ -152,7 +155,8 @@ def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
 
 
 def test_fetch_is_recorded_per_permit_and_access_is_checked_per_range(here, monkeypatch):
-    study, rows = create_shared_study(here), build_large_table(9)
+    study = create_shared_study(here)
+    rows = build_large_table(9)
     study.release(rows)
     for _ in range(2):
         assert study.read().equals(rows)
@@ -187,7 +191,8 @@ def test_node_retains_two_versions_and_deletes_invalidated_ones(here):
 def test_step_requests_new_permit_when_permitted_version_is_superseded(here, monkeypatch):
     study = create_shared_study(here)
     study.release(1)
-    listed, calls = share_client.list_partner_files, []
+    listed = share_client.list_partner_files
+    calls = []
 
     def late(*arguments):
         if not calls:
@@ -200,7 +205,9 @@ def test_step_requests_new_permit_when_permitted_version_is_superseded(here, mon
 
 
 def test_transfer_renews_permit_that_expires_midway(here, monkeypatch):
-    study, rows, clock = create_shared_study(here), build_large_table(7), ShiftedClock(monkeypatch)
+    study = create_shared_study(here)
+    rows = build_large_table(7)
+    clock = ShiftedClock(monkeypatch)
     study.release(rows)
     after_ranges(monkeypatch, 1, lambda: setattr(clock, "second", 700))
     assert study.read().equals(rows)
@@ -208,7 +215,8 @@ def test_transfer_renews_permit_that_expires_midway(here, monkeypatch):
 
 
 def test_transfer_resumes_after_writer_restart_and_logs_progress(here, monkeypatch, caplog):
-    study, rows = create_shared_study(here), build_large_table(9)
+    study = create_shared_study(here)
+    rows = build_large_table(9)
     study.release(rows)
     monkeypatch.setattr(fetching, "PROGRESS_EVERY_S", 0.0)
     after_ranges(monkeypatch, 2, lambda: here.restart(study.north))
@@ -247,7 +255,8 @@ def test_offline_writer_and_broken_transfer_raise_retryable_errors(here, monkeyp
 @pytest.mark.parametrize("store", ["data", "data/own.duckdb", "saved"])
 def test_exceeding_quota_preserves_previous_version(here, store):
     study = create_shared_study(here, shares_bytes_max=3_000_000)
-    saved, options = [], {"store": study.north.home / store}
+    saved = []
+    options = {"store": study.north.home / store}
     if store == "saved":
         asset = comity.Asset("released", load=lambda: saved[-1], save=saved.append, write_mode="overwrite")
         options = {"asset": asset}
@@ -275,13 +284,15 @@ def test_csv_and_duckdb_stores_share_only_permitted_rows(here):
 
 
 def test_large_duckdb_table_transfers_intact(here):
-    study, rows = create_shared_study(here), build_large_table(70)
+    study = create_shared_study(here)
+    rows = build_large_table(70)
     study.release(rows, store=study.north.home / "data/own.duckdb")
     assert study.read().equals(rows)
 
 
 def test_appended_version_is_not_shared_and_fix_is_logged(here, caplog):
-    study, saved = create_shared_study(here), []
+    study = create_shared_study(here)
+    saved = []
     asset = comity.Asset("released", load=lambda: pd.concat(saved, ignore_index=True), save=saved.append)
     study.release(1, asset)
     assert study.read().equals(build_marked_table(1))
@@ -296,12 +307,14 @@ def test_appended_version_is_not_shared_and_fix_is_logged(here, caplog):
 
 
 def test_many_partitions_are_fetched_in_few_requests(here, monkeypatch):
-    study, keys = create_shared_study(here), [f"p{number:02}" for number in range(40)]
+    study = create_shared_study(here)
+    keys = [f"p{number:02}" for number in range(40)]
     outputs = [comity.Asset("released", partition=key) for key in keys]
     with comity.step(outputs=outputs, **study.build_step_options(study.north)) as step:
         for number, key in enumerate(keys):
             step.write("released", build_marked_table(number), partition=key)
-    ask, requests = CoalitionService.send_file_request, []
+    ask = CoalitionService.send_file_request
+    requests = []
     monkeypatch.setattr(
         CoalitionService, "send_file_request", lambda *given: (requests.append(1), ask(*given))[1]
     )
@@ -385,7 +398,8 @@ def test_next_version_is_readable_after_per_version_approval_is_disabled(here):
 
 
 def test_attested_version_does_not_reference_unsigned_shared_file(here, monkeypatch):
-    study, sign = create_shared_study(here), materializations.iter_permitted_partitions
+    study = create_shared_study(here)
+    sign = materializations.iter_permitted_partitions
 
     def attested(*arguments):
         for item in sign(*arguments):
@@ -464,7 +478,8 @@ def test_restored_share_is_blocked_until_restore_is_confirmed(here):
 
 
 def test_shares_are_per_coalition_and_stop_applies_to_all(here):
-    study, south = create_shared_study(here), here.member(SOUTH)
+    study = create_shared_study(here)
+    south = here.member(SOUTH)
     here.create_coalition("home", [study.north], UNSEALED_POLICY)
     here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
     assert "--coalition" in study.north.run_for_output("share", "released", status=2)
@@ -481,10 +496,8 @@ def test_shares_are_per_coalition_and_stop_applies_to_all(here):
 
 
 def test_workers_write_and_read_only_within_token_scope(here, monkeypatch):
-    study, rows = (
-        create_shared_study(here, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}"),
-        build_large_table(5),
-    )
+    study = create_shared_study(here, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+    rows = build_large_table(5)
     update_node_config(study.institute, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     here.restart(study.institute)
     here.wait_until_connected(study.institute, "study")

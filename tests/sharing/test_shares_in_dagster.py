@@ -80,7 +80,8 @@ def test_table_from_any_io_manager_is_read_without_io_manager(here, tmp_path):
     ids=["index", "polars", "lazy", "arrow"],
 )
 def test_each_table_type_transfers_intact(here, value, tmp_path):
-    study, is_polars = create_shared_study(here), isinstance(value(), (pl.DataFrame, pl.LazyFrame))
+    study = create_shared_study(here)
+    is_polars = isinstance(value(), (pl.DataFrame, pl.LazyFrame))
     kind = (
         pytest.importorskip("dagster_polars").PolarsParquetIOManager if is_polars else dg.FilesystemIOManager
     )
@@ -143,7 +144,8 @@ def test_multi_partition_table_is_split_and_sensor_sees_each_partition(here, tmp
 
 
 def test_reader_prefers_exchange_and_falls_back_to_share(here, tmp_path):
-    study, exchange = create_shared_study(here), str(tmp_path / "exchange")
+    study = create_shared_study(here)
+    exchange = str(tmp_path / "exchange")
     reading = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "institute"), exchange=exchange)}
     for number, publish in enumerate(([], ["released"])):
         manager = GovernedFilesIOManager(base=str(tmp_path / "north"), exchange=exchange, publish=publish)

@@ -30,7 +30,8 @@ from tinyproxy import PASSWORD, USER, build_tinyproxy_command
 
 pytestmark = pytest.mark.slow
 
-PORT, PROXY_PORT = 4001, 3128
+PORT = 4001
+PROXY_PORT = 3128
 WITHIN_S = 60.0
 MIDDLE_BYTES = 3 * FILE_RANGE_BYTES // 2
 """The step has the first range by then, and further ranges are on their way."""
@@ -62,7 +63,8 @@ class Relayed(SharedStudy):
             ThreadPoolExecutor(1) as thread,
             self.network.throttle_after(host, MIDDLE_BYTES + FILE_RANGE_BYTES // 8),
         ):
-            before, reading = host.count_received_bytes(), thread.submit(self.read_waiting, wait_s)
+            before = host.count_received_bytes()
+            reading = thread.submit(self.read_waiting, wait_s)
             wait_until_truthy(lambda: reading.done() or host.count_received_bytes() - before > MIDDLE_BYTES)
             assert not reading.done(), reading.result()
             yield reading
@@ -83,7 +85,9 @@ def relayed_study(here: ProcessStudyHarness, network: IsolatedNetwork) -> Relaye
         here.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
     )
     network.start(network.bridge.wrap_command(*command), "Accepting connections")
-    writer_host, reader_host, relay_host = network.add_host(), network.add_host(), network.add_host()
+    writer_host = network.add_host()
+    reader_host = network.add_host()
+    relay_host = network.add_host()
     writer_host.enable_firewall(only_to=network.bridge)
     reader_host.enable_firewall()
     relay_host.enable_firewall(port=PORT)
@@ -99,7 +103,8 @@ def relayed_study(here: ProcessStudyHarness, network: IsolatedNetwork) -> Relaye
 
 def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytest.MonkeyPatch) -> None:
     """Kill the writer's node during the second part of a file. The step continues after the restart."""
-    send, is_sending = sharing.upload_file_part, Event()
+    send = sharing.upload_file_part
+    is_sending = Event()
 
     def send_part(client, data, **query):
         if query["offset"] and not is_sending.is_set():
@@ -122,7 +127,8 @@ def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytes
 
 def test_transfer_via_enabled_relay_recovers_from_link_cut_and_node_kills(monkeypatch):
     with IsolatedNetwork() as network, run_process_studies() as here:
-        study, rows = relayed_study(here, network), build_large_table(7)
+        study = relayed_study(here, network)
+        rows = build_large_table(7)
         study.north.comity("share", "released", "--to", INSTITUTE)
         release_across_a_kill(study, rows, monkeypatch)
 

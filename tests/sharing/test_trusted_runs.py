@@ -82,8 +82,11 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
     here.create_coalition("home", [north], SEALED_POLICY, ONLY_WORKLOADS)
     north.comity("node", "backup", here.place / "north.backup")
     north.comity("share", "released", "--to", INSTITUTE, "--coalition", "study")
-    writer, reader = trust(north), trust(institute)
-    issuer, days, attempts = writer.issuer, dg.StaticPartitionsDefinition(["1", "2"]), []
+    writer = trust(north)
+    reader = trust(institute)
+    issuer = writer.issuer
+    days = dg.StaticPartitionsDefinition(["1", "2"])
+    attempts = []
 
     def end_outage_once_noticed():
         wait_until_truthy(lambda: any(line["event"] == "issuer_unreachable" for line in here.lines))
@@ -101,7 +104,8 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
                 raise ConnectionError
             if len(attempts) == 2:
                 # The issuer replaces its key, and the restarted node can't fetch the new one at first.
-                issuer.keys, issuer.is_down = [], True
+                issuer.keys = []
+                issuer.is_down = True
                 issuer.add_key()
                 writer.rotate_tokens()
                 reader.rotate_tokens()
@@ -153,7 +157,8 @@ def test_launcher_loads_partner_assets_and_evaluates_the_partner_sensor(here, tr
 
 def test_copy_sensor_fails_as_a_launcher_and_works_as_a_separate_workload(here, trust):
     north, institute = create_members(here, "study", [NORTH, INSTITUTE], UNSEALED_POLICY + EACH_VERSION)
-    workload, exchange = trust(north), here.place / "exchange"
+    workload = trust(north)
+    exchange = here.place / "exchange"
     store = {"exchange": str(exchange), "publish": ["released"]}
     run_assets(workload, north, [dg.asset(name="released")(lambda: build_marked_table(1))], **store)
     assert not find_unencrypted_files(exchange)
@@ -171,7 +176,8 @@ def test_copy_sensor_fails_as_a_launcher_and_works_as_a_separate_workload(here, 
 
 def test_agent_that_connects_with_a_workloads_token_has_only_its_own_authority(here, trust):
     (north,) = create_members(here, "home", [NORTH], rules=ONLY_WORKLOADS)
-    workload, agent = trust(north), create_agent(north, "--read", "**", "--asset", "**")
+    workload = trust(north)
+    agent = create_agent(north, "--read", "**", "--asset", "**")
     with workload.act_as():
         run_source_step("patients", build_marked_table(), store=north.home / "data")
     caller = ToolCaller(agent.caller.identity, lambda: AgentClient(workload.create_client()))
@@ -184,7 +190,8 @@ def test_agent_that_connects_with_a_workloads_token_has_only_its_own_authority(h
 def test_pooled_query_belongs_to_the_workload_that_submitted_it(here, trust):
     north, institute = create_members(here, "study", [NORTH, INSTITUTE], build_pooling_policy("visits"))
     offer_table(north, institute, "visits", build_visits_table(a=30))
-    workload, request = trust(institute), PooledQueryRequest("visits", TOTAL_SQL.format("visits"))
+    workload = trust(institute)
+    request = PooledQueryRequest("visits", TOTAL_SQL.format("visits"))
     # The site keeps responding under its default credential.
     trust(north)
     with workload.act_as():
@@ -202,7 +209,8 @@ def test_pooled_query_belongs_to_the_workload_that_submitted_it(here, trust):
 
 def test_workload_with_a_revoked_credential_cannot_use_a_persons_permit(here, trust):
     (north,) = create_members(here, "home", [NORTH])
-    client, file = trust(north).create_client(), here.place / "ticket"
+    client = trust(north).create_client()
+    file = here.place / "ticket"
     person = CredentialHolder.create(north, "person").issue_credential("--asset", "**")
     signer = ("--key", person.key, "--credential", person.credential)
     north.comity("ticket", *signer, "--job", "job", "--asset", "released", "--out", file)

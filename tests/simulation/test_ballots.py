@@ -25,7 +25,8 @@ from comity.protocol.exchange.frames import PageFrame
 
 pytestmark = pytest.mark.slow_file
 
-SEEDS, THOROUGH_SEEDS = range(30), 1_000
+SEEDS = range(30)
+THOROUGH_SEEDS = 1_000
 FURTHER = pytest.mark.thorough("test_ballots.py has other seeds of this test")
 RECOVERY_SEEDS = [pytest.param(seed, marks=[FURTHER] if seed % 3 else []) for seed in range(12)]
 BACK_S = 10.0

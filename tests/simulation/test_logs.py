@@ -21,7 +21,8 @@ from comity.protocol.serialization.identifiers import get_member_id
 from witness_simulation import SimulatedMember, WitnessSimulation, sleep_virtual_time
 
 pytestmark = pytest.mark.slow
-SEEDS, THOROUGH_SEEDS = 2, 24
+SEEDS = 2
+THOROUGH_SEEDS = 24
 CALM_S = 240
 """Enough for a checkpoint, for a second request, and for a proof to spread and be cosigned."""
 
@@ -36,7 +37,8 @@ def _repeatable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check_cosigned_whole(member: SimulatedMember, witnesses: list[SimulatedMember]) -> None:
-    log, leaves = member.core.log, member.list_leaves()
+    log = member.core.log
+    leaves = member.list_leaves()
     rows = {row.witness: row for row in log.list_cosignatures()}
     for witness in witnesses:
         name = witness.peer.name.removeprefix("spiffe://")
@@ -53,7 +55,8 @@ def check_cosigned_whole(member: SimulatedMember, witnesses: list[SimulatedMembe
 
 
 def check(here: WitnessSimulation) -> None:
-    forked, back = here.find_forked_members(), here.set_back
+    forked = here.find_forked_members()
+    back = here.set_back
     assert forked <= {back.name, here.liar.name}
     assert not here.plain.core.is_disk_reverted
     assert not here.restored.core.is_disk_reverted

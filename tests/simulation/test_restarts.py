@@ -21,7 +21,8 @@ from crash_simulation import DEADLINE_S, CrashSimulation, FaultRates
 
 pytestmark = pytest.mark.slow
 
-SEEDS, THOROUGH_SEEDS = (*range(5), 8), 96
+SEEDS = (*range(5), 8)
+THOROUGH_SEEDS = 96
 """An ordinary run includes each seed that is listed with a planted fault."""
 
 

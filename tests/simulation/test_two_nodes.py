@@ -18,7 +18,8 @@ from memory_coalition import BOARD, FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START
 from next_epochs import build_next_epoch, sign_ballot_commits
 from voting_simulation import NetworkFaults, Simulation, vote_both_ways
 
-SEEDS, THOROUGH_SEEDS = 8, 200
+SEEDS = 8
+THOROUGH_SEEDS = 200
 SEVEN = tuple(f"member-{letter}.example" for letter in "abcdefg")
 
 
@@ -36,7 +37,8 @@ def add_second_node(world: MemoryCoalition, member: str) -> str:
 
 def ask_every_node(simulation: Simulation, requester: str) -> set[type]:
     """A lying requester sends one ask to all nodes, and sorts the votes. Returns the decisions that they carry."""
-    world, liar = simulation.world, simulation.world[requester]
+    world = simulation.world
+    liar = simulation.world[requester]
     intent = liar.intent("plain/a")
     effects = liar.requester.handle(START, IntentFiled(intent, ()))
     (sent,) = (each for each in effects if isinstance(each, SendVoteRequest))
@@ -54,7 +56,8 @@ def ask_every_node(simulation: Simulation, requester: str) -> set[type]:
 
 def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> bool:
     """Whether one round gets a permit and a refusal. The requester shows a revocation to some nodes only."""
-    world, requester = MemoryCoalition(members), members[0]
+    world = MemoryCoalition(members)
+    requester = members[0]
     seconds = [add_second_node(world, name) for name in members[liars : liars + doubled]]
     others = members[liars + doubled :]
     informed = Random(seed).sample(others, seed % (len(others) + 1))
@@ -92,7 +95,8 @@ def test_member_with_two_nodes_counts_as_faulty_for_one_decision_per_round(
 @pytest.mark.parametrize("has_second", [False, True])
 def test_second_node_still_votes_under_epoch_its_member_abandoned(*, has_second: bool) -> None:
     """The north lies: it commits the next epoch, and asks under the old one. The board has heard of no commit."""
-    world, three = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
+    world = MemoryCoalition(ballots=True)
+    three = (NORTH, SOUTH, INSTITUTE)
     if has_second:
         add_second_node(world, SOUTH)
     chosen = sign_ballot_commits(

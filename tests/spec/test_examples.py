@@ -199,7 +199,8 @@ def test_delegation_example_evaluates_as_documented() -> None:
 def test_misbehavior_proof_example_matches_golden_record() -> None:
     record = build_sample_records()["misbehaviour"]
     text = read_example_text("accountability")
-    header, body = parse_example(text, "header"), parse_example(text, "body")
+    header = parse_example(text, "header")
+    body = parse_example(text, "body")
     assert (
         find_difference(
             {**header, "subject": [], "member": record.header.member}, {**plain(record.header), "subject": []}
@@ -216,7 +217,8 @@ def test_epoch_example_matches_golden_record() -> None:
     text = read_example_text("epochs")
     header = plain(record.header)
     assert find_difference(parse_example(text, "header"), header) is None
-    example, body = parse_example(text, "body"), plain(decode_body(record))
+    example = parse_example(text, "body")
+    body = plain(decode_body(record))
     for member in example["members"]:
         assert len(member["keys"]) == 1
         del member["keys"]
@@ -380,7 +382,8 @@ def test_response_frame_examples_match_encoded_bytes() -> None:
 
 
 def test_log_example_matches_signed_checkpoint() -> None:
-    leaves, witness = [bytes([number]) * 32 for number in (1, 2, 3)], "south.example/node/n1"
+    leaves = [bytes([number]) * 32 for number in (1, 2, 3)]
+    witness = "south.example/node/n1"
     note = build_signed_checkpoint(3, compute_rfc_root(leaves)).note
     for block in (
         AddCheckpointRequest(2, tuple(compute_rfc_consistency_proof(2, leaves)), note.to_bytes())

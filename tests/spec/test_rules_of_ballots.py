@@ -20,7 +20,8 @@ from memory_coalition import ENGINES, INSTITUTE, NORTH, SOUTH, START, MemoryCoal
 from memory_store import MemoryStore
 from next_epochs import build_next_epoch, sign_ballot_commits
 
-ONE, OTHER = b"1" * 32, b"2" * 32
+ONE = b"1" * 32
+OTHER = b"2" * 32
 THREE = (NORTH, SOUTH, INSTITUTE)
 
 
@@ -77,7 +78,9 @@ class Voice:
     """The node of one member, with a draft that three of four members have signed."""
 
     def __init__(self, restored_at: int = 0) -> None:
-        self.world, self.clock, self.store = MemoryCoalition(ballots=True), ManualClock(START), Watched()
+        self.world = MemoryCoalition(ballots=True)
+        self.clock = ManualClock(START)
+        self.store = Watched()
         self.store.mark_as_copy(restored_at)
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
         genesis = [self.world.genesis]

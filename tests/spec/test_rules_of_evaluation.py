@@ -155,7 +155,8 @@ def _inputs_turned(intent: SignedRecord, author: Any) -> SignedRecord:
 @pytest.mark.slow
 def test_order_of_governance_sets_does_not_affect_evaluation() -> None:
     """Classes of the taxonomy, observers, publishers, and what a credential grants, turned round."""
-    policy, taxonomy = build_policy_body(observers=(NORTH, SOUTH)), build_taxonomy_body()
+    policy = build_policy_body(observers=(NORTH, SOUTH))
+    taxonomy = build_taxonomy_body()
     turned_policy = build_policy_body(observers=(SOUTH, NORTH), purposes=tuple(reversed(policy.purposes)))
     turned_taxonomy = msgspec.structs.replace(taxonomy, classes=tuple(reversed(taxonomy.classes)))
     granted: dict[str, Any] = {

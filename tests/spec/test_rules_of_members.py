@@ -69,7 +69,8 @@ def refusal_to_sign(home: NodeDirectory, draft: Path) -> str:
 def test_member_refuses_to_sign_two_successors_of_one_epoch(place: Path) -> None:
     """Signing the first one again is signing once; a second is refused, and stays as it was."""
     homes = create_coalition(place, (NORTH, SOUTH))
-    north, south = homes[NORTH], homes[SOUTH]
+    north = homes[NORTH]
+    south = homes[SOUTH]
     first, second = (admitted(place, north.path, name) for name in (INSTITUTE, "board.example"))
     for _ in range(2):
         run_comity("coalition", "sign", first, "--home", south.path, "--yes")
@@ -122,7 +123,8 @@ def in_the_name_of(
 def test_draft_received_in_file_is_not_treated_as_own_draft(place: Path) -> None:
     """Both name their signer as author, and are signed with its key, elsewhere. It signs the first, and no second."""
     homes = create_coalition(place, (NORTH, SOUTH))
-    north, south = homes[NORTH], homes[SOUTH]
+    north = homes[NORTH]
+    south = homes[SOUTH]
     one, other = (
         in_the_name_of(place, north, south, name, author_signs=True) for name in (INSTITUTE, "board.example")
     )
@@ -149,7 +151,8 @@ def test_signed_successor_is_persisted_before_signature_is_written(
 ) -> None:
     """And where it cannot be kept, none does."""
     homes = create_coalition(place, (NORTH, SOUTH))
-    south, out = homes[SOUTH], place / "out.toml"
+    south = homes[SOUTH]
+    out = place / "out.toml"
     drafted = in_the_name_of(place, homes[NORTH], homes[NORTH], INSTITUTE, author_signs=True)
     run_comity("policy", "template", place / "site")
     arguments = {
@@ -179,7 +182,8 @@ def test_signed_successor_is_persisted_before_signature_is_written(
 
 def test_draft_without_author_signature_is_rejected(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
-    north, south = homes[NORTH], homes[SOUTH]
+    north = homes[NORTH]
+    south = homes[SOUTH]
     forged = in_the_name_of(place, north, south, INSTITUTE, author_signs=False)
     for home in (north, south):
         assert f"lists {NORTH} as its author, but {NORTH} has not signed it" in refusal_to_sign(home, forged)

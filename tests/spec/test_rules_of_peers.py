@@ -83,7 +83,8 @@ async def test_flooding_author_is_rate_limited_without_affecting_others(nursery:
 async def test_flooding_forwarder_is_rate_limited_without_affecting_others(nursery: trio.Nursery) -> None:
     """What is not signed by its author is counted against the forwarder, and against nobody else."""
     admission = await admission_of_north(nursery)
-    south, east = derive_peer_id(derive_public_key("south")), derive_peer_id(derive_public_key("east"))
+    south = derive_peer_id(derive_public_key("south"))
+    east = derive_peer_id(derive_public_key("east"))
     flood = [admission.try_acquire_forwarder_quota(south) for _ in range(FLOOD)]
     assert flood[0]
     assert sum(flood) < FLOOD / 2

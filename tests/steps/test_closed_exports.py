@@ -446,7 +446,8 @@ def test_undeclared_export_warns_if_its_external_write_has_no_reader(node, tmp_p
 
     def warnings(policy_text):
         (tmp_path / "comity/policy.toml").write_text(policy_text)
-        assets, resources = [between, sheet, copied], {"bucket": S3Files()}
+        assets = [between, sheet, copied]
+        resources = {"bucket": S3Files()}
         govern(
             dg.Definitions(assets=assets, resources=resources),
             home=node.home,
@@ -563,7 +564,8 @@ def test_audit_mode_records_columns_and_withholds_nothing():
 @pytest.mark.slow
 def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp_path, caplog):
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         at_home = {
             "narrower": keeping("id", more='keep_personal = ["holder"]'),
             "shared": keeping("ID", "ward", "email", more='keep_personal = ["holder"]'),
@@ -617,7 +619,8 @@ def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp
 @pytest.mark.slow
 def test_review_of_shared_policy_retains_masked_column_in_export():
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         at_home = {"shared": keeping("id", more='mask = { email = "hidden" }'), "**": "internal"}
         here.create_coalition("home", [north], closed(at_home), PERSONAL_RULE)
         here.create_coalition(

@@ -315,7 +315,9 @@ def test_follow_up_intent_must_have_same_run_and_outputs(north):
 
 
 def test_rerun_resumes_deferred_second_intent(north):
-    approve, works, errors = create_approver(north, "home"), [], []
+    approve = create_approver(north, "home")
+    works = []
+    errors = []
     for _ in range(3):
         with pytest.raises(comity.StepDeferred) as deferral:
             export("out/approved", lambda table: works.append(1) or renamed(table), wait_max_s=0.3)
@@ -522,7 +524,8 @@ def test_cross_coalition_copy_is_withheld_but_only_warns_before_fifth_edition(
     edition, tmp_path, monkeypatch, caplog
 ):
     with run_study_harness() as here:
-        north, partner = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        partner = here.member(INSTITUTE)
         here.create_coalition("home", [north], build_policy_toml({**CLASSED, "*/**": "internal"}))
         with use_founding_edition(edition):
             here.create_coalition(

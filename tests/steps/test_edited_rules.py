@@ -49,8 +49,10 @@ def ask(member, *assets, **changes):
 @pytest.fixture(scope="module")
 def members():
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
-        settings, file = north.home / "node.toml", here.place / "policy.toml"
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
+        settings = north.home / "node.toml"
+        file = here.place / "policy.toml"
         write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
         file.write_text(POLICY)
         for member in (north, institute):

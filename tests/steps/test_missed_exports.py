@@ -50,7 +50,8 @@ class Project:
     """A node under a closed policy, and a project folder that contains the policy."""
 
     def __init__(self, here, folder):
-        self.node, self.folder = here.member(NORTH), folder
+        self.node = here.member(NORTH)
+        self.folder = folder
         here.create_coalition("home", [self.node], POLICY, PERSONAL_RULE)
         (folder / "comity").mkdir()
         for file in here.write_policy_files("home", POLICY, PERSONAL_RULE).glob("policy.*"):

@@ -252,10 +252,8 @@ def test_masked_values_do_not_leak_through_copies_or_sql(north):
 
 @pytest.mark.parametrize("has_version", [False, True])
 def test_publish_rejects_mask_overridden_by_inherited_class(north, has_version):
-    text, upstream = (
-        POLICY.replace("export", name := f"of_{has_version}"),
-        'column_classes = { personal = ["email"] }',
-    )
+    text = POLICY.replace("export", name := f"of_{has_version}")
+    upstream = 'column_classes = { personal = ["email"] }'
     if has_version:
         exported(name)
     write(MASK, upstream, text)
@@ -457,7 +455,8 @@ def test_generated_conditions_under_and_over_approximate_asset_pattern():
 @pytest.mark.quick
 def test_publish_proposes_to_partners_and_other_policies_still_apply(monkeypatch):
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
         here.create_coalition("study", [north, institute], build_policy_toml({"*/shared": "internal"}))
         monkeypatch.setenv("COMITY_HOME", str(north.home))

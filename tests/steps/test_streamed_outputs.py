@@ -85,7 +85,8 @@ def write(node, name: str, file: Path, table: object, source: str = "") -> comit
 
 @pytest.mark.parametrize("file_format", ["csv", "parquet"])
 def test_stream_is_stored_like_the_whole_table(node, tmp_path, monkeypatch, file_format):
-    table, name = make_people(0, 3_000), f"vendor/{file_format}"
+    table = make_people(0, 3_000)
+    name = f"vendor/{file_format}"
     file = tmp_path / f"streamed.{file_format}"
     version = write(node, name, file, to_stream(table))
     assert (version.rows, version.rows_withheld, version.columns_withheld) == (2_997, 3, ("new",))
@@ -135,7 +136,8 @@ def test_ordered_categories_are_streamed_to_a_csv_file(node, tmp_path, monkeypat
 def test_rows_with_contact_data_never_reach_the_disk(node, tmp_path):
     table = make_people(0, 3_000)
     notes = table["note"].to_pylist()
-    notes[1_200], notes[2_500] = "ada@mail.example", "bob@mail.example"
+    notes[1_200] = "ada@mail.example"
+    notes[2_500] = "bob@mail.example"
     table = table.set_column(2, "note", pa.array(notes))
     on_disk = []
 

@@ -133,11 +133,13 @@ class AccessCheckClinic:
         self.issue_agent_credentials()
         self.share_assets()
         self.write_withdrawal_list()
-        self.approval, self.agreements = None, {}
+        self.approval = None
+        self.agreements = {}
         return self
 
     def _install_spies(self, monkeypatch):
-        begin, ask = CoalitionService.__init__, key_routes._fetch_keys_from_writer
+        begin = CoalitionService.__init__
+        ask = key_routes._fetch_keys_from_writer
 
         def init_and_register_service(service, core, runner):
             begin(service, core, runner)
@@ -283,14 +285,16 @@ class AccessCheckClinic:
 
     def prepare(self):
         """Create new versions and permits that pass the access checks for every use."""
-        north, plain = self.north, self._write_cross_coalition_version("regional")
+        north = self.north
+        plain = self._write_cross_coalition_version("regional")
         self.consent_to_release("regional")
         self.approval = (
             self.approval
             or self.run_release_as_officer("approve", "regional", "--to", INSTITUTE).json["record"]
         )
         assert self._attempt_copy("regional", plain)
-        results, self.approvals = [], []
+        results = []
+        self.approvals = []
         for is_copied in (True, False):
             self._write_version("result", "regional")
             self.consent_to_release("result")
@@ -302,7 +306,8 @@ class AccessCheckClinic:
         self._write_version("spare", "regional")
         earlier = north.get_latest_version("spare", "home")["actuation"]
         self.versions = TrialVersions(plain, *results, earlier, self._write_version("spare"))
-        self.frames, self.refusals = {}, {}
+        self.frames = {}
+        self.refusals = {}
         for asset in ("regional", "result"):
             permit = self.institute.step(f"pooled/{asset}", f"{NORTH}/{asset}")
             assert fetch_decryption_keys(self.institute, permit, f"{NORTH}/{asset}")
@@ -356,10 +361,8 @@ class AccessCheckClinic:
         ).wrapped
 
     def _attempt_copy(self, asset, version):
-        file, copies = (
-            self.here.place / f"shared/{NORTH}/{asset}.parquet",
-            self.store.get_partner_copies(NORTH, AssetPartition((asset,))),
-        )
+        file = self.here.place / f"shared/{NORTH}/{asset}.parquet"
+        copies = self.store.get_partner_copies(NORTH, AssetPartition((asset,)))
         shutil.rmtree(file.parent, ignore_errors=True)
         copies.write_copies(self.north.bridge, version, None, read_sidecar(copies.source_path))
         assert not file.exists() or file.read_bytes().startswith(MAGIC)
@@ -388,7 +391,8 @@ class AccessCheckClinic:
 
         The only acceptable reason for a refusal is a failed access check.
         """
-        frame, service = self.frames[asset], self.services[INSTITUTE, "alliance"]
+        frame = self.frames[asset]
+        service = self.services[INSTITUTE, "alliance"]
         ask = FileRangeRequest(frame.permit, frame.versions, records=frame.records)
         response = self.run_in_event_loop(share_routes._fetch_range_from_writer, service, NORTH, ask)
         if isinstance(response, ProblemFrame):
@@ -427,10 +431,8 @@ class AccessCheckClinic:
     def voucher(self):
         """Request this clinic's voucher signature as the other clinic, and check whether the signature is returned."""
         service = self.services[SOUTH, "region"]
-        epoch, entries = (
-            service.core.record_set.epoch,
-            (self.crossed.compute_entry_digest(OTHER_COALITION_ID),),
-        )
+        epoch = service.core.record_set.epoch
+        entries = (self.crossed.compute_entry_digest(OTHER_COALITION_ID),)
         expires_at = service.core.clock.now() + 3_600
         statement = VoucherStatement(
             epoch.coalition, epoch.id, OTHER_COALITION_ID, SOUTH, entries, expires_at, ()

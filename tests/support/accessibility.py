@@ -37,7 +37,8 @@ def find_accessibility_violations(
     if not page.evaluate("'axe' in window"):
         page.evaluate(f"() => {{ {AXE.read_text()} }}")
     page.locator("details").evaluate_all("all => all.forEach((each) => { each.open = true })")
-    original_viewport, violations = page.viewport_size, list[str]()
+    original_viewport = page.viewport_size
+    violations = list[str]()
     for width, scheme in screens:
         page.set_viewport_size({"width": width, "height": 740})
         page.emulate_media(color_scheme=scheme)

@@ -77,7 +77,8 @@ def write_asset_version(
     member: StudyMember, asset: str, columns: Any, *inputs: str, partition: str = ""
 ) -> Path:
     """Materialize a version of an asset, store it as Comity's IO manager would, and return the file's path."""
-    table, sink = pa.table(columns), io.BytesIO()
+    table = pa.table(columns)
+    sink = io.BytesIO()
     response = member.step([OutputSpec(asset, partition, table.column_names)], *inputs)
     (output,) = response.outputs
     table = table.select(output.columns)

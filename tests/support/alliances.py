@@ -43,13 +43,13 @@ class Libp2pStudyHarness(StudyHarness):
     """A variant of `StudyHarness` in which each node is a separate process and the nodes communicate over libp2p."""
 
     def __init__(self, place: Path, stack: contextlib.ExitStack) -> None:
-        self.place, self._stack, self._ports = place, stack, iter(find_free_ports(8))
+        self.place = place
+        self._stack = stack
+        self._ports = iter(find_free_ports(8))
 
     def member(self, name: str) -> StudyMember:
-        member, listen = (
-            StudyMember(name, self.place / name.partition(".")[0]),
-            f"127.0.0.1:{next(self._ports)}",
-        )
+        member = StudyMember(name, self.place / name.partition(".")[0])
+        listen = f"127.0.0.1:{next(self._ports)}"
         run_comity("node", "init", "--member", name, "--listen", listen, "--purpose", "study", member.home)
         return member
 
@@ -135,14 +135,10 @@ class Alliance:
 
         If `later` is true, the regions are recognized by a later policy change instead of by the initial policy.
         """
-        institute, entries = (
-            here.member(INSTITUTE),
-            "".join(build_recognition_entry(here, r.carrier, r.name) for r in regions),
-        )
-        members, text = (
-            [institute, *(each.carrier for each in regions)],
-            build_policy_toml(ALLIANCE_ASSET_CLASSES, more=entries),
-        )
+        institute = here.member(INSTITUTE)
+        entries = "".join(build_recognition_entry(here, r.carrier, r.name) for r in regions)
+        members = [institute, *(each.carrier for each in regions)]
+        text = build_policy_toml(ALLIANCE_ASSET_CLASSES, more=entries)
         alliance_id = here.create_coalition(
             "alliance", members, build_policy_toml(ALLIANCE_ASSET_CLASSES) if later else text, rules
         )

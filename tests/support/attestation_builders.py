@@ -143,8 +143,11 @@ def build_signed_content_fields(asset: str, content: Content, by: Any = CONTEXT_
 
 def add_device_vectors(telling: Any) -> None:
     """Add the conformance vectors for attestation devices, challenges, and outputs signed by a context key."""
-    world, tpm, both = telling.world, FakeTpm(), (NORTH, SOUTH)
-    institute, content = world[INSTITUTE], Content(digest=sha256(b"rows"), size=4, media_type="text/csv")
+    world = telling.world
+    tpm = FakeTpm()
+    both = (NORTH, SOUTH)
+    institute = world[INSTITUTE]
+    content = Content(digest=sha256(b"rows"), size=4, media_type="text/csv")
 
     def request_attested_votes(asset: str, device: Any, answered: Any = (), **machines: Any) -> Any:
         intent = institute.intent(asset, run=f"device-{len(telling.votes)}")

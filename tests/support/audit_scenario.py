@@ -108,12 +108,10 @@ def resign_report(folder: Path, house, *, with_page: bool = False) -> Path:
         create_signing_context(house.home), names=False
     ) as report_sources:
         if with_page:
-            writer, rows = (
-                ReportWriter(
-                    folder, statement, report_sources.store, report_sources.history, report_sources.bundler
-                ),
-                list(read_report_rows(folder, statement)),
+            writer = ReportWriter(
+                folder, statement, report_sources.store, report_sources.history, report_sources.bundler
             )
+            rows = list(read_report_rows(folder, statement))
             for row in rows:
                 writer.tally.add_row(row)
             lines = (encode_csv_row(statement, row) for row in rows)
@@ -163,7 +161,8 @@ async def run_audit_scenario(place: Path, *, busy: bool = True) -> AsyncGenerato
 
 
 async def _simulate_activity(made: AuditScenario) -> None:
-    north, key = made.north, made.place / "anna.pem"
+    north = made.north
+    key = made.place / "anna.pem"
     await materialize_released_asset(north)
     await materialize_and_invalidate(north)
     officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))

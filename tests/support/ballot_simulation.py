@@ -320,7 +320,8 @@ class BallotSimulation(CrashSimulation):
 
     def pull(self, name: str, source: str) -> None:
         """Run one anti-entropy round, in which member `name` fetches new records from `source`."""
-        life, core = self._lives[name], self.cores[name]
+        life = self._lives[name]
+        core = self.cores[name]
         if core is None or source not in core.record_set.epoch.members:
             return
         frame = self.call_node(name, lambda core: build_feed_request(core, source))
@@ -356,7 +357,8 @@ class BallotSimulation(CrashSimulation):
         before = self._spoke.setdefault((name, body.previous), [])
         if name in self._restored:
             before[:] = self._list_delivered_statements(name, body.previous)
-        last, is_commit = max(before, default=(-1, False, b"")), record.header.kind == "commit"
+        last = max(before, default=(-1, False, b""))
+        is_commit = record.header.kind == "commit"
         # Within a ballot, a member must prepare before it commits.
         assert (body.ballot, is_commit) > last[:2], f"{name} goes back from ballot {last[0]} to {body.ballot}"
         lock, _, epoch = max(

@@ -50,7 +50,9 @@ class LocalPod:
     """
 
     def __init__(self, root: Path, values: dict[str, Any], programs: Path) -> None:
-        self.root, self.values, self.volume = root, values, root / "var/lib/comity"
+        self.root = root
+        self.values = values
+        self.volume = root / "var/lib/comity"
         self.volume.mkdir(parents=True)
         self.ports = dict(zip(("partners", "workers", "metrics", "webUi"), find_free_ports(4), strict=True))
         self.address = f"127.0.0.1:{self.ports['partners']}"
@@ -84,7 +86,8 @@ class LocalPod:
             self.process = subprocess.Popen(
                 command, cwd=self.volume, env=self.environment, stdout=log, stderr=log
             )
-        probe, timer = container["startupProbe"]["httpGet"], PollTimer(TIMEOUT_S)
+        probe = container["startupProbe"]["httpGet"]
+        timer = PollTimer(TIMEOUT_S)
         while self.get_status(probe["port"], probe["path"]) != 200:
             if self.process.poll() is not None:
                 raise ChildProcessError((self.root / "log").read_text())

@@ -64,7 +64,8 @@ class ComityProcess:
         self.stderr: IO[str] | None = None
         ours, theirs = os.pipe()
         self._end = os.fdopen(ours, "rb", buffering=0)
-        handles, child_fds = [theirs], []
+        handles = [theirs]
+        child_fds = []
         for number, (name, stream_option) in enumerate(
             {"stdin": stdin, "stdout": stdout, "stderr": stderr}.items()
         ):

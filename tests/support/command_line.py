@@ -44,7 +44,8 @@ def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
     Nodes in other threads settle before and after the command, so that no message is in flight at either point.
     """
     settle_other_threads()
-    command, exit_code = get_root_command(), None
+    command = get_root_command()
+    exit_code = None
     with CliRunner().isolation(env={"COMITY_HOME": None}) as (output, errors, _):
         try:
             command.main([str(argument) for argument in arguments], prog_name=command.name)

@@ -462,9 +462,11 @@ def _add_data_check_vectors(telling: _VectorBuilder) -> None:
 
 def _add_agent_check_vectors(telling: _VectorBuilder) -> None:
     """Add vectors for data checks reported by an agent, before and after the agent's credential is revoked."""
-    world, institute = telling.world, telling.world[INSTITUTE]
+    world = telling.world
+    institute = telling.world[INSTITUTE]
     credential = institute.credential("agent/checker", kind="agent", actions=("observe",))
-    own, versions = institute.node, list[bytes]()
+    own = institute.node
+    versions = list[bytes]()
     for kind in ("observation", "verification"):
         counted = PartitionGroup(
             asset=f"{INSTITUTE}/plain/counted", items=(OutputPartition(generation=1, partition=f"by-{kind}"),)
@@ -621,7 +623,9 @@ def _add_invalidated_ancestor_vectors(telling: _VectorBuilder) -> None:
     The invalidation is reported by a member that owns none of the data, by an owner, and many times over.
     """
     world = telling.world
-    institute, south, board = world[INSTITUTE], world[SOUTH], world[BOARD]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
+    board = world[BOARD]
     for run, observations in (
         ("below", ()),
         ("of-a-stranger", (board.observe(telling.made, "disputed", claim=ANCESTOR_FAILED),)),
@@ -650,7 +654,8 @@ def _add_withdrawal_vectors(telling: _VectorBuilder) -> None:
     The input is reported by a nonowner's observation, by the writer's observation, and by the writer's failed
     verification.
     """
-    world, north = telling.world, telling.world[NORTH]
+    world = telling.world
+    north = telling.world[NORTH]
     made = north.record_materialization(
         telling.request_votes(north.intent("plain/listed", run="listed")).permit.record
     ).id
@@ -671,7 +676,9 @@ def _add_unbound_input_vectors(telling: _VectorBuilder) -> None:
 
     The vectors cover each policy setting for such inputs: `unbound`, `bound`, and neither.
     """
-    world, institute, north = telling.world, telling.world[INSTITUTE], telling.world[NORTH]
+    world = telling.world
+    institute = telling.world[INSTITUTE]
+    north = telling.world[NORTH]
     nothing = Content(digest=sha256(b""), size=0, media_type="", bound_by="nothing")
     for name in ("loose", "unsaid", "bound"):
         made = institute.record_materialization(
@@ -686,7 +693,8 @@ def _add_salted_digest_vector(telling: _VectorBuilder) -> None:
 
     The digest binds the content, although no voter can compute it.
     """
-    world, institute = telling.world, telling.world[INSTITUTE]
+    world = telling.world
+    institute = telling.world[INSTITUTE]
     content = Content(digest=sha256(b"salted"), size=12, media_type="text/csv", rows=1, salted=True)
     made = institute.record_materialization(
         obtain_permit(world, institute.intent("plain/salted")), content=content
@@ -696,7 +704,8 @@ def _add_salted_digest_vector(telling: _VectorBuilder) -> None:
 
 def _add_multi_partition_start_vectors(telling: _VectorBuilder) -> None:
     """Add vectors for inputs whose start record spans several partitions and does or doesn't cover the input."""
-    world, institute = telling.world, telling.world[INSTITUTE]
+    world = telling.world
+    institute = telling.world[INSTITUTE]
     items = tuple(OutputPartition(generation=1, partition=day) for day in ("1", "2", "3"))
     for run, last in (("covered", "2"), ("beyond", "1")):
         group = PartitionGroup(asset=f"{INSTITUTE}/plain/{run}", items=items)
@@ -747,10 +756,8 @@ def _add_column_class_vectors(telling: _VectorBuilder) -> None:
         request_votes("joined", build_output("plain/after-join", "inst_x:1", "time_x", "inst", inputs=joined))
         names = ("homeZIPCode2", "Born_x", "zip", "postzip_code")
         content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=names)
-        read, renamed = (
-            materialize(build_output("plain/unnamed"), content=content),
-            (ColumnAnnotation("z", sources=("zip code",)),),
-        )
+        read = materialize(build_output("plain/unnamed"), content=content)
+        renamed = (ColumnAnnotation("z", sources=("zip code",)),)
         request_votes(
             "named",
             build_output("named/undeclared", inputs=read, column_notes=renamed),
@@ -801,7 +808,8 @@ def _add_cross_coalition_vectors(telling: _VectorBuilder) -> None:
 
 def _add_extract_vectors(telling: _VectorBuilder) -> None:
     """Add vectors for an extract of a partner's asset, and for tables that are derived from an extract."""
-    north, name = telling.world[NORTH], build_extract_id(NORTH, f"{SOUTH}/classed")
+    north = telling.world[NORTH]
+    name = build_extract_id(NORTH, f"{SOUTH}/classed")
     extract = PartitionGroup(name, (OutputPartition(generation=1),), ("inst", "time"))
     child = PartitionGroup(f"{NORTH}/plain/child", (OutputPartition(generation=1),), parents=(0,))
     telling.request_votes(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
@@ -815,10 +823,8 @@ def _add_class_obligation_vectors(telling: _VectorBuilder) -> None:
     """Add vectors for an obligation that applies to a whole class of columns."""
     telling.request_votes(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
     if telling.edition >= Edition.FIFTH:
-        north, notes = (
-            telling.world[NORTH],
-            (ColumnAnnotation("site", copy_of=("INST",)), ColumnAnnotation("t", copy_of=("time",))),
-        )
+        north = telling.world[NORTH]
+        notes = (ColumnAnnotation("site", copy_of=("INST",)), ColumnAnnotation("t", copy_of=("time",)))
         group = PartitionGroup(
             f"{NORTH}/replaced", (OutputPartition(1),), ("inst", "site", "t"), column_notes=notes
         )
@@ -906,7 +912,9 @@ def _add_voucher_vectors(telling: _VectorBuilder) -> None:
     The data is used without a voucher, with a voucher, with an altered statement, by a downstream step, and after the
     region has a newer epoch.
     """
-    world, region, replace = telling.world, telling.region, msgspec.structs.replace
+    world = telling.world
+    region = telling.region
+    replace = msgspec.structs.replace
     border = CarrierMember(region, world, NORTH)
     border.consent_to_transfer(_REGION[0])
     crossed, voucher_subject = border.build_crossing(materialize_released_asset(region, _REGION[0]))

@@ -3,7 +3,10 @@
 The strings in `CLEAN` only resemble such data. The scan must give the same results in memory and in every SQL engine.
 """
 
-MAIL, PHONE, IBAN, CARD = "e-mail addresses", "telephone numbers", "IBANs", "card numbers"
+MAIL = "e-mail addresses"
+PHONE = "telephone numbers"
+IBAN = "IBANs"
+CARD = "card numbers"
 FINDINGS = {
     "ada@mail.example": MAIL,
     "Write to <O'Neil+x@sub.mail.example>.": MAIL,

@@ -99,7 +99,8 @@ class RecordObserver:
 def _get_uniqueness_key(record: SignedRecord) -> tuple[Any, ...] | None:
     """Return the key for which a signer may issue only one record, or `None` if `record` has no such limit."""
     body: Any = decode_body(record)
-    kind, author = record.header.kind, record.header.key
+    kind = record.header.kind
+    author = record.header.key
     if kind in ("vote", "ask"):
         return kind, author, body.intent, body.t
     if kind == "start":
@@ -271,7 +272,8 @@ class CrashSimulation:
         disputed intent.
         """
         for at, item in tuple(self._asked):
-            requester, (intent,) = item.vote_request.header.member, item.vote_request.header.subject
+            requester = item.vote_request.header.member
+            (intent,) = item.vote_request.header.subject
             if (
                 self.time[0] - at <= REPLAY_S
                 and requester != name
@@ -347,7 +349,8 @@ class CrashSimulation:
                 pass
 
     def send_vote_request(self, name: str, member: str, item: OutgoingVoteRequest) -> None:
-        life, frame = self._lives[name], item.to_frame()
+        life = self._lives[name]
+        frame = item.to_frame()
         if member == name:
 
             def cast_own_vote() -> None:

@@ -88,7 +88,8 @@ class CrashCountdown:
 
 def write_versions(path: Path, home: str, request: dict[str, Any]) -> None:
     client = NodeClient.from_directory(home)
-    at, when = int(request["at"]), str(request["when"])
+    at = int(request["at"])
+    when = str(request["when"])
     connect = duckdb_connection._connect
     actuate: Any = client.record_materialization
     # With several partitions, start counting when the first is recorded. Earlier crashes are the same as with a single

@@ -37,7 +37,8 @@ class CuttingProxy:
     @contextmanager
     def serve(self) -> Generator[WorkerAccess]:
         """Run the proxy, and yield worker access settings that connect through it."""
-        proxy, address = self, self.access.parse_address()
+        proxy = self
+        address = self.access.parse_address()
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"

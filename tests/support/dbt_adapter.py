@@ -18,7 +18,8 @@ class FakeDbtAdapter:
     """A real database cursor, wrapped in the parts of dbt's adapter that a model needs before it is built."""
 
     def __init__(self, kind: str, cursor: Any) -> None:
-        self.kind, self.cursor = kind, cursor
+        self.kind = kind
+        self.cursor = cursor
         self.logged: list[str] = []
 
     def run(self, sql: str) -> Any:

@@ -20,7 +20,8 @@ def _format_toml(value):
 
 def build_policy_entry(permitted):
     """Return the data class and settings of an entry with a permit's columns and obligations."""
-    tables, lists = defaultdict(dict), defaultdict(list)
+    tables = defaultdict(dict)
+    lists = defaultdict(list)
     for obligation in permitted.obligations:
         options = dict(obligation.parameters)
         column = options.pop("column")
@@ -52,7 +53,9 @@ class CommandRunner:
     """A node whose `run` method stands in for `dbt_projects.GovernedRun`."""
 
     def __init__(self, harness):
-        self._harness, self._node, self._policy = harness, harness.member(NORTH), ""
+        self._harness = harness
+        self._node = harness.member(NORTH)
+        self._policy = ""
 
     def run(self, folder, *arguments, models, warehouse):
         names = {model: model.split(".")[2] for model in models}

@@ -26,7 +26,8 @@ class DbtCommand:
         else:
             inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
             done = DbtProcess([*program, *arguments], env=inherited | variables, cwd=folder).read_result()
-        self.status, self.output = done.returncode, done.stdout.decode()
+        self.status = done.returncode
+        self.output = done.stdout.decode()
         # dbt catches the exceptions of its threads, and prints no traceback for them.
         assert not any(sign in self.output for sign in ("Traceback", "Unhandled error")), self.output
         file = folder / "target/run_results.json"

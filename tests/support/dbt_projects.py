@@ -48,7 +48,8 @@ class GovernedRun:
         with_lost_rows: tuple[str, ...] = (),
         **fields: Any,
     ) -> None:
-        plan, results = project / "plan.json", project / "results.jsonl"
+        plan = project / "plan.json"
+        results = project / "results.jsonl"
         results.unlink(missing_ok=True)
         write_plan(
             plan,

@@ -31,7 +31,8 @@ class Shop:
     """A copy of the example project, and a node."""
 
     def __init__(self, harness):
-        self.harness, self.folder = harness, shutil.copytree(EXAMPLE, harness.place / "shop")
+        self.harness = harness
+        self.folder = shutil.copytree(EXAMPLE, harness.place / "shop")
         self.node = create_query_member(harness, NORTH, agents_data=(str(self.folder / "shop.duckdb"),))
 
     def start(self, rules="", policy=POLICY, **settings):

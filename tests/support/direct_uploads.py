@@ -34,11 +34,9 @@ def to_csv(frame):
 
 def build_bad_files():
     """Return each file that violates `EXPORT`, with its cause and whether the default check finds it, keyed by name."""
-    column, values, table = (
-        "staged_column_not_permitted",
-        "staged_values_not_permitted",
-        pa.Table.from_pandas(GOOD),
-    )
+    column = "staged_column_not_permitted"
+    values = "staged_values_not_permitted"
+    table = pa.Table.from_pandas(GOOD)
     frames = {
         "extra column": (GOOD.assign(email=ADDRESS), column, True),
         "named index": (GOOD.assign(email=ADDRESS).set_index("email"), column, True),
@@ -106,7 +104,10 @@ class DirectWrite:
     """A permitted and started output, for which a test uploads and reports whatever it likes."""
 
     def __init__(self, client, asset="released", **output):
-        self.client, self.asset, run, unwrapper = client, asset, uuid.uuid4().hex, KeyUnwrapper()
+        self.client = client
+        self.asset = asset
+        run = uuid.uuid4().hex
+        unwrapper = KeyUnwrapper()
         self.partition = output.get("partition", "")
         request = StepRequest(
             "script", run, "export", "job", "00" * 32, [OutputSpec(asset, **output)], wait_s=20
@@ -117,7 +118,8 @@ class DirectWrite:
                 self.intent, asset, partition=self.partition, run=run, recipient=Recipient(unwrapper.public)
             )
         )
-        self.start, self.keys = start.start, unwrapper.unwrap(start.key) if start.key else {}
+        self.start = start.start
+        self.keys = unwrapper.unwrap(start.key) if start.key else {}
 
     def upload(self, data, *, encrypts=True):
         salt = bytes(32) if self.keys else b""

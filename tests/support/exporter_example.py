@@ -88,7 +88,8 @@ def run_exporter_example() -> Generator[ExporterExample]:
         node = StudyMember("clinic.example", harness.place / "node")
         with chdir(directory):
             node.comity("init", node.name, "--address", "none")
-            config, listen = node.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
+            config = node.home / "node.toml"
+            listen = f"127.0.0.1:{find_free_ports(1)[0]}"
             write_config(config, replace(read_config(config), workers_listen=listen), replace=True)
             harness.start(node)
             for command in read_guide("Separate the credentials", "sh").splitlines():

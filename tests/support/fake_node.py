@@ -397,7 +397,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         assert isinstance(server, _Server)
         node = server.node
         body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
-        status, data = node.status, node.raw
+        status = node.status
+        data = node.raw
         if data is None:
             try:
                 if self.headers.get("Authorization") != f"Bearer {TOKEN}":

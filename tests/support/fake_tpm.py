@@ -22,7 +22,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from comity.protocol.decision_inputs.evidence import PCRS, Hardware, HardwareEvidence
 
-START, END = datetime(1970, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
+START = datetime(1970, 1, 1, tzinfo=UTC)
+END = datetime(2100, 1, 1, tzinfo=UTC)
 ECDSA = ec.ECDSA(SHA256(), deterministic_signing=True)
 
 
@@ -172,7 +173,10 @@ class FakeTpm:
         return b"\0\x18\0\x0b" + add_length_prefix(r.to_bytes(32)) + add_length_prefix(s.to_bytes(32))
 
     def _unwrap_secret(self, name: bytes, wrapped: bytes) -> bytes | None:
-        proof, ciphertext, x, y = wrapped[4:36], wrapped[36:-70], wrapped[-66:-34], wrapped[-32:]
+        proof = wrapped[4:36]
+        ciphertext = wrapped[36:-70]
+        x = wrapped[-66:-34]
+        y = wrapped[-32:]
         try:
             other = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), b"\4" + x + y)
         except ValueError:

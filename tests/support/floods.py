@@ -57,7 +57,8 @@ class Flood:
 
     async def run(self) -> None:
         """Flood the node until the task is canceled."""
-        sources, upgrader = itertools.cycle(self.sources), build_upgrader(create_new_key_pair(), "noise")
+        sources = itertools.cycle(self.sources)
+        upgrader = build_upgrader(create_new_key_pair(), "noise")
 
         async def connect_as_stranger() -> None:
             async with await connect_from(next(sources), self.port) as stream:

@@ -64,7 +64,8 @@ def serve_forked_launcher() -> Generator[Path]:
     The launcher doesn't forward signals, so it runs `comity node start` with the real executable.
     """
     with create_short_temp_dir() as folder:
-        launcher, address = folder / "comity", str(folder / "socket")
+        launcher = folder / "comity"
+        address = str(folder / "socket")
         program = str(Path(sys.executable).with_name("comity"))
         launcher.write_text(_LAUNCHER.format(python=sys.executable, program=program, address=address))
         launcher.chmod(0o700)

@@ -67,7 +67,8 @@ def _serve_fork_requests(asked: socket.socket) -> list[str]:
         size, handles, _, _ = socket.recv_fds(asked, 4, _STREAMS + 1)
         if not size:
             sys.exit()
-        payload, request_size = b"", int.from_bytes(size, "big")
+        payload = b""
+        request_size = int.from_bytes(size, "big")
         while request_size > len(payload):
             payload += asked.recv(request_size - len(payload))
         *streams, status_fd = handles

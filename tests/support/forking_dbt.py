@@ -96,7 +96,8 @@ def _warm_up_dbt() -> None:
 
 def _wait_for_threads_to_exit() -> None:
     """Wait for the warm-up's threads, which can still be exiting after they have been joined."""
-    threads, deadline = Path("/proc/self/task"), time.monotonic() + THREAD_EXIT_TIMEOUT_S
+    threads = Path("/proc/self/task")
+    deadline = time.monotonic() + THREAD_EXIT_TIMEOUT_S
     while threads.exists() and len(list(threads.iterdir())) > 1:
         assert time.monotonic() < deadline, "Forking is safe only in a single-threaded process."
         threading.Event().wait(0.01)
@@ -112,7 +113,8 @@ def _cache_compiled_templates(folder: Path) -> None:
         file = folder / hashlib.sha256(ascii((type(environment), source)).encode()).hexdigest()
         with contextlib.suppress(FileNotFoundError):
             return marshal.loads(file.read_bytes())  # noqa: S302  this program wrote the file
-        code, temp_file = original_compile(environment, source), folder / uuid.uuid4().hex
+        code = original_compile(environment, source)
+        temp_file = folder / uuid.uuid4().hex
         temp_file.write_bytes(marshal.dumps(code))
         temp_file.replace(file)
         return code
@@ -147,7 +149,8 @@ def _exit_quickly(status: int) -> None:
 
 
 if __name__ == "__main__":
-    number, templates = int(sys.argv[1]), Path(mkdtemp(prefix="templates-"))
+    number = int(sys.argv[1])
+    templates = Path(mkdtemp(prefix="templates-"))
     _cache_compiled_templates(templates)
     for module in PRELOADED_MODULES:
         importlib.import_module(module)

@@ -19,7 +19,8 @@ from next_epochs import build_bundle_after_two_ballots
 from sample_records import NORTH, SOUTH, build_sample_records, derive_sample_key, derive_sample_seed
 
 FOLDER = Path(__file__).parents[1] / "vectors"
-RECORDS, BALLOTS = "records", "bundles/ballots.json"
+RECORDS = "records"
+BALLOTS = "bundles/ballots.json"
 KEYS = (NORTH, SOUTH, f"{NORTH}/node/n1", f"{SOUTH}/node/n1", f"{NORTH}/operator/7f3a")
 _KEY_NAMES_BY_ID = {derive_sample_key(name).key_id: name for name in KEYS}
 

@@ -117,10 +117,8 @@ def main() -> None:
             continue
         raise SystemExit(f"accepted: {text[:200]}")
     # Try the smallest stack first, because the system reuses a finished thread's stack for the next thread.
-    shallow, small = (
-        evaluate_with_stack_size(TOO_SMALL_STACK_BYTES),
-        evaluate_with_stack_size(SMALL_STACK_BYTES),
-    )
+    shallow = evaluate_with_stack_size(TOO_SMALL_STACK_BYTES)
+    small = evaluate_with_stack_size(SMALL_STACK_BYTES)
     deep = evaluate_deepest_rules("deep")
     if deep != small or not all(isinstance(each, bytes) for each in deep):
         raise SystemExit(f"stacks disagree: {deep} {small}")

@@ -37,20 +37,26 @@ def _is_consistent(old: int, new: int, old_root: bytes, new_root: bytes, proof: 
         return not proof and (not old or old_root == new_root)
     if not proof:
         return False
-    path, first, second = ([] if old & (old - 1) else [old_root]) + proof, old - 1, new - 1
+    path = ([] if old & (old - 1) else [old_root]) + proof
+    first = old - 1
+    second = new - 1
     while first & 1:
-        first, second = first >> 1, second >> 1
+        first = first >> 1
+        second = second >> 1
     one = other = path[0]
     for sibling in path[1:]:
         if not second:
             return False
         if first & 1 or first == second:
-            one, other = _hash_children(sibling, one), _hash_children(sibling, other)
+            one = _hash_children(sibling, one)
+            other = _hash_children(sibling, other)
             while first and not first & 1:
-                first, second = first >> 1, second >> 1
+                first = first >> 1
+                second = second >> 1
         else:
             other = _hash_children(other, sibling)
-        first, second = first >> 1, second >> 1
+        first = first >> 1
+        second = second >> 1
     return (one, other, second) == (old_root, new_root, 0)
 
 
@@ -163,11 +169,9 @@ def run_http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> G
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
             """Suppress request logging."""
 
-    server, lock, stopped = (
-        ThreadingHTTPServer(("127.0.0.1", 0), Handler),
-        threading.Lock(),
-        threading.Event(),
-    )
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    lock = threading.Lock()
+    stopped = threading.Event()
     prepare(server)
     witness = HttpWitness(url=f"http://127.0.0.1:{server.server_port}{PREFIX}")
     with serve_in_thread(server):

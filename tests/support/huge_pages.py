@@ -35,6 +35,7 @@ def _iter_heap_regions():
         heading, _, sizes = region.partition("\nSize:")
         addresses, access, _, _, inode, *_ = heading.rpartition("\n")[2].split()
         start, end = (int(address, 16) for address in addresses.split("-"))
-        size, used = end - start, int(sizes.partition("\nRss:")[2].split()[0]) * 1024
+        size = end - start
+        used = int(sizes.partition("\nRss:")[2].split()[0]) * 1024
         if (access, inode) == ("rw-p", "0") and size >= HUGE_PAGE_BYTES and used >= USED_SHARE_MIN * size:
             yield start, size

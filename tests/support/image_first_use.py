@@ -137,7 +137,8 @@ def set_listeners(config: Path, addresses: dict[str, str]) -> None:
 
 
 def main(settings: dict[str, Any]) -> None:
-    home, partner = Path(os.environ["COMITY_HOME"]), Path("partner/home").absolute()
+    home = Path(os.environ["COMITY_HOME"])
+    partner = Path("partner/home").absolute()
     run_commands(home, settings["init"].removeprefix("comity "))
     set_listeners(home / "node.toml", settings["listen"])
     run_commands(home, "config check")

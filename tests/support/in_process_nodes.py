@@ -203,7 +203,8 @@ class NodeGroup:
     async def start(self, home: NodeDirectory, **options: Any) -> InProcessNode:
         """Start a node, which runs until it is stopped or the group's context exits."""
         house = read_node_directory(home)
-        stop, ended = trio.Event(), trio.Event()
+        stop = trio.Event()
+        ended = trio.Event()
 
         def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
             key = SigningKey.from_seed(house.transport_seed).public_key.value

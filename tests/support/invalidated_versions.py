@@ -45,7 +45,9 @@ def list_adverse_record_ids(node: VirtualTimeNode) -> frozenset[bytes]:
     return frozenset(record.id for record in node.core.record_set.state if record.is_adverse())
 
 
-A, B, C = f"{NORTH}/plain/a", f"{INSTITUTE}/plain/b", f"{SOUTH}/plain/c"
+A = f"{NORTH}/plain/a"
+B = f"{INSTITUTE}/plain/b"
+C = f"{SOUTH}/plain/c"
 
 
 async def materialize_chain(

@@ -40,7 +40,8 @@ class KubernetesApi:
     """An API server with RBAC. Its files and logs are in `directory`, and `kubeconfig` is the administrator's."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.host = directory, "127.0.0.1"
+        self.directory = directory
+        self.host = "127.0.0.1"
         self.port, self._etcd_port, self._etcd_peer_port = find_free_ports(3)
         self.url = f"https://{self.host}:{self.port}"
         self.ca_file = directory / "apiserver.crt"
@@ -163,7 +164,8 @@ class KubernetesApi:
     def _create_signing_key(self) -> Path:
         path = self.directory / f"signing-{secrets.token_hex(4)}.key"
         key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-        encoding, key_format = serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL
+        encoding = serialization.Encoding.PEM
+        key_format = serialization.PrivateFormat.TraditionalOpenSSL
         path.write_bytes(key.private_bytes(encoding, key_format, serialization.NoEncryption()))
         return path
 

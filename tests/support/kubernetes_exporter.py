@@ -35,7 +35,8 @@ class Exporter:
         (image / "Dockerfile").write_text("FROM dagster:current\nWORKDIR /app\n")
         clinic.cluster.build_image("exporter:1.0", image)
 
-        values, entries = clinic.read_values(), read_guide("Define the export", "toml")
+        values = clinic.read_values()
+        entries = read_guide("Define the export", "toml")
         policy = values["policy"]["policy.toml"]
         values["policy"]["policy.toml"] = policy.replace("[[assets]]", f"{entries}\n[[assets]]", 1)
         clinic.write_values(values)
@@ -51,7 +52,8 @@ class Exporter:
         clinic.run("""kubectl patch cronjob exporter -n exporter -p '{"spec": {"suspend": true}}'""")
 
     def _install_minio(self) -> None:
-        clinic, image = self.clinic, self.clinic.directory / "minio"
+        clinic = self.clinic
+        image = self.clinic.directory / "minio"
         image.mkdir()
         shutil.copy(install_minio(), image)
         (image / "Dockerfile").write_text(
@@ -71,7 +73,8 @@ class Exporter:
 
     def run(self) -> PodResult:
         """Run the CronJob once."""
-        clinic, job = self.clinic, f"export-{secrets.token_hex(3)}"
+        clinic = self.clinic
+        job = f"export-{secrets.token_hex(3)}"
         clinic.run(f"kubectl create job {job} -n exporter --from cronjob/exporter")
         outcome = wait_for(
             lambda: clinic.cluster.get("exporter", f"job/{job}")["status"].keys() & {"succeeded", "failed"},

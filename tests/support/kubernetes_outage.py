@@ -25,7 +25,8 @@ addressType: IPv4
 ports: [{{name: workers, port: 8411}}]
 endpoints: [{{addresses: [{UNUSED_POD_ADDRESS}]}}]
 """
-CURL_REFUSED, CURL_TIMED_OUT = 7, 28
+CURL_REFUSED = 7
+CURL_TIMED_OUT = 28
 
 
 @contextmanager
@@ -67,7 +68,8 @@ class Prometheus:
 
     def install(self) -> None:
         """Give the node a metrics token as the manual describes, and wait until both jobs have scraped it."""
-        clinic, setting = self.clinic, "metrics_token_file"
+        clinic = self.clinic
+        setting = "metrics_token_file"
         self._build_image()
         clinic.run(
             "kubectl create secret generic comity-metrics -n comity --from-literal token=$(openssl rand -hex 32)"

@@ -25,7 +25,8 @@ def obtain_permit(world: MemoryCoalition, intent: SignedRecord, *offered: Signed
 
 def copy_execution_records(world: MemoryCoalition, source: str, target: str) -> None:
     """Copy all execution records from the member `source` to the member `target`, as a consumer would pull them."""
-    source_records, holdings = world[source].holdings, world[target].holdings
+    source_records = world[source].holdings
+    holdings = world[target].holdings
     records = [source_records.get(i) for i in tuple(source_records._execution)]
     holdings.admit([r.record for r in records if r is not None])
 

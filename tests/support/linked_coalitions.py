@@ -97,7 +97,8 @@ class CarrierMember:
         The versions must share the same governance state. Returns the input as an intent lists it, and the description
         that the carrier needs to request a voucher.
         """
-        holdings, upper_record_set = self.lower[self.name].holdings, self.upper[self.name].holdings
+        holdings = self.lower[self.name].holdings
+        upper_record_set = self.upper[self.name].holdings
         for version in versions:
             holdings.admit(
                 collect_verification_records(self.lower[version.header.member].holdings, version.id)
@@ -108,7 +109,8 @@ class CarrierMember:
             holdings.get_governance(),
             VerifiedInput(materialization, materialization.header.governance),
         )
-        ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id
+        ids = tuple(sorted(each.id for each in versions))
+        lower = self.lower.genesis.id
         translated_state = translate_state(
             state,
             upper_record_set.get_governance().get_active_recognitions(START)[lower],
@@ -155,7 +157,8 @@ class CarrierMember:
 
         Every member of the upper coalition receives the records that the carrier publishes.
         """
-        carrier, vouchers = self.carrier, []
+        carrier = self.carrier
+        vouchers = []
         inspected = carrier.check_crossings(crossings, now)
         self.upper.distribute_records(
             *carrier.list_unpublished_epochs(now), *carrier.build_voucher_revocations(inspected, now)

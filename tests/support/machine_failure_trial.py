@@ -76,7 +76,9 @@ RERUN_INTERVAL = 20
 """The number of restarts between reruns of the interrupted steps. A rerun takes seconds, and intents expire after 50
 starts.
 """
-NEW_MOUNTS, NEW_HOST_NAME, BIND = 0x20000, 0x4000000, 0x1000
+NEW_MOUNTS = 0x20000
+NEW_HOST_NAME = 0x4000000
+BIND = 0x1000
 UNIQUE_FIELDS_BY_KIND = {
     "ask": ("intent", "t"),
     "vote": ("intent", "t"),
@@ -90,7 +92,9 @@ class Volume:
     """An ext4 file system that can simulate a move to another machine, losing its unsynced writes."""
 
     def __init__(self, place: Path) -> None:
-        self.path, self._image, self._replica = place / "volume", place / "image", place / "replica"
+        self.path = place / "volume"
+        self._image = place / "image"
+        self._replica = place / "replica"
         self.path.mkdir()
         with self._image.open("wb") as image:
             image.truncate(IMAGE_BYTES)
@@ -153,7 +157,8 @@ def run_node_on_new_machine(home: NodeDirectory, number: int, pipe: Connection) 
     The node's clock reports that the process started a minute ago. The safety margin after startup therefore gives no
     protection, as on a machine whose clock is behind.
     """
-    libc, boot = ctypes.CDLL(None), home.path.parents[1] / "boot"
+    libc = ctypes.CDLL(None)
+    boot = home.path.parents[1] / "boot"
     assert libc.unshare(NEW_MOUNTS | NEW_HOST_NAME) == 0
     socket.sethostname(f"machine-{number}")
     boot.write_text(str(uuid.UUID(int=number // 2)))
@@ -221,7 +226,8 @@ class FailureTrial:
 
     def run_step(self, house: InProcessNode, life: int, run: int) -> None:
         """Run a step as an orchestrator does. Every third step writes a forbidden asset and must be refused."""
-        client, is_refused = house.create_client(), run % 3 == 2
+        client = house.create_client()
+        is_refused = run % 3 == 2
         acknowledged = self.told if house.home == self.home else set()
         asset = f"{'forbidden' if is_refused else 'plain'}/a{life}"
         response = client.submit_step(build_step_request(asset, run=f"run-{life}-{run}", wait_s=60.0))
@@ -238,7 +244,8 @@ class FailureTrial:
 
     async def run_steps_until_killed(self, house: InProcessNode, life: int) -> None:
         """Run steps on both the node and a partner, then kill the node while it is both a requester and a voter."""
-        killed, worked = trio.Event(), trio.Event()
+        killed = trio.Event()
+        worked = trio.Event()
 
         async def run_steps(at: InProcessNode) -> None:
             for run in takewhile(lambda _: not killed.is_set(), count()):
@@ -369,7 +376,9 @@ async def run_trial(place: Path, seed: int, deaths: int, pipe: Connection) -> Co
 
 
 def main() -> None:
-    place, seed, deaths = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+    place = Path(sys.argv[1])
+    seed = int(sys.argv[2])
+    deaths = int(sys.argv[3])
     ours, theirs = multiprocessing.Pipe()
     if not os.fork():
         ours.close()

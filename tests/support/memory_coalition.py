@@ -76,12 +76,10 @@ YEAR = 365 * 24 * 3600
 ENGINE = sha256(b"engine of the tests")
 ENGINES = {ENGINE: Edition.SECOND}
 
-NORTH, SOUTH, INSTITUTE, BOARD = (
-    "clinic-north.example",
-    "clinic-south.example",
-    "institute.example",
-    "ethics-board.example",
-)
+NORTH = "clinic-north.example"
+SOUTH = "clinic-south.example"
+INSTITUTE = "institute.example"
+BOARD = "ethics-board.example"
 FOUR_MEMBERS = (NORTH, SOUTH, BOARD, INSTITUTE)
 
 RULES = """
@@ -562,7 +560,8 @@ class MemoryCoalition:
 
         Returns the wake-up timers that the requester has set.
         """
-        queue, wakes = list(effects), []
+        queue = list(effects)
+        wakes = []
         while queue:
             effect = queue.pop(0)
             if isinstance(effect, WakeAt):

@@ -107,7 +107,8 @@ class MemoryStore:
             if self._depth and durable and not self._durable:
                 raise LocalProtocolError("a durable write inside of a batch that is not durable")
             if not self._depth:
-                self._durable, self._batch_failed = durable, False
+                self._durable = durable
+                self._batch_failed = False
             self._depth += 1
             try:
                 yield
@@ -156,7 +157,8 @@ class MemoryStore:
             return tuple([record.id for record in records if self._put_record(record, own=own)])
 
     def _put_record(self, record: SignedRecord, *, own: bool) -> bool:
-        coalition, log = get_coalition_id(record), get_record_log(record)
+        coalition = get_coalition_id(record)
+        log = get_record_log(record)
         existing = self._records.get(record.id)
         if existing is None:
             self._set_with_undo(self._records, record.id, record)

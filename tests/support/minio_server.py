@@ -18,7 +18,8 @@ SERVER_VARIABLES = {
     "MINIO_ROOT_USER": "nobody",
     "MINIO_ROOT_PASSWORD": SECRET,
 }
-READ, WRITE = ["s3:ListBucket", "s3:GetObject"], ["s3:ListBucket", "s3:GetObject", "s3:PutObject"]
+READ = ["s3:ListBucket", "s3:GetObject"]
+WRITE = ["s3:ListBucket", "s3:GetObject", "s3:PutObject"]
 PERMISSIONS = {
     "pipeline": {"staging": WRITE},
     "exporter": {"staging": READ, "lists": READ, "outbound": WRITE},
@@ -32,7 +33,8 @@ def install_minio():
 @contextmanager
 def run_minio(folder, port):
     """Run a server without a console, update checks, or reports, and yield its administrator's `fsspec` options."""
-    program, url = install_minio(), f"http://127.0.0.1:{port}"
+    program = install_minio()
+    url = f"http://127.0.0.1:{port}"
     settings = SERVER_VARIABLES | {"HOME": str(folder)}
     command = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", folder / "objects"]
 
@@ -60,7 +62,8 @@ def build_client_command(url):
 
 def build_setup_script(url):
     """Return a shell script that creates the buckets and users. It writes files to its working directory."""
-    mc, withdrawals = build_client_command(url), ROOT / "examples/exporter/withdrawals.csv"
+    mc = build_client_command(url)
+    withdrawals = ROOT / "examples/exporter/withdrawals.csv"
     lines = [
         f"{mc} mb store/staging store/lists store/outbound",
         f"{mc} cp {shlex.quote(str(withdrawals))} store/lists",

@@ -43,7 +43,8 @@ def build_next_epoch(
     founder = next(iter(world.members))
     genesis = world[founder].holdings.epochs[world.genesis.id]
     previous = after or world.genesis
-    without, signers = changes.pop("without", ()), changes.pop("signers", ())
+    without = changes.pop("without", ())
+    signers = changes.pop("signers", ())
     members = tuple(member for member in genesis.body.members if member.id not in without)
     if genesis.has_ballots:
         keys = zip(genesis.body.members, genesis.body.ballot_keys, strict=True)
@@ -78,7 +79,8 @@ def build_world_after_ballot() -> MemoryCoalition:
 
     The fourth member, the board, was down and doesn't know about the epoch.
     """
-    world, three = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
+    world = MemoryCoalition(ballots=True)
+    three = (NORTH, SOUTH, INSTITUTE)
     epoch = build_next_epoch(world, START - 1, signers=three, certificate="ballot")
     for name, organization in world.members.items():
         if name != BOARD:

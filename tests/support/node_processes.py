@@ -27,7 +27,8 @@ class ProcessMember(StudyMember):
 
 class ProcessStudyHarness(StudyHarness):
     def __init__(self, place: Path, stack: ExitStack) -> None:
-        self.place, self._stack = place, stack
+        self.place = place
+        self._stack = stack
 
     def member(self, name: str, *options: str, network: str | None = None, **variables: str) -> ProcessMember:
         """Create a member by running `comity node init` with `options`. With no options, the node only dials out."""
@@ -60,7 +61,8 @@ class ProcessStudyHarness(StudyHarness):
             process.wait()
             member.stop = None
 
-        member.pid, member.stop = process.pid, kill
+        member.pid = process.pid
+        member.stop = kill
 
 
 @contextmanager

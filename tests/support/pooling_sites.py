@@ -76,7 +76,9 @@ class Site:
         ResponseHistory.create(path)
         memory = ResponseHistory.open(path, KEY)
         assert memory
-        self.path, self.memory, self.asked = path, memory, 0
+        self.path = path
+        self.memory = memory
+        self.asked = 0
 
     def offer(
         self,

@@ -23,7 +23,8 @@ def build_column_permit(*columns: str) -> PermittedOutput:
 
 
 def build_pseudonym_permit(column: str) -> PermittedOutput:
-    terms, values = [CodedReason("pseudonym", {"column": column})], PermitValues({"own": KEY})
+    terms = [CodedReason("pseudonym", {"column": column})]
+    values = PermitValues({"own": KEY})
     return PermittedOutput("out", "", "restrict", [], all_columns=True, obligations=terms, values=values)
 
 

@@ -84,7 +84,8 @@ def verify_vector(folder, vector):
 
 def _generate_tampered_reports(days):
     """Yield the vectors in which a report of the second day was edited and signed again."""
-    node, short = days.clinic, days.short
+    node = days.clinic
+    short = days.short
 
     def edit_and_sign_report(*edit, with_page=True):
         return resign_report(tamper_and_resign_report(short, node, *edit), node, with_page=with_page)
@@ -146,7 +147,8 @@ def _generate_tampered_reports(days):
 
 def _generate_two_day_reports(place):
     with create_two_day_reports(place, versions=3) as days:
-        node, short = days.clinic, days.short
+        node = days.clinic
+        short = days.short
         yield "earlier", "the first day", days.earlier, {}
         yield "short", "the second day", short, {"after": "earlier.zip"}
         yield "whole", "the second day, with all ids", days.whole, {"after": "earlier.zip"}
@@ -199,7 +201,8 @@ def _generate_status_reports(place):
 def _generate_delivery_reports(place):
     with run_study_harness() as here:
         north, institute = run_exports(here)
-        node, report = SimpleNamespace(home=NodeDirectory(north.home)), place / "deliveries"
+        node = SimpleNamespace(home=NodeDirectory(north.home))
+        report = place / "deliveries"
         north.comity("audit", "--template", "hipaa", "--out", report)
         yield "deliveries", "a reported upload, and one that is not confirmed", report, {}
         institute.comity("audit", "--out", place / "partner")

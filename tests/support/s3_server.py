@@ -70,7 +70,9 @@ def run_s3_subprocess(folder: Path) -> Generator[dict[str, Any]]:
 
     Use this instead of `run_s3_server` for clients that hold the GIL while they wait, such as `deltalake`.
     """
-    (port,), log, wait = find_free_ports(1), folder / "moto.log", PollTimer(60)
+    (port,) = find_free_ports(1)
+    log = folder / "moto.log"
+    wait = PollTimer(60)
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     child = start_process("moto", command, log, build_child_env())
     try:

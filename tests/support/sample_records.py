@@ -85,7 +85,8 @@ from comity.protocol.serialization.identifiers import sha256
 
 T0 = 1_800_000_000
 YEAR = 365 * 24 * 3600
-NORTH, SOUTH = "north.example", "south.example"
+NORTH = "north.example"
+SOUTH = "south.example"
 RULES = '@id("base")\npermit(principal, action, resource);\n'
 
 
@@ -398,7 +399,8 @@ def build_vote_body(made: Mapping[str, SignedRecord], outcome: Outcome) -> Vote:
 
 
 def _add_decision_records(made: dict[str, SignedRecord], nodes: Mapping[str, SampleSigner]) -> None:
-    north, south = nodes[NORTH], nodes[SOUTH]
+    north = nodes[NORTH]
+    south = nodes[SOUTH]
     made["vote"] = north.write("vote", build_vote_body(made, RESTRICTED))
     second = south.write("vote", build_vote_body(made, RESTRICTED))
     common: dict[str, Any] = {

@@ -15,7 +15,8 @@ class ShiftedClock:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.day = self.second = 0
-        nanoseconds, seconds = time.time_ns, time.time
+        nanoseconds = time.time_ns
+        seconds = time.time
         patch.setattr(time, "time_ns", lambda: nanoseconds() + (self.day * DAY_S + self.second) * 10**9)
         patch.setattr(time, "time", lambda: seconds() + self.day * DAY_S + self.second)
 

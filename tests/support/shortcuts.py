@@ -27,7 +27,8 @@ from comity.node.coalition import coalition_file
 from comity.steps.evidence import caller, loaded_files, measurement, sources
 
 SIGNATURES_MAX = 8_192
-TOML_DOCUMENTS_MAX, TOML_CHARS_MAX = 256, 65_536
+TOML_DOCUMENTS_MAX = 256
+TOML_CHARS_MAX = 65_536
 _TESTS = f"{Path(__file__).resolve().parents[1]}/"
 _SENTINEL_MODULE = "_before_the_tests"
 
@@ -72,12 +73,14 @@ def _cache_toml_documents() -> None:
 
 
 def _skip_preloaded_modules() -> None:
-    loaded, is_installed = measurement.get_loaded_module_files(), loaded_files.is_installed
+    loaded = measurement.get_loaded_module_files()
+    is_installed = loaded_files.is_installed
     own = frozenset(itertools.filterfalse(is_installed, loaded))
     own_names = [each for each in caller._list_loaded_module_globals() if str(each.get("__file__")) in own]
     # `sys.modules` preserves insertion order, so every module that is loaded later comes after this sentinel.
     last = sys.modules[_SENTINEL_MODULE] = ModuleType(_SENTINEL_MODULE)
-    with_own, without = functools.lru_cache(1)(own.union), functools.lru_cache(1)(frozenset.difference)
+    with_own = functools.lru_cache(1)(own.union)
+    without = functools.lru_cache(1)(frozenset.difference)
 
     def list_later_namespaces() -> list[dict[str, object]]:
         later = itertools.takewhile(lambda module: module is not last, reversed(sys.modules.copy().values()))
@@ -106,7 +109,8 @@ def _skip_preloaded_modules() -> None:
 
 def _skip_checks_of_own_environment() -> None:
     """Don't look for changes in the thousands of installed modules that earlier tests have imported."""
-    is_changed, environment = loaded_files.is_changed_since, sys.prefix + os.sep
+    is_changed = loaded_files.is_changed_since
+    environment = sys.prefix + os.sep
     loaded_files.is_changed_since = lambda path, since: (
         not path.startswith(environment) and is_changed(path, since)
     )
@@ -126,7 +130,8 @@ def _cache_test_source_listings() -> None:
         cache_for_test_paths(sources._list_folder),
         cache_for_test_paths(sources._list_code_files),
     )
-    imported_by, clone = loaded_files._find_project_imports, f"{Path(_TESTS).parent}/"
+    imported_by = loaded_files._find_project_imports
+    clone = f"{Path(_TESTS).parent}/"
     loaded_files._find_project_imports = cache_for_test_paths(
         lambda path: {
             file for file in imported_by(path) if file.startswith(clone) or not path.startswith(_TESTS)
@@ -138,7 +143,8 @@ def _cache_test_source_listings() -> None:
 
 
 def _cache_package_record_digests() -> None:
-    record_digest, environment = measurement._hash_record_file, os.path.realpath(sys.prefix) + os.sep
+    record_digest = measurement._hash_record_file
+    environment = os.path.realpath(sys.prefix) + os.sep
 
     @functools.cache
     def hash_package_record(

@@ -42,7 +42,8 @@ def make_key_service(place: Path, suite: str = "p256", then: str = "") -> KeySer
     `then` is appended to the shell command that signs, for example `| base64`.
     """
     place.mkdir(parents=True)
-    openssl, key = require_tool("openssl", "openssl"), place / "key.pem"
+    openssl = require_tool("openssl", "openssl")
+    key = place / "key.pem"
     run_tool(openssl, "genpkey", "-out", key, "-algorithm", *_KEYGEN_ARGS[suite])
     run_tool(openssl, "pkey", "-in", key, "-pubout", "-out", place / "public.pem")
     (place / "calls").write_text("")

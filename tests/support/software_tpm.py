@@ -19,8 +19,12 @@ from comity.steps.evidence.tpm import ENDORSEMENT_KEYS, PASSWORD, connect_to_tpm
 from fake_tpm import ROOT, ManufacturerRoot
 from system_tools import skip_or_fail_in_ci
 
-OWNER, PLATFORM = 0x40000001, 0x4000000C
-EVICT_CONTROL, NV_DEFINE_SPACE, NV_WRITE, PCR_EXTEND = 0x120, 0x12A, 0x137, 0x182
+OWNER = 0x40000001
+PLATFORM = 0x4000000C
+EVICT_CONTROL = 0x120
+NV_DEFINE_SPACE = 0x12A
+NV_WRITE = 0x137
+PCR_EXTEND = 0x182
 MISSING_SWTPM_MESSAGE = "no swtpm is on this machine: apt-get install swtpm"
 
 

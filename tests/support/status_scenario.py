@@ -45,7 +45,8 @@ EXPORT_POLICY = build_policy_toml({"*/exports/**": "outgoing", "*/lists/**": "in
 
 class StepRunner:
     def __init__(self, node: InProcessNode, service: CoalitionService) -> None:
-        self.node, self.service = node, service
+        self.node = node
+        self.service = service
 
     async def submit(self, *names: str, isolates: bool = False, **changes: Any) -> StepResponse:
         outputs = [
@@ -89,10 +90,8 @@ class StepRunner:
             tracked = core.requester.get_tracked_intent(bytes.fromhex(step.intent))
             assets = [group.asset.partition("/")[2] for group in tracked.intent.body.classes]
             (parameters,) = Stop(status, causes, frozenset([assets.index(asset)])).to_parameters()
-            body, subject = (
-                Observation(NO_SALT, STOP_CLAIM, parameters=parameters),
-                (tracked.current_permit.id,),
-            )
+            body = Observation(NO_SALT, STOP_CLAIM, parameters=parameters)
+            subject = (tracked.current_permit.id,)
             record = identity.create_record(
                 "observation", body, core.clock.now(), subject=subject, outcome="observed"
             )
@@ -127,7 +126,8 @@ async def _run_steps(steps: StepRunner) -> None:
 
 async def create_status_report(place: Path) -> tuple[InProcessNode, Path]:
     """Run the steps, and return the stopped node and its Article 30 report."""
-    services, initialize = [], CoalitionService.__init__
+    services = []
+    initialize = CoalitionService.__init__
 
     def capture_service(service: CoalitionService, *args: Any) -> None:
         initialize(service, *args)
@@ -162,7 +162,8 @@ def record_export(member: StudyMember, asset: str, destination: str = DESTINATIO
 
 def run_exports(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
     """Create two members. The first delivers an export, leaves one unconfirmed, and writes two other assets."""
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition("study", [north, institute], EXPORT_POLICY)
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     record_export(north, "exports/unconfirmed")

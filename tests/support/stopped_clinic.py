@@ -93,10 +93,8 @@ class StoppedClinic:
         signed = parse_note(
             note or execute_sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
         )
-        checkpoint, data = (
-            parse_checkpoint(signed),
-            signed.with_signatures(cosign(signed, EXTERNAL_WITNESS.name, EXTERNAL_WITNESS_KEY, at)),
-        )
+        checkpoint = parse_checkpoint(signed)
+        data = signed.with_signatures(cosign(signed, EXTERNAL_WITNESS.name, EXTERNAL_WITNESS_KEY, at))
         row = (
             checkpoint.origin,
             EXTERNAL_WITNESS.name,

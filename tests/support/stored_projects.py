@@ -138,7 +138,8 @@ class Project:
         return govern(defs, **options) if is_governed else defs
 
     def _build_asset(self, name: str, *, is_governed: bool) -> Any:
-        asset, path = self.assets[name], self.get_path(name)
+        asset = self.assets[name]
+        path = self.get_path(name)
         options = {"deps": asset.deps, **asset.options}
         if asset.store in (*PATH_STORES, "table"):
             location = comity.Table(name, "warehouse") if asset.store == "table" else str(path)

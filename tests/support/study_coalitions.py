@@ -153,7 +153,8 @@ class StudyMember:
             started = self.bridge.start_output(
                 StartRequest(answer.intent, output.asset, output.partition, copies=True)
             )
-            digest, size = sha256(content).hex(), len(content)
+            digest = sha256(content).hex()
+            size = len(content)
             request = MaterializationRequest(
                 answer.intent, started.start, output.asset, digest, size, "text/csv", output.partition
             )
@@ -194,7 +195,9 @@ class StudyHarness:
     """Creates the organizations and coalitions in a test, and starts and stops their nodes."""
 
     def __init__(self, place: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
-        self.place, self._nursery, self._token = place, nursery, token
+        self.place = place
+        self._nursery = nursery
+        self._token = token
         self.lines: list[Any] = []
         self._networks: defaultdict[bytes, MemoryNetwork] = defaultdict(lambda: MemoryNetwork(Random(1)))
 
@@ -268,7 +271,8 @@ class StudyHarness:
             member.comity("coalition", "join", file)
 
     def start(self, member: StudyMember) -> None:
-        stop, ended = trio.Event(), trio.Event()
+        stop = trio.Event()
+        ended = trio.Event()
 
         def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> _Transport:
             key = SigningKey.from_seed(house.transport_seed).public_key.value
@@ -304,7 +308,9 @@ def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
     The test fails if a node logs an error that isn't listed in `expected`, or if a node directory contains a file or
     table that isn't declared in `node/retention_rules.py`.
     """
-    ready, handles, failures = threading.Event(), [], []
+    ready = threading.Event()
+    handles = []
+    failures = []
 
     async def serve(place: Path) -> None:
         async with trio.open_nursery() as nursery:
@@ -410,7 +416,8 @@ forbid(principal, action == Action::"include", resource is Column) when { resour
 def create_clinic_and_institute(
     here: StudyHarness, home_rules: str = "", study_rules: str = ""
 ) -> tuple[StudyMember, StudyMember]:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition("home", [north], HOME_POLICY, home_rules)
     here.create_coalition("study", [north, institute], STUDY_POLICY, study_rules)
     return north, institute

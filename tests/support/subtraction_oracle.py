@@ -72,7 +72,8 @@ def _find_small_supports(
     if not len(sums):
         return
     used = sums.any(axis=0)
-    sums, owners = sums[:, used], owners[used]
+    sums = sums[:, used]
+    owners = owners[used]
     persons = frozenset(owners.tolist()) - {0}
     if persons in searched:
         return
@@ -92,13 +93,15 @@ def _eliminate_columns(vectors: Any, columns: Iterable[int]) -> tuple[Any, Any]:
     The remaining rows span all sums that are zero in `columns`. Object arrays are computed with exact integers, and
     other arrays modulo the prime.
     """
-    vectors, done = vectors.copy(), 0
+    vectors = vectors.copy()
+    done = 0
     for column in columns:
         rows = done + np.flatnonzero(vectors[done:, column])
         if not len(rows):
             continue
         vectors[[done, rows[0]]] = vectors[[rows[0], done]]
-        pivot, others = vectors[done], vectors[rows[1:]]
+        pivot = vectors[done]
+        others = vectors[rows[1:]]
         others = others * pivot[column] - np.outer(others[:, column], pivot)
         if vectors.dtype == object:
             vectors[rows[1:]] = others // np.maximum(np.gcd.reduce(others, axis=1, keepdims=True), 1)

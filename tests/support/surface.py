@@ -158,7 +158,8 @@ def _iter_command_signatures(name: str, command: Any) -> Iterator[tuple[str, dic
 
 def _describe_type_hint(hint: Any) -> Iterator[str]:
     """Yield the traits that a CLI parameter's type hint implies, such as `integer`, `many`, or `>=1`."""
-    kind, arguments = typing.get_origin(hint), typing.get_args(hint)
+    kind = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     if kind is typing.Annotated:
         yield from _describe_type_hint(arguments[0])
         for info in arguments[1:]:

@@ -180,7 +180,8 @@ class EcdsaSigner:
         )
 
 
-_P, _Q = (3 << 1022) + 1037, (7 << 1021) + 309
+_P = (3 << 1022) + 1037
+_Q = (7 << 1021) + 309
 
 
 class RsaSigner(EcdsaSigner):
@@ -271,7 +272,8 @@ def nitro(
 
     `signer` is the name of the machine that signs the document, and `fields` overrides fields of the document.
     """
-    root, instance = EcdsaSigner("test.nitro-enclaves"), EcdsaSigner(f"instance-{machine}")
+    root = EcdsaSigner("test.nitro-enclaves")
+    instance = EcdsaSigner(f"instance-{machine}")
     registers = {
         n: compute_fake_measurement(f"pcr{n}") if n < 3 and not debug else bytes(48) for n in range(16)
     }
@@ -326,7 +328,8 @@ def snp(  # noqa: PLR0913
     """
     root = (RsaSigner if rsa else EcdsaSigner)(f"Test-ARK-{product}")
     issuer = EcdsaSigner(f"SEV-VLEK-{product}" if vlek else f"SEV-{product}")
-    name, turin = "SEV-VLEK" if vlek else "SEV-VCEK", product == "Turin"
+    name = "SEV-VLEK" if vlek else "SEV-VCEK"
+    turin = product == "Turin"
     chip = (compute_fake_measurement(machine) * 2)[: 8 if turin else 64]
     amd = "1.3.6.1.4.1.3704.1."
     arcs = ("3.1", "3.2", "3.3", "3.8", "3.9")[: 4 + turin]
@@ -367,7 +370,8 @@ def _compute_validity_period(t: int) -> tuple[int, int]:
 
 # Intel TDX
 
-INTEL_ROOT, PCK_AUTHORITY = EcdsaSigner("Test SGX Root CA", 256), EcdsaSigner("Test SGX PCK Platform CA", 256)
+INTEL_ROOT = EcdsaSigner("Test SGX Root CA", 256)
+PCK_AUTHORITY = EcdsaSigner("Test SGX PCK Platform CA", 256)
 TCB_SIGNER = EcdsaSigner("Intel SGX TCB Signing", 256)
 _ENCLAVE_SIGNER = "DC9E2A7C6F948F17474E34A7FC43ED030F7C1563F1BABDDF6340C82E0E54A8C5"
 BOOT_EVENTS = tuple((index, compute_fake_measurement(f"event{index}")) for index in range(3))
@@ -491,7 +495,8 @@ def tdx(  # noqa: PLR0913
     registers = [bytes(48)] * 4
     for index, digest in events:
         registers[index] = sha384(registers[index] + digest).digest()
-    body, enclave = bytearray({3: 648, 4: 885}.get(body_type or 2, 584)), bytearray(384)
+    body = bytearray({3: 648, 4: 885}.get(body_type or 2, 584))
+    enclave = bytearray(384)
     parts = {
         0: bytes([5, 1, 2]),
         120: bytes([debug, 0, 0, 0x10]),
@@ -499,7 +504,8 @@ def tdx(  # noqa: PLR0913
         328: b"".join(registers),
         520: nonce,
     }
-    bound, key = bytes(range(32)), EcdsaSigner("attestation key", 256, signer or machine)
+    bound = bytes(range(32))
+    key = EcdsaSigner("attestation key", 256, signer or machine)
     binding = sha256(EcdsaSigner("attestation key", 256, machine).point + bound).digest()
     enclave_parts = {48: b"\x15", 128: bytes.fromhex(_ENCLAVE_SIGNER), 256: b"\2\0\4\0", 320: binding}
     for report, usual, changed in ((body, parts, patch), (enclave, enclave_parts, enclave_patch)):

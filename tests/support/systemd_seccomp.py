@@ -21,8 +21,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
-ALLOW, ERRNO = 0x7FFF0000, 0x00050000
-NOT_EQUAL, EQUAL, MASKED = 1, 4, 7
+ALLOW = 0x7FFF0000
+ERRNO = 0x00050000
+NOT_EQUAL = 1
+EQUAL = 4
+MASKED = 7
 Rule: TypeAlias = tuple[str, int, Sequence[tuple[int, int, int, int]]]
 """A system call, the seccomp action for it, and a list of conditions. Each condition consists of an argument index, a
 comparison operator, and two values.

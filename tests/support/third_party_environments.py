@@ -17,7 +17,8 @@ def install_python_environment(name, *arguments, python=sys.executable):
 
     `arguments` are passed to `uv pip install`, for example `"-e", ".[tables]"`.
     """
-    uv, env_dir = ROOT / "scripts/_uv", FOLDER / name
+    uv = ROOT / "scripts/_uv"
+    env_dir = FOLDER / name
     create = [uv, "venv", "--python", python, env_dir]
     return _install_once(env_dir, create, [uv, "pip", "install", "--python", env_dir, *arguments])
 
@@ -38,7 +39,8 @@ def _install_once(place, *commands):
     A file lock makes test workers that need the same folder take turns.
     """
     FOLDER.mkdir(exist_ok=True)
-    stamp, expected_stamp = place / "made-by", str(commands)
+    stamp = place / "made-by"
+    expected_stamp = str(commands)
     with (FOLDER / f"{place.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not stamp.exists() or stamp.read_text() != expected_stamp:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from system_tools import TOOL_TIMEOUT_S, require_tool
 
-USER, PASSWORD = "comity", "open-sesame"
+USER = "comity"
+PASSWORD = "open-sesame"
 
 
 def build_tinyproxy_command(

@@ -60,7 +60,9 @@ def find_placeholders(page: str) -> set[str]:
 
 
 def _parse_console_block(block: str) -> Iterator[DocumentedCommand]:
-    who, command, shown = "", "", list[str]()
+    who = ""
+    command = ""
+    shown = list[str]()
     for line in block.splitlines():
         prompt = _PROMPT.fullmatch(line)
         if prompt is None:
@@ -68,7 +70,9 @@ def _parse_console_block(block: str) -> Iterator[DocumentedCommand]:
             continue
         if command:
             yield DocumentedCommand(who, command, tuple(shown))
-        who, command, shown = prompt["who"], " ".join(prompt["command"].split()), []
+        who = prompt["who"]
+        command = " ".join(prompt["command"].split())
+        shown = []
     assert command, f"nothing is typed in this block:\n{block}"
     yield DocumentedCommand(who, command, tuple(shown))
 

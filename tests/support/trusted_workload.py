@@ -4,7 +4,8 @@ from comity.node.client import NodeClient, read_worker_access
 from command_line import run_comity
 from released_pipeline import override_environment
 
-RUNS, LAUNCHER = "runs", "launcher"
+RUNS = "runs"
+LAUNCHER = "launcher"
 
 
 class TrustedWorkload:
@@ -13,7 +14,8 @@ class TrustedWorkload:
     def __init__(self, home, issuer, *options, asset="**"):
         terms = ("--issuer", issuer.url, "--subject", RUNS, "--launcher", LAUNCHER, "--asset", asset)
         self._trusted = run_comity("worker", "trust", "prod", *terms, *options, "--home", home, "--json").json
-        self._home, self.issuer = home, issuer
+        self._home = home
+        self.issuer = issuer
         self.rotate_tokens()
 
     def rotate_tokens(self):

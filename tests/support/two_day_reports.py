@@ -25,7 +25,8 @@ def create_two_day_reports(place, versions=24):
 
     async def run_scenario():
         async with run_audit_scenario(place, busy=False) as m:
-            days, key = SimpleNamespace(first=(await m.generate_report())[0]), place / "anna.pem"
+            days = SimpleNamespace(first=(await m.generate_report())[0])
+            key = place / "anna.pem"
             officer = (
                 "--key",
                 key,

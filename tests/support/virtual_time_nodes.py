@@ -101,7 +101,8 @@ class VirtualTimeNode:
             catches_up=True,
         )
         restarted.service = CoalitionService(restarted.core, InlineRunner())
-        key, handler = self.peer.transport_key, restarted.service.handle_request
+        key = self.peer.transport_key
+        handler = restarted.service.handle_request
         restarted.transport = MemoryTransport(self.network, key, handler)
         return restarted
 

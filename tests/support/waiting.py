@@ -7,7 +7,8 @@ import time
 
 import trio
 
-PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
+PAUSE_MIN_S = 0.02
+PAUSE_MAX_S = 0.5
 PAUSE_FRACTION = 0.1
 """The length of a pause as a fraction of the time waited so far. A long wait therefore needs few polls, and finishes at
 most 10% late.
@@ -18,7 +19,8 @@ class PollTimer:
     """The backoff and timeout for one polling loop, measured from when this object is created."""
 
     def __init__(self, within_s: float) -> None:
-        self._began, self._within_s = time.monotonic(), within_s
+        self._began = time.monotonic()
+        self._within_s = within_s
 
     def pause(self, failure: object = "it did not happen in time") -> None:
         """Sleep before the next poll, or fail the test with the message `failure` if the timeout has passed."""

@@ -11,7 +11,8 @@ class WebUiSession(requests.Session):
     def __init__(self, link):
         super().__init__()
         address, _, code = link.partition("#code=")
-        self.origin, self.trust_env = address.rstrip("/"), False
+        self.origin = address.rstrip("/")
+        self.trust_env = False
         response = self.post(f"{self.origin}/api/login", json={"code": code}, headers={"Origin": self.origin})
         self.headers["X-Comity-Page-Key"] = response.json()["key"]
 

@@ -80,7 +80,8 @@ def build_cosign_request(
 def add_records(core: CoalitionCore, count: int, random: Random) -> None:
     if core.is_disk_reverted:
         return
-    body, author = Observation(salt=NO_SALT, claim="check"), core.identity.signing_identity
+    body = Observation(salt=NO_SALT, claim="check")
+    author = core.identity.signing_identity
     subjects = [(random.randbytes(32),) for _ in range(count)]
     records = [
         author.create_record("observation", body, core.clock.now(), subject=s, outcome="passed")
@@ -116,7 +117,9 @@ class SimulatedMember:
     transport: ObservedTransport
 
     def __init__(self, coalition: WitnessSimulation, name: str) -> None:
-        self.coalition, self.name, self.organization = coalition, name, coalition.world[name]
+        self.coalition = coalition
+        self.name = name
+        self.organization = coalition.world[name]
         self.peer = Peer(f"spiffe://{name}/node/n1", sha256(name.encode()))
         self.author, self.certificates = self.organization.node, [self.organization.certificate]
         self.store = CrashableMemoryStore(self.inject_power_loss)
@@ -137,18 +140,21 @@ class SimulatedMember:
                     await self._run()
             except* ProcessKilledError:
                 pass
-            self.store, self.next_store = self.next_store or self.store.recover_after_crash("power"), None
+            self.store = self.next_store or self.store.recover_after_crash("power")
+            self.next_store = None
             await sleep_virtual_time(self.coalition.random.uniform(1, 20))
 
     async def _run(self) -> None:
-        world, store = self.coalition.world, self.store
+        world = self.coalition.world
+        store = self.store
         # Change the store's incarnation, as happens on a real disk after a power loss or a copy. Peers then read the
         # feed from the beginning.
         store._incarnation = self.coalition.random.randbytes(16)
         clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
         identity = NodeIdentity(self.name, self.peer.name, self.author)
         bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
-        store.node_keys, self.warned = frozenset(compute_key_id(each.key) for each in bodies), None
+        store.node_keys = frozenset(compute_key_id(each.key) for each in bodies)
+        self.warned = None
         NodeLog(identity, store, clock).start_or_verify(bodies)
         self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL)
         self.core.admit_records([*world.common, *self.certificates])
@@ -178,7 +184,9 @@ class SimulatedMember:
         return data
 
     def _forge_response(self, answer: CosignatureFrame) -> bytes:
-        random, signer, name = self.coalition.random, self.author.signer, self.peer.name[9:]
+        random = self.coalition.random
+        signer = self.author.signer
+        name = self.peer.name[9:]
         known_notes = list(self.coalition.notes)
         if not known_notes:
             return b"\xff"
@@ -224,7 +232,8 @@ class SimulatedMember:
     def restart(self, store: CrashableMemoryStore, *, with_new_key: bool) -> None:
         """Stop the node's current process, and have the next process start from `store`."""
         if with_new_key:
-            signer, now = derive_test_key(f"{self.name} {len(self.certificates)}"), self.coalition.clock.now()
+            signer = derive_test_key(f"{self.name} {len(self.certificates)}")
+            now = self.coalition.clock.now()
             body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public_key)
             self.certificates.append(
                 self.organization.owner.create_record("node_certificate", body, now, name="n1")
@@ -298,14 +307,20 @@ class WitnessSimulation:
 
         Depending on the seed, the checkpoints go to one witness or two, and have the same size or different sizes.
         """
-        liar, random = self.liar, self.random
+        liar = self.liar
+        random = self.random
         origin = build_log_origin(liar.name, self.world.genesis.id, liar.author.signer.public_key, 1)
         size = random.choice((1, 4, 7, 16, 33))
         if self.seed % 3:
-            second, old, other = self.plain, size, size + random.choice((0, 1, size, 50))
+            second = self.plain
+            old = size
+            other = size + random.choice((0, 1, size, 50))
         else:
-            second, old, other = self.restored, 0, size
-        one, two = build_log_leaves("one", size), build_log_leaves("two", other, random.randrange(size))
+            second = self.restored
+            old = 0
+            other = size
+        one = build_log_leaves("one", size)
+        two = build_log_leaves("two", other, random.randrange(size))
         for witness, leaves, since in ((self.plain, one, 0), (second, two, old)):
             frame = encode_frame(build_cosign_request(liar.author, origin, leaves, since))
             self.histories[liar.name, origin].add(tuple(leaves))

@@ -25,7 +25,10 @@ class WorkloadIssuer(ThreadingHTTPServer):
 
             self.url = f"https://localhost:{self.server_port}"
             self.ca_file = enable_tls(self, tls_directory, "localhost")
-        self.keys, self.requests, self.is_down, self.lifetime_s = [], [], False, 600
+        self.keys = []
+        self.requests = []
+        self.is_down = False
+        self.lifetime_s = 600
         self.add_key()
 
     def add_key(self):
@@ -47,9 +50,11 @@ class WorkloadIssuer(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        issuer, url = self.server, urlsplit(self.path)
+        issuer = self.server
+        url = urlsplit(self.path)
         issuer.requests.append(url.path)
-        status, body = 200, {}
+        status = 200
+        body = {}
         if issuer.is_down:
             status = 503
         elif url.path == "/.well-known/openid-configuration":

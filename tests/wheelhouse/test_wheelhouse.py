@@ -40,7 +40,8 @@ def test_dependency_graph_includes_only_required_transitive_packages(tmp_path: P
     comity = planted("comity", 'one; extra == "node"', 'tool; extra == "development"')
     one = planted("one", 'Two[more]; python_version >= "3"', 'tool; python_version < "3"')
     two = planted("two", 'deep; extra == "more"', 'tool; extra == "less"')
-    deep, tool = planted("deep"), planted("tool")
+    deep = planted("deep")
+    tool = planted("tool")
     needs = {"comity": {"one"}, "one": {"two"}, "two": {"deep"}, "deep": set()}
     assert packages.brought([comity, one, two, deep, tool]) == needs
     with pytest.raises(SystemExit, match="package deep is not installed"):

@@ -82,12 +82,11 @@ class _V1IntentRowBuilder(IntentRowBuilder):
 
     def _add_latest_approver_responses(self, row: ReportRow, decision: StoredRecord | None) -> None:
         evidence_ids = self.get_evidence_ids(decision)
-        approved, declined = set[str](), dict[str, str]()
+        approved = set[str]()
+        declined = dict[str, str]()
         for response in sorted(self.responses, key=lambda record: (record.header.at, record.id)):
-            who, is_active = (
-                self.history.describe_approver(response),
-                not _find_revocations(response, self.row_source),
-            )
+            who = self.history.describe_approver(response)
+            is_active = not _find_revocations(response, self.row_source)
             if response.body.claim == DECLINED and is_active:
                 declined[who] = self.format_decline_reason(response)
             elif response.header.outcome == "approved" and (

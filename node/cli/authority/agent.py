@@ -196,7 +196,8 @@ def _list_own_agent_credentials(at: SigningOptions, name: str) -> list[AgentCred
 
     If `--coalition` was given, return only the credentials in that coalition.
     """
-    signing, client = at.load_signing_context(), _create_agent_client(at)
+    signing = at.load_signing_context()
+    client = _create_agent_client(at)
     own_member = signing.read_config().member
     agents = [client.get_agent(name, limit=1)] if name else client.list_agents()
     if name and agents[0]["member"] != own_member:
@@ -351,7 +352,8 @@ def _reissue_credentials(
     *,
     is_suspended: bool,
 ) -> None:
-    owner, rows = _build_agent_owner(at, key), _list_own_agent_credentials(at, name)
+    owner = _build_agent_owner(at, key)
+    rows = _list_own_agent_credentials(at, name)
     states = ("suspended",) if is_suspended else ("in force", "not yet")
     chosen = [row for row in rows if row["current"] and row["state"] in states]
     if not chosen:

@@ -520,9 +520,11 @@ def _prepare_counterpart_revocations(
     ]
     chosen = renewed if at.coalition or not should_sign else others
     identity = signing.load_organization_identity(at.organization_key, None) if chosen else None
-    rows, signed = list[dict[str, str]](), list["SignedRecord"]()
+    rows = list[dict[str, str]]()
+    signed = list["SignedRecord"]()
     for counterpart in others:
-        coalition, revocation = counterpart.header.coalition, ""
+        coalition = counterpart.header.coalition
+        revocation = ""
         if identity is not None and counterpart in chosen:
             signed.append(sign_record_revocation(replace(identity, coalition=coalition), counterpart, reason))
             revocation = signed[-1].id.hex()

@@ -147,7 +147,8 @@ def _select_key_coalition_ids(
     )
     if not coalition_name:
         require_no_unavailable_alternative(signing.home, bytes.fromhex(selected.coalition), has_partners=True)
-    file, ids = next((entry.file for entry in joined if entry.summary == selected), None), list[bytes]()
+    file = next((entry.file for entry in joined if entry.summary == selected), None)
+    ids = list[bytes]()
     while file is not None and file.coalition is not None:
         ids.append(file.coalition)
         before = decode_epoch(file.epochs[0]).founded_from
@@ -167,7 +168,8 @@ def _store_shared_key(
     from comity.node.node_dir.data_keys import get_shared_key_path, load_shared_key
     from comity.node.node_dir.private_files import write_file
 
-    home, unbound = signing.home, get_shared_key_path(signing.home, purpose)
+    home = signing.home
+    unbound = get_shared_key_path(signing.home, purpose)
     if load_shared_key(home, purpose, coalitions) != key:
         write_file(get_shared_key_path(home, purpose, next(iter(coalitions), None)), key)
         if coalitions and not home.has_multiple_coalitions:

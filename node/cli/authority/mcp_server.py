@@ -68,7 +68,8 @@ class ToolCaller:
         Comity errors are returned as responses instead of being raised.
         """
         try:
-            client, request = self.client(), ToolCallRequest(tool, arguments, secrets.token_hex(16))
+            client = self.client()
+            request = ToolCallRequest(tool, arguments, secrets.token_hex(16))
             try:
                 run = request.compute_run_id()
             except (ValueError, OverflowError, RecursionError) as exc:

@@ -165,7 +165,8 @@ def _print_signed_response(
     signing: SigningContext, delivery: Any, out: Path | None, *, declined: bool, as_json: bool
 ) -> None:
     """Print the signed approval or decline and the members that received it. Exit with status 1 if it has no effect."""
-    kind, record = "declined" if declined else "approval", delivery["record"]
+    kind = "declined" if declined else "approval"
+    record = delivery["record"]
     explain_problem = _explain_ineffective_decline if declined else _explain_ineffective_approval
     problem = explain_problem(signing, delivery["intent"], record) if out is None else ""
     recipients = f", sent to {', '.join(delivery['told'])}" if delivery.get("told") else ""
@@ -245,7 +246,8 @@ def _withdraw_approvals_and_declines(
             f"There are {len(responses)} records to withdraw, but --out can write only one. Rerun the command"
             " without --out."
         )
-    revocations, lines = list[Any](), list[str]()
+    revocations = list[Any]()
+    lines = list[str]()
     for kind, record_id, ids in responses:
         delivery = signing.deliver(sign_withdrawal(holder, *ids), out, publish=out is None)
         revocations.append(delivery | {kind: record_id})

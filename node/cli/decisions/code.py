@@ -264,10 +264,8 @@ def _print_code_details(out: Console, sources: list[AssetSource]) -> None:
         where = f", in the coalition {source.coalition}" if source.coalition else ""
         out.print(f"{details['asset']}: code {details['digest'] or 'unknown'}{where}")
         if (files := details["files"]) is not None:
-            hidden, names = (
-                len(files) - FILES_SHOWN_MAX,
-                ", ".join(map(quote_if_needed, files[:FILES_SHOWN_MAX])),
-            )
+            hidden = len(files) - FILES_SHOWN_MAX
+            names = ", ".join(map(quote_if_needed, files[:FILES_SHOWN_MAX]))
             more = f", and {hidden} more (use --json to list all)" if hidden > 0 else ""
             out.print(f"  {format_count(len(files), 'file')}: {names}{more}")
         if "said" not in details:

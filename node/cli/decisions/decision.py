@@ -43,11 +43,9 @@ def list_decisions(at: ListOptions) -> None:
     A decision on a partner's step is listed only if one of your own steps has read that step's output. Your
     node does not receive the other decisions on partners' steps.
     """
-    page, asset_pattern, own_member = (
-        fetch_page(at, "decisions"),
-        resolve_asset_pattern(at),
-        at.load_signing_context().read_config().member,
-    )
+    page = fetch_page(at, "decisions")
+    asset_pattern = resolve_asset_pattern(at)
+    own_member = at.load_signing_context().read_config().member
 
     def print_decisions(out: Console) -> None:
         print_table(

@@ -153,7 +153,8 @@ def _print_evidence(out: Console, evidence: TraceEvidence) -> None:
 def print_evidence_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
     """Print the checks made on a step's attestation evidence. An arrow marks the check that determines the tier."""
     for line in lines:
-        tier, arrow = line["tier"], "->" if line["deciding"] else "  "
+        tier = line["tier"]
+        arrow = "->" if line["deciding"] else "  "
         limit = f" ({'at most ' if tier else ''}tier {tier})" if tier < TIER_MAX else ""
         out.print(f"  {arrow} {line['check'].replace('_', ' ')}: {line['text']}{limit}")
 

@@ -215,7 +215,8 @@ def _list_asset_typo_warnings(
     if known is None:
         return []
     patterns = tuple(rule.pattern for file in drafts for rule in read_policy(file).policy.assets)
-    member, domains = signing.read_config().member, signing.read_member_domains()
+    member = signing.read_config().member
+    domains = signing.read_member_domains()
     asset_names = [parse_asset_argument(slot).asset for slot in (*options.assets, *options.inputs)]
     return replace(known, patterns=patterns or known.patterns).list_asset_warnings(
         [qualify_asset_pattern(asset, member=member, domains=domains) for asset in asset_names],
@@ -252,11 +253,9 @@ def list_intents(at: ListOptions) -> None:
     A permit doesn't mean that the step ran. The status adds `not started` until your own step starts, and
     `start unknown` if this node has no record that a partner's step started. RUN is the run that made the request.
     """
-    page, asset_pattern, own_member = (
-        fetch_page(at, "intents"),
-        resolve_asset_pattern(at),
-        at.load_signing_context().read_config().member,
-    )
+    page = fetch_page(at, "intents")
+    asset_pattern = resolve_asset_pattern(at)
+    own_member = at.load_signing_context().read_config().member
     partners = any(row["member"] != own_member for row in page.rows)
     show_page_as_table(
         page,

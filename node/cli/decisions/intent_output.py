@@ -280,7 +280,8 @@ def _print_agent_sql(out: Console, intent: IntentDetails) -> None:
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return
-    sql, digest = intent.get("statement"), intent["body"]["code"]["digest"]
+    sql = intent.get("statement")
+    digest = intent["body"]["code"]["digest"]
     if sql is None or SqlStatement(bytes.fromhex(sql["salt"]), sql["text"]).compute_digest().hex() != digest:
         out.print("  the code is SQL, but the requester's node did not provide it")
     else:

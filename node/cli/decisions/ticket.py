@@ -133,10 +133,8 @@ def ticket(
     record = sign_launch_ticket(holder, ticket_options)
     other_tickets = [sign_launch_ticket(switch_credential(holder, other), ticket_options) for other in others]
     _deliver_tickets(signing, [record, *other_tickets], out, force=force)
-    which, where = (
-        f"run {run}" if run else "a single run",
-        f"written to {out}" if out else "which will now resume",
-    )
+    which = f"run {run}" if run else "a single run"
+    where = f"written to {out}" if out else "which will now resume"
     file = str(out) if out else ""
     value = {
         "ticket": record.id.hex(),

@@ -207,7 +207,8 @@ def _explain_across_coalitions(
     from comity.node.client import NotFoundError
     from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
 
-    home, out = at.load_signing_context().home, Console()
+    home = at.load_signing_context().home
+    out = Console()
     if subject is not None:
         run_for_each_coalition(
             home, lambda chosen: _run_subject_search(replace(at, coalition=chosen), subject, what)
@@ -313,7 +314,8 @@ def _print_explanation(
             out.print(f"  {line}")
     if "undecidable" in explanation:
         out.print(f"No decisions can be made: {explanation['undecidable']}")
-    requests, is_current = explanation["intents"], "realm" in explanation
+    requests = explanation["intents"]
+    is_current = "realm" in explanation
     if explanation["what"] == "asset":
         relevant = select_relevant_intents(explanation) if is_current else []
         requests = (
@@ -452,7 +454,8 @@ def _print_column_details(out: Console, explanation: WhyResponse, request: Expla
     The details also include the obligations that apply to the column. `request` is the intent to explain. The caller
     must already have narrowed that intent to the asset that contains the column.
     """
-    decision, column = request["decision"], explanation["column"].casefold()
+    decision = request["decision"]
+    column = explanation["column"].casefold()
     if decision is None or not decision["outputs"]:
         return
     _print_class_origins(out, explanation, request["column_classes"])
@@ -578,16 +581,15 @@ def _print_intent_explanation(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
 ) -> None:
     """Print one intent for `comity why`: what it requested, its status, the reasons, and the work done under it."""
-    intent, decision = request["intent"], request["decision"]
+    intent = request["intent"]
+    decision = request["decision"]
     status: str = intent["standing"]
     has_usable_permit = status == "permitted" and decision is not None and not is_start_blocked(intent)
     status_text = describe_intent_status(intent)
     meaning = describe_permit_usage(request, explanation["now"]) if has_usable_permit else status_text
     if status == "refused" and decision is not None and decision["outcome"] == "defer":
-        status, meaning = (
-            "not included",
-            "the permit covers only the step's other outputs; rerun the step later",
-        )
+        status = "not included"
+        meaning = "the permit covers only the step's other outputs; rerun the step later"
     # Show the ID of an intent that is still open, because people need to pass it on.
     number = f" {shorten_id(intent['intent'])}" if full or intent["open"] else ""
     detail = f", {meaning}" if has_usable_permit else f" ({meaning})" if meaning else ""
@@ -647,7 +649,8 @@ def _print_code_change(out: Console, request: ExplainedIntent) -> None:
     """Print an intent's code digest, but only if other intents for the same step had different code."""
     if request["codes"] == 1:
         return
-    code, before = request["intent"]["body"]["code"], request["code_before"]
+    code = request["intent"]["body"]["code"]
+    before = request["code_before"]
     revision = f", revision {quote_if_needed(code['revision'])}" if code.get("revision") else ""
     changed = f"; the code has changed from {shorten_id(before)}" if before else ""
     out.print(f"  requested with code {shorten_id(code['digest'])}{revision}{changed}")
@@ -825,10 +828,8 @@ def _print_work_records(
         elif is_served_extract(row):
             out.print(f"  read for queries but not stored: {row['asset']}{at}, {format_time(row['at'])}")
         else:
-            state, record = (
-                format_version_state(str(row["state"])),
-                f", {shorten_id(row['record'])}" if full else "",
-            )
+            state = format_version_state(str(row["state"]))
+            record = f", {shorten_id(row['record'])}" if full else ""
             out.print(f"  {state}: {row['asset']}{at}{record}, {format_time(row['at'])}{newest}")
             for cause in row["discarded"]:
                 print_reason(out, "  discarded because", cause, "", _DISCARD_CODE_FAMILIES, request["intent"])

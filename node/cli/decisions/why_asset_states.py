@@ -197,7 +197,8 @@ def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = Fal
     """Summarize the newest request for an asset or, if `use_current_version` is true, the asset's current version."""
     from comity.protocol.pooling.records import is_site_response_asset
 
-    asset, invalid_version = explanation["name"], explanation["wrong"]
+    asset = explanation["name"]
+    invalid_version = explanation["wrong"]
     label = format_asset_partition(asset, explanation["partition"] or "")
     if explanation["observed"]:
         return AssetSummary(asset, label, AssetState.AUDITED, explanation["now"])
@@ -261,7 +262,8 @@ def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> l
     `state` is the status that `comity why` already reports for the newest intent to write the asset. Notes that would
     only repeat this status are omitted.
     """
-    invalid_version, is_barred = explanation["wrong"], bool(explanation.get("barred"))
+    invalid_version = explanation["wrong"]
+    is_barred = bool(explanation.get("barred"))
     is_earlier = (
         bool(explanation["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
     )
@@ -296,7 +298,8 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
     2. The intent that wrote an invalidated or tainted version.
     3. The intent that wrote the current version.
     """
-    asset, invalid_version = explanation["name"], explanation["wrong"]
+    asset = explanation["name"]
+    invalid_version = explanation["wrong"]
     requests = [narrow_intent_to_asset(request, asset) for request in explanation["intents"]]
     source_requests = [
         request
@@ -331,7 +334,8 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
 
 
 def _get_recency_key(request: ExplainedIntent) -> tuple[int, ...]:
-    intent, copies = request["intent"], request.get("column_copies", ())
+    intent = request["intent"]
+    copies = request.get("column_copies", ())
     return (
         intent["at"],
         len(copies),
@@ -343,7 +347,8 @@ def _get_recency_key(request: ExplainedIntent) -> tuple[int, ...]:
 
 def narrow_intent_to_asset(request: ExplainedIntent, asset: str) -> ExplainedIntent:
     """Return a view of an intent in which the decision and the recorded work cover only `asset`."""
-    intent, decision = request["intent"], request["decision"]
+    intent = request["intent"]
+    decision = request["decision"]
     indexes = [i for i, group in enumerate(intent["body"]["classes"]) if group["asset"] == asset]
     if decision is None or not indexes:
         return request
@@ -447,7 +452,8 @@ def _summarize_requested_asset(
     - The output was permitted but not written: the first that is true of "read for queries", "failed", "blocked from
       starting", "offered for pooled queries", "started", "permit expired", and "permitted".
     """
-    intent, decision = request["intent"], request["decision"]
+    intent = request["intent"]
+    decision = request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
     label = _format_asset_label(explanation, intent, asset, version)
     summary = AssetSummary(asset, label, AssetState.REFUSED, intent["at"], intent["run"], intent["step"])
@@ -565,7 +571,8 @@ def _iter_drop_effects(
 ) -> Iterator[PermitEffect]:
     """Yield a `PermitEffect` for each column, or class of columns, that a permit drops from an output."""
     causes = list_vote_causes(request)
-    declared, permitted = get_declared_columns(request["intent"], output), frozenset(output["columns"])
+    declared = get_declared_columns(request["intent"], output)
+    permitted = frozenset(output["columns"])
     dropped = [name for name in declared if name not in permitted]
     if version is not None:
         absent_disallowed = version.get("columns_not_allowed", [])
@@ -610,7 +617,8 @@ def _iter_permit_effects(
 
     `column` is the column that the user asked about, if any.
     """
-    causes, drops = list_vote_causes(request), list(_iter_drop_effects(request, output, version, column))
+    causes = list_vote_causes(request)
+    drops = list(_iter_drop_effects(request, output, version, column))
     yield from drops
     dropped = [effect.column for effect in drops]
     stored = version["columns"] if version else []

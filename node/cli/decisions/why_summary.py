@@ -115,7 +115,8 @@ def _summarize_records(explanations: Sequence[WhyResponse]) -> str:
 
 def _format_run_summary(explanations: Sequence[WhyResponse]) -> str:
     """Summarize a run or an intent in one line: how many assets were written, and which asset has the worst state."""
-    first, by_asset_and_step = explanations[0], dict[tuple[str, str], list[AssetSummary]]()
+    first = explanations[0]
+    by_asset_and_step = dict[tuple[str, str], list[AssetSummary]]()
     for summary in (part for explanation in explanations for part in iter_asset_summaries(explanation)):
         by_asset_and_step.setdefault((summary.asset, summary.step), []).append(summary)
     summaries = [merge_asset_summaries(parts) for parts in by_asset_and_step.values()]
@@ -153,7 +154,8 @@ def _format_run_summary(explanations: Sequence[WhyResponse]) -> str:
 def _format_asset_summary(summary: AssetSummary) -> str:
     from comity.protocol.pooling.records import is_site_response_asset
 
-    name, restrictions = summary.label, _format_restrictions(summary.effects)
+    name = summary.label
+    restrictions = _format_restrictions(summary.effects)
     reasons = [reason for effect in summary.effects for reason in effect.reasons]
     if len(set(reasons)) > REASONS_MAX:
         # Listing only some of the rules would suggest that they explain all of the effects.
@@ -219,7 +221,9 @@ def _select_strictest_effects(effects: Iterable[PermitEffect]) -> list[PermitEff
 
 
 def _format_column_summary(summary: AssetSummary, column: str) -> str:
-    name, asset, key = quote_if_needed(column), summary.label, column.casefold()
+    name = quote_if_needed(column)
+    asset = summary.label
+    key = column.casefold()
     is_written = summary.state in _WRITTEN_STATES
     if not is_written and summary.state not in _UNWRITTEN_STATE_PHRASES:
         return f"There is no record of what happened to the column {name}. {_format_asset_summary(summary)}"
@@ -303,7 +307,9 @@ def _describe_column_action(summary: AssetSummary, column: str, action: str, rea
 
     A column is called *withheld* only if the materialization record shows that the step's table contained it.
     """
-    name, asset, key = quote_if_needed(column), summary.label, column.casefold()
+    name = quote_if_needed(column)
+    asset = summary.label
+    key = column.casefold()
     if action != DROPPED:
         return _append_reasons(f"The column {name} of {asset} was {action}", reasons)
     is_known = key in map(str.casefold, (*summary.withheld, *summary.absent_disallowed))

@@ -94,7 +94,8 @@ def _sign_renewed_certificate(signing: SigningContext, identity: SigningIdentity
 
 
 def _install_certificate(signing: SigningContext, signed: CoalitionFile) -> dict[str, Any]:
-    current, card = signing.read_coalition_file(), read_card(signing.home.card)
+    current = signing.read_coalition_file()
+    card = read_card(signing.home.card)
     if signed.records != current.records:
         verify_coalition_file(signed)
         write_coalition_file(signing.home.coalition, signed)

@@ -270,7 +270,8 @@ def show_file(
         newest = content.latest_epoch_or_draft
         governance = summarize_epoch(content, newest) if newest is not None else None
         changes = list_draft_changes(content)
-        warnings, policy_warnings = check_epoch_policies(content), lint_epoch_rules(content)
+        warnings = check_epoch_policies(content)
+        policy_warnings = lint_epoch_rules(content)
     value = status | {"governance": governance, "changes": changes, "warnings": warnings + policy_warnings}
 
     def print_coalition(console: Console) -> None:

@@ -65,7 +65,8 @@ def _write_next_epoch_draft(
     current = signing.read_coalition_file()
     identity = signing.load_organization_identity(at.organization_key, current.coalition)
     file = build_draft(current, identity, now())
-    changes, effects = list_draft_changes(file), describe_draft_consequences(signing, file)
+    changes = list_draft_changes(file)
+    effects = describe_draft_consequences(signing, file)
     if effects and not at.as_json:
         Console().print(*effects)
     warnings = check_epoch_policies(file) if should_sign else []
@@ -261,7 +262,8 @@ def rekey(
 
     def build_draft(current: CoalitionFile, identity: SigningIdentity, now: int) -> CoalitionFile:
         voter = read_card(signing.home.card).node_key
-        saved_devices, new_signer = load_remembered_devices(signing.home), signer
+        saved_devices = load_remembered_devices(signing.home)
+        new_signer = signer
         remaining_keys = [
             key
             for key in current.get_member_keys(identity.member)
@@ -454,7 +456,8 @@ def succeed(
     from comity.node.signing.context import now
 
     require_unused_path(out, force=force)
-    signing, cards = at.load_signing_context(), [read_card(path) for path in card]
+    signing = at.load_signing_context()
+    cards = [read_card(path) for path in card]
     require_distinct_members(cards)
     predecessor = read_coalition_file(old)
     with prefix_errors_with_path(old):

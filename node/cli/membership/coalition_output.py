@@ -175,7 +175,8 @@ def print_epoch_rules(out: Console, governance: Any, *, full: bool = False) -> N
     If `full` is true, also print the source text of the rules.
     """
     out.print(f"Rules for epoch {governance['epoch']}")
-    members, faults = format_count(governance["n"], "member"), format_count(governance["f"], "faulty member")
+    members = format_count(governance["n"], "member")
+    faults = format_count(governance["f"], "faulty member")
     out.print(f"  {members}, quorum of {governance['quorum']}, tolerates {faults}")
     signers = "a quorum of members" if governance["ballots"] else "all members"
     out.print(f"  Changes must be signed by {signers}")
@@ -453,7 +454,8 @@ def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
 
     if epoch is None or epoch.header.number == 0:
         return
-    body, previous_epoch = decode_epoch(epoch), epoch.header.number - 1
+    body = decode_epoch(epoch)
+    previous_epoch = epoch.header.number - 1
     started = body.started
     # Avoid the engine lookup when possible: it takes a third of a second, and most drafts are signed within ten
     # minutes.

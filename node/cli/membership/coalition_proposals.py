@@ -168,7 +168,8 @@ def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str
     current = signing.read_coalition_file() if signing.home.coalition.exists() else None
     if current is None or file.draft is None or current.coalition != file.coalition:
         return
-    number, redraft_hint = file.draft.header.number, "To propose the change again, create a new draft."
+    number = file.draft.header.number
+    redraft_hint = "To propose the change again, create a new draft."
     if number < len(current.epochs):
         is_same_draft = current.epochs[number].id == file.draft.id
         adopted_draft = "this draft" if is_same_draft else "a different draft"

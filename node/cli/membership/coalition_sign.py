@@ -72,7 +72,8 @@ def sign_file_or_proposal(
     if not invitee or (yes and not expect_key):
         sign_file(at, file, days, out, yes=yes)
         return
-    expected, keys = parse_expected_key(at, expect_key), _get_member_keys(read_coalition_file(file), invitee)
+    expected = parse_expected_key(at, expect_key)
+    keys = _get_member_keys(read_coalition_file(file), invitee)
     # Every key must match, because an additional key could belong to the inviter.
     for key in keys:
         if not key.value.hex().startswith(expected):

@@ -40,7 +40,8 @@ def describe_draft_consequences(signing: SigningContext, file: CoalitionFile) ->
     """Return the messages that a member should read before signing the draft in a coalition file."""
     if file.draft is None or not file.epochs:
         return describe_newly_shared_assets(signing, file)
-    before, after = decode_epoch(file.epochs[-1]), decode_epoch(file.draft)
+    before = decode_epoch(file.epochs[-1])
+    after = decode_epoch(file.draft)
     lines = [
         (
             f"Fault tolerance in epoch {file.draft.header.number}:"

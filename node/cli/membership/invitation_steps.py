@@ -222,7 +222,8 @@ def finish_joining(
     at: SigningOptions, signing: SigningContext, join_result: JoinResult, automation: str
 ) -> None:
     """Report that the organization has joined, and offer to issue a credential for its pipelines."""
-    file, member = join_result.file, signing.read_config().member
+    file = join_result.file
+    member = signing.read_config().member
     signing = signing.with_coalition(file.coalition)
     get_running_command().home = signing.home
     value: dict[str, Any] = summarize_coalition_status(file) | {

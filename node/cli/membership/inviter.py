@@ -123,7 +123,8 @@ def _open_invitation(
             if current
             else compute_key_id(own_card.organization_key)
         )[:FINGERPRINT_BYTES]
-        via_key, addresses = bytes.fromhex(route["via_key"]) or None, tuple(route["addresses"])
+        via_key = bytes.fromhex(route["via_key"]) or None
+        addresses = tuple(route["addresses"])
         code = InvitationCode(own_card.transport_key, via_key, addresses, pin, until, secret, founder)
         yield _OpenInvitation(code, folder, key + own_card.transport_key, route["via"])
 
@@ -136,7 +137,8 @@ def run_invitation(
     With `new_coalition`, the two organizations create a coalition. Otherwise, the result is a proposal to admit the
     invitee to an existing coalition.
     """
-    signing, expected = at.load_signing_context(), steps.parse_expected_key(at, expect_key)
+    signing = at.load_signing_context()
+    expected = steps.parse_expected_key(at, expect_key)
     if new_coalition is None:
         signing = _select_target_coalition(at, signing)
     else:
@@ -183,7 +185,8 @@ def invite_founders(
     _validate_invitees(names, signing.read_config().member)
     _validate_new_coalition(signing, new_coalition, automation)
     identity = signing.load_organization_identity(at.organization_key, None)
-    own_card, until = _build_inviter_card(signing, identity, None), now() + 60 * minutes
+    own_card = _build_inviter_card(signing, identity, None)
+    until = now() + 60 * minutes
     with ExitStack() as stack:
         invitations = {
             name: stack.enter_context(_open_invitation(signing, own_card, None, until, name))
@@ -367,7 +370,8 @@ def _build_inviter_card(
     The card's original key may be different, because a member of an existing coalition may sign with any of its
     registered keys.
     """
-    card, key = read_card(signing.home.card), identity.signer.public_key
+    card = read_card(signing.home.card)
+    key = identity.signer.public_key
     if current is not None and key in current.get_member_keys(card.member):
         return replace(card, organization_key=key)
     if current is not None:
@@ -396,7 +400,8 @@ def _report_invitee_arrived(at: SigningOptions, card: Card, line: str) -> None:
 
 
 def _print_invitation_code(at: SigningOptions, code: InvitationCode, own_card: Card, via: str) -> None:
-    text, key = format_invitation_code(code), own_card.organization_key
+    text = format_invitation_code(code)
+    key = own_card.organization_key
     _print_invitation_progress(
         at,
         {"stage": "invited", "code": text, "until": code.until, "key": key.value.hex(), "via": via},

@@ -82,11 +82,13 @@ def join_by_code(
     at: SigningOptions, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> None:
     """Join a coalition with an invitation code: fetch, show, and sign the draft, and wait for it to take effect."""
-    code, signing = parse_invitation_code(text), at.load_signing_context()
+    code = parse_invitation_code(text)
+    signing = at.load_signing_context()
     signing.require_node_directory()
     _require_applicable_code(code, signing, expect_fingerprint)
     key = derive_invitee_key(derive_transport_seed(code.secret))
-    folder, client = InvitationFolder.from_key(signing.home, key), _InviterClient(at, signing, code)
+    folder = InvitationFolder.from_key(signing.home, key)
+    client = _InviterClient(at, signing, code)
     signed = folder.read(SignedDraftState)
     if signed is None:
         if now() >= code.until:
@@ -151,7 +153,9 @@ def _review_and_sign_draft(
 
     The organization keys are confirmed either interactively by the user, or against `--expect-key` or `--fingerprint`.
     """
-    at, signing, code = client.at, client.signing, client.code
+    at = client.at
+    signing = client.signing
+    code = client.code
     expected_key = "" if code.founder else steps.parse_expected_key(at, expect_key)
     expected = steps.parse_expected_fingerprint(at, expect_fingerprint, expect_key) if code.founder else None
     identity = signing.load_organization_identity(at.organization_key, None)
@@ -226,10 +230,8 @@ def _build_signed_request(
     # Only members of the previous epoch are limited to signing one draft. The invitee therefore doesn't record this
     # signature, and can be invited again.
     file = sign_draft(file, identity, own_card, now())
-    newest, certificate = (
-        file.latest_epoch_or_draft,
-        find_node_certificate(file.records, own_card.node, own_card.node_key),
-    )
+    newest = file.latest_epoch_or_draft
+    certificate = find_node_certificate(file.records, own_card.node, own_card.node_key)
     if newest is None or certificate is None:
         raise ConfigError("The draft was not signed.")
     signature = next(entry.value for entry in newest.signatures if entry.key == identity.signer.key_id)
@@ -251,7 +253,8 @@ def _validate_offered_draft(
     file = parse_coalition_file(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:
         raise ConfigError("The inviter did not send a draft.")
-    draft, body = file.draft, decode_epoch(file.draft)
+    draft = file.draft
+    body = decode_epoch(file.draft)
     inviter = offer.inviter.verify(context + draft.id)
     key = inviter.organization_key
     if file.epochs:
@@ -345,8 +348,10 @@ class _InviterClient:
     ) -> InviterResponse:
         from comity.gossip.libp2p_invitees import connect_to_inviter
 
-        code, started_at = self.code, trio.current_time()
-        is_warned, proxy = False, build_peer_connector(self.signing.home.path, self.signing.read_config())
+        code = self.code
+        started_at = trio.current_time()
+        is_warned = False
+        proxy = build_peer_connector(self.signing.home.path, self.signing.read_config())
         while now() < code.until + (PENDING_S_MAX if request.signature else 0):
             try:
                 async with connect_to_inviter(

@@ -37,7 +37,8 @@ def generate_table_definitions(
         )
     if len(persons) not in (0, 1, len(files)):
         raise ConfigError("Pass --person either once for all tables, or once per --table in the same order.")
-    text, notes = "", list[str]()
+    text = ""
+    notes = list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
         table, assumptions = _infer_table_from_sample(name, path, person, encoding)
         notes += [f"{name}: {assumption}" for assumption in assumptions]
@@ -70,7 +71,8 @@ def generate_table_definitions(
 def _parse_table_option(sample: str) -> tuple[str, Path]:
     name, _, file = sample.partition("=")
     if not file or Path(sample).exists():
-        name, file = re.sub("[ -]+", "_", Path(sample).name.partition(".")[0].lower()), sample
+        name = re.sub("[ -]+", "_", Path(sample).name.partition(".")[0].lower())
+        file = sample
     if not matches_type(name, Code):
         raise ConfigError(
             f"--table {sample}: A table name must start with a letter and contain only lowercase letters (a"

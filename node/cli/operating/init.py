@@ -102,10 +102,8 @@ def init(
     from comity.node.node_dir.signing_devices import SigningDevice
 
     signing = at.load_signing_context(passphrase_file)
-    home, key = (
-        signing.home,
-        None if organization_key is None else signing.resolve_key_location(organization_key),
-    )
+    home = signing.home
+    key = None if organization_key is None else signing.resolve_key_location(organization_key)
     if home.config.exists():
         raise ConfigError(
             f"{home.path} already contains a node, so nothing was changed. To generate a policy for a"
@@ -173,14 +171,16 @@ def _create_node(
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
     from comity.node.maintenance.new_coalition import CoalitionOptions, create_coalition
 
-    classes, (source,) = read_taxonomy(taxonomy), read_policies([policy])
+    classes = read_taxonomy(taxonomy)
+    (source,) = read_policies([policy])
     # Save the default purpose, so that existing steps keep it if another purpose is added to the policy.
     purpose = source.policy.purposes[0].name if source.policy.purposes else ""
     # Any caller can use the default credential, so avoid the class that is meant for trusted workloads.
     authority_classes = (min(classes.classes, key=lambda entry: entry.name == "production").name,)
     coalition = CoalitionOptions(node_spec.member, classes, [source], authority_classes, consents=False)
     home = signing.home
-    is_new, folders = home.is_unused(), (home.keys, home.tokens, home.path)
+    is_new = home.is_unused()
+    folders = (home.keys, home.tokens, home.path)
     existing_paths = {path for folder in folders for path in folder.glob("*")}
     node_spec = replace(node_spec, purpose=purpose, require_published_rules=True)
     try:
@@ -202,7 +202,8 @@ def _save_production_targets(home: NodeDirectory, targets: dict[str, Any]) -> No
 
 
 def _print_production_targets(out: Console, home: NodeDirectory, targets: dict[str, Any]) -> None:
-    names, setting = ", ".join(targets["names"]), f"`production_targets` in {home.config}"
+    names = ", ".join(targets["names"])
+    setting = f"`production_targets` in {home.config}"
     if targets["in_use"]:
         out.print(
             f"dbt builds with a target other than {names} must be previews. To change this, edit {setting}."

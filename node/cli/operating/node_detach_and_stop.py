@@ -135,7 +135,9 @@ def stop_node(home: NodeDirectory) -> bool:
         `ConfigError`: if this user or container can't send a signal to the node.
         `NodeUnreachableError`: if the node is still running after `STOP_TIMEOUT_S`.
     """
-    deadline, was_running, pid = time.monotonic() + STOP_TIMEOUT_S, False, None
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    was_running = False
+    pid = None
     while is_node_process_running(home.path):
         was_running = True
         if time.monotonic() > deadline:

@@ -62,8 +62,6 @@ def _print_findings(out: Console, findings: list[DoctorFinding]) -> None:
         if finding.command and finding.verdict != "ok":
             out.print(VerbatimText(f"             {finding.command}"))
     verdicts: list[str] = [finding.verdict for finding in findings]
-    errors, warnings = (
-        format_count(verdicts.count("wrong"), "error"),
-        format_count(verdicts.count("warning"), "warning"),
-    )
+    errors = format_count(verdicts.count("wrong"), "error")
+    warnings = format_count(verdicts.count("warning"), "warning")
     out.print(f"{errors}, {warnings}, {verdicts.count('not tried')} skipped.")

@@ -28,10 +28,12 @@ def delete_leftover_data(at: CommonOptions, store: Path, asset: str, *, partitio
     if store.is_dir():
         key = split_asset_name(asset)
         files = find_leftover_files(store, key, partitioned=partitioned)
-        noun, names = "file", list(map(str, files))
+        noun = "file"
+        names = list(map(str, files))
         delete = partial(delete_leftover_files, store.joinpath(*key), files)
     else:
-        noun, names = "table", find_leftover_tables(store, asset, partitioned=partitioned)
+        noun = "table"
+        names = find_leftover_tables(store, asset, partitioned=partitioned)
         delete = partial(delete_leftover_tables, store, asset, names, partitioned=partitioned)
     value = {"asset": asset, "files": names, "removed": False}
     if not names:

@@ -45,8 +45,10 @@ def delete_out_of_date_data(at: CommonOptions, store: Path, *, yes: bool) -> Non
             f"--out-of-date: {store} does not exist. Specify the IO manager's `base` directory or `database`"
             " file."
         )
-    signing, noun = at.load_signing_context(), "file" if store.is_dir() else "table"
-    client, own_member = signing.create_bridge_client(), signing.read_config().member
+    signing = at.load_signing_context()
+    noun = "file" if store.is_dir() else "table"
+    client = signing.create_bridge_client()
+    own_member = signing.read_config().member
     with show_progress(f"searching for out-of-date {noun}s", as_json=at.as_json):
         out_of_date = {
             get_version_key(version): version for version in client.list_out_of_date_versions("store")

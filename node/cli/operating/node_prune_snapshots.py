@@ -94,10 +94,8 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
             old, history = history.prune_snapshots(progress.update), open_history()
         withheld = list(map(unescape_column_name, _list_forbidden_columns(versions[0]) if versions else ()))
         search = WithheldDataSearch(history, permits, withheld, frozenset(() if should_remove else old))
-        findings, elsewhere = (
-            search.scan_files(progress.update),
-            [*outside, *history.describe_unsearched_locations()],
-        )
+        findings = search.scan_files(progress.update)
+        elsewhere = [*outside, *history.describe_unsearched_locations()]
     codes = {obligation.code for permitted in permits for obligation in permitted.obligations}
     value |= {
         "files": list(map(redact_partition_values, old)),

@@ -118,7 +118,8 @@ def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
     from comity.node.core.covered_assets import GOVERNANCE_MISSING
 
     signing = at.load_signing_context()
-    client, coalitions = signing.create_reader_client(), list(list_all_coalitions(signing.home).values())
+    client = signing.create_reader_client()
+    coalitions = list(list_all_coalitions(signing.home).values())
     result: CoalitionStatuses = {"statuses": {}, "unavailable": {}}
     for entry in filter_active_coalitions(coalitions):
         name = get_coalition_label(entry, coalitions)

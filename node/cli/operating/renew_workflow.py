@@ -106,7 +106,8 @@ def _fetch_expiring_items(
     Returns:
         A row for each item, whether the node is running, and an error message for each coalition that couldn't be read.
     """
-    rows, failures = list[_RenewalRow](), list[str]()
+    rows = list[_RenewalRow]()
+    failures = list[str]()
     signing.wait_for_node_startup()
     for coalition_signing in signing_contexts:
         name = coalition_signing.read_coalition_file().name
@@ -131,7 +132,8 @@ def _read_items_from_stopped_node(
     from comity.node.coalition.expiring_items import list_expiring_items
     from comity.node.offline_signing import open_stopped_node
 
-    rows, failures = list[_RenewalRow](), list[str]()
+    rows = list[_RenewalRow]()
+    failures = list[str]()
     with open_stopped_node(home) as open_cores:
         cores = {core.coalition: core for core in open_cores.values()}
         for coalition_signing in signing_contexts:

@@ -240,7 +240,8 @@ def _build_variables(signing: SigningContext, config: Config) -> dict[str, str]:
     from comity.node.node_dir.address import split_host_port
     from comity.node.node_dir.worker_certificates import encode_worker_ca_certificate, list_server_hostnames
 
-    host, port = list_server_hostnames(config)[0], split_host_port(config.workers_listen)[1]
+    host = list_server_hostnames(config)[0]
+    port = split_host_port(config.workers_listen)[1]
     return {
         "COMITY_NODE": f"https://{f'[{host}]' if ':' in host else host}:{port}",
         "COMITY_TOKEN": "",
@@ -297,7 +298,8 @@ def _resolve_asset_patterns(
         domains=signing.read_member_domains(),
         of_everybody=True,
     )
-    assets, known = tuple(dict.fromkeys(map(qualify, patterns))), load_known_names(signing)
+    assets = tuple(dict.fromkeys(map(qualify, patterns)))
+    known = load_known_names(signing)
     warnings = known.list_asset_warnings(assets) if known is not None else []
     print_warnings(warnings, strict=False)
     return assets, warnings

@@ -124,7 +124,8 @@ def _build_default_issuer(options: TrustOptions) -> TokenIssuer:
 
 def _find_cluster_issuer() -> TokenIssuer | None:
     """Return the issuer and API server of the cluster in which this command runs, or `None` outside a pod."""
-    host, token_file = os.environ.get("KUBERNETES_SERVICE_HOST"), SERVICE_ACCOUNT_DIRECTORY / "token"
+    host = os.environ.get("KUBERNETES_SERVICE_HOST")
+    token_file = SERVICE_ACCOUNT_DIRECTORY / "token"
     if not host:
         return None
     try:

@@ -141,12 +141,11 @@ def audit(
     from comity.node.audit.row_filter import ReportQuery
     from comity.node.cli.provenance.other_reports import find_other_reports, list_report_options
 
-    signing, names = at.load_signing_context(), names or bool(person)
-    member, domains, now = (
-        signing.read_config().member,
-        signing.read_member_domains(),
-        report_context.get_report_start_time(),
-    )
+    signing = at.load_signing_context()
+    names = names or bool(person)
+    member = signing.read_config().member
+    domains = signing.read_member_domains()
+    now = report_context.get_report_start_time()
     with open_earlier_report(after, signing.read_coalition_id(), member) as previous_report:
         begin, end = parse_period(since or _get_default_since(previous_report), until, now)
         filters = ReportQuery(
@@ -232,7 +231,9 @@ def _print_report_summary(
     from comity.node.audit.statement import HTML_FILE
     from comity.node.cli.provenance.other_reports import print_other_reports
 
-    report, unproved, statuses = writer.audit, writer.tally.unproved, writer.tally.count_by_status()
+    report = writer.audit
+    unproved = writer.tally.unproved
+    statuses = writer.tally.count_by_status()
     headline = build_headline(report, verdict, unproved)
 
     def print_result(console: Console) -> None:

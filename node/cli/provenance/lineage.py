@@ -168,7 +168,8 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
     """
     by_id = {row["actuation"]: row for row in lineage["actuations"]}
     # The node lists the nearest versions first.
-    near, far = lineage["actuations"][:DETAILED_VERSIONS_MAX], lineage["actuations"][DETAILED_VERSIONS_MAX:]
+    near = lineage["actuations"][:DETAILED_VERSIONS_MAX]
+    far = lineage["actuations"][DETAILED_VERSIONS_MAX:]
     stack = [(lineage["target"], 0)]
     printed_ids: set[str] = set()
     near_ids = {row["actuation"] for row in near} | set(lineage["missing"])
@@ -429,7 +430,8 @@ def _export_in_format(
     keys: list[dict[str, str]] = []
     skipped: list[dict[str, str]] = []
     if export_format is ExportFormat.IN_TOTO:
-        key, member = load_key(signing.home.get_key_path(NODE_KEY)), signing.read_config().member
+        key = load_key(signing.home.get_key_path(NODE_KEY))
+        member = signing.read_config().member
         lines, skipped = in_toto.build_signed_statements(bundle, member, key)
         if not lines:
             raise ConfigError(
@@ -439,10 +441,12 @@ def _export_in_format(
         keys = [dsse.describe_public_key(key.public_key, member, "node_certificate")]
         summary = format_count(len(lines), "signed statement")
     elif export_format is ExportFormat.DSSE:
-        lines, keys = dsse.build_bundle_envelopes(bundle), dsse.list_public_keys(bundle)
+        lines = dsse.build_bundle_envelopes(bundle)
+        keys = dsse.list_public_keys(bundle)
         summary = format_count(len(lines), "envelope")
     else:
-        lines, summary = [prov.build_prov_document(bundle)], "an unsigned PROV document"
+        lines = [prov.build_prov_document(bundle)]
+        summary = "an unsigned PROV document"
     data = msgspec.json.Encoder().encode_lines(lines)
     write_file(out, data, mode=WORLD_READABLE, replace=force)
 

@@ -67,15 +67,20 @@ def find_other_reports(
     """Return the other coalitions, including former ones, that have deliveries in the period or can't be read."""
     if not signing.home.has_multiple_coalitions:
         return []
-    config, current = signing.read_config(), signing.read_coalition_id().hex()
-    memberships, reports = list_all_coalitions(signing.home), dict[Path, OtherReport]()
+    config = signing.read_config()
+    current = signing.read_coalition_id().hex()
+    memberships = list_all_coalitions(signing.home)
+    reports = dict[Path, OtherReport]()
     for home, membership in memberships.items():
         if membership.coalition == current:
             continue
-        store, deliveries, problem = home.resolve_store_path(config.store), None, "Its ID is unknown."
+        store = home.resolve_store_path(config.store)
+        deliveries = None
+        problem = "Its ID is unknown."
         try:
             if membership.coalition:
-                deliveries, problem = _count_deliveries(store, membership.coalition, config.member, query), ""
+                deliveries = _count_deliveries(store, membership.coalition, config.member, query)
+                problem = ""
         except (ComityError, OSError) as exc:
             problem = str(exc)
         if deliveries != 0:

@@ -81,9 +81,11 @@ def uses(
     The output is based only on the local node's records, and ends with a list of the kinds of use that those
     records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
     """
-    begin, end = parse_time_option("--since", since), parse_time_option("--before", before) or INT_MAX
+    begin = parse_time_option("--since", since)
+    end = parse_time_option("--before", before) or INT_MAX
     signing = at.load_signing_context()
-    reader, own_member = signing.create_reader_client(), signing.read_config().member
+    reader = signing.create_reader_client()
+    own_member = signing.read_config().member
     if made:
         with show_progress(_READ_PROGRESS_LABEL, as_json=at.as_json):
             descendants = reader.list_derived_assets(name, begin, end)
@@ -130,10 +132,8 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
     if uses.get("deliveries_more"):
         out.print(f"{uses['deliveries_more']} older destinations are not shown.")
     for view in uses.get("looks", ()):
-        who, viewed_slot = (
-            _format_subject(view["who"], own_member),
-            format_asset_partition(uses["asset"], view["partition"]),
-        )
+        who = _format_subject(view["who"], own_member)
+        viewed_slot = format_asset_partition(uses["asset"], view["partition"])
         out.print(
             f"{who} viewed the rows at {format_time(view['at'])}: {viewed_slot}, generation {view['generation']}."
         )
@@ -162,7 +162,8 @@ def _format_subject(subject: str, own_member: str) -> str:
 
 def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
     who = _format_subject(use["who"], own_member) or f"someone at {use['member']}"
-    kind, unconfirmed = f" ({use['kind']})" if use["kind"] else "", use.get("unconfirmed", 0)
+    kind = f" ({use['kind']})" if use["kind"] else ""
+    unconfirmed = use.get("unconfirmed", 0)
     counts = {
         "without a result": use["without_result"] - unconfirmed,
         "not known to have started": unconfirmed,

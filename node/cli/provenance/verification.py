@@ -203,10 +203,8 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
     version = at.load_signing_context().create_reader_client().list_version_reports(name, partition)
 
     def print_result(out: Console) -> None:
-        slot, state = (
-            format_asset_partition(version["asset"], version["partition"]),
-            format_version_state(version["state"]),
-        )
+        slot = format_asset_partition(version["asset"], version["partition"])
+        state = format_version_state(version["state"])
         out.print(f"{slot}, generation {version['generation']}, {shorten_id(version['actuation'])}: {state}")
         for line in describe_generation_jump(version["generation"]):
             out.print(line)

@@ -340,10 +340,8 @@ def _explain_decode_error(data: bytes, error: DecodeError) -> str:
     """Explain why the data is not a bundle, without exposing the decoding library's error message."""
     if not data:
         return "This is not a bundle. The file is empty."
-    corruption_message, cause = (
-        "The bundle is corrupted or comes from a different version of Comity",
-        error.__cause__,
-    )
+    corruption_message = "The bundle is corrupted or comes from a different version of Comity"
+    cause = error.__cause__
     if cause is None:
         return f"{corruption_message}: {error}"
     if isinstance(cause, DecodeError):
@@ -375,7 +373,8 @@ def _print_workloads(out: Console, report: BundleReport) -> None:
     targets = {target["id"] for target in report.targets}
     labels: dict[tuple[bool, str, str], list[str]] = {}
     for version, workload in report.workloads:
-        body, message = version.body, describe_workload(workload, version.member)["message"]
+        body = version.body
+        message = describe_workload(workload, version.member)["message"]
         label = f"{format_asset_partition(body.asset, body.partition)} ({shorten_id(version.id.hex())})"
         labels.setdefault((version.id.hex() not in targets, body.asset, message), []).append(label)
     for (is_upstream, _, message), names in sorted(labels.items()):
@@ -417,9 +416,11 @@ def _print_verification_report(
     for kind, count in report.kinds.items():
         out.print(f"  {_format_record_count(kind, count)}")
     for target in report.targets:
-        outcome, kind = target.get("outcome", ""), target["kind"]
+        outcome = target.get("outcome", "")
+        kind = target["kind"]
         if kind == "actuation":
-            outcome, kind = format_version_state(outcome), "version"
+            outcome = format_version_state(outcome)
+            kind = "version"
         description = " ".join((outcome, kind, target.get("asset", ""), target.get("partition", "")))
         epoch_note = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(

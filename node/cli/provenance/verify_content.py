@@ -82,7 +82,8 @@ class BundleDescriber:
         version = try_decode_record(self._records.get(record_id), MaterializationRecord)
         if version is None:
             return {}
-        header, content = version.record.header, version.body.content
+        header = version.record.header
+        content = version.body.content
         if header.governance is None:
             return {}
         is_file_digest = content.bound_by is None and not content.salted and header.outcome == "promoted"

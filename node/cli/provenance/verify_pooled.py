@@ -34,7 +34,8 @@ _LIMITATIONS = (
 def verify_pooled_file(data: bytes, pinned_roots: Roots, *, as_json: bool) -> None:
     report = verify_with_pinned_engines(partial(verify_pooled_proof, decode_pooled_proof(data), pinned_roots))
     # Omit the counts of individual bins, which would fill several screens. The JSON output includes them.
-    query, aggregates = report.question, build_display_table(report.terms, report.pooled, detailed=False)
+    query = report.question
+    aggregates = build_display_table(report.terms, report.pooled, detailed=False)
     value = {
         "verified": True,
         "level": report.records.level,
@@ -59,7 +60,9 @@ def verify_pooled_file(data: bytes, pinned_roots: Roots, *, as_json: bool) -> No
 def _print_pooled_report(
     out: Console, report: PooledReport, pinned_roots: Roots, aggregates: DisplayTable
 ) -> None:
-    query, pooled, records = report.question, report.pooled, report.records
+    query = report.question
+    pooled = report.pooled
+    records = report.records
     out.print(
         f"Verified at level {records.level}. Coalition {pinned_roots.name},"
         f" fingerprint {compute_roots_fingerprint(pinned_roots).hex()}.",

@@ -187,7 +187,8 @@ def _check_witnesses_and_continuity(
 
 
 def _convert_report_to_dict(checked_report: ReportCheckResult) -> dict[str, Any]:
-    audit, verdict = checked_report.audit, checked_report.verdict
+    audit = checked_report.audit
+    verdict = checked_report.verdict
     return {
         "level": checked_report.level,
         "rows": sum(audit.totals.values()),

@@ -38,7 +38,8 @@ def withheld(
     from comity.node.signing.known_names import load_known_names
 
     signing = at.load_signing_context()
-    client, member = signing.create_operator_client(), signing.read_config().member
+    client = signing.create_operator_client()
+    member = signing.read_config().member
     name, partition = parse_asset_partition(asset)
     asset_id = qualify_asset_pattern(name, member=member) if name else ""
     page = client.list_withheld_rows(name)

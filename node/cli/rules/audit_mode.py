@@ -95,7 +95,8 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
     from comity.node.node_dir.restore_history import read_restores
 
     signing = at.load_signing_context()
-    home, domains = signing.home, signing.read_member_domains()
+    home = signing.home
+    domains = signing.read_member_domains()
     member = read_config(home.config).member
     setting = previous_setting = read_audit_mode_patterns(home.path)
     full_patterns = [
@@ -345,7 +346,8 @@ def _list_run_counts(reason_entries: Sequence[AuditModeEntry]) -> list[int]:
 
 
 def _format_count_range(reason_entries: Sequence[AuditModeEntry], noun: str) -> str:
-    least, most = min(_list_run_counts(reason_entries)), max(_list_run_counts(reason_entries))
+    least = min(_list_run_counts(reason_entries))
+    most = max(_list_run_counts(reason_entries))
     return format_count(most, noun) if least == most else f"{least} to {most} {noun}s"
 
 
@@ -361,8 +363,6 @@ def _format_frequency(reason_entries: Sequence[AuditModeEntry]) -> str:
 
 
 def _format_period(reason_entries: Sequence[AuditModeEntry]) -> str:
-    first, last = (
-        min(entry["first"] for entry in reason_entries),
-        max(entry["last"] for entry in reason_entries),
-    )
+    first = min(entry["first"] for entry in reason_entries)
+    last = max(entry["last"] for entry in reason_entries)
     return format_time(first) + (f" to {format_time(last)}" if last != first else "")

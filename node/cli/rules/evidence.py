@@ -212,7 +212,8 @@ def check(
     if verdict.tier:
         verdict.lines += check_firmware_requirements(verdict, firmware or ())
     deciding = verdict.limiting_line if verdict.tier < TIER_MAX else None
-    is_valid, is_time_dependent = verdict.tier > 0, deciding is not None and deciding.depends_on_time
+    is_valid = verdict.tier > 0
+    is_time_dependent = deciding is not None and deciding.depends_on_time
     made_at = nitro.read_document_timestamp(quoted.report) if is_time_dependent and kind == "nitro" else None
     suggested = format_time(min(made_at, 2**37)) if made_at else "TIME"
     result = {

@@ -222,19 +222,26 @@ def lint_policy(
 
     members = load_known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     taxonomy = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    dbt_summary, project = None, None
-    policy_gaps, patterns_by_rule = list["ClassificationGap"](), dict[str, str]()
+    dbt_summary = None
+    project = None
+    policy_gaps = list["ClassificationGap"]()
+    patterns_by_rule = dict[str, str]()
     if file.suffix == ".cedar":
         _reject_project_options(file, dbt, dagster)
-        rules_path, rules = file, read_rules(file)
-        policy_names, file_warnings = PolicyNames(), list["FileWarning"]()
+        rules_path = file
+        rules = read_rules(file)
+        policy_names = PolicyNames()
+        file_warnings = list["FileWarning"]()
         problems = lint_rules(rules, policy_names)
     else:
         source = read_policy(file)
-        rules_path, rules, patterns_by_rule = source.rules_path, source.policy.rules, source.lines.patterns
+        rules_path = source.rules_path
+        rules = source.policy.rules
+        patterns_by_rule = source.lines.patterns
         policy_names = PolicyNames.from_policy(source.policy, taxonomy)
         file_warnings = check_policy_names([file], taxonomy_file, members)
-        assets, columns = fetch_known_assets(at), list["KnownColumns"]()
+        assets = fetch_known_assets(at)
+        columns = list["KnownColumns"]()
         if dagster is not None:
             owner = _find_project_owner(at, card or ())
             differences, project, columns = _compare_with_dagster(source, dagster, owner)
@@ -432,7 +439,8 @@ def _compare_with_dbt(
     )
     from comity.node.coalition.unclassified_columns import find_dbt_classification_gaps
 
-    project, policy = read_dbt_project(path), source.policy
+    project = read_dbt_project(path)
+    policy = source.policy
     tables = project.tables
     others = recorded.intersection(
         f"{member}/{table.asset}" for table in project.declarations if table.is_source
@@ -488,9 +496,11 @@ def try_policy(
     from comity.node.signing.context import now
 
     signing = at.load_signing_context()
-    client, draft = signing.create_reader_client(), read_draft_policies(files, taxonomy_file)
+    client = signing.create_reader_client()
+    draft = read_draft_policies(files, taxonomy_file)
     since = 0 if days is None else now() - days * DAY_S
-    evaluated_count, cursor = 0, ""
+    evaluated_count = 0
+    cursor = ""
     changed_decisions: list[ChangedDecision] = []
     not_evaluated: list[UnevaluatedDecision] = []
     with show_progress("re-evaluating past decisions", as_json=at.as_json) as progress:
@@ -687,12 +697,14 @@ def _write_draft(
 
     require_unused_path(out, force=force)
     signing = at.load_signing_context()
-    sources, current = read_policies(files), signing.read_coalition_file()
+    sources = read_policies(files)
+    current = signing.read_coalition_file()
     classes = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
     identity = signing.load_organization_identity(at.organization_key, current.coalition)
     file = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=sources)
     changes = list_draft_changes(file)
-    previous_epoch, number = current.epochs[-1], len(current.epochs)
+    previous_epoch = current.epochs[-1]
+    number = len(current.epochs)
     if not changes:
         reason = f"these policies are already active in epoch {number - 1}"
         raise ConfigError(f"No draft was written, because {reason}.")
@@ -707,7 +719,8 @@ def _write_draft(
         *describe_newly_shared_assets(signing, file),
         *lint_policies(sources, classes or get_epoch_taxonomy(current, previous_epoch), file.draft),
     ]
-    drafted, file = file, sign_draft(file, identity, read_card(signing.home.card), now())
+    drafted = file
+    file = sign_draft(file, identity, read_card(signing.home.card), now())
     warnings += record_new_draft(signing.home, identity.member, drafted, out)
     status = summarize_coalition_status(file)
     value: dict[str, Any] = {
@@ -734,7 +747,8 @@ def _print_draft_result(
 ) -> None:
     from comity.node.coalition.warnings import build_file_warning
 
-    file, number = value["file"], value["epoch"]
+    file = value["file"]
+    number = value["epoch"]
     # Programs expect the warning about shared assets as a plain string, so it is converted only for text output,
     # not for `--json`.
     rows = [

@@ -104,14 +104,17 @@ def publish_project_policy(
     files, taxonomy_file = _select_files_to_publish(signing, current, policy_paths, taxonomy_file)
     concerns: list[str] = []
     with show_progress("checking the rules", as_json=at.as_json):
-        sources, before = read_policies(files), get_epoch_policies(current, current.epochs[-1])
+        sources = read_policies(files)
+        before = get_epoch_policies(current, current.epochs[-1])
         classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
         replaced = {source.name for source in sources}
         unchanged_policies = [
             NamedPolicy(name, policy) for name, policy in before.items() if name not in replaced
         ]
-        policies, assets = [*sources, *unchanged_policies], fetch_known_assets(at)
-        draft_spec, effects = encode_draft_policies(policies, classes), list[ProtectionChange]()
+        policies = [*sources, *unchanged_policies]
+        assets = fetch_known_assets(at)
+        draft_spec = encode_draft_policies(policies, classes)
+        effects = list[ProtectionChange]()
         for source in sources:
             require_known_classes(
                 source, [other.policy for other in policies if other is not source], before.values()
@@ -127,7 +130,8 @@ def publish_project_policy(
         typos = find_column_typos(at, sources, assets)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
-    changes, epoch = list_draft_changes(draft), len(current.epochs)
+    changes = list_draft_changes(draft)
+    epoch = len(current.epochs)
     value: dict[str, Any] = {
         "coalition": current.name,
         "policies": [policy.name for policy in policies],
@@ -260,7 +264,8 @@ def _predict_permits(
     An asset is included only if it matches the policy entry `entry` and has been written before. The prediction assumes
     that the asset has the same inputs as its latest version did.
     """
-    own_prefix, forecasts = f"{signing.read_config().member}/", list[AssetForecast]()
+    own_prefix = f"{signing.read_config().member}/"
+    forecasts = list[AssetForecast]()
     names = sorted(
         asset for asset in assets if asset.startswith(own_prefix) and policy.find_entry(asset) == entry
     )

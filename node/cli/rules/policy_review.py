@@ -124,18 +124,21 @@ class _ExportReview:
 
 
 def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check: bool, yes: bool) -> None:
-    checks_all_coalitions, at = not at.coalition, with_default_coalition(at)
+    checks_all_coalitions = not at.coalition
+    at = with_default_coalition(at)
     signing = at.load_signing_context()
     current = signing.read_coalition_file()
     path = policy_path or find_project_policy_file(signing, current)
     has_partners = len(current.current_members) > 1
     updated = regenerate_policy_files(path, current) if has_partners and not policy_path else {}
-    source, exports = read_policy(path, updated or None), signing.create_reader_client().list_exports()
+    source = read_policy(path, updated or None)
+    exports = signing.create_reader_client().list_exports()
     if updated and not check:
         _save_regenerated_files(at, path, updated, current.name)
     policy = PolicyEditor(source.lines.document)
     other_coalitions = _fetch_other_coalition_exports(signing, current)
-    assets, project = fetch_known_assets(at), find_dbt_project(path)
+    assets = fetch_known_assets(at)
+    project = find_dbt_project(path)
     member = next((AssetName.from_id(export.asset).member for export in exports.exports), None)
     # A policy that is shared with partners leaves the other assets to the organization's own policy.
     if member and source.policy.closed and not (has_partners and other_coalitions):
@@ -275,7 +278,8 @@ def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) ->
 
 
 def _describe_unclassified(exports: ExportsResponse, asset: str) -> str:
-    name, columns = AssetName.from_id(asset).unescaped_path, exports.unclassified[asset]
+    name = AssetName.from_id(asset).unescaped_path
+    columns = exports.unclassified[asset]
     for export in exports.exports:
         if export.asset == asset:
             personal = f", and it has personal columns ({format_truncated_list(columns)})" if columns else ""
@@ -682,10 +686,8 @@ def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
         decision, *arguments = shlex.split(answer)
     except ValueError:
         return "Missing closing quotation mark."
-    names, known = (
-        [argument.removesuffix(",") for argument in arguments],
-        [column.name for column in review.columns],
-    )
+    names = [argument.removesuffix(",") for argument in arguments]
+    known = [column.name for column in review.columns]
     if decision not in _DECISIONS or not names:
         return 'Type an action followed by column names, for example: keep ward "Length of stay"'
     if unknown := [name for name in names if not filter_listed_columns([name], known)]:
@@ -716,7 +718,8 @@ def _write_policy_file(path: Path, text: str, previous_text: str) -> None:
     if text == previous_text:
         return
     path = path.resolve()
-    original, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
+    original = path.read_bytes()
+    mode = stat.S_IMODE(path.stat().st_mode)
     text = text.replace("\n", "\r\n") if b"\r\n" in original else text
     write_file(path, text.encode("utf-8-sig" if original.startswith(BOM_UTF8) else "utf-8"), mode=mode)
     try:

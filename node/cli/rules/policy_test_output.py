@@ -82,7 +82,8 @@ def print_test_results(out: Console, results: dict[str, Any], own_member: str) -
 
 def _format_column_changes(difference: dict[str, Any]) -> str:
     """Format the columns that a draft policy would remove or add, as in `without age, with sex`."""
-    lost, gained = ", ".join(difference["columns_lost"]), ", ".join(difference["columns_gained"])
+    lost = ", ".join(difference["columns_lost"])
+    gained = ", ".join(difference["columns_gained"])
     return ", ".join(filter(None, (lost and f"without {lost}", gained and f"with {gained}"))) or "-"
 
 

@@ -111,14 +111,17 @@ def publish_reference(
         sign_reference_values,
     )
 
-    signing, warnings = at.load_signing_context(), list[str]()
+    signing = at.load_signing_context()
+    warnings = list[str]()
     installed, files, locks, platforms = (list(ids or ()) for ids in (distributions, code, lock, platform))
     if from_intent:
         measured = fetch_intent_evidence(signing, from_intent)
-        installed, files = [*installed, measured["distributions"]], [*files, measured["code"]]
+        installed = [*installed, measured["distributions"]]
+        files = [*files, measured["code"]]
         locks += [measured["lock"]] if "lock" in measured else []
         if (machine := measured.get("machine")) is not None and kind in (None, measured["type"]):
-            kind, platforms = measured["type"], [*platforms, machine["platform"]]
+            kind = measured["type"]
+            platforms = [*platforms, machine["platform"]]
             firmware = firmware or list(filter(None, [machine["firmware"]]))
         elif measured["type"] != "software":
             warnings.append(
@@ -204,10 +207,8 @@ def withdraw_reference(
     """
     from comity.node.signing.credentials import sign_revocation
 
-    signing, kinds = (
-        at.load_signing_context().with_record_coalition(named),
-        ("reference_values", "endorsement"),
-    )
+    signing = at.load_signing_context().with_record_coalition(named)
+    kinds = ("reference_values", "endorsement")
     signed = sign_revocation(signing, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
     message = f"{signed.header.member} withdrew {shorten_id(signed.header.subject[0].hex())}."
     deliver_and_report(signing, signed, out, message, as_json=at.as_json)

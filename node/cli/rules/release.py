@@ -161,10 +161,8 @@ def approve(
 
     signing = at.load_signing_context().with_record_coalition(credential)
     identity = _load_signing_identity(at, signing, key, credential)
-    asset_id, is_version_selected = (
-        _resolve_single_asset(signing, identity, asset),
-        bool(version) or partition is not None,
-    )
+    asset_id = _resolve_single_asset(signing, identity, asset)
+    is_version_selected = bool(version) or partition is not None
     # An organization acts as an owner, so its approval covers all versions.
     if not is_version_selected and (key is None or not _needs_per_version_approval(signing, asset_id, to)):
         _approve_all_versions(
@@ -175,7 +173,8 @@ def approve(
     confirm_versions(at, rows, "Approve these copies?", yes=yes or bool(version))
 
     def sign_version_approval(row: ReleaseEntry) -> SignedRecord:
-        version_id, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
+        version_id = bytes.fromhex(row.get("version", ""))
+        digest = bytes.fromhex(row.get("digest", ""))
         return sign_version_release_approval(
             identity, version_id, digest, row["to"], now() + (days or VERSION_APPROVAL_DAYS) * DAY_S, now()
         )
@@ -200,7 +199,8 @@ def _approve_all_versions(
     from comity.node.signing.context import now
 
     file = signing.read_coalition_file()
-    members, policies = sorted(file.current_members), get_epoch_policies(file, file.epochs[-1]).values()
+    members = sorted(file.current_members)
+    policies = get_epoch_policies(file, file.epochs[-1]).values()
     # A release can list a member of another coalition to which the data is transferred.
     policy_recipients = (
         name for policy in policies for release in policy.releases for name in release.recipients
@@ -381,7 +381,8 @@ def _deliver_version_decisions(
             "--out can write only one record. Select a single version with --version and a single member"
             " with --to."
         )
-    asset, to = rows[0]["asset"], rows[0]["to"]
+    asset = rows[0]["asset"]
+    to = rows[0]["to"]
     first_request = ReleaseRequest(rows[0].get("version", ""), to)
     causes_before = signing.create_bridge_client().check_release(first_request).causes
     results = [signing.deliver(next(records), out, publish=out is None)]
@@ -393,10 +394,8 @@ def _deliver_version_decisions(
         else ""
     )
     results += [signing.deliver(record, None) for record in (() if problem else records)]
-    ids, missing = (
-        [sent["record"] for sent in results],
-        [need.message for need in unmet_needs if verb == "Approved"],
-    )
+    ids = [sent["record"] for sent in results]
+    missing = [need.message for need in unmet_needs if verb == "Approved"]
     subject = (
         f"{format_release_entry(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
     )

@@ -52,7 +52,8 @@ def show_result(
 
     if (key is None) != (not credential):
         raise ConfigError("--key and --credential must be used together. Pass both to see the rows.")
-    signing, out = at.load_signing_context().with_record_coalition(credential), Console()
+    signing = at.load_signing_context().with_record_coalition(credential)
+    out = Console()
     result = signing.create_reader_client().get_result_details(name)
     if not at.as_json:
         print_facts(out, result["facts"])

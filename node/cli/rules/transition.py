@@ -205,7 +205,8 @@ def withdraw_transition(
     from comity.node.client import NodeError
     from comity.node.signing.credentials import sign_revocation
 
-    signing, warnings = at.load_signing_context().with_record_coalition(named), list[str]()
+    signing = at.load_signing_context().with_record_coalition(named)
+    warnings = list[str]()
     signed = sign_revocation(
         signing, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",)
     )

@@ -182,7 +182,8 @@ class _DevSession:
 
         install_interrupt_handlers()
         processes = DevProcesses(self.folder)
-        resumed, ready = self.folder.marker_file.exists(), False
+        resumed = self.folder.marker_file.exists()
+        ready = False
         exit_info: dict[str, Any] = {"reason": "failed"}
         try:
             setup = self._start_coalition(processes, resumed=resumed)
@@ -349,7 +350,8 @@ def _print_ready_message(out: Console, setup: dict[str, Any], *, is_single_run: 
 
 
 def _print_suggested_commands(out: Console, setup: dict[str, Any]) -> None:
-    third, asset = setup["members"][-1], setup["first"]["asset"] if "first" in setup else "ASSET"
+    third = setup["members"][-1]
+    asset = setup["first"]["asset"] if "first" in setup else "ASSET"
     lines = (
         ("comity node status", "show which members are reachable, and whether there is a quorum"),
         (
@@ -402,7 +404,8 @@ def warn_about_real_stores(out: Console, project: Any) -> bool:
 
 
 def _print_project_summary(out: Console, project: Any) -> None:
-    assets, jobs = project["assets"], project["jobs"]
+    assets = project["assets"]
+    jobs = project["jobs"]
     out.print(
         f"The project has {format_count(len(assets), 'asset')} to materialize"
         + (f", and defines these jobs: {', '.join(jobs)}" if jobs else "")

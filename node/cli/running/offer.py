@@ -507,7 +507,8 @@ def _print_offers_and_queries(at: CommonOptions, client: NodeClient, limit: int)
     with show_progress("checking the tables against their definitions", as_json=at.as_json):
         offers = pool_client.list_own_offers(client)
     newest = pool_client.list_queries(client, limit + 1)
-    queries, is_truncated = newest[:limit], len(newest) > limit
+    queries = newest[:limit]
+    is_truncated = len(newest) > limit
 
     def print_result(out: Console) -> None:
         lines = [line for offered in offers for line in _describe_offer(offered)]

@@ -324,7 +324,8 @@ def _explain_query(
     from comity.steps.pooling.requester import compile_for_offered_table
 
     compiled, offered = compile_for_offered_table(client, sql)
-    text, sites = format_site_sql(compiled.plan, compiled.terms), dict[str, str]()
+    text = format_site_sql(compiled.plan, compiled.terms)
+    sites = dict[str, str]()
     for offer in offered.offers:
         missing_columns = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
         reason = offer.ended or (missing_columns and f"it does not offer {missing_columns}")

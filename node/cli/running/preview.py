@@ -61,7 +61,8 @@ def start(
     from comity.node.signing.credentials import CredentialOptions, sign_credential
     from comity.node.signing.previews import build_preview_environment_name
 
-    signing, realm = at.load_signing_context(), build_preview_environment_name(name)
+    signing = at.load_signing_context()
+    realm = build_preview_environment_name(name)
     options = CredentialOptions(
         subject=realm,
         kind="automation",
@@ -116,7 +117,8 @@ def accept(
     from comity.node.signing.previews import build_preview_environment_name, require_preview_passed
     from comity.node.signing.reference_values import list_publisher_warnings, sign_reference_values
 
-    signing, realm = at.load_signing_context(), build_preview_environment_name(name)
+    signing = at.load_signing_context()
+    realm = build_preview_environment_name(name)
     preview_result = require_preview_passed(signing, realm)
     identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
     record = sign_reference_values(
@@ -168,7 +170,8 @@ def end(
     """
     from comity.node.signing import previews
 
-    signing, realm = at.load_signing_context(), previews.build_preview_environment_name(name)
+    signing = at.load_signing_context()
+    realm = previews.build_preview_environment_name(name)
     contents = previews.find_preview_contents(signing, realm, folder or ())
     files, size = contents.compute_size()
     value: dict[str, Any] = {

@@ -97,7 +97,8 @@ class _CommandWithAliases(TyperCommand):
             super().format_help(ctx, formatter)
         finally:
             for parameter, positive, negative in names:
-                parameter.opts, parameter.secondary_opts = positive, negative
+                parameter.opts = positive
+                parameter.secondary_opts = negative
 
 
 def stub_unused_commands(group: typer.Typer, argv: Sequence[str]) -> None:
@@ -153,7 +154,8 @@ class RootCommandGroup(TyperGroup):
         for title, group in GROUPS.items():
             for name, line in group.items():
                 subcommand: Any = self.commands[name]
-                subcommand.rich_help_panel, subcommand.short_help = title, line
+                subcommand.rich_help_panel = title
+                subcommand.short_help = line
         shown = (
             {name for group in GROUPS.values() for name in group}
             if ctx.meta.get(HELP_ALL)
@@ -221,7 +223,8 @@ def _describe_number_range(parameter: Any) -> str:
     """Describe the range of numbers that an option accepts, or return an empty string if it has no lower limit."""
     # Older versions of Typer store the limits on the parameter's type.
     limits = parameter if hasattr(parameter, "max") else getattr(parameter, "type", None)
-    minimum, maximum = getattr(limits, "min", None), getattr(limits, "max", None)
+    minimum = getattr(limits, "min", None)
+    maximum = getattr(limits, "max", None)
     if minimum is None:
         return ""
     kind = "an integer" if isinstance(minimum, int) else "a number"

@@ -27,8 +27,10 @@ def run_for_each_coalition(home: NodeDirectory, command: Callable[[str], None]) 
     """
     by_directory = list_all_coalitions(home)
     memberships = list(by_directory.values())
-    active, out = filter_active_coalitions(memberships), Console()
-    status, errors = OK, list[ComityError]()
+    active = filter_active_coalitions(memberships)
+    out = Console()
+    status = OK
+    errors = list[ComityError]()
     for directory, membership in by_directory.items():
         if membership not in active:
             continue

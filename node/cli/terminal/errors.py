@@ -104,7 +104,8 @@ def require_confirmation(question: str, *, flush_input: bool = False) -> None:
 def exit_with_error(exc: ComityError, *, as_json: bool) -> NoReturn:
     """Print an error to stderr and exit with the matching status. With `as_json`, also print it to stdout as JSON."""
     code, message, hint = describe_error(exc)
-    message, hint = invocation.add_command_options(message), invocation.add_command_options(hint)
+    message = invocation.add_command_options(message)
+    hint = invocation.add_command_options(hint)
     if as_json:
         print_json({"error": {"code": code, "message": message, "hint": hint}})
     lines = message.split("\n") if exc.of_lines else [message]

@@ -94,7 +94,8 @@ def _check_filter_names(at: ListOptions, name: ListName, selection: ListFilter) 
     from comity.attestation.policy.releases import is_class_within
     from comity.node.signing.known_names import list_unknown_person_warnings, load_known_names
 
-    signing, warnings = at.load_signing_context(), list[str]()
+    signing = at.load_signing_context()
+    warnings = list[str]()
     known = load_known_names(signing)
     if known is None:
         return warnings

@@ -35,7 +35,8 @@ class RemoteNode(DerivedClient):
     def __init__(self, client: NodeClient) -> None:
         super().__init__(client)
         response = self._get("/v1/memberships", MembershipsResponse)
-        self.member, self._path = response.member, Path(response.directory)
+        self.member = response.member
+        self._path = Path(response.directory)
         entries = {NodeDirectory(self._path, entry.directory): entry for entry in response.coalitions}
         self.memberships = {
             home: CoalitionMembership(entry.name, entry.coalition, entry.status)

@@ -58,7 +58,8 @@ class AdoptionPlanner:
     """Plans the adoption of the assets of one project, in one environment."""
 
     def __init__(self, core: CoalitionCore, graph: ProjectGraph, realm: str) -> None:
-        self._core, self._realm = core, realm
+        self._core = core
+        self._realm = realm
         self._parents = {
             resolve_asset_id(core, asset): {resolve_asset_id(core, name) for name in names if name != asset}
             for asset, names in graph.parents.items()
@@ -75,10 +76,8 @@ class AdoptionPlanner:
             `RequestRefusedError`: `governance_missing`, or `form_invalid` if the graph has a cycle.
         """
         core = self._core
-        asset, known = (
-            resolve_asset_id(core, candidate.asset),
-            KnownWrites.from_evidence(core, candidate.writes),
-        )
+        asset = resolve_asset_id(core, candidate.asset)
+        known = KnownWrites.from_evidence(core, candidate.writes)
         remember_lost_writes(core, known, self._realm)
         replaced = ReplacedVersion.find(core, asset, candidate.partition, self._realm)
         has_same_rows = False
@@ -157,7 +156,8 @@ class AdoptionPlanner:
 
     def _trace_ancestors(self, asset: str) -> None:
         """Work out what each upstream asset passes on, unless that is already known."""
-        graph, pending = dict[str, set[str]](), list(self._parents.get(asset, ()))
+        graph = dict[str, set[str]]()
+        pending = list(self._parents.get(asset, ()))
         while pending:
             if (name := pending.pop()) not in graph and name not in self._passed_on:
                 graph[name] = self._parents.get(name, set())
@@ -178,7 +178,8 @@ class AdoptionPlanner:
         return replace(origin, classes=frozenset(pair for pair in origin.classes if pair[0] not in assigning))
 
     def _compute_passed_on(self, asset: str) -> _Origin:
-        versions, inherited = list(self._iter_latest_versions(asset)), self._merge_parents(asset)
+        versions = list(self._iter_latest_versions(asset))
+        inherited = self._merge_parents(asset)
         partners = {find_partner_writer(self._core, asset)}.union(*(each.partner_owners for each in versions))
         classes = self._list_policy_classes(asset) | {
             (core, name)

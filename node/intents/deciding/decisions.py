@@ -125,7 +125,8 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
 
 
 def _require_member(core: CoalitionCore) -> None:
-    member, epoch = core.identity.member, core.record_set.epoch
+    member = core.identity.member
+    epoch = core.record_set.epoch
     if member not in epoch.members:
         message = f"{member} has left the coalition and is not a member as of epoch {epoch.number}."
         raise RequestRefusedError(
@@ -243,7 +244,9 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
     - The inputs that are closed exports in any coalition. These are listed only if the step also writes a closed
       export.
     """
-    outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
+    outputs = set[str]()
+    inputs = set[str]()
+    step = list[PermittedIntent]()
     all_inputs: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
     for decision in responses:
         intent, permit = decision.tracked.intent, decision.tracked.current_permit
@@ -317,7 +320,9 @@ def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
     The result includes every input that the step's intents list. It also includes inputs that the step transfers from
     one coalition to another, unless the step produces them itself.
     """
-    governed_inputs, crossed, outputs = set[str](), set[str](), set[str]()
+    governed_inputs = set[str]()
+    crossed = set[str]()
+    outputs = set[str]()
     for decision in responses:
         intent = decision.tracked.intent
         governed_inputs.update(decision.response.governed_inputs or ())
@@ -372,7 +377,8 @@ def _list_governed_inputs(core: CoalitionCore, request: StepRequest) -> list[str
 
     Inputs in audit mode are excluded, because no record guarantees their content.
     """
-    governance, audit_mode = core.record_set.get_governance(), core.read_audit_mode()
+    governance = core.record_set.get_governance()
+    audit_mode = core.read_audit_mode()
     names = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     if governance is None:
         return []

@@ -99,7 +99,8 @@ def submit_or_resume_intent(
         together_with: If several coalitions decide on the step, the ID of the step's intent in each of them.
         list_reads: The result of `find_filter_list_reads`.
     """
-    intent_draft, linked = chosen.draft, [intent.hex() for intent in together_with]
+    intent_draft = chosen.draft
+    linked = [intent.hex() for intent in together_with]
     if resumed_intent is not None:
         # The launch gate may have submitted the intent, and only the step knows which inputs it doesn't load.
         _update_resumed_state(core, resumed_intent, linked, list_reads if request.unloaded else {})
@@ -213,7 +214,8 @@ def find_resumable_intent(
         if tracked.is_too_old(core.clock.now()):
             # The next vote request would only cause this intent to expire.
             continue
-        permit, runs = tracked.permit, {request.run, *request.resumes}
+        permit = tracked.permit
+        runs = {request.run, *request.resumes}
         if permit is None or not is_started_by_other_run(
             core.record_set.list_permit_records(permit.id), permit.id, runs
         ):
@@ -247,15 +249,14 @@ def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: 
     Without this check, a run with a copied or narrower ticket would gain all the permissions of the other run's ticket.
     The check isn't required if the run is resuming the other run.
     """
-    own, others = intent_draft.intent.header.subject, other.header.subject
+    own = intent_draft.intent.header.subject
+    others = other.header.subject
     if own == others:
         return not own
     evaluation_context = build_draft_evaluation_context(core, intent_draft)
-    intent, t, governance = (
-        evaluation_context.intent,
-        evaluation_context.vote_request.body.t,
-        evaluation_context.governance,
-    )
+    intent = evaluation_context.intent
+    t = evaluation_context.vote_request.body.t
+    governance = evaluation_context.governance
     chain = verify_credential_chain(
         intent.body.credential,
         evaluation_context.dependency_records,

@@ -100,7 +100,8 @@ def combine_coalition_decisions(decisions: Sequence[CoalitionDecision], *, by_as
     responses = [part.response for part in decisions]
     permitted, waiting = _find_permitted_and_pending_outputs(decisions)
     outcome = _compute_joint_outcome(decisions, permitted, waiting)
-    is_permitted, is_pending = outcome in PERMITTED_OUTCOMES, outcome in PENDING_OUTCOMES
+    is_permitted = outcome in PERMITTED_OUTCOMES
+    is_pending = outcome in PENDING_OUTCOMES
     return replace(
         responses[0],
         intent=responses[0].intent
@@ -295,7 +296,8 @@ def intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedO
     if declared and not columns and not is_without_list:
         return None
     is_all = all(part.all_columns and len(part.columns) in (0, len(columns)) for part in parts)
-    withheld, digits = "".join(part.withheld_keys for part in parts), 2 * KEY_BYTES
+    withheld = "".join(part.withheld_keys for part in parts)
+    digits = 2 * KEY_BYTES
     keys = {withheld[at : at + digits] for at in range(0, len(withheld), digits)}
     exempt = (name for part in parts for name in part.exempt)
     return replace(
@@ -368,7 +370,8 @@ def _narrow_claim(
     items = {i for i, output_key in output_keys.items() if output_key in permitted}
     if not items:
         return claim
-    output, names = permitted[output_keys[min(items)]], list(map(unescape_column_name, group.columns))
+    output = permitted[output_keys[min(items)]]
+    names = list(map(unescape_column_name, group.columns))
     # An export without an allowlist stores no table, so the claim's columns are never used.
     allowed_names = set(
         names if output.has_allowlist and not output.columns else output.filter_allowed_columns(names)

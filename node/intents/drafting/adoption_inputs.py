@@ -24,7 +24,8 @@ def add_replaced_versions_as_inputs(core: CoalitionCore, request: StepRequest, r
     signs nothing, so it always leaves such a version out.
     """
     is_inspection = (request.orchestrator, request.step) == INSPECTION
-    inputs, notes = list(request.inputs), dict[str, list[ColumnAnnotationSpec]]()
+    inputs = list(request.inputs)
+    notes = dict[str, list[ColumnAnnotationSpec]]()
     lists = [entry.asset for entry in request.inputs]
     for output in request.outputs:
         replaced = ReplacedVersion.find(core, resolve_asset_id(core, output.asset), output.partition, realm)

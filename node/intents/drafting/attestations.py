@@ -42,11 +42,9 @@ def sign_attestation(
     Raises:
         `RequestRefusedError`: `form_invalid` or `evidence_unwritable`.
     """
-    now, identity, measurement = (
-        core.clock.now(),
-        core.identity.signing_identity,
-        build_context_measurement(core, context, sources),
-    )
+    now = core.clock.now()
+    identity = core.identity.signing_identity
+    measurement = build_context_measurement(core, context, sources)
     if challenges is None:
         is_recent = uses_challenges(core) and now - core.challenges.requested_at <= CHALLENGE_AGE_S_MAX
         challenges = core.challenges.ids if is_recent else ()

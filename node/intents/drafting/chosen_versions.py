@@ -21,7 +21,8 @@ def resolve_chosen_versions(
         `RequestRefusedError`: `input_without_lineage`, unless the version is the latest one, or is still in a relation
             and has the latest one's protections.
     """
-    index, chosen = RelationIndex(core, realm), dict[tuple[str, str], dict[CoalitionCore, Version]]()
+    index = RelationIndex(core, realm)
+    chosen = dict[tuple[str, str], dict[CoalitionCore, Version]]()
     for entry in (entry for entry in request.inputs if entry.generation):
         asset = resolve_asset_id(core, entry.asset)
         recorded = index.describe_input(PartitionName(entry.asset, entry.partition), with_permits=False)

@@ -198,7 +198,8 @@ def _iter_input_column_names(
 
     If the output is derived from other outputs of the same intent, the inputs of those outputs are included too.
     """
-    visited, pending = set[int](), [group]
+    visited = set[int]()
+    pending = [group]
     while pending:
         output = pending.pop()
         assets = [earlier_groups[index].asset for index in output.parents]
@@ -288,10 +289,8 @@ def _build_column_annotations(
 ) -> tuple[ColumnAnnotation, ...]:
     annotations: list[ColumnAnnotation] = []
     for annotation_spec in sorted(annotation_specs, key=lambda annotation_spec: annotation_spec.name):
-        name, classes = (
-            escape_column_name(annotation_spec.name),
-            sorted(set(annotation_spec.classes) - {PLAIN}),
-        )
+        name = escape_column_name(annotation_spec.name)
+        classes = sorted(set(annotation_spec.classes) - {PLAIN})
         # A source with the same name as the column needs no annotation.
         sources = {
             source

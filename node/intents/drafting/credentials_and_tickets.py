@@ -255,7 +255,8 @@ def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> byte
     original = source_core.record_set.get(credential, Credential) if source_core is not core else None
     if original is None:
         return credential
-    original_body, now = original.body, core.clock.now()
+    original_body = original.body
+    now = core.clock.now()
     matches = [
         other
         for other in core.record_set.list_by_type(Credential)
@@ -284,7 +285,8 @@ def _format_issue_command(core: CoalitionCore, template: VerifiedRecord[Credenti
     The command includes a placeholder for an asset pattern, because a credential without a pattern would cover every
     asset.
     """
-    body, realm = template.body, get_credential_environment(template.body)
+    body = template.body
+    realm = get_credential_environment(template.body)
     arguments = [
         (
             f"comity credential issue{_format_coalition_option(core)} --subject {quote_for_shell(body.subject)}"

@@ -133,7 +133,8 @@ def build_coalition_requests(
 
 class _CrossingPlanner:
     def __init__(self, step: StepCoalitionPlan, purpose: str) -> None:
-        self._step, self._purpose = step, purpose
+        self._step = step
+        self._purpose = purpose
         self._inputs: dict[tuple[CoalitionCore, str], list[_VersionBatch]] = {}
         self._checked: set[tuple[CoalitionCore, str]] = set()
         self._parents: dict[str, _VersionBatch] = {}
@@ -257,10 +258,8 @@ class _CrossingPlanner:
                     core, request, get_coalition_defaults(core, defaults)
                 ):
                     by_asset.setdefault(asset, []).append(data)
-        before, self._parents = (
-            self._parents,
-            {n: _merge_across_coalitions(by_asset[n]) for n in crossing & by_asset.keys()},
-        )
+        before = self._parents
+        self._parents = {n: _merge_across_coalitions(by_asset[n]) for n in crossing & by_asset.keys()}
         return self._parents != before
 
 
@@ -302,13 +301,15 @@ def _build_version_batch(
             one that has a record of the version.
     """
     batches: list[_VersionBatch] = []
-    source_core, vouched = next((core for core in recognized if core in version.records), None), None
+    source_core = next((core for core in recognized if core in version.records), None)
+    vouched = None
     for core, state in version.get_governance_states().items():
         record = version.records[core]
         lineage, _ = collect_lineage((record.id,), core.record_set.get)
         is_contested = bool(core.record_set.list_adverse_records({record.id}))
         findings = get_version_findings(core.record_set, record, core.clock.now()) if is_contested else None
-        governance, source = require_governance(core), VerifiedInput(record, state)
+        governance = require_governance(core)
+        source = VerifiedInput(record, state)
         classified = collect_input_column_classes(governance, [source], lineage)
         data = _VersionBatch(
             (version.slot,),
@@ -463,9 +464,11 @@ def _build_crossing(
     The description is specific to one output. Column classes are included only for the columns that this output can
     contain, except that any column classes stated in a voucher are always included.
     """
-    governance, declared = require_governance(core), collect_output_columns(core, output_specs)
+    governance = require_governance(core)
+    declared = collect_output_columns(core, output_specs)
     classified: ColumnsByLabel = defaultdict(set)
-    state, vouched_keys = data.state, dict[str, frozenset[bytes]]()
+    state = data.state
+    vouched_keys = dict[str, frozenset[bytes]]()
     if data.vouched is not None:
         translated_state = _translate_vouched_state(core, data.vouched)
         owners = set(state.owners).difference(data.vouched.state.owners).union(translated_state.owners)

@@ -62,7 +62,8 @@ class InputVersion:
         - The owner may be a member of none, because it agreed to transfer its data out of its own coalition. The
           coalition that received the data then decides on the owner's behalf.
         """
-        states, coalitions_by_owner = self.get_governance_states(), dict[str, list[CoalitionCore]]()
+        states = self.get_governance_states()
+        coalitions_by_owner = dict[str, list[CoalitionCore]]()
         for owner in sorted(
             {owner for core, state in states.items() for owner in _iter_other_owners(core, state)}
         ):
@@ -312,7 +313,9 @@ def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, allia
 
     If some member may not receive the version, the region's release rules must also apply to anything derived from it.
     """
-    record, governance, now = version.records[region], require_governance(region), region.clock.now()
+    record = version.records[region]
+    governance = require_governance(region)
+    now = region.clock.now()
     return not any(bundle.policy.releases for bundle in governance.policies) or all(
         was_exported_to(alliance.record_set, version.records[alliance], member)
         # A version with a per-version approval can still be declined or become outdated.

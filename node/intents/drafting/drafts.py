@@ -416,7 +416,8 @@ def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunRefere
             " it replaces that run, but its ID was not derived from that run's ID.",
             422,
         )
-    step, job = request.step, request.job
+    step = request.step
+    job = request.job
     if _must_hide_other_coalitions(core):
         # Step and job names can reveal other assets. Voters need the job name only to check a launch ticket.
         is_partial = isinstance(request, CoalitionStepRequest) and not request.is_whole
@@ -443,10 +444,8 @@ def _build_partition_groups(
 ) -> tuple[PartitionGroup, ...]:
     """Build an intent's partition groups, one for each set of an asset's partitions with identical declarations."""
     inputs = _require_input_versions(core, request, realm)
-    dependencies, all_inputs = (
-        _resolve_output_dependencies(core, request, inputs),
-        _OutputDependencies(inputs, frozenset()),
-    )
+    dependencies = _resolve_output_dependencies(core, request, inputs)
+    all_inputs = _OutputDependencies(inputs, frozenset())
     crossings: Mapping[str, tuple[Crossing, ...]] = (
         request.crossings if isinstance(request, CoalitionStepRequest) else {}
     )
@@ -666,7 +665,8 @@ def build_draft_evaluation_context(core: CoalitionCore, intent_draft: IntentDraf
 
     The context uses the records that this node has and the vouchers that it expects to collect.
     """
-    record_set, governance = core.record_set, require_governance(core)
+    record_set = core.record_set
+    governance = require_governance(core)
     try:
         intent = verify_record(intent_draft.intent, record_set.directory).as_type(Intent)
         attached_records = [

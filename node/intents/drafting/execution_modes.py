@@ -214,10 +214,8 @@ def list_allowed_execution_modes(
 
     If several policies specify modes for the purpose, only the modes that all of them list are allowed.
     """
-    purpose, mode_sets = (
-        resolve_purpose(core, request.purpose or defaults.purpose),
-        _list_modes_by_policy(core, request, defaults),
-    )
+    purpose = resolve_purpose(core, request.purpose or defaults.purpose)
+    mode_sets = _list_modes_by_policy(core, request, defaults)
     if not mode_sets:
         return _STAGED_ONLY
     common_modes = {

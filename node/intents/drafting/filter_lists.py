@@ -157,7 +157,8 @@ def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligat
     The policy is passed as encoded bytes. Each key is the pattern of an `[[assets]]` entry, and each value is a list of
     `(obligation, rule)` pairs.
     """
-    policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
+    policy = decode(encoded, Policy, BODY_BYTES_MAX)
+    lists = dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
         name = demand.obligation.parameters.get("list")
         if demand.obligation.code in LIST_FILTERS and demand.entry is not None and isinstance(name, str):
@@ -170,7 +171,8 @@ def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> C
 
     Return `None` unless the step reads exactly one, unpartitioned version.
     """
-    asset, by_partition = resolve_asset_id(core, name), dict[str, CoalitionVersion]()
+    asset = resolve_asset_id(core, name)
+    by_partition = dict[str, CoalitionVersion]()
     for coalition_core, intent_id in list_linked_intents(core, intent):
         intent_record = coalition_core.record_set.get(intent_id, Intent)
         for version in coalition_core.record_set.get_all(
@@ -209,10 +211,8 @@ def require_step_filter_lists_current(
     Raises:
         `RequestRefusedError`: for the same reasons as `require_current_filter_lists`.
     """
-    names, is_restored = (
-        _find_filter_lists_by_output(core, request),
-        core.restore_state.find_unconfirmed_restore() is not None,
-    )
+    names = _find_filter_lists_by_output(core, request)
+    is_restored = core.restore_state.find_unconfirmed_restore() is not None
     if not request.outputs or not (is_restored or any(names.values())):
         return
     realm = predict_environment(core, request.credential, request.ticket)

@@ -136,7 +136,8 @@ def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_n
     sidecar, which is the file of signed records that accompanies the data.
     """
     request = grant.request
-    (requested,), receiver = request.versions, request.receiver
+    (requested,) = request.versions
+    receiver = request.receiver
     ((core, version),) = list_shareable_records(*requested, receiver)
     record = find_copy_record_id(core.record_set, version, receiver, in_exchange=copying and not through_node)
     if not copying:

@@ -59,7 +59,8 @@ def authorize_file_download(
         raise RequestRefusedError("fetch_refused", "The permit belongs to a different member.")
     first, *others = permitted_reads.require_own_permitted_inputs(active_permit, request.versions, "fetch")
     first_size = get_file_size(files.get_version_path(first.body))
-    versions, sizes = [first], [first_size or 0]
+    versions = [first]
+    sizes = [first_size or 0]
     for version in others:
         size = get_file_size(files.get_version_path(version.body))
         if size is None or sum(sizes) + size - request.offset > FILE_RANGE_BYTES:
@@ -111,7 +112,8 @@ def _record_download(grant: AccessGrant[Literal["fetch"]]) -> None:
     The first time that a member downloads a version, the node also signs a record that the member now has a copy.
     """
     request = grant.request
-    ((core, intent, permit),), member = request.permits, request.receiver
+    ((core, intent, permit),) = request.permits
+    member = request.receiver
     share_release = ShareRelease(
         NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id, files=True
     )
@@ -162,7 +164,8 @@ def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Pa
 
     If a version is recorded in several of the step's coalitions, prefer one in which the partner serves the file.
     """
-    asset, by_partition = resolve_asset_id(core, name), dict[str, PartnerFile]()
+    asset = resolve_asset_id(core, name)
+    by_partition = dict[str, PartnerFile]()
     for coalition, intent_record, permit in _require_permits(core, intent):
         stopped = map_shared_assets([coalition]).get(asset)
         for origin, version in iter_permitted_inputs(
@@ -173,7 +176,8 @@ def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Pa
                 body = version.body
                 if body.partition in by_partition and (stopped is None or body.partition in stopped):
                     continue
-                size, salted = (body.shared or body.content).size, body.content.salted and body.shared is None
+                size = (body.shared or body.content).size
+                salted = body.content.salted and body.shared is None
                 by_partition[body.partition] = PartnerFile(
                     version.id.hex(),
                     body.partition,

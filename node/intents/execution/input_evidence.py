@@ -137,13 +137,15 @@ def _check_outdated_exports(
     Exports with newly withheld or masked columns are refused earlier, for every reader. A newer version of a filter
     list only causes a warning, because the policy sets the deadline for a withdrawal.
     """
-    exports, warnings = {asset for asset in inputs if is_export(core, asset)}, dict[str, str]()
+    exports = {asset for asset in inputs if is_export(core, asset)}
+    warnings = dict[str, str]()
     if not exports:
         return []
     is_upload = any(
         all(group.listed and not group.columns for group in permit.intent.body.classes) for permit in permits
     )
-    active, older_lists = core.coalitions.list_active_cores(), dict[str, str]()
+    active = core.coalitions.list_active_cores()
+    older_lists = dict[str, str]()
     for coalition, version, _ in _iter_inputs(permits):
         asset = version.body.asset
         if asset not in exports or asset in warnings:
@@ -169,7 +171,8 @@ def _check_outdated_exports(
 
 def _remember_lost_inputs(core: CoalitionCore, version: Version, known: KnownWrites, realm: str) -> None:
     """Save the lost writes to an input and to its known sources. A worker can't open a gap in any other asset."""
-    body, sources = version.body, list_view_sources(core, version, NO_KNOWN_WRITES)
+    body = version.body
+    sources = list_view_sources(core, version, NO_KNOWN_WRITES)
     lost = (
         write for write in known.lost_writes if write == (body.asset, body.partition) or write[0] in sources
     )
@@ -180,7 +183,8 @@ def _list_export_inputs(permits: Sequence[CoalitionPermit]) -> set[str]:
     """Return the input assets from which a step derives an export, directly or through its other outputs."""
     assets = set[str]()
     for core, intent, permit in permits:
-        governance, classes = core.record_set.get_governance(), intent.body.classes
+        governance = core.record_set.get_governance()
+        classes = intent.body.classes
         groups = {
             group.claim.index: group for group in list_permitted_groups(intent.body, permit.body.claims)
         }
@@ -206,7 +210,8 @@ def list_input_assets(core: CoalitionCore, intent: bytes) -> set[str]:
 
 def _iter_inputs(permits: Sequence[CoalitionPermit]) -> Iterator[tuple[CoalitionCore, Version, bytes]]:
     """Yield each input version of a step once, with the coalition that has it and the step's intent there."""
-    intents, seen = {permit.core: permit.intent.id for permit in permits}, set[tuple[str, str]]()
+    intents = {permit.core: permit.intent.id for permit in permits}
+    seen = set[tuple[str, str]]()
     for core, intent, permit in permits:
         groups = list_permitted_groups(intent.body, permit.body.claims)
         for coalition, version in iter_permitted_inputs(core, intent, groups):

@@ -88,8 +88,10 @@ def save_results(
 
     A result is ignored if it overlaps a write, or if its asset is ungoverned or belongs to a partner.
     """
-    realm, now = realm or get_default_environment(core), core.clock.now()
-    coalitions, response = core.coalitions.list_active_cores(), InspectionsResponse()
+    realm = realm or get_default_environment(core)
+    now = core.clock.now()
+    coalitions = core.coalitions.list_active_cores()
+    response = InspectionsResponse()
     with ExitStack() as batches:
         for coalition in coalitions:
             batches.enter_context(coalition.store.open_batch())
@@ -109,7 +111,8 @@ def _save_result(
     core: CoalitionCore, result: InspectionResult, realm: str, reporter: str, finished_runs: Collection[str]
 ) -> tuple[bool, list[str]]:
     """Return whether the result was stored, and the runs whose unfinished writes prevented that."""
-    asset, partition = resolve_asset_id(core, result.asset), result.partition
+    asset = resolve_asset_id(core, result.asset)
+    partition = result.partition
     if not matches_type(asset, AssetId):
         return False, []
     versions = dict(list_latest_versions(core, asset, partition, realm))
@@ -126,7 +129,8 @@ def _save_result(
     runs = {run for each in coalitions for run in _iter_writing_runs(each, slot, versions.get(each))}
     if writing := sorted(run for run in runs if run not in finished_runs):
         return False, writing
-    name, rank = build_head_name(asset, realm), STATUSES_BY_RANK.index(result.status)
+    name = build_head_name(asset, realm)
+    rank = STATUSES_BY_RANK.index(result.status)
     details = msgspec.json.encode(_build_details(result))
     for coalition in coalitions:
         heads = coalition.store.list_heads(name, partition, coalition=coalition.coalition)

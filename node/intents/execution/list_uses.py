@@ -112,10 +112,12 @@ def check_suspect_inputs(
     if not incomplete:
         return [], []
     realm = predict_environment(core, request.credential, request.ticket)
-    outputs, inputs = set(resolve_output_asset_ids(core, request).values()), dict[str, set[str]]()
+    outputs = set(resolve_output_asset_ids(core, request).values())
+    inputs = dict[str, set[str]]()
     for entry in request.inputs:
         inputs.setdefault(resolve_asset_id(core, entry.asset), set()).add(entry.partition)
-    warnings, causes = list[str](), list[CodedReason]()
+    warnings = list[str]()
+    causes = list[CodedReason]()
     for asset, used in incomplete:
         for export in sorted(inputs.keys() & used.exports.keys()):
             read = (key for key in used.exports[export] if inputs[export] & {key, ""})
@@ -178,8 +180,10 @@ def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListCon
         `ConfigError`: if the baselines can't be read or written.
     """
     asset = resolve_asset_id(core, request.asset)
-    histories, latest = read_list_histories(home), find_latest_list_version(core, asset)
-    history, name = histories.get(asset, ListHistory()), format_local_asset_name(core, asset)
+    histories = read_list_histories(home)
+    latest = find_latest_list_version(core, asset)
+    history = histories.get(asset, ListHistory())
+    name = format_local_asset_name(core, asset)
     baseline = _build_baseline(home, latest) if latest is not None else None
     current, earlier = split_list_losses(core, home, asset, history, latest if baseline else None)
     pending = [current, *earlier] if current else earlier
@@ -261,7 +265,8 @@ def _record_use(
 ) -> None:
     """Make a version of a list the baseline of some exports, and delete the baselines that are no longer needed."""
     history = _load_history(core, home, version.asset)
-    latest, used = find_latest_list_version(core, version.asset) or version, _build_baseline(home, version)
+    latest = find_latest_list_version(core, version.asset) or version
+    used = _build_baseline(home, version)
     # A step that was running during a confirmation must not bring back the baseline that the confirmation replaced.
     if used is None or (version.generation < history.confirmed and version.generation != latest.generation):
         return
@@ -323,7 +328,8 @@ def _list_exports(core: CoalitionCore, version: MaterializationRecord) -> list[s
     ):
         if (row.kind, row.member) != ("actuation", core.identity.member):
             continue
-        body, header = row.read_body(MaterializationRecord), row.read_header()
+        body = row.read_body(MaterializationRecord)
+        header = row.read_header()
         if body is None or header is None or header.governance is None or header.realm != PRODUCTION:
             continue
         if version.asset in _select_opt_out_lists(core, header.governance.restrictions):

@@ -92,14 +92,17 @@ class InputMaskingAnalyzer:
         response: StepResponse,
         get_key_id: Callable[[str], str],
     ) -> None:
-        self._core, self._intent, self._get_key_id = core, intent, get_key_id
+        self._core = core
+        self._intent = intent
+        self._get_key_id = get_key_id
         self._obligations = {
             output.asset: [
                 Obligation(obligation.code, obligation.parameters) for obligation in output.obligations
             ]
             for output in response.outputs
         }
-        self._outputs, self._tracer = collect_step_outputs(core, intent.id), MaskingTracer(core)
+        self._outputs = collect_step_outputs(core, intent.id)
+        self._tracer = MaskingTracer(core)
         self._step_replacement = MaskedColumn(
             FIXED, "", "", core.identity.member, intent.body.purpose, get_key_environment(core, intent)
         )
@@ -145,10 +148,8 @@ class InputMaskingAnalyzer:
         - One input used this organization's own key, and another used a key shared with partners.
         """
         inputs = self._trace_inputs(asset)
-        input_replacements, unmasked_columns = (
-            self._collect_input_replacements(asset, inputs),
-            find_unmasked_columns(inputs),
-        )
+        input_replacements = self._collect_input_replacements(asset, inputs)
+        unmasked_columns = find_unmasked_columns(inputs)
         refusal, warning = find_pseudonym_key_mismatch(input_replacements, is_step=True)
         if refusal:
             raise RequestRefusedError("pseudonyms_differ", refusal, 409)
@@ -184,7 +185,8 @@ class InputMaskingAnalyzer:
 
     def _trace_inputs(self, asset: str) -> list[TracedInput]:
         if asset not in self._inputs:
-            output, output_obligations = self._outputs[asset], self._obligations.get(asset, ())
+            output = self._outputs[asset]
+            output_obligations = self._obligations.get(asset, ())
             self._inputs[asset] = self._tracer.trace_inputs(
                 output.input_versions.values(), output_obligations
             )
@@ -197,7 +199,8 @@ class InputMaskingAnalyzer:
         The table doesn't exist yet, so the prediction is based on its own inputs and on the masking that the permit
         requires.
         """
-        name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
+        name = format_local_asset_name(self._core, asset)
+        columns = self._outputs[asset].columns
         names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
         output_obligations = list(expand_class_obligations(self._obligations.get(asset, ()), sorted(names)))
         new = compute_strictest_maskings(
@@ -261,7 +264,8 @@ class InputMaskingAnalyzer:
         step = self._step_replacement
         if replaced.code != PSEUDONYM:
             return replaced
-        is_own, has_key = replaced.writer == step.writer, self._get_key_id(replaced.kind) in replaced.keys
+        is_own = replaced.writer == step.writer
+        has_key = self._get_key_id(replaced.kind) in replaced.keys
         is_compatible = (replaced.purpose, replaced.realm) == (step.purpose, step.realm) and not replaced.over
         purpose = f" for the purpose {step.purpose}" if replaced.purpose != step.purpose else ""
         realm = f" in {step.realm}" if step.realm not in (replaced.realm, PRODUCTION) else ""
@@ -294,8 +298,10 @@ class InputMaskingAnalyzer:
         versions = [
             version for (name, _), version in self._outputs[asset].input_versions.items() if name == source
         ]
-        inputs, name = self._tracer.trace_inputs(versions, ()), format_local_asset_name(self._core, source)
-        table, read = derive_masking_trace(inputs, None, ()), self._outputs[asset].input_versions.values()
+        inputs = self._tracer.trace_inputs(versions, ())
+        name = format_local_asset_name(self._core, source)
+        table = derive_masking_trace(inputs, None, ())
+        read = self._outputs[asset].input_versions.values()
         probed = table.probed_asset or self._tracer.find_agent_chosen_list(
             read, self._obligations[asset], table
         )
@@ -376,10 +382,8 @@ class InputMaskingAnalyzer:
            of the list that was applied. For a flag column, it contains the obligation's code.
         2. Whether the column that the filter tests still has unmasked values.
         """
-        trace, output_obligations = (
-            self._tracer.trace(core, version),
-            collect_version_obligations(core, version),
-        )
+        trace = self._tracer.trace(core, version)
+        output_obligations = collect_version_obligations(core, version)
         if applied := {list_name for list_name in trace.lists if list_name.rpartition(" ")[0] == condition}:
             return applied, False
         conditions = find_applied_filter_lists(

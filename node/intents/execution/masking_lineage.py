@@ -234,7 +234,8 @@ def derive_masking_trace(
         columns: The derived table's columns, or `None` if it has all of its inputs' columns.
         new: The masking that is applied to the derived table itself.
     """
-    unmasked, maskings = find_unmasked_columns(inputs), set[MaskedColumn]()
+    unmasked = find_unmasked_columns(inputs)
+    maskings = set[MaskedColumn]()
     for replaced in collect_input_maskings(inputs):
         if replaced.column not in unmasked and (columns is None or replaced.column in columns):
             maskings.add(replaced)
@@ -348,11 +349,10 @@ class MaskingTracer:
         - One of these cases applies to an input.
         """
         input_versions, is_complete = find_input_versions(core, version)
-        obligations, name = (
-            collect_version_obligations(core, version),
-            format_local_asset_name(core, version.body.asset),
-        )
-        intent, state = core.record_set.get(version.body.intent, Intent), version.header.governance
+        obligations = collect_version_obligations(core, version)
+        name = format_local_asset_name(core, version.body.asset)
+        intent = core.record_set.get(version.body.intent, Intent)
+        state = version.header.governance
         realm = PRODUCTION if version.header.realm in ISOLATED_ENVIRONMENTS else version.header.realm
         template = MaskedColumn(
             FIXED, name, "", version.member, state.purpose if state is not None else "", realm
@@ -362,7 +362,8 @@ class MaskingTracer:
             find_applied_filter_lists(core, obligations, input_versions) if is_own else set[tuple[str, str]]()
         )
         keys = tuple(key for key in version.body.pseudonym_keys if ":" not in key)
-        inputs, content = self.trace_inputs(input_versions, obligations), version.body.content
+        inputs = self.trace_inputs(input_versions, obligations)
+        content = version.body.content
         may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS_SUFFIX)
         if may_have_older_rows:
             inputs = [_clear_applied_lists(table) for table in inputs]
@@ -451,7 +452,8 @@ def _find_extract_filter_lists(
 
     Return `None` if the node doesn't know which extracts the agent queried.
     """
-    start_record, requests = core.record_set.get(version.body.start, Start), core.coalitions.agent_requests
+    start_record = core.record_set.get(version.body.start, Start)
+    requests = core.coalitions.agent_requests
     is_own = start_record is not None and version.member == core.identity.member
     request = requests.get(start_record.body.run.run) if start_record and requests and is_own else None
     if request is None or not request.version or not request.intents:

@@ -707,7 +707,9 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
             would lose a data class.
     """
     body, permitted = _build_record_body(core, candidate)
-    request, permit, claim = candidate.request, candidate.work.permit, permitted.claim
+    request = candidate.request
+    permit = candidate.work.permit
+    claim = permitted.claim
     if outcome == "promoted":
         require_version_within_permit(body, permitted)
         body = _add_withheld_columns(core, body, permitted, request.columns_withheld)
@@ -735,13 +737,15 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
 def _build_record_body(
     core: CoalitionCore, candidate: _PendingVersion
 ) -> tuple[MaterializationRecord, PermittedPartition]:
-    request, (asset, started, permit, intent) = candidate.request, candidate.work
+    request = candidate.request
+    asset, started, permit, intent = candidate.work
     permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, request.partition), None)
     if permitted is None:
         raise RequestRefusedError(
             "not_permitted", f"The permit does not cover {asset} {request.partition}".rstrip() + "."
         )
-    item, claim = permitted.item, permitted.claim
+    item = permitted.item
+    claim = permitted.claim
     body = MaterializationRecord(
         salt=NO_SALT,
         intent=intent.id,
@@ -846,7 +850,8 @@ def _require_classes_preserved(
 def _iter_parent_version_ids(
     core: CoalitionCore, permit: bytes, child: PermittedPartition
 ) -> Iterator[bytes]:
-    parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
+    parents = {child.intent.classes[i].asset for i in child.group.parents}
+    partition = child.item.partition
     if not parents:
         return
     records = core.record_set.list_permit_materializations(permit, parents)

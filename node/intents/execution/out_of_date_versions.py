@@ -122,7 +122,8 @@ def describe_out_of_date_version(
     if not is_version_out_of_date(core.record_set, version_id, core.clock.now()):
         return None
     version = get_version_record(core, version_id)
-    body, is_own = version.body, version.member == core.identity.member
+    body = version.body
+    is_own = version.member == core.identity.member
     counterparts = list_records_across_coalitions(core, version) if is_own else ()
     in_exchanges = (
         list_copy_recipients(owning_coalition.record_set, counterpart, in_exchange=True)
@@ -166,7 +167,8 @@ def record_deletion(core: CoalitionCore, request: DeletionRequest) -> DeletionRe
     Raises:
         `RequestRefusedError`: `not_found`, or `form_invalid` if the version is a partner's or is not out of date.
     """
-    version_id, now = parse_hex_id(request.actuation, "actuation"), core.clock.now()
+    version_id = parse_hex_id(request.actuation, "actuation")
+    now = core.clock.now()
     core = core.coalitions.find_core_with_record(version_id, core)
     version = get_version_record(core, version_id)
     if version.member != core.identity.member or not is_version_out_of_date(core.record_set, version_id, now):

@@ -45,7 +45,8 @@ def _require_known_partitions(
     core: CoalitionCore, files: SharedFileStore, request: PartitionShareRequest
 ) -> None:
     """Reject a mistyped key, which would otherwise appear to succeed while the intended partition is still served."""
-    asset, name = resolve_asset_id(core, request.asset), quote_if_needed(request.asset)
+    asset = resolve_asset_id(core, request.asset)
+    name = quote_if_needed(request.asset)
     if asset not in core.shares:
         text = f"{name} is not shared in {core.name}, and --partition applies only to an existing share."
         raise RequestRefusedError("form_invalid", text, 422, "To list your shares, run `comity share`.")

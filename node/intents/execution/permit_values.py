@@ -66,10 +66,8 @@ def build_permit_values(
             consent withdrawals.
     """
     core = core.coalitions.find_core_with_record(intent, core)
-    response, intent_record = (
-        decisions.resolve_step_decision(core, intent),
-        core.record_set.get(intent, Intent),
-    )
+    response = decisions.resolve_step_decision(core, intent)
+    intent_record = core.record_set.get(intent, Intent)
     if response.outcome not in PERMITTED_OUTCOMES or intent_record is None:
         raise RequestRefusedError("not_permitted", "The intent has no permit.")
     obligations = [obligation for output in response.outputs for obligation in output.obligations]

@@ -101,7 +101,8 @@ def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]
 
     That member may not have taken part in the vote, so it may lack these records.
     """
-    body, record_set = permit.body, core.record_set
+    body = permit.body
+    record_set = core.record_set
     dependency_ids = (
         record_id
         for vote_request in record_set.get_all([body.ask], VoteRequest)

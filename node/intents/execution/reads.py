@@ -219,7 +219,8 @@ def _compare_with_record(
     Data with the wrong content is rejected with the cause `content_changed`. If the data is recognized as a different
     recorded version, the cause is `lineage_of_another` instead (see `_explain_mismatch`).
     """
-    asset, expected = resolve_asset_id(core, request.asset), version.id
+    asset = resolve_asset_id(core, request.asset)
+    expected = version.id
     if (version.body.asset, version.body.partition) != (asset, request.partition):
         return _build_wrong_partition_rejection(version.body, asset, request.partition)
     content = version.body.content
@@ -305,7 +306,8 @@ def _explain_mismatch(
     if not same_slot:
         return _build_wrong_partition_rejection(other, body.asset, body.partition)
     location_hint = _format_location_hint(core, actual, expected)
-    actual_text, expected_text = _describe_version(core, actual), _describe_version(core, expected)
+    actual_text = _describe_version(core, actual)
+    expected_text = _describe_version(core, expected)
     message = (
         f"{label} was rolled back from generation {other.generation} to generation {body.generation}"
         if rolled_back
@@ -382,10 +384,8 @@ def _format_location_hint(
 def _build_wrong_partition_rejection(
     version: MaterializationRecord, asset: str, partition: str
 ) -> ReadResponse:
-    expected, actual = (
-        _format_asset_partition(asset, partition),
-        _format_asset_partition(version.asset, version.partition),
-    )
+    expected = _format_asset_partition(asset, partition)
+    actual = _format_asset_partition(version.asset, version.partition)
     parameters: dict[str, int | str] = {"asset": asset, "made": version.asset}
     if version.partition or partition:
         parameters |= {"partition": partition, "made_partition": version.partition}

@@ -63,7 +63,8 @@ def sign_recipient_changes(
 
 def _try_to_sign(core: CoalitionCore, changes: Sequence[RecipientChange]) -> str:
     """Sign and store the changes, and return an empty string, or return the reason why that is impossible."""
-    store, now = core.store, core.clock.now()
+    store = core.store
+    now = core.clock.now()
     try:
         if blocker := explain_signing_blocker(core):
             return blocker

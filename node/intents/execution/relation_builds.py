@@ -95,7 +95,8 @@ def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
     if state.was_lost:
         _recover_relations(main_core, home, realm)
     rows = state.find_all(RelationRow, realm)
-    content, path = RELATIONS_HEADER + b"".join(map(_encode_protected_write, rows)), home.protected_relations
+    content = RELATIONS_HEADER + b"".join(map(_encode_protected_write, rows))
+    path = home.protected_relations
     with suppress(OSError):
         if content == path.read_bytes():
             return

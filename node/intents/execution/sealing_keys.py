@@ -167,7 +167,8 @@ def release_keys(
     Raises:
         `RequestRefusedError`: `sealing_unready`, `store_set_back`, or `key_refused`.
     """
-    core, versions = grant.request.core, [version for _, version in grant.request.versions]
+    core = grant.request.core
+    versions = [version for _, version in grant.request.versions]
     recorded = find_already_released_versions(core, release_template)
     keys: KeysByHeader = {}
     unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
@@ -321,11 +322,10 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRe
             The last code means that the step's permit was replaced or is no longer usable. For an unusable permit, a
             new vote is requested.
     """
-    intent_id, input_keys = parse_hex_id(request.intent, "intent"), InputKeys()
-    response, assets = (
-        decisions.resolve_step_decision(core, intent_id),
-        {resolve_asset_id(core, name) for name in request.assets},
-    )
+    intent_id = parse_hex_id(request.intent, "intent")
+    input_keys = InputKeys()
+    response = decisions.resolve_step_decision(core, intent_id)
+    assets = {resolve_asset_id(core, name) for name in request.assets}
     if request.permit not in ("", response.permit):
         raise RequestRefusedError(
             "permit_expired", "The permit is no longer current because the intent was put to a new vote."
@@ -333,7 +333,8 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRe
     if response.outcome not in PERMITTED_OUTCOMES:
         raise RequestRefusedError("not_permitted", "The intent has no permit.")
     same_bytes = request.same_bytes_in is not None
-    permits, outputs = list_step_permits(core, intent_id), {output.asset for output in response.outputs}
+    permits = list_step_permits(core, intent_id)
+    outputs = {output.asset for output in response.outputs}
     permit_grant = authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
     for step_permit in permits:
         coalition, intent, permit = step_permit
@@ -375,7 +376,8 @@ def _build_key_requests(
 
     Each request includes the records of the decision, because the writer may not have voted.
     """
-    recipient, encoded = request.recipient, collect_decision_records(core, permit)
+    recipient = request.recipient
+    encoded = collect_decision_records(core, permit)
     signature = core.identity.signing_identity.signer.sign(
         encode_recipient_statement(recipient.key, permit.id)
     )

@@ -295,10 +295,8 @@ def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partitio
     asset = start.body.asset
     if is_partition_stopped(core, asset, partition):
         return None
-    permit, intent = (
-        core.record_set.get(start.body.permit, Permit),
-        core.record_set.get(start.body.intent, Intent),
-    )
+    permit = core.record_set.get(start.body.permit, Permit)
+    intent = core.record_set.get(start.body.intent, Intent)
     if permit is None or intent is None:
         raise RequestRefusedError(
             "start_unknown",

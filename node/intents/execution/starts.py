@@ -94,10 +94,8 @@ def record_start(core: CoalitionCore, request: StartRequest, since: int | None =
             `attempts_used`, `store_without_copies`, `not_found`, `form_invalid`, or any refusal from
             `authorize_access`. Nothing is started in these cases.
     """
-    linked, asset = (
-        list_linked_intents(core, parse_hex_id(request.intent, "intent")),
-        resolve_asset_id(core, request.asset),
-    )
+    linked = list_linked_intents(core, parse_hex_id(request.intent, "intent"))
+    asset = resolve_asset_id(core, request.asset)
     decisions.require_permitted(linked, (asset, request.partition))
     deciders = decisions.find_intents_for_output(linked, asset)
     run = request.run or _find_common_run(deciders)
@@ -213,13 +211,16 @@ def _check_permit(core: CoalitionCore, request: StartRequest, since: int | None)
 
     On a retry (`since` is set), the permit doesn't have to be current, but it still must not have been disqualified.
     """
-    intent_id, asset = parse_hex_id(request.intent, "intent"), resolve_asset_id(core, request.asset)
+    intent_id = parse_hex_id(request.intent, "intent")
+    asset = resolve_asset_id(core, request.asset)
     tracked = core.requester.get_tracked_intent(intent_id)
     if tracked is None:
         raise RequestRefusedError(
             "not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404
         )
-    permit, intent, now = tracked.current_permit, tracked.intent, core.clock.now()
+    permit = tracked.current_permit
+    intent = tracked.intent
+    now = core.clock.now()
     if permit is None:
         raise RequestRefusedError("not_permitted", f"The intent has no permit (status: {tracked.status}).")
     _require_partition_in_permit(intent.body, permit.body, asset, request.partition)
@@ -275,7 +276,9 @@ def _check_partition(
     retries its request. A new attempt needs a permit that is in force, and gets the lowest unused number. This function
     doesn't enforce the limit on attempts; `_start_group` does.
     """
-    permit, intent, asset = context.permit, context.intent, context.asset
+    permit = context.permit
+    intent = context.intent
+    asset = context.asset
     records = context.records.get(partition, [])
     _require_partition_in_permit(intent.body, permit.body, asset, partition)
     if partition in get_committed_partitions(records, permit.id, asset):
@@ -333,7 +336,8 @@ def _start_group(
     If the node's store already has a record with this attempt number, each partition is started separately, with its
     own next unused number. If that would exceed the intent's `attempts_max`, the start is refused with `attempts_used`.
     """
-    core, (first, *others) = context.core, group
+    core = context.core
+    first, *others = group
     if isinstance(first.basis, bytes):
         return [StartResponse(first.basis.hex(), first.attempt, first.restore_digest)]
     ((_, intent, permit),) = first.basis.request.permits

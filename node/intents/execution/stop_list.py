@@ -76,11 +76,13 @@ def note_stopped_step(
     if any(run in entry.runs and _is_same_stop(entry.kind, kind) for entry in entries.values()):
         return
     if kind not in entries and len(entries) >= KINDS_PER_DAY_MAX:
-        kind, intent = StopKind("unlisted", kind.status), None
+        kind = StopKind("unlisted", kind.status)
+        intent = None
     before = entries.get(kind, StoppedStep(kind, now, 0))
     if run in before.runs:
         return
-    runs, slot = (run, *before.runs)[:NAMES_MAX], now // DAY_S % RETAINED_DAYS
+    runs = (run, *before.runs)[:NAMES_MAX]
+    slot = now // DAY_S % RETAINED_DAYS
     entry = StoppedStep(
         kind,
         now,
@@ -107,7 +109,8 @@ def note_refused_outputs(core: CoalitionCore, response: StepResponse) -> None:
     """List the outputs that a vote refused although it permitted the step, because they have no refusal record."""
     if not response.permit or not response.left_out:
         return
-    intent_id, waiting = bytes.fromhex(response.intent), {output.asset for output in response.left_waiting}
+    intent_id = bytes.fromhex(response.intent)
+    waiting = {output.asset for output in response.left_waiting}
     intent = core.coalitions.find_core_with_record(intent_id, core).record_set.get(intent_id, Intent)
     if intent is None:
         return
@@ -128,5 +131,6 @@ def note_refused_steps(core: CoalitionCore, request: LaunchRequest, response: La
         if isinstance(step, StepResponse) and step.intent:
             note_refused_outputs(core, step)
         elif step.outcome == "refuse":
-            assets, codes = (output.asset for output in unit.outputs), [cause.code for cause in step.causes]
+            assets = (output.asset for output in unit.outputs)
+            codes = [cause.code for cause in step.causes]
             note_stopped_step(core, "check", request.run, unit.step, assets, codes)

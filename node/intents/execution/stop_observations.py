@@ -62,7 +62,8 @@ def _iter_unfinished_outputs(
     """
     records = filter_by_body_type(Permit, core.record_set.list_by_subject(intent.id))
     permits = sorted((r for r in records if r.member == intent.member), key=lambda permit: permit.body.t)
-    started_under, committed = dict[str, bytes](), set[tuple[str, str]]()
+    started_under = dict[str, bytes]()
+    committed = set[tuple[str, str]]()
     for record in list_intent_execution_records(core, intent.id):
         if isinstance(record.body, Start) and record.body.run.run == run:
             started_under[record.body.asset] = record.body.permit

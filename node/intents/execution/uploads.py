@@ -47,7 +47,8 @@ def build_upload_permit(core: CoalitionCore, upload: Upload, harmless: Iterable[
 
 
 def _build_permitted_output(core: CoalitionCore, start: Start, partition: str) -> PermittedOutput:
-    intent, permit = core.record_set.get(start.intent, Intent), core.record_set.get(start.permit, Permit)
+    intent = core.record_set.get(start.intent, Intent)
+    permit = core.record_set.get(start.permit, Permit)
     if intent and permit:
         for permitted in iter_permitted_partitions(intent.body, permit.body, start.asset, partition):
             output = build_partition_output(permitted, require_governance(core))

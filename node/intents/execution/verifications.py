@@ -67,7 +67,8 @@ def record_verification(core: CoalitionCore, request: VerificationRequest) -> Ve
 def sign_verification(
     core: CoalitionCore, version: SignedRecord, checks: tuple[Cause, ...], outcome: str
 ) -> SignedRecord:
-    body, now = Verification(salt=NO_SALT, checks=checks), core.clock.now()
+    body = Verification(salt=NO_SALT, checks=checks)
+    now = core.clock.now()
     return core.identity.signing_identity.create_record(
         "verification", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
     )

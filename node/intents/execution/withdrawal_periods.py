@@ -153,7 +153,8 @@ def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, parti
     version comes first in the result. Reusing that salt lets the node compare the hashed IDs of the two versions. If
     the previous version has no index, as after a restore, the salt of the version that an export used last comes first.
     """
-    start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
+    start_id = parse_hex_id(start, "start")
+    salts = [subject_indexes.compute_index_salt(start, partition)]
     start_record = (
         None
         if partition
@@ -248,7 +249,8 @@ def _load_list_versions(core: CoalitionCore, asset: str) -> Generator[None, None
             for row in page:
                 if row.member != core.identity.member:
                     continue
-                version, header = row.read_body(MaterializationRecord), row.read_header()
+                version = row.read_body(MaterializationRecord)
+                header = row.read_header()
                 if version is None or header is None:
                     continue
                 if version.subjects and not version.partition:
@@ -292,7 +294,8 @@ def _track_filtered_output(
     """
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return
-    version, header = row.read_body(MaterializationRecord), row.read_header()
+    version = row.read_body(MaterializationRecord)
+    header = row.read_header()
     if version is None or header is None or header.governance is None:
         return
     if _is_extract(version) or (header.outcome == "promoted" and not _is_out_of_date(core, row.id)):
@@ -464,7 +467,8 @@ def _find_versions_since_last_exclusion(
     """
     history = list(versions)
     for position in range(len(history) - 1, 0, -1):
-        old, new = history[position - 1], history[position]
+        old = history[position - 1]
+        new = history[position]
         change = _ListChange(old.index, new.index, code)
         if change not in progress.excludes:
             progress.excludes[change] = _compute_newly_excluded(home, old, new, code) != set()
@@ -519,7 +523,8 @@ def _compute_newly_excluded(
     except ConfigError:
         return set() if is_same_content else None
     if new_index.key == old_index.key:
-        new_hashes, old_hashes = _split_hashes(new_index.hashes), _split_hashes(old_index.hashes)
+        new_hashes = _split_hashes(new_index.hashes)
+        old_hashes = _split_hashes(old_index.hashes)
         return new_hashes - old_hashes if code == WITHOUT_LISTED else old_hashes - new_hashes
     # Hashes computed under different keys can't be compared, but anyone who is newly excluded must be in this index.
     candidates = new_index if code == WITHOUT_LISTED else old_index
@@ -554,7 +559,8 @@ def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
 
     This is the case while the agent's request is open and less than a day old.
     """
-    core, requests = filtered.core, filtered.core.coalitions.agent_requests
+    core = filtered.core
+    requests = filtered.core.coalitions.agent_requests
     extract = (
         core.record_set.get(filtered.id, MaterializationRecord)
         if get_extract_source(filtered.asset)
@@ -570,7 +576,8 @@ def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVers
     If the output is an ordinary version, only that version is yielded. If it is a query extract, the function yields
     the versions that an agent or a site derived from the extract.
     """
-    core, version = filtered.core, filtered.core.record_set.get(filtered.id, MaterializationRecord)
+    core = filtered.core
+    version = filtered.core.record_set.get(filtered.id, MaterializationRecord)
     if version is None:
         return
     if not _is_extract(version.body):

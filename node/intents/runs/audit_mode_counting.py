@@ -116,11 +116,9 @@ class AuditModeCounter:
                 asset: [AuditModeOutcome(UNGOVERNED, CodedReason(""), unclassed=declared[asset])]
                 for asset in _list_recordable_outputs(core, request)
             }
-        now, recorded_at, policy = (
-            core.clock.now(),
-            core.clock.get_precise_time(),
-            compute_active_policy_digest(core),
-        )
+        now = core.clock.now()
+        recorded_at = core.clock.get_precise_time()
+        policy = compute_active_policy_digest(core)
         read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
         same_run_inputs = sorted(name for name in read if (request.run, name) in self._counted)[
             :STORED_INPUTS_MAX
@@ -340,7 +338,8 @@ def _find_outputs_derived_from(core: CoalitionCore, request: StepRequest, name: 
             {name} if output.reads is None else {resolve_asset_id(core, source) for source in output.reads}
         ):
             readers[read].add(resolve_asset_id(core, output.asset))
-    derived, pending = set[str](), [name]
+    derived = set[str]()
+    pending = [name]
     while pending:
         downstream = readers[pending.pop()] - derived
         derived |= downstream
@@ -352,7 +351,8 @@ def _build_missing_input_finding(
     core: CoalitionCore, request: StepRequest, asset: str, partitions: list[str]
 ) -> AuditModeOutcome:
     """Build the audit mode finding for an input that has no lineage and was not written in audit mode either."""
-    first, count = partitions[0], len(partitions)
+    first = partitions[0]
+    count = len(partitions)
     asset_label = f"{asset}@{first}" if first else asset
     message = f"{asset_label} has no lineage"
     if count > 1:

@@ -74,7 +74,8 @@ def update_held_run(
             run's ID is returned, and this run must not be held.
     """
     step_responses = list(responses)
-    stored_run, origin = find_held_run(core, request.run), request.continues or request.run
+    stored_run = find_held_run(core, request.run)
+    origin = request.continues or request.run
     run_ids = frozenset((origin, *request.resumes))
     previous_intents = _collect_intent_ids(stored_run.steps) if stored_run is not None else frozenset[str]()
     current_intents = frozenset(response.intent for _, response in step_responses if response.intent)
@@ -124,7 +125,8 @@ def update_held_run(
         workload=workload,
         has_device=any(has_device_evidence(c, request.context) for c in core.coalitions),
     )
-    state, updated = msgspec.json.encode(run_state), core.clock.now()
+    state = msgspec.json.encode(run_state)
+    updated = core.clock.now()
     get_held_run_store(core).save_run(RunRow(request.run, same=dedup_key, state=state, updated=updated))
     # The run no longer waits for these intents, because their inputs have newer versions.
     withdraw_orphaned_intents(core, run_ids, previous_intents - current_intents)
@@ -194,10 +196,8 @@ def withdraw_orphaned_intents(
     withdrawn: list[str] = []
     for intent in sorted(intents):
         for coalition, intent_id in list_linked_intents(core, bytes.fromhex(intent)):
-            tracked, row = (
-                coalition.requester.get_tracked_intent(intent_id),
-                coalition.store.get_intent(intent_id),
-            )
+            tracked = coalition.requester.get_tracked_intent(intent_id)
+            row = coalition.store.get_intent(intent_id)
             if (
                 tracked is None
                 or row is None
@@ -446,7 +446,8 @@ def withdraw_replaced_intents(core: CoalitionCore, request: StepRequest, intent:
     """
     if not intent or not request.run:
         return
-    run, older = get_original_run_id(request), set[str]()
+    run = get_original_run_id(request)
+    older = set[str]()
     for coalition, intent_id in list_linked_intents(core, bytes.fromhex(intent)):
         newer = coalition.record_set.get(intent_id, Intent)
         for row in coalition.store.list_intents(run=run, step=request.step):

@@ -123,7 +123,8 @@ def _format_parameter_usage(parameter: Any) -> str:
 
 
 def _describe_range(parameter: Any) -> str:
-    minimum, maximum = parameter.min, parameter.max
+    minimum = parameter.min
+    maximum = parameter.max
     if minimum is None:
         return ""
     return (
@@ -169,7 +170,8 @@ def _iter_environment_variables() -> Iterator[tuple[str, str]]:
     The variables are the `COMITY_*` string constants in the source whose docstrings start with "Environment variable:
     ".
     """
-    declared, described = set[str](), set[str]()
+    declared = set[str]()
+    described = set[str]()
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text(encoding="utf-8")
         for statement, next_statement in pairwise(ast.parse(source).body) if _VARIABLE.search(source) else ():

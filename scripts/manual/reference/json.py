@@ -121,7 +121,8 @@ def _render_introduction(command: str, schema: Any) -> str:
 
 
 def _render_field_table(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) -> str:
-    schema, descriptions = schemas[form], read_field_descriptions()[form]
+    schema = schemas[form]
+    descriptions = read_field_descriptions()[form]
     names = sorted(
         (name for name in descriptions if name not in left_out),
         key=lambda name: name not in schema["required"],

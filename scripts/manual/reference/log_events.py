@@ -34,7 +34,8 @@ def page() -> str:
 
 
 def _build_limit_rows() -> list[tuple[str, str]]:
-    per_minute, per_second = 60 / log_lines.PEER_LINE_EVERY_S, 1 / log_lines.EVENT_LINE_EVERY_S
+    per_minute = 60 / log_lines.PEER_LINE_EVERY_S
+    per_second = 1 / log_lines.EVENT_LINE_EVERY_S
     return [
         ("length of a value", f"{log_lines.TEXT_MAX:,} characters; invisible characters are escaped"),
         ("length of a line", f"{log_lines.LINE_BYTES_MAX:,} bytes"),

@@ -85,7 +85,8 @@ def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> It
     for symbol in sorted(
         callables, key=lambda symbol: (symbol[0].isupper(), _get_exception_depth(values[symbol]), symbol)
     ):
-        value, title = values[symbol], f"comity.{symbol}" if name == "comity" else symbol
+        value = values[symbol]
+        title = f"comity.{symbol}" if name == "comity" else symbol
         # Without the suffix, `comity.Step` and `comity.step` would have the same anchor.
         yield f"### `{title}`" + (" objects" if symbol != symbol.lower() and symbol.lower() in values else "")
         if shown.setdefault(id(value), title) != title:

@@ -68,7 +68,8 @@ class DuckDBEngine(Engine):
         super().__init__(connection)
         self._functions: dict[str, ColumnFunction] = {}
         self._udf_errors: list[UnwritableError] = []
-        self._locks, self._is_writing = ExitStack(), False
+        self._locks = ExitStack()
+        self._is_writing = False
         self._constraints: list[tuple[str, str]] = []
         """The type and the columns of each constraint on the table whose rows are being replaced."""
 
@@ -160,7 +161,9 @@ class DuckDBEngine(Engine):
     def apply_python_function(
         self, rows: str, column: str, function: ColumnFunction, result: str
     ) -> ComputedColumn:
-        name, functions, udf_errors = generate_temp_name(), self._functions, self._udf_errors
+        name = generate_temp_name()
+        functions = self._functions
+        udf_errors = self._udf_errors
 
         def run_udf(values: Any) -> Any:
             encoded = values.combine_chunks().dictionary_encode(null_encoding="encode")
@@ -180,7 +183,8 @@ class DuckDBEngine(Engine):
 
         Enums, UUIDs, and numbers that Arrow can't represent are passed as strings.
         """
-        kind, value = self.get_column_types(rows)[column], f"comity_rows.{self.quote_identifier(column)}"
+        kind = self.get_column_types(rows)[column]
+        value = f"comity_rows.{self.quote_identifier(column)}"
         is_text = kind in ("UUID", "UHUGEINT") or self.get_type_family(kind) == "text"
         # The round trip through bytes removes any collation, which the result would otherwise inherit.
         return (f"decode(encode(cast({value} as varchar)))", "VARCHAR") if is_text else (value, kind)
@@ -309,7 +313,8 @@ class DuckDBEngine(Engine):
             " current_database(), current_schema() from information_schema.tables"
             f" where lower(table_name) = lower({self.quote_literal(name[-1])})"
         )
-        folded_name, matches = tuple(map(self.fold_case, name)), dict[TableName, bool]()
+        folded_name = tuple(map(self.fold_case, name))
+        matches = dict[TableName, bool]()
         for database, schema, table, is_searched, *current in result_rows:
             # A two-part name means either a schema and a table, or a database and a table.
             spellings: list[TableName] = [(database, schema, table)]
@@ -374,7 +379,8 @@ class DuckDBEngine(Engine):
         run before the old rows are deleted. If the target table has no index, the query's rows are inserted first.
         Otherwise, they go through a temporary table.
         """
-        table, names = self.quote_table_name(name), map(self.fold_case, columns)
+        table = self.quote_table_name(name)
+        names = map(self.fold_case, columns)
         self._constraints = self.run(
             "select constraint_type, array_to_string(constraint_column_names, ', ') from duckdb_constraints()"
             f" where {self._build_catalog_filter(name)} union all select 'UNIQUE',"

@@ -64,7 +64,8 @@ class GenericDbApiEngine(Engine):
                     else "postgres_protocol"
                 )
                 driver = "cockroachdb" if get_setting("crdb_version") else fallback_driver
-            self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _SQLGLOT_DIALECTS.get(driver, "")
+            self.dialect = re.sub(r"[^a-z0-9_]", "_", driver)
+            self.parser = _SQLGLOT_DIALECTS.get(driver, "")
         if not self.parser and self.accepts_connection(connection):
             # SQLite has many drivers, so probe the database instead of relying on the driver's name.
             connection.commit()
@@ -143,7 +144,8 @@ class GenericDbApiEngine(Engine):
         A driver in autocommit mode may ignore those methods. If the transaction began with an explicit SQL `begin`, the
         SQL `commit` or `rollback` is therefore sent as well.
         """
-        has_begun, self._has_begun = self._has_begun, False
+        has_begun = self._has_begun
+        self._has_begun = False
         if has_begun:
             self.run(statement)
         getattr(self.connection, statement)()

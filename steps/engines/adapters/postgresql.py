@@ -290,7 +290,9 @@ class PostgreSQLEngine(Engine):
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
             raise EngineFailedError("The connection has uncommitted changes. Commit them first.")
         connection.commit()
-        previous_autocommit, connection.autocommit, self._column_cache = connection.autocommit, False, {}
+        previous_autocommit = connection.autocommit
+        connection.autocommit = False
+        self._column_cache = {}
         try:
             # Writers use `read committed`, so that they see the rows of any writer whose lock they waited for.
             self.run(f"set transaction isolation level {'read committed' if writes else 'repeatable read'}")
@@ -340,10 +342,8 @@ class PostgreSQLEngine(Engine):
         return f"SQLSTATE {state}, {super().format_error(error, hide_values=hide_values)}"
 
     def get_column_types(self, rows: str) -> dict[str, str]:
-        column_cache, query = (
-            {} if self._column_cache is None else self._column_cache,
-            f"select * from {rows} comity_rows limit 0",
-        )
+        column_cache = {} if self._column_cache is None else self._column_cache
+        query = f"select * from {rows} comity_rows limit 0"
         if rows in column_cache:
             return dict(column_cache[rows])
         if ";" in rows:
@@ -409,7 +409,8 @@ class PostgreSQLEngine(Engine):
         """Yield a column's distinct values in batches, each a pair of Arrow arrays: string join keys and values."""
         from comity.steps.tables.arrow import pa, pc
 
-        kind, key = self.get_column_types(rows)[column], self._build_join_key(column)
+        kind = self.get_column_types(rows)[column]
+        key = self._build_join_key(column)
         is_text = kind == "uuid" or self.get_type_family(kind) == "text"
         value = f"comity_rows.{self.quote_identifier(column)}"
         if self.get_type_family(kind) in ("time", "zoned"):
@@ -616,10 +617,8 @@ class PostgreSQLEngine(Engine):
         # The checks for nested fields and for types that round values need to read the staged rows.
         if "nested" in map(self.get_type_family, self.get_column_types(f"({query})").values()):
             return True
-        table, empty = (
-            self.quote_literal(self.quote_table_name(name)),
-            self.create_temp_table(f"{query} limit 0"),
-        )
+        table = self.quote_literal(self.quote_table_name(name))
+        empty = self.create_temp_table(f"{query} limit 0")
         if self.run(_LOSSY_COLUMNS_SQL.format(table=table, staged=self.quote_literal(empty))):
             return True
         # A foreign key's trigger locks rows, which isn't allowed in a read-only transaction.
@@ -672,14 +671,13 @@ class PostgreSQLEngine(Engine):
             self.run(statement)
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        table, column_list = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
+        table = self.quote_table_name(name)
+        column_list = ", ".join(map(self.quote_identifier, columns))
         if staged[0] == "(" and not where:
             self._replace_without_staging(table, column_list, staged)
             return
-        types, values = (
-            self.get_column_types(staged),
-            {column: self.quote_identifier(column) for column in columns},
-        )
+        types = self.get_column_types(staged)
+        values = {column: self.quote_identifier(column) for column in columns}
         for column, kind in self.run(
             _LOSSY_COLUMNS_SQL.format(table=self.quote_literal(table), staged=self.quote_literal(staged))
         ):

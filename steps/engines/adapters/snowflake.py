@@ -136,7 +136,8 @@ class SnowflakeEngine(GenericDbApiEngine):
     def apply_python_function(
         self, rows: str, column: str, function: ColumnFunction, result: str
     ) -> ComputedColumn:
-        kind, results = self.get_column_types(rows)[column], generate_temp_name()
+        kind = self.get_column_types(rows)[column]
+        results = generate_temp_name()
         distinct_query = self._build_distinct_values_query(rows, column, kind)
         keys = self.create_temp_table(
             f"select row_number() over (order by k) as n, k, v from ({distinct_query})"
@@ -335,10 +336,8 @@ class SnowflakeEngine(GenericDbApiEngine):
         No lock is acquired here, because `DELETE` acquires it later. Temporary tables need a current schema, so a
         session without one uses the table's schema.
         """
-        full_name, session_schema = (
-            self._qualify_table_name(name),
-            (self.connection.database, self.connection.schema),
-        )
+        full_name = self._qualify_table_name(name)
+        session_schema = (self.connection.database, self.connection.schema)
         schemata = self.run(
             f"select schema_name from {self.quote_identifier(full_name[0])}.information_schema.schemata"
         )
@@ -379,7 +378,9 @@ def _build_profile_sql(column: str, kind: str) -> list[str]:
     They count the values that don't fit 64 bits or microseconds, count the timestamps outside the range of Arrow's
     nanoseconds, and select a timestamp in the column's time zone, unless its rows have different offsets.
     """
-    wide, distant, zoned = "false", "false", "null"
+    wide = "false"
+    distant = "false"
+    zoned = "null"
     if _get_type_info(kind)[0] == "whole":
         wide = f"{column} not between {-(2**63)} and {2**63 - 1}"
     if kind.startswith("time"):

@@ -230,10 +230,8 @@ class SparkEngine(Engine):
         )
 
     def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
-        kind, text = (
-            self.build_empty_array(rows, column).type,
-            self._build_string_cast(column, self.get_column_types(rows)[column]),
-        )
+        kind = self.build_empty_array(rows, column).type
+        text = self._build_string_cast(column, self.get_column_types(rows)[column])
         for records in self.iter_row_batches(f"select distinct {text} from {rows} comity_rows"):
             yield _parse_strings([value for (value,) in records], kind)
 
@@ -242,7 +240,8 @@ class SparkEngine(Engine):
     ) -> ComputedColumn:
         from comity.steps.tables.arrow import pa, redact_errors
 
-        kind, name = self.build_empty_array(rows, column).type, generate_temp_name()
+        kind = self.build_empty_array(rows, column).type
+        name = generate_temp_name()
 
         @redact_errors
         def transform_strings(texts: Any) -> Any:
@@ -299,9 +298,11 @@ class SparkEngine(Engine):
                 yield records
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        texts, cells = list[str](), list[str]()
+        texts = list[str]()
+        cells = list[str]()
         for number, (name, kind) in enumerate(types.items()):
-            is_simple, cell = re.fullmatch(_SIMPLE_TYPES, kind), f"c{number}"
+            is_simple = re.fullmatch(_SIMPLE_TYPES, kind)
+            cell = f"c{number}"
             is_cast = is_simple or self.get_type_family(kind) == "text"
             texts.append(
                 f"{self._build_string_cast(name, kind) if is_cast else _AS_JSON.format(self.quote_identifier(name))}"
@@ -309,7 +310,8 @@ class SparkEngine(Engine):
             )
             cell = cell if is_simple else f"concat(octet_length({cell}), ':', {cell})"
             cells.append(f"coalesce({cell}, '-')")
-        select_list, joined = ", ".join(texts), ", ',', ".join(cells)
+        select_list = ", ".join(texts)
+        joined = ", ',', ".join(cells)
         hashes = (
             f"select sha2(concat({joined}), 256) as h from (select {select_list} from {rows} comity_rows)"
         )
@@ -367,7 +369,8 @@ class SparkEngine(Engine):
         return self.to_dataframe(rows).toPandas()
 
     def find_table(self, name: TableName) -> TableName | None:
-        catalog, table = self.connection.catalog, super().quote_table_name(name)
+        catalog = self.connection.catalog
+        table = super().quote_table_name(name)
         if not catalog.tableExists(table):
             return None
         # The session may have cached a list of files that another process has since replaced.
@@ -387,10 +390,8 @@ class SparkEngine(Engine):
         )
 
     def find_replace_blocker(self, name: TableName) -> str:
-        metadata, remedy = (
-            self._read_table_metadata(self.quote_table_name(name)),
-            "Use a Delta or Iceberg table, or let Comity create the table",
-        )
+        metadata = self._read_table_metadata(self.quote_table_name(name))
+        remedy = "Use a Delta or Iceberg table, or let Comity create the table"
         if metadata.get("Type", "VIEW") == "VIEW" and "Provider" not in metadata:
             return IS_VIEW
         if (provider := metadata.get("Provider", "").lower()) in _LAKE_FORMATS:
@@ -417,7 +418,8 @@ class SparkEngine(Engine):
         return build_table_dataset_name(f"spark://{folder}", *name)
 
     def create_table(self, name: TableName, query: str) -> None:
-        catalog, table = self.connection.catalog, self.quote_table_name(name)
+        catalog = self.connection.catalog
+        table = self.quote_table_name(name)
         name = (catalog.currentCatalog(), catalog.currentDatabase(), *name)[: 3 - len(name)] + name
         if not catalog.databaseExists(self.quote_table_name(name[:-1])):
             self.run(f"create schema if not exists {self.quote_table_name(name[:-1])}")
@@ -498,16 +500,16 @@ class SparkEngine(Engine):
             The staging table's name, and a function that stops the heartbeats and checks that this writer still owns
             the staging table.
         """
-        name_hash, writer = (
-            hashlib.sha256(self.fold_case(name[-1]).encode()).hexdigest()[:16],
-            generate_temp_name(),
-        )
+        name_hash = hashlib.sha256(self.fold_case(name[-1]).encode()).hexdigest()[:16]
+        writer = generate_temp_name()
         staging = self.quote_table_name((*name[:-1], f"comity_staging_{name_hash}"))
-        last_properties, since = dict[str, str](), time.monotonic()
+        last_properties = dict[str, str]()
+        since = time.monotonic()
         while True:
             if properties := self._read_table_properties(staging):
                 if properties != last_properties:
-                    last_properties, since = properties, time.monotonic()
+                    last_properties = properties
+                    since = time.monotonic()
                 elif time.monotonic() - since > LEASE_SECONDS:
                     self._drop_staging_table(name, staging, properties.get("comity.writer"))
                 time.sleep(LEASE_SECONDS / 60)

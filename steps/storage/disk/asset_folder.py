@@ -364,7 +364,8 @@ class AssetFolder:
             earlier_versions = sorted(list_earlier_versions(path), reverse=True)
             # Several versions can have the same data, so prefer one that was not rolled back.
             for version in sorted(earlier_versions, key=is_rolled_back):
-                file, sidecar = _read_or_none(version), _read_sidecar_or_none(version)
+                file = _read_or_none(version)
+                sidecar = _read_sidecar_or_none(version)
                 if file is None or sidecar is None or file.digest != digest:
                     continue
                 self._archive_current_version(path)
@@ -387,7 +388,8 @@ class AssetFolder:
         """
         result_path = get_results_folder(path) / digest
         with _lock_parent_folder(path):
-            newest, existing = open_if_sealed(path), open_if_sealed(result_path)
+            newest = open_if_sealed(path)
+            existing = open_if_sealed(result_path)
             if (
                 newest
                 and newest.digest == digest

@@ -103,7 +103,8 @@ def copy_permissions(file: Path, like: Path, minimum_mode: int = 0) -> None:
         minimum_mode: permission bits to add to the copied mode.
     """
     with contextlib.suppress(OSError):
-        source_status, folder = like.lstat(), like.parent.stat()
+        source_status = like.lstat()
+        folder = like.parent.stat()
         if not stat.S_ISREG(source_status.st_mode):
             return
         if folder.st_mode & stat.S_ISVTX and source_status.st_uid not in (folder.st_uid, os.geteuid()):

@@ -28,7 +28,8 @@ def parse_local_path(setting: str, value: Path | str) -> str:
     Raises:
         `ConfigError`: if the value is not a path on this machine.
     """
-    original, value = str(value), str(value).strip()
+    original = str(value)
+    value = str(value).strip()
     if value.lower().startswith("file:"):
         path = _FILE_URL.fullmatch(value)
         if path is None:

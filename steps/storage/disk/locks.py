@@ -64,7 +64,8 @@ def lock_folder(folder: Path, wait_max_s: float = LOCK_WAIT_MAX_S) -> Generator[
 
 
 def _acquire_lock(handle: int, wait_max_s: float) -> None:
-    deadline, pause = time.monotonic() + wait_max_s, _RETRY_DELAY_S
+    deadline = time.monotonic() + wait_max_s
+    pause = _RETRY_DELAY_S
     while True:
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -121,7 +122,8 @@ class WriterLock:
 
     def abandon(self) -> None:
         """Release the lock but leave its file, as a process exit would, so that other processes clean up the write."""
-        handle, self._handle = self._handle, -1
+        handle = self._handle
+        self._handle = -1
         if handle >= 0:
             os.close(handle)
 

@@ -78,7 +78,8 @@ class SealedFile:
 
     def decrypt_into(self, sink: BinaryIO, key: bytes) -> bytes:
         """Stream the plaintext to `sink`, and return its salt. If this raises, whatever was written is unverified."""
-        heading, end = self.heading.to_bytes(), _get_size(self.source) - SEALED_FOOTER.size
+        heading = self.heading.to_bytes()
+        end = _get_size(self.source) - SEALED_FOOTER.size
         chunks = (
             _read_range(self.source, at, min(CHUNK_BYTES, end - at))
             for at in range(len(heading), end, CHUNK_BYTES)
@@ -171,7 +172,8 @@ def parse_sealed_file(path: Path, source: OpenFile | bytes) -> SealedFile | None
         `FileError`: if the file was truncated or modified.
         OSError: if the file can't be read.
     """
-    first, length = _read_range(source, 0, SEALED_HEADER_BYTES_MAX), _get_size(source)
+    first = _read_range(source, 0, SEALED_HEADER_BYTES_MAX)
+    length = _get_size(source)
     if not first.startswith(MAGIC):
         return None
     try:
@@ -202,10 +204,8 @@ def create_sealing_writer(
     """Return a function that writes `data` as a sealed (encrypted) file, including its hex digest and the salt."""
 
     def write_sealed(file: BinaryIO) -> None:
-        encryptor, view = (
-            import_crypto_module().Cobblestone256Encryptor(key, heading.to_bytes()),
-            memoryview(data),
-        )
+        encryptor = import_crypto_module().Cobblestone256Encryptor(key, heading.to_bytes())
+        view = memoryview(data)
         file.write(heading.to_bytes())
         file.writelines(
             encryptor.update(view[at : at + CHUNK_BYTES]) for at in range(0, len(view), CHUNK_BYTES)

@@ -43,7 +43,9 @@ class _AttachedConnection:
     """A connection to an attached DuckDB file. Closing it detaches the file and leaves the engine idle for reuse."""
 
     def __init__(self, engine: Any, path: Path, catalog: str) -> None:
-        self._engine, self._path, self._catalog = engine, path, catalog
+        self._engine = engine
+        self._path = path
+        self._catalog = catalog
         self._connection = engine.cursor()
         self._connection.execute(f"USE {catalog}")
         self.reusable = True

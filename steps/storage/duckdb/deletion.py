@@ -96,11 +96,9 @@ def find_out_of_date_tables(
 def _collect_out_of_date_tables(
     connection: Connection, database: Path, outdated: Mapping[tuple[str, str], Sequence[OutOfDateTables]]
 ) -> None:
-    existing, staged, committed = (
-        versions.list_table_names(connection),
-        dict[str, AssetPartition](),
-        set[str](),
-    )
+    existing = versions.list_table_names(connection)
+    staged = dict[str, AssetPartition]()
+    committed = set[str]()
     for entry in versions.iter_all_entries(connection):
         slot = AssetPartition.from_name(entry.asset, entry.partition)
         if entry.number:
@@ -174,7 +172,8 @@ def delete_leftover_tables(database: Path, asset: str, names: Sequence[str], *, 
 def _rewrite_without_tables(database: Path, names: Sequence[str], slots: Sequence[AssetPartition]) -> None:
     """Drop version tables, recreate the views of the assets in `slots`, and rewrite the database file."""
     # Write the copy in the database's `.tmp` directory, the only place where a connection can access other files.
-    file, temp_path = database.resolve(), Path(f"{database}.tmp", "anew")
+    file = database.resolve()
+    temp_path = Path(f"{database}.tmp", "anew")
     original_stat = file.stat()
     if original_stat.st_nlink > 1:
         raise FileError(

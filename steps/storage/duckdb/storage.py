@@ -296,7 +296,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # the name is quoted
             require_lossless_arrow_types(relation)
             table = StoredTable(connection, source)
-            schema, rows = table.schema, table.iter_batches()
+            schema = table.schema
+            rows = table.iter_batches()
             first, rest = read_first_batches(rows)
             if rest is None or path.resolve() == self.path.resolve():
                 cells = collect_table(BatchedTable(schema, chain(first, rows)))
@@ -422,7 +423,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             return new is not None and any(
                 old and (old == new or old.is_later_than(new)) for old in committed
             )
-        numbered, version = [entry for entry in versions if entry.number], replace(staged, sidecar=sidecar)
+        numbered = [entry for entry in versions if entry.number]
+        version = replace(staged, sidecar=sidecar)
         duckdb_versions.commit_version(
             txn.connection, slot, numbered, version, self.versions, _get_current_time_ms()
         )
@@ -484,7 +486,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return self._to_stored_version(loaded)
 
     def _to_stored_version(self, loaded: LoadedTable) -> StoredVersion[LoadedTable]:
-        digest, location = loaded.digest, f"{loaded.version.name} in {self.path}"
+        digest = loaded.digest
+        location = f"{loaded.version.name} in {self.path}"
         return StoredVersion(
             loaded, digest.digest, digest.size, location, loaded.version.sidecar, digest.media_type
         )
@@ -530,7 +533,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         """
         remaining: list[VersionEntry] | None = None
         while self.path.exists() and remaining != []:
-            tables, size = list[LoadedTable](), 0
+            tables = list[LoadedTable]()
+            size = 0
             with self._open_connection(writes=False) as connection:
                 staged = _filter_uncommitted(_list_versions_if_initialized(connection, slot))
                 remaining = (
@@ -558,7 +562,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         Those schemas are the one for the asset's view and Comity's own. DuckDB names a database's catalog after its
         file, and would confuse the catalog with a schema of the same name.
         """
-        schema, catalog = get_asset_view(slot.path).schema, get_catalog_name(self.path)
+        schema = get_asset_view(slot.path).schema
+        catalog = get_catalog_name(self.path)
         for name in (COMITY_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
                 raise ConfigError(
@@ -658,7 +663,8 @@ def _verify_and_measure(
     declared: DeclaredColumns,
 ) -> MeasuredVersion:
     names = require_within_permit(result, permitted)
-    digest, rows = staged.digest, len(table)
+    digest = staged.digest
+    rows = len(table)
     subjects = validate_declared_columns(result, table.schema, declared)
     return MeasuredVersion(digest.digest, digest.size, digest.media_type, rows, names, subjects=subjects)
 

@@ -384,12 +384,14 @@ def commit_version(
     """
     staged = parse_generation(version.sidecar)
     newest = parse_generation(versions[-1].sidecar) if versions else None
-    number, rolled_back = compute_next_version_number(versions[-1].number if versions else 0, staged), False
+    number = compute_next_version_number(versions[-1].number if versions else 0, staged)
+    rolled_back = False
     if staged is not None and newest is not None and (newest == staged or newest.is_later_than(staged)):
         number = staged.number
         for duplicate in (entry for entry in versions if parse_generation(entry.sidecar) == staged):
             # This version is already committed, but its rows may have been modified since, so replace the entry.
-            number, rolled_back = duplicate.number, duplicate.rolled_back
+            number = duplicate.number
+            rolled_back = duplicate.rolled_back
             delete_entry(connection, duplicate.name, duplicate.number)
     connection.execute(
         f"INSERT INTO {COMITY_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # the name is a constant

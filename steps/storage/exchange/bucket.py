@@ -93,7 +93,8 @@ class BucketExchange:
             )
         with self._translate_errors(f"Cannot write {self.format_location(name)}"):
             filesystem, root = self._open_filesystem()
-            folder, sidecar_path = f"{root}/{name}{_VERSIONS_SUFFIX}", f"{root}/{name}{SIDECAR_SUFFIX}"
+            folder = f"{root}/{name}{_VERSIONS_SUFFIX}"
+            sidecar_path = f"{root}/{name}{SIDECAR_SUFFIX}"
             old: set[str] = set()
             # Failing to list or delete old data is harmless, and each store raises its own exception types for it.
             with contextlib.suppress(Exception):
@@ -126,7 +127,8 @@ class BucketExchange:
 
         with self._translate_errors(f"Cannot delete the out-of-date copy {self.format_location(name)}"):
             filesystem, root = self._open_filesystem()
-            folder, sidecar_path = f"{root}/{name}{_VERSIONS_SUFFIX}", f"{root}/{name}{SIDECAR_SUFFIX}"
+            folder = f"{root}/{name}{_VERSIONS_SUFFIX}"
+            sidecar_path = f"{root}/{name}{SIDECAR_SUFFIX}"
             listing = {path for path, _ in _list_directory(filesystem, folder)}
             if not listing and not _has_bucket(filesystem, root):
                 raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")

@@ -75,7 +75,8 @@ def _delete_from_all_locations(
 
     A failure in one location doesn't stop the other deletions. The first error is raised at the end.
     """
-    deleted, errors = Counter[OutOfDateVersion](), list[FileError]()
+    deleted = Counter[OutOfDateVersion]()
+    errors = list[FileError]()
     for exchange in shared.locations.values():
         for name in names:
             try:

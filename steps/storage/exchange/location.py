@@ -186,11 +186,9 @@ class FolderExchange:
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         self._require_no_alias(name)
-        asset_folder, path, digest = (
-            AssetFolder(self.root, shared=True),
-            self.root / name,
-            parse_sidecar_digest(sidecar),
-        )
+        asset_folder = AssetFolder(self.root, shared=True)
+        path = self.root / name
+        digest = parse_sidecar_digest(sidecar)
         pending = _get_pending_sidecar_path(path, digest) if digest is not None else None
         if pending is not None:
             asset_folder.write(pending, sidecar)

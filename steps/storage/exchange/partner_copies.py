@@ -193,7 +193,8 @@ class PartnerCopies:
         Raises:
             `FileError`: if the disk or a shared location fails.
         """
-        copied, refused = False, list[CodedReason]()
+        copied = False
+        refused = list[CodedReason]()
         for member, exchange in self.shared.locations.items():
             for actuation, digest in (
                 (approval.version, approval.digest) for approval in retained.approved if approval.to == member
@@ -345,10 +346,8 @@ class PartnerCopies:
         Returns:
             A `WildcardCopy` if the asset is published only because of a wildcard, and otherwise `None`.
         """
-        wildcard, copy = (
-            self.pattern if "*" in self.pattern else "",
-            exchange.format_location(self.asset_copy_name),
-        )
+        wildcard = self.pattern if "*" in self.pattern else ""
+        copy = exchange.format_location(self.asset_copy_name)
         classes: Sequence[str] = ()
         try:
             classes = client.record_publication(

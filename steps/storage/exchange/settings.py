@@ -67,7 +67,9 @@ def validate_location(setting: str, value: object) -> str:
     address = _URL_PATTERN.fullmatch(text)
     if address is None:
         return parse_local_path(setting, str(value))
-    protocol, netloc, rest = address[1].lower(), address[2], address[3].rstrip("/")
+    protocol = address[1].lower()
+    netloc = address[2]
+    rest = address[3].rstrip("/")
     if protocol in _UNSUPPORTED_PROTOCOLS or protocol not in _list_fsspec_protocols():
         raise ConfigError(
             f"{setting} uses {address[1]}://, which is not a storage protocol that can be shared with"

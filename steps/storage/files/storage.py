@@ -217,7 +217,8 @@ class FormattedFile:
     def as_version(self, location: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
         # A writer may have replaced the sidecar since the file was read, and a copy must not get the newer version's
         # salt.
-        file, sidecar = self.file, replace_sidecar_salt(sidecar, self.file.salt)
+        file = self.file
+        sidecar = replace_sidecar_salt(sidecar, self.file.salt)
         version: StoredVersion[FormattedFile] = StoredVersion(
             self,
             file.digest,
@@ -278,7 +279,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         )
 
     def find_leftover_data(self, slot: AssetPartition) -> LeftoverData | None:
-        root, formats = self.asset_folder.root, [self.file_format]
+        root = self.asset_folder.root
+        formats = [self.file_format]
         files = list_asset_files(root, slot.path, formats, partitioned=not slot.partition)
         if not files:
             return None
@@ -363,10 +365,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         from comity.steps.enforcement.restriction import restrict_table
         from comity.steps.enforcement.written_csv import require_no_merged_columns, restrict_csv
 
-        cells, is_csv = (
-            read_written_cells(large or unrestricted.data, self.file_format),
-            self.file_format == "csv",
-        )
+        cells = read_written_cells(large or unrestricted.data, self.file_format)
+        is_csv = self.file_format == "csv"
         if is_csv and not written.separator:
             require_no_merged_columns(cells, permitted)
         try:
@@ -399,7 +399,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return replace(prepared, salt=secrets.token_bytes(CONTENT_SALT_BYTES))
 
     def stage(self, slot: AssetPartition, prepared: PreparedFile) -> StagedFile:
-        path, data, salt = self._prepare_write_path(slot), prepared.data, prepared.salt
+        path = self._prepare_write_path(slot)
+        data = prepared.data
+        salt = prepared.salt
         # First commit any earlier version that was recorded but not committed by its writer, since it precedes this
         # version.
         self.asset_folder.commit_pending(path)
@@ -473,7 +475,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         from comity.steps.tables.subjects import collect_subjects
 
         staged.require_unchanged()
-        data, large, adopted = staged.prepared.data, staged.large, staged.prepared.adopted
+        data = staged.prepared.data
+        large = staged.large
+        adopted = staged.prepared.adopted
         if staged.prepared.permit_violation is not None:
             raise staged.prepared.permit_violation
         subjects = schema = None
@@ -578,10 +582,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         Such a file has the same plaintext as the current version, but isn't encrypted in the way that the
         materialization record specifies.
         """
-        record, seal = (
-            parse_materialization_record(sidecar),
-            file.heading.seal if isinstance(file, SealedFile) else None,
-        )
+        record = parse_materialization_record(sidecar)
+        seal = file.heading.seal if isinstance(file, SealedFile) else None
         if record is None or seal == record[1].seal:
             return False
         current = read_own_version(self.get_path(slot))

@@ -79,10 +79,8 @@ class PartnerInput:
         ]
         if len(copies) == 1:
             return copies[0]
-        asset, locations = (
-            describe_asset_partition(self.name, partition),
-            " and ".join(map(self.exchange.format_location, names.values())),
-        )
+        asset = describe_asset_partition(self.name, partition)
+        locations = " and ".join(map(self.exchange.format_location, names.values()))
         if copies:
             raise FileError(f"Expected one file for {asset}, but found {len(copies)}: {locations}")
         raise FileMissingError(
@@ -175,7 +173,8 @@ class Files(Store):
         from comity.steps.tables.csv_cells import with_nans
         from comity.steps.tables.parquet_batches import ParquetTable
 
-        content, file = found.content, found.content.plaintext
+        content = found.content
+        file = found.content.plaintext
         if isinstance(file, LargeFile):
             if content.file_format == "parquet":
                 return ParquetTable(file.opened)
@@ -279,7 +278,8 @@ class Files(Store):
         """
         deadline = time.monotonic() + within_s
         problems = list(self._delete_out_of_date_copies(client, deadline))
-        copied, results = list[str](), client.list_retained_versions()
+        copied = list[str]()
+        results = client.list_retained_versions()
         for retained in takewhile(lambda _: time.monotonic() < deadline, results):
             name = AssetName.from_id(retained.asset)
             slot = AssetPartition(name.unescaped_parts, retained.partition)
@@ -299,10 +299,8 @@ class Files(Store):
 
         This includes copies of assets that are no longer published.
         """
-        shared, slots = (
-            self._parse_locations(self.exchange),
-            defaultdict[AssetPartitionKey, dict[int, OutOfDateVersion]](dict),
-        )
+        shared = self._parse_locations(self.exchange)
+        slots = defaultdict[AssetPartitionKey, dict[int, OutOfDateVersion]](dict)
         if not shared.locations:
             return
         # A node that runs an older Comity release doesn't track out-of-date versions.
@@ -314,16 +312,15 @@ class Files(Store):
         shuffled = random.sample(list(slots.items()), len(slots))
         for (asset_id, partition), outdated in takewhile(lambda _: time.monotonic() < deadline, shuffled):
             asset = AssetName.from_id(asset_id)
-            member, slot = asset.member, AssetPartition(asset.unescaped_parts, partition)
+            member = asset.member
+            slot = AssetPartition(asset.unescaped_parts, partition)
             try:
                 names = [
                     build_copy_name([member, *slot.path], partition, file_format)
                     for file_format in FORMATS.values()
                 ]
-                source_path, candidates = (
-                    self.primary_storage.get_path(slot),
-                    product(shared.locations.values(), names),
-                )
+                source_path = self.primary_storage.get_path(slot)
+                candidates = product(shared.locations.values(), names)
                 # If neither the source file nor any copy's sidecar exists, another store wrote the copies, and only
                 # that store can report them as deleted.
                 if source_path.exists() or any(exchange.read_sidecar(name) for exchange, name in candidates):

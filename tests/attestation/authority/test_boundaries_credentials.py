@@ -123,10 +123,12 @@ def test_missing_parent_credential_defers_and_reports_its_id(world: MemoryCoalit
 
 def test_root_credential_must_be_signed_by_key_in_epoch() -> None:
     """A key that the organization had under another epoch roots nothing from then on."""
-    world, other = MemoryCoalition(), MemoryCoalition((BOARD, NORTH, SOUTH))
+    world = MemoryCoalition()
+    other = MemoryCoalition((BOARD, NORTH, SOUTH))
     link = world[INSTITUTE].credential("operator/a")
     relied = held(world, link)
-    here, there = world[INSTITUTE].holdings.epoch, other[NORTH].holdings.epoch
+    here = world[INSTITUTE].holdings.epoch
+    there = other[NORTH].holdings.epoch
     assert isinstance(verify_credential_chain(link.id, relied, here, world.taxonomy, START), CredentialChain)
     assert (
         code_of(verify_credential_chain(link.id, relied, there, world.taxonomy, START))
@@ -373,7 +375,8 @@ class Asked:
         t: int = START,
     ) -> tuple[frozenset[str], list[str]]:
         """The classes that approved, and the reasons why others do not count."""
-        world, institute = self.world, self.world[INSTITUTE]
+        world = self.world
+        institute = self.world[INSTITUTE]
         links = [c for m in (SOUTH, INSTITUTE) for _, c in world[m].credentials.values()]
         relied = held(world, *links, *approvals)
         requester = verify_credential_chain(

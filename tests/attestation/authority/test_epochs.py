@@ -42,7 +42,10 @@ from sample_records import (
     derive_sample_key,
 )
 
-A, B, C, D = "a.example", "b.example", "c.example", "d.example"
+A = "a.example"
+B = "b.example"
+C = "c.example"
+D = "d.example"
 
 
 def member(name: str, *keys: str, namespaces: tuple[str, ...] = ()) -> Member:
@@ -103,7 +106,8 @@ FIRST = verify_genesis(genesis(A, B, C))
 
 @pytest.mark.parametrize("n", range(1, MEMBERS_MAX + 1))
 def test_quorums_are_reachable_and_share_an_honest_member(n: int) -> None:
-    f, q = compute_fault_tolerance(n), compute_quorum_size(n)
+    f = compute_fault_tolerance(n)
+    q = compute_quorum_size(n)
     assert n - f >= q, "those that are left decide"
     assert 2 * q - n > f, "two quorums share an honest member"
     assert q > f
@@ -339,7 +343,8 @@ def test_new_member_signature_cannot_be_replayed_from_another_chain() -> None:
     """D consented to epoch 1 of this chain, and to nothing that follows another genesis."""
     other = verify_genesis(genesis(A, B, C, coalition_name="other"))
     body = body_of(member(A), member(B), member(C), member(D))
-    there, here = after(other, body, A, B, C, D), after(FIRST, body, A, B, C)
+    there = after(other, body, A, B, C, D)
+    here = after(FIRST, body, A, B, C)
     stolen = next(s for s in there.signatures if s.key == derive_sample_key(D).key_id)
     record = assemble_record(here.header_bytes, here.body_bytes, tuple(sorted((*here.signatures, stolen))))
     refused(record, "signature_wrong", FIRST)
@@ -459,7 +464,8 @@ def test_commit_selection_is_order_independent() -> None:
 
 
 def test_new_or_changed_member_must_sign_ballot_epoch() -> None:
-    new, changed = member("e.example"), member(D, "d2")
+    new = member("e.example")
+    changed = member(D, "d2")
     kept = tuple(map(member, (A, B, C)))
     for members, signer in (((*kept, member(D), new), "e.example"), ((*kept, changed), "d2")):
         refused(next_one(A, B, C, members=members), "epoch_unsigned", BALLOTING)

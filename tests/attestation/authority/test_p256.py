@@ -75,12 +75,14 @@ def test_matches_wycheproof_and_accepts_only_low_s():
     file = Path(os.environ.get("COMITY_P256_VECTORS", fetched))
     if not file.exists():
         skip_or_fail_in_ci(f"{file} is missing: scripts/test --all fetches it")
-    suite, counts = json.loads(file.read_text()), {"low": 0, "high": 0, "invalid": 0}
+    suite = json.loads(file.read_text())
+    counts = {"low": 0, "high": 0, "invalid": 0}
     for group in suite["testGroups"]:
         point = bytes.fromhex((group.get("publicKey") or group["key"])["uncompressed"])
         key = public_of(ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point))
         for case in group["tests"]:
-            message, signature = bytes.fromhex(case["msg"]), bytes.fromhex(case["sig"])
+            message = bytes.fromhex(case["msg"])
+            signature = bytes.fromhex(case["sig"])
             is_high = 2 * int.from_bytes(signature[32:]) > ORDER
             kind = "invalid" if case["result"] != "valid" else "high" if is_high else "low"
             counts[kind] += 1
@@ -120,9 +122,12 @@ def test_rejects_non_canonical_key():
 @pytest.fixture
 def mixed(tmp_path):
     """The draft of a coalition whose first member has a P-256 key, with that member's author and card."""
-    north, south, device = create_member(tmp_path, NORTH), create_member(tmp_path, SOUTH), Device()
+    north = create_member(tmp_path, NORTH)
+    south = create_member(tmp_path, SOUTH)
+    device = Device()
     author = replace(create_signing_context(north).load_organization_identity(None, None), signer=device)
-    card, now = replace(read_node_card(north), organization_key=device.public_key), int(time.time())
+    card = replace(read_node_card(north), organization_key=device.public_key)
+    now = int(time.time())
     policies = [NamedPolicy("study", build_policy_body())]
     file = draft_genesis("study", [card, read_node_card(south)], build_taxonomy_body(), policies, author, now)
     return sign_draft(file, author, card, now), author, card, south
@@ -144,7 +149,8 @@ def test_coalition_can_mix_suites_and_signing_is_idempotent(mixed):
 
 def test_rejects_p256_node_key(mixed):
     file, author, card, south = mixed
-    founded, wrong = sign_coalition_file(file, south), replace(card, node_key=Device().public_key)
+    founded = sign_coalition_file(file, south)
+    wrong = replace(card, node_key=Device().public_key)
     certificate = sign_node_certificate(
         replace(author, coalition=founded.coalition), wrong, int(time.time()), days=1, number=1
     )
@@ -163,11 +169,10 @@ def test_rejects_p256_node_key(mixed):
 
 @pytest.mark.parametrize(("members", "is_refused"), [(FOUR_MEMBERS[:1], False), (FOUR_MEMBERS[:2], True)])
 def test_enabling_p256_requires_partners_to_upgrade_first(tmp_path, members, is_refused):
-    homes, now = [create_member(tmp_path, member) for member in members], int(time.time())
-    author, file = (
-        create_signing_context(homes[0]).load_organization_identity(None, None),
-        draft_test_coalition(homes),
-    )
+    homes = [create_member(tmp_path, member) for member in members]
+    now = int(time.time())
+    author = create_signing_context(homes[0]).load_organization_identity(None, None)
+    file = draft_test_coalition(homes)
     third = next(engine for engine, edition in ENGINES.items() if edition == Edition.THIRD)
     body = msgspec.structs.replace(decode_epoch(file.latest_epoch_or_draft), engines=(third,))
     old = replace(file, records=(sign_epoch(author, body, now, 0),), draft=None)

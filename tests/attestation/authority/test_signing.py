@@ -101,7 +101,8 @@ def test_signature_is_deterministic_and_also_verifies_with_openssl(seed: bytes, 
 
 @given(at=st.integers(0, 63), bit=st.integers(0, 7), in_message=st.booleans())
 def test_bit_flip_in_signature_or_message_fails_verification(at: int, bit: int, *, in_message: bool) -> None:
-    message, signature = bytearray(64), bytearray(SIGNER.sign(bytes(64)))
+    message = bytearray(64)
+    signature = bytearray(SIGNER.sign(bytes(64)))
     (message if in_message else signature)[at] ^= 1 << bit
     assert not verify_signature(SIGNER.public_key, bytes(message), bytes(signature))
 

@@ -233,7 +233,8 @@ def test_rejects_record_with_erased_body() -> None:
 
 def chain(*windows: tuple[int, int]) -> tuple[KeyDirectory, SampleSigner]:
     """Credentials of which each delegates to the next, and the pen of the last."""
-    directory, pen = full_directory(), OWNER
+    directory = full_directory()
+    pen = OWNER
     body = decode_body(RECORDS["credential"])
     assert isinstance(body, Credential)
     for index, (begins, ends) in enumerate(windows):

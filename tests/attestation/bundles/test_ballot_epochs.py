@@ -69,7 +69,8 @@ def test_late_commit_can_be_bundle_target() -> None:
 def test_rejects_bundle_with_missing_or_extra_commits() -> None:
     """One commit less, one too many, and one of another ballot."""
     world = build_world_after_ballot()
-    north, epoch = world[NORTH], world[NORTH].holdings.epoch
+    north = world[NORTH]
+    epoch = world[NORTH].holdings.epoch
     made = north.record_materialization(obtain_permit(world, north.intent("patients")))
     bundle = export_bundle((made.id,), north.holdings)
     others = tuple(record for record in bundle.records if record.id != epoch.commits[0].id)

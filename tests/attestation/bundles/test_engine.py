@@ -49,7 +49,8 @@ def test_engine_ids_match_golden_file() -> None:
 
 def test_selects_oldest_engine_that_epoch_accepts() -> None:
     """So members vote alike while some of them are upgraded already."""
-    old, new = compute_engine_id(Edition.FIRST), compute_engine_id(Edition.SECOND)
+    old = compute_engine_id(Edition.FIRST)
+    new = compute_engine_id(Edition.SECOND)
     assert select_engine([old], ENGINES) == select_engine([new, old], ENGINES) == (old, Edition.FIRST)
     assert select_engine([new], ENGINES) == select_engine([bytes(32), new], ENGINES) == (new, Edition.SECOND)
     assert select_engine([compute_engine_id(), new], ENGINES) == (new, Edition.SECOND)
@@ -58,7 +59,8 @@ def test_selects_oldest_engine_that_epoch_accepts() -> None:
 
 @pytest.mark.parametrize("edition", Edition)
 def test_computes_only_engine_id_listed_in_epoch(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
-    accepted, computed = compute_engine_id(edition), set()
+    accepted = compute_engine_id(edition)
+    computed = set()
     monkeypatch.setattr(
         engine_module,
         "compute_engine_id",
@@ -90,7 +92,8 @@ def test_engine_id_changes_when_vote_expiry_changes(monkeypatch: pytest.MonkeyPa
 @pytest.fixture
 def self_tests(monkeypatch):
     """The editions whose engine ID gets computed. The process's cache is neither used nor changed."""
-    editions, compute = [], cache(compute_engine_id.__wrapped__)
+    editions = []
+    compute = cache(compute_engine_id.__wrapped__)
     monkeypatch.setattr(
         engine_module, "compute_engine_id", lambda edition: editions.append(edition) or compute(edition)
     )

@@ -152,7 +152,8 @@ def test_rejects_chain_without_pinned_epoch() -> None:
 
 def test_rejects_signature_copied_from_another_record() -> None:
     bundle = decode_bundle(DATA)
-    one, two = bundle.records[0], bundle.records[1]
+    one = bundle.records[0]
+    two = bundle.records[1]
     signature = dataclasses.replace(one.signatures[0], value=two.signatures[0].value)
     forged = assemble_record(one.header_bytes, one.body_bytes, (signature,))
     records = (forged, *bundle.records[1:])

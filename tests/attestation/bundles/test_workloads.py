@@ -64,7 +64,8 @@ def test_conflicting_or_malformed_observations_report_no_workload(world, version
 
 def test_observation_reaches_voters_but_adds_no_weight(world, version):
     copy_execution_records(world, NORTH, SOUTH)
-    south, observation = world[SOUTH], observe(world[NORTH].node, version)
+    south = world[SOUTH]
+    observation = observe(world[NORTH].node, version)
     before = world.decide(south.intent("plain/b", inputs=[version.id]))
     world.distribute_records(observation, only=[SOUTH])
     after = world.decide(south.intent("plain/b", inputs=[version.id], run="run-2"))

@@ -386,10 +386,8 @@ def test_certificate_revocation_does_not_cascade_to_lineage(table: Table) -> Non
 def test_cascaded_revocation_takes_precedence_over_withdrawal(table: Table) -> None:
     link = table.institute.credential("operator/a")
     approval = table.institute.approve("operator/a", table.intent.record)
-    back, withdrawn = (
-        taken_back(table.institute.owner, link.id),
-        table.said_of(approval.id, outcome="withdrawn"),
-    )
+    back = taken_back(table.institute.owner, link.id)
+    withdrawn = table.said_of(approval.id, outcome="withdrawn")
     table.verified(link)
     found = table.weigh([back, withdrawn], [link, approval])
     assert found.voided == {link.id: "revoked", approval.id: "revoked"}
@@ -413,7 +411,8 @@ def test_conflicting_owner_policies_cancel_each_other(table: Table) -> None:
 
 def test_newer_owner_policy_supersedes_older(table: Table) -> None:
     south = table.world[SOUTH]
-    old, new = south.owner_policy(3), south.owner_policy(4)
+    old = south.owner_policy(3)
+    new = south.owner_policy(4)
     found = table.weigh([new], [old])
     assert (found.voided, found.ids, set(found.replacements)) == ({old.id: "superseded"}, (new.id,), {new.id})
     assert table.weigh([old], [new]) == AdverseEffects()
@@ -482,7 +481,8 @@ def test_start_records_with_same_number_do_not_conflict(table: Table) -> None:
 
 
 def test_two_materializations_of_same_slot_cancel_each_other(table: Table) -> None:
-    one, two = table.made("one"), table.made("two")
+    one = table.made("one")
+    two = table.made("two")
     found = table.weigh([two], [one])
     assert found.voided == {one.id: "slot_twice", two.id: "slot_twice"}
     assert found.ids == (two.id,)

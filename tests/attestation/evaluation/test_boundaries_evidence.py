@@ -264,7 +264,8 @@ def test_requesters_own_observation_adds_no_weight(name: str) -> None:
 
 def test_only_relevant_observations_add_weight_once_per_member() -> None:
     asked = weighing(3_000)
-    north, south = asked.world[NORTH], asked.world[SOUTH]
+    north = asked.world[NORTH]
+    south = asked.world[SOUTH]
     nothing = (
         north.observe(OTHER, "passed"),
         north.observe(asked.intent.id, "observed"),

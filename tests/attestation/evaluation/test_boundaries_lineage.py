@@ -190,10 +190,8 @@ def test_attempts_are_limited_by_intent(made: Made) -> None:
 
 
 def test_rejects_materialization_under_another_members_permit(made: Made) -> None:
-    actuation, start = (
-        with_header_changes(made.actuation, member=SOUTH),
-        with_header_changes(made.start, member=SOUTH),
-    )
+    actuation = with_header_changes(made.actuation, member=SOUTH)
+    start = with_header_changes(made.start, member=SOUTH)
     assert made.problem(actuation=actuation, start=start) == "not_permitted"
 
 
@@ -275,7 +273,8 @@ def test_record_environment_must_match_governance_state(made: Made) -> None:
 
 def test_obligations_become_restrictions_on_output(made: Made) -> None:
     claim = made.permit.body.claims[0]
-    rows, older = Obligation(code="min_group_rows"), Obligation(code="delete_after")
+    rows = Obligation(code="min_group_rows")
+    older = Obligation(code="delete_after")
     bound = msgspec.structs.replace(
         claim, obligations=(rows,), state=msgspec.structs.replace(claim.state, restrictions=(older,))
     )
@@ -309,7 +308,8 @@ def found_claim(made: Made, asset: str, partition: str, *claims: Claim) -> Claim
 
 
 def test_claim_covers_only_partitions_in_its_extent(made: Made) -> None:
-    first, second = slot_claim(0, (0, 1)), slot_claim(1, (0, 0), (2, 2))
+    first = slot_claim(0, (0, 1))
+    second = slot_claim(1, (0, 0), (2, 2))
     assert found_claim(made, ASSET, "mon", first, second) is second
     assert found_claim(made, ASSET, "wed", first, second) is second
     assert found_claim(made, ASSET, "tue", first, second) is None
@@ -353,7 +353,8 @@ def flowing(made: Made, **changes: Any) -> VerifiedInput:
 
 
 def test_preview_input_is_usable_only_in_same_preview(made: Made) -> None:
-    production, preview = flowing(made), flowing(made, realm="preview/x")
+    production = flowing(made)
+    preview = flowing(made, realm="preview/x")
     assert find_environment_problem("production", [production]) is None
     assert find_environment_problem("preview/x", [production, preview]) is None
     for realm in ("production", "preview/y"):

@@ -195,7 +195,8 @@ def test_entry_lowers_class_for_its_asset_and_downstream_assets(clinic: Clinic) 
 
 def test_policy_cannot_lower_class_assigned_by_another_policy(clinic: Clinic) -> None:
     group = output("lowered", ("name", "time"), clinic.patients)
-    case, lowering = clinic.case(group), build_policy_body(BASE, assets=(ENTRIES[2],))
+    case = clinic.case(group)
+    lowering = build_policy_body(BASE, assets=(ENTRIES[2],))
     giving = build_policy_body(RULES, assets=(ENTRIES[0], entry("lowered", "outgoing")))
     assert kept(group, under(case, lowering, giving)) == ["time"]
     assert kept(group, under(case, clinic.policy, build_policy_body(BASE, assets=()))) == ["name", "time"]
@@ -262,7 +263,8 @@ def test_owner_rules_see_propagated_classes(clinic: Clinic) -> None:
 
 @pytest.mark.slow
 def test_lowering_class_by_transition_requires_all_owners(clinic: Clinic) -> None:
-    world, columns = clinic.world, ("name", "time")
+    world = clinic.world
+    columns = ("name", "time")
     pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
     world.distribute_records(world[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
     assert clinic.kept("out/x", columns, pooled, by=INSTITUTE) == ["time"]

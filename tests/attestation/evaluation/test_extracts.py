@@ -32,7 +32,8 @@ EXTRACT = PartitionGroup(
 @pytest.mark.parametrize("edition", [Edition.SECOND, Edition.THIRD])
 def test_extract_is_classified_like_its_source_and_cannot_be_input(edition: Edition) -> None:
     world = MemoryCoalition((NORTH, INSTITUTE), build_policy_body(RULES, assets=ENTRIES), edition=edition)
-    north, knows = world[NORTH], edition is Edition.THIRD
+    north = world[NORTH]
+    knows = edition is Edition.THIRD
 
     def judged(intent: object) -> tuple:
         return next(iter(world.decide(intent).votes.values())).body.judgements

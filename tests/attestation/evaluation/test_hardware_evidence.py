@@ -95,7 +95,8 @@ def appraised(
 ) -> EvidenceResult:
     """The appraisal with reference values for the software and the machine. `machines` changes the latter."""
     asked = asked or VoteScenario(world=world_of())
-    world, holdings = asked.world, asked.institute.holdings
+    world = asked.world
+    holdings = asked.institute.holdings
     evidence = build_attestation(asked.institute, asked.intent.id, quote, answered, **given)
     values = [sign_reference_values(world[holdings.epoch.body.publishers[0]])]
     values += [sign_reference_values(world[by], **evidence.machines | (machines or {}))] if quote else []
@@ -179,7 +180,8 @@ def test_malformed_evidence_gets_tier_0() -> None:
 
 @pytest.mark.slow
 def test_tpm_must_unwrap_challenges_from_more_members_than_may_be_faulty() -> None:
-    tpm, other = FakeTpm(), FakeTpm("other")
+    tpm = FakeTpm()
+    other = FakeTpm("other")
 
     def enrolled(given: Any, opened: Any, given_to: FakeTpm = tpm, at: int = START, **more: Any) -> Any:
         asked = VoteScenario(world=world_of())
@@ -237,7 +239,8 @@ def test_evidence_is_never_fresh_in_single_member_coalition() -> None:
 
 
 def test_image_counts_only_when_measured_into_register() -> None:
-    wide, wanted = hashlib.sha384(IMAGE).digest(), {"images": (IMAGE,)}
+    wide = hashlib.sha384(IMAGE).digest()
+    wanted = {"images": (IMAGE,)}
     logged = device("tdx", events=(*synthetic_evidence.BOOT_EVENTS, (3, wide)))
     extended = device("nitro", pcrs={8: hashlib.sha384(bytes(48) + wide).digest()})
     for quote, register in ((logged, "rtmr3"), (extended, "pcr8")):
@@ -310,7 +313,8 @@ def test_downgrade_from_tier_3_is_deferred_until_owner_allows_it() -> None:
 
 def test_revoked_reference_values_grant_no_tier() -> None:
     asked = VoteScenario(world=world_of())
-    board, evidence = asked.world[BOARD], build_attestation(asked.institute, asked.intent.id, device("nitro"))
+    board = asked.world[BOARD]
+    evidence = build_attestation(asked.institute, asked.intent.id, device("nitro"))
     machines = sign_reference_values(board, **evidence.machines)
     asked.relied += [*evidence.list_records(), sign_reference_values(board), machines]
     assert (asked.evaluate_trace().tier, asked.evaluate_cause_codes()) == (3, set())
@@ -397,7 +401,8 @@ def test_challenge_must_be_signed_by_valid_member_key() -> None:
 @pytest.mark.parametrize("changes", [{"not_after": START}, {"not_before": START + 1}, {"type": "tdx"}])
 def test_endorsement_applies_only_to_its_period_and_evidence_type(changes: Any) -> None:
     asked = VoteScenario(world=world_of())
-    board, evidence = asked.world[BOARD], build_attestation(asked.institute, asked.intent.id, device("snp"))
+    board = asked.world[BOARD]
+    evidence = build_attestation(asked.institute, asked.intent.id, device("snp"))
     others = (
         evidence.attestation,
         sign_reference_values(board),
@@ -414,11 +419,11 @@ def test_endorsement_applies_only_to_its_period_and_evidence_type(changes: Any) 
 @pytest.mark.slow
 def test_only_one_device_is_appraised_and_fresh_attestation_wins_tie() -> None:
     asked = VoteScenario(world=world_of())
-    board, institute, intent = asked.world[BOARD], asked.institute, asked.intent.id
-    answered, bad = (
-        sign_challenges(asked.world, TWO),
-        build_attestation(institute, intent, device("nitro", debug=True)),
-    )
+    board = asked.world[BOARD]
+    institute = asked.institute
+    intent = asked.intent.id
+    answered = sign_challenges(asked.world, TWO)
+    bad = build_attestation(institute, intent, device("nitro", debug=True))
     seen = set()
     for number in range(8):
         context = msgspec.structs.replace(CONTEXT, code_files=number)

@@ -87,7 +87,8 @@ def test_child_record_may_list_only_its_declared_parent_as_input(
     permit: int, index: int, standing: str
 ) -> None:
     world = MemoryCoalition()
-    north, institute = world[NORTH], world[INSTITUTE]
+    north = world[NORTH]
+    institute = world[INSTITUTE]
     groups = making("plain/a", "plain/b", "plain/c", **{"plain/b": (0,)})
     permits = [obtain_permit(world, north.intent(groups=groups, run=run)) for run in ("run-1", "run-2")]
     child = north.record_materialization(

@@ -48,7 +48,8 @@ from next_epochs import build_next_epoch, sign_ballot_commits
 
 pytestmark = pytest.mark.slow_file
 
-EAST, WEST = "east.example", "west.example"
+EAST = "east.example"
+WEST = "west.example"
 REGION = (NORTH, SOUTH, EAST, WEST)
 """NORTH carries what SOUTH has made."""
 SEEN = """
@@ -205,7 +206,8 @@ def test_carrier_cannot_alter_statement_or_get_altered_one_signed(story, changes
     state = replace(crossed.state, tier=false.tier, owners=(NORTH, *crossed.state.owners))
     lied = replace(crossed, state=state, vouched=replace(crossed.vouched, state=false))
     assert "voucher_missing" in codes(story.decided(lied))[1]
-    carrier, asked = story.border.carrier, replace(wanted, state=false)
+    carrier = story.border.carrier
+    asked = replace(wanted, state=false)
     (honest,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
     statement = replace(
         honest.request.statement, entries=(asked.compute_entry_digest(story.border.upper.genesis.id),)
@@ -257,7 +259,8 @@ def test_voucher_is_bound_to_coalition_and_carrier():
 def test_rejects_expired_or_copied_voucher(story):
     """An honest requester names neither. A copy would outlive the carrier's withdrawal."""
     (voucher,) = story.border.run_carrier_round(story.wanted)
-    copy, end = rewritten(story, voucher, by=BOARD), decode_body(voucher).not_after
+    copy = rewritten(story, voucher, by=BOARD)
+    end = decode_body(voucher).not_after
     held = story.border.upper[INSTITUTE].holdings
     tried = ((voucher, end - 1), (voucher, end), (copy, end - 1))
     counts = [
@@ -268,7 +271,8 @@ def test_rejects_expired_or_copied_voucher(story):
 
 @pytest.mark.quick
 def test_only_carrier_can_revoke_its_voucher(story):
-    (voucher,), upper = story.border.run_carrier_round(story.wanted), story.border.upper
+    (voucher,) = story.border.run_carrier_round(story.wanted)
+    upper = story.border.upper
     for member, standing in ((BOARD, "permitted"), (NORTH, "deferred")):
         upper.distribute_records(
             upper[member].node.create_record(
@@ -311,7 +315,8 @@ def test_carrier_cannot_substitute_its_own_source_coalition(story):
     )
     (voucher,) = false.run_carrier_round(wanted)
     statement = decode_body(voucher).statement
-    region, entries = story.border.lower.genesis.id, (story.wanted.compute_entry_digest(statement.to),)
+    region = story.border.lower.genesis.id
+    entries = (story.wanted.compute_entry_digest(statement.to),)
     rewritten(story, voucher, statement=replace(statement, coalition=region, entries=entries))
     assert codes(story.decided()) == MISSING
 
@@ -364,7 +369,8 @@ def test_message_lists_all_unresponsive_members_of_large_region():
 def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
     story = told(ballots=ballots)
     story.border.run_carrier_round(story.wanted)
-    region, upper = story.border.lower, story.border.upper
+    region = story.border.lower
+    upper = story.border.upper
     later = build_next_epoch(region, START - 10, certificate="ballot" if ballots else "unanimous")
     chosen = sign_ballot_commits(region, later, REGION[:3] * ballots)
 
@@ -400,7 +406,8 @@ def test_untranslated_class_is_reported_as_cause():
 
 
 def test_step_is_deferred_unless_every_input_is_vouched(story):
-    regional, upper = story.regional(), story.border.upper
+    regional = story.regional()
+    upper = story.border.upper
     assert story.pooled(regional).permit.body.claims[0].state.vouched
     own = upper[INSTITUTE].record_materialization(obtain_permit(upper, upper[INSTITUTE].intent("plain/own")))
     for inputs in ((regional, own), ()):
@@ -423,7 +430,8 @@ def test_child_output_inherits_cross_coalition_inputs_of_parent(story):
 
 
 def test_data_is_unreadable_after_a_day_without_voucher_renewal(story):
-    regional, upper = story.regional(), story.border.upper
+    regional = story.regional()
+    upper = story.border.upper
     late = story.pooled(regional, now=START + VOUCHER_S - 100)
     assert late.permit.body.expires < START + VOUCHER_S
     assert codes(story.pooled(regional, now=START + VOUCHER_S)) == MISSING
@@ -472,7 +480,8 @@ def test_invalid_or_unconsented_version_loses_voucher_and_gets_no_renewal(why):
 
 @pytest.mark.quick
 def test_owner_consent_is_required_at_every_coalition_level(story):
-    alliance, region = story.border.upper, story.border.lower
+    alliance = story.border.upper
+    region = story.border.lower
     second = CarrierMember(
         alliance,
         create_upper_coalition((INSTITUTE, "nation.example"), build_recognition(alliance, "alliance")),

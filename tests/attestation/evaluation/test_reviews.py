@@ -24,9 +24,13 @@ from memory_coalition import (
     build_policy_body,
 )
 
-SOURCE, OTHER = sha256(b"the code"), sha256(b"a changed line")
+SOURCE = sha256(b"the code")
+OTHER = sha256(b"a changed line")
 BOTH = {"actions": ("approve", "materialize")}
-AUTHOR, REVIEWER, AGENT, CI = "person/author", "person/reviewer", "agent/coder", "automation/ci"
+AUTHOR = "person/author"
+REVIEWER = "person/reviewer"
+AGENT = "agent/coder"
+CI = "automation/ci"
 BY_NAME = f"""
 @id("by-name") @mode("defer") @reason("code_not_reviewed") @needs("code_review")
 forbid(principal, action == Action::"materialize", resource is Asset) when {{ resource.name like "*/plain/named" }}

@@ -22,7 +22,8 @@ from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import PCRS, HardwareEvidence
 from fake_tpm import FakeTpm
 
-T, NONCE = 1_790_000_000, bytes(range(32))
+T = 1_790_000_000
+NONCE = bytes(range(32))
 NONCES = {
     1: b"challenge",
     2: bytes.fromhex(
@@ -99,8 +100,10 @@ def test_changed_registers_get_tier_0(samples, amd):
 
 @pytest.mark.slow
 def test_only_changes_to_signed_bytes_affect_verdict(samples, amd):
-    sample, hcl = samples[1], hcl_of(samples[1])
-    end, good = 1236 + 1110, judged(samples[1], amd)
+    sample = samples[1]
+    hcl = hcl_of(samples[1])
+    end = 1236 + 1110
+    good = judged(samples[1], amd)
     noise = random.Random(37).randbytes
     assert (
         judged(with_hcl(sample, noise(32) + hcl[32:1216] + noise(16) + hcl[1232:end] + noise(9)), amd) == good
@@ -111,7 +114,8 @@ def test_only_changes_to_signed_bytes_affect_verdict(samples, amd):
 
 
 def test_malformed_json_gets_tier_0(samples, amd):
-    sample, text = samples[1], json.dumps(samples[1]).encode()
+    sample = samples[1]
+    text = json.dumps(samples[1]).encode()
     deep = text[:-1] + b', "more": ' + b"[" * 100 + b"]" * 100 + b"}"
     changes = (
         {"version": 3},
@@ -124,7 +128,9 @@ def test_malformed_json_gets_tier_0(samples, amd):
 
 
 def test_mutated_evidence_gets_tier_0_or_unchanged_verdict(samples, amd):
-    dice, text, good = random.Random(37), json.dumps(samples[2]).encode(), judged(samples[2], amd)
+    dice = random.Random(37)
+    text = json.dumps(samples[2]).encode()
+    good = judged(samples[2], amd)
     for _ in range(150):
         at = dice.randrange(len(text))
         new = dice.choice([b"", b"0", b"A", b'"', b"\xff", b"00"])

@@ -34,11 +34,9 @@ from synthetic_evidence import (
 
 T = 1_800_000_000
 ROOT, MIDDLE, END = (EcdsaSigner(name, 256) for name in ("root", "middle", "end"))
-TOP, ISSUER, CERTIFICATE = (
-    ROOT.certify(ROOT, CA_EXTENSIONS),
-    ROOT.certify(MIDDLE, CA_EXTENSIONS),
-    MIDDLE.certify(END, LEAF_EXTENSIONS),
-)
+TOP = ROOT.certify(ROOT, CA_EXTENSIONS)
+ISSUER = ROOT.certify(MIDDLE, CA_EXTENSIONS)
+CERTIFICATE = MIDDLE.certify(END, LEAF_EXTENSIONS)
 BOTH = encode_pem(ISSUER, TOP)
 
 
@@ -100,7 +98,8 @@ def test_rejects_malformed_der():
 
 
 def test_rejects_non_canonical_signature_or_key_encoding():
-    key, signature = EcKey(256, b"\4" + END.point), END.sign_raw(b"data")
+    key = EcKey(256, b"\4" + END.point)
+    signature = END.sign_raw(b"data")
     compressed = EcKey(256, bytes([2 + END.point[-1] % 2]) + END.point[:32])
     assert is_valid_raw_ecdsa(key, signature, b"data", 256)
     assert not is_valid_raw_ecdsa(key, signature[:32] + b"\0" + signature[32:], b"data", 256)
@@ -115,7 +114,8 @@ def test_rejects_non_canonical_signature_or_key_encoding():
     ids=range(3),
 )
 def test_rejects_rsa_key_with_unusual_modulus_or_exponent_size(primes, exponent, good):
-    key, size = RsaKey(prod(primes), exponent), 128 * len(primes)
+    key = RsaKey(prod(primes), exponent)
+    size = 128 * len(primes)
     info = bytes.fromhex("003031300d060960864801650304020105000420") + sha256(b"data").digest()
     padded = int.from_bytes(b"\1" + info.rjust(size - 2, b"\xff"))
     signature = pow(padded, pow(exponent, -1, prod(p - 1 for p in primes)), key.modulus).to_bytes(size)
@@ -151,7 +151,8 @@ def test_verifies_certificates_built_with_cryptography_library(curve, algorithm)
         model.not_valid_after_utc,
     )
     data = builder.sign(key, algorithm).public_bytes(serialization.Encoding.DER)
-    (read,), (changed,) = parse_x509_file(data), parse_x509_file(data.replace(b"root", b"toor"))
+    (read,) = parse_x509_file(data)
+    (changed,) = parse_x509_file(data.replace(b"root", b"toor"))
     info = key.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
@@ -165,7 +166,8 @@ def test_verifies_certificates_built_with_cryptography_library(curve, algorithm)
 
 def test_verifies_rsa_pss_signature():
     data = RsaSigner("root").certify(RsaSigner("root"), CA_EXTENSIONS)
-    (read,), (changed,) = parse_x509_file(data), parse_x509_file(data.replace(b"root", b"toor"))
+    (read,) = parse_x509_file(data)
+    (changed,) = parse_x509_file(data.replace(b"root", b"toor"))
     assert (read.is_signed_by(read.key), changed.is_signed_by(read.key)) == (True, False)
 
 
@@ -257,7 +259,8 @@ def test_chain_search_stops_at_step_limit():
 
 
 def test_search_without_issuer_counts_toward_step_limit():
-    walk, leaf = ChainSearch(CertificatePool([]), {ROOT.digest}, T), parse_certificates(CERTIFICATE)[0]
+    walk = ChainSearch(CertificatePool([]), {ROOT.digest}, T)
+    leaf = parse_certificates(CERTIFICATE)[0]
     for _ in range(STEPS_MAX + 1):
         with pytest.raises(InvalidEvidenceError) as raised:
             walk.find_chain(leaf)

@@ -26,8 +26,11 @@ from synthetic_evidence import (
     tdx,
 )
 
-T, NONCE = 1_800_000_000, bytes(range(1, 33))
-SNP, TDX, NITRO = snp(NONCE, T), tdx(NONCE, T), nitro(NONCE, T)
+T = 1_800_000_000
+NONCE = bytes(range(1, 33))
+SNP = snp(NONCE, T)
+TDX = tdx(NONCE, T)
+NITRO = nitro(NONCE, T)
 LOG = TDX.quoted.event_log
 
 
@@ -248,7 +251,8 @@ def test_tier_3_requires_every_collateral_file():
 
 
 def test_collateral_must_be_signed_by_tcb_signer_under_same_root():
-    signer, other = EcdsaSigner(made.TCB_SIGNER.name, 256, "other"), EcdsaSigner("other root", 256)
+    signer = EcdsaSigner(made.TCB_SIGNER.name, 256, "other")
+    other = EcdsaSigner("other root", 256)
     for issuer, party in (
         (made.PCK_AUTHORITY, signer),
         (other, signer),
@@ -276,7 +280,8 @@ def test_uses_newest_valid_collateral():
 
 
 def test_rejects_tdx_signature_from_another_machine():
-    other, start = tdx(NONCE, T, machine="b").quoted.report, 48 + 584 + 4
+    other = tdx(NONCE, T, machine="b").quoted.report
+    start = 48 + 584 + 4
     signed = slice(start + 134, start + 134 + 448)
     for part, wanted in (
         (signed, "0 signature: PCK"),

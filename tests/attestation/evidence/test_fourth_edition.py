@@ -25,7 +25,8 @@ from comity.protocol.serialization.encoding import encode
 from fake_tpm import FakeTpm
 from synthetic_evidence import CA_EXTENSIONS, LEAF_EXTENSIONS, EcdsaSigner
 
-T, NONCE = 1_800_000_000, bytes(range(32))
+T = 1_800_000_000
+NONCE = bytes(range(32))
 EDITIONS = (Edition.THIRD, Edition.FOURTH)
 
 

@@ -13,7 +13,8 @@ from comity.attestation.evidence.certificates import parse_x509_file
 from comity.attestation.evidence.verifying import verify_evidence
 from synthetic_evidence import build_tdx_collateral, nitro, snp, tdx
 
-T, NONCE = 1_800_000_000, bytes(range(1, 33))
+T = 1_800_000_000
+NONCE = bytes(range(1, 33))
 OUTDATED = tdx(NONCE, T, status="OutOfDate", body_type=3)
 EVIDENCE = {
     "snp": snp(NONCE, T, rsa=True),
@@ -29,7 +30,8 @@ def flipped(data, at, dice):
 
 
 def damaged(data, dice):
-    at, count = dice.randrange(len(data)), dice.choice((1, 2, 4, 40))
+    at = dice.randrange(len(data))
+    count = dice.choice((1, 2, 4, 40))
     special = bytes([dice.choice(b"\0\x1f\x30\x7f\x80\x84\x9f\xbf\xff")])
     inserted = dice.choice(
         (b"", special * count, dice.randbytes(count), data[dice.randrange(len(data)) :][:count])
@@ -58,8 +60,10 @@ def tier(evidence, quoted=None, endorsements=None):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EVIDENCE)
 def test_corrupted_input_never_crashes_verifier_or_increases_tier(name, thorough):
-    evidence, dice = EVIDENCE[name], random.Random(name)
-    quoted, original = evidence.quoted, tier(evidence)
+    evidence = EVIDENCE[name]
+    dice = random.Random(name)
+    quoted = evidence.quoted
+    original = tier(evidence)
     # PEM hides the DER from most damage, so the certificates are also given in DER.
     files = [b"".join(each.der for each in parse_x509_file(file)) or file for file in evidence.endorsements]
     for _ in range(2_500 if thorough else 50):
@@ -77,7 +81,8 @@ def test_corrupted_input_never_crashes_verifier_or_increases_tier(name, thorough
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("name", ["snp", "tdx", "nitro"])
 def test_report_with_flipped_bit_gets_tier_0(name, thorough):
-    evidence, dice = EVIDENCE[name], random.Random(name)
+    evidence = EVIDENCE[name]
+    dice = random.Random(name)
     report = evidence.quoted.report
     # A quote ends with certificates in PEM, whose layout and root certificate nobody has signed.
     places = range(report.index(b"-----BEGIN") if name == "tdx" else len(report))
@@ -89,7 +94,8 @@ def test_report_with_flipped_bit_gets_tier_0(name, thorough):
 
 @pytest.mark.slow
 def test_certificate_or_crl_with_flipped_bit_never_verifies():
-    dice, (chain, listed) = random.Random(1), snp(NONCE, T, rsa=True, revoked=True).endorsements
+    dice = random.Random(1)
+    chain, listed = snp(NONCE, T, rsa=True, revoked=True).endorsements
     issuer, root = parse_x509_file(chain)
     pck, authority, _ = parse_x509_file(OUTDATED.quoted.report)
     for data, key in ((issuer.der, root.key), (listed, root.key), (pck.der, authority.key)):

@@ -12,7 +12,8 @@ from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify_evidence
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
-JUNE_2025, YEAR = 1_750_400_000, 365 * 86_400
+JUNE_2025 = 1_750_400_000
+YEAR = 365 * 86_400
 MILAN = ("snp/milan_vcek.der", "snp/milan2_vcek.der", "snp/milan_cert_chain.pem")
 COLLATERAL = ("tdx/dcap_quote_collateral.json",)
 APPENDED = b"\nextra bytes(only for testing purpose)\n"

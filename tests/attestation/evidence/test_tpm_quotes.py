@@ -29,7 +29,8 @@ from fake_tpm import (
 )
 from software_tpm import run_software_tpm
 
-NONCE, T = bytes(range(32)), 1_800_000_000
+NONCE = bytes(range(32))
+T = 1_800_000_000
 GOOD = FakeTpm().generate_quote(NONCE)
 OTHER = FakeTpm("other").generate_quote(NONCE)
 FIELDS = ("report", "signature", "key", "registers")
@@ -232,10 +233,8 @@ def test_mutated_quote_never_gets_tier_2():
 
 
 def test_fake_tpm_unwraps_only_its_own_secrets():
-    (certificate, key), (other_certificate, other_key) = (
-        FakeTpm().get_identity(),
-        FakeTpm("other").get_identity(),
-    )
+    certificate, key = FakeTpm().get_identity()
+    other_certificate, other_key = FakeTpm("other").get_identity()
     foreign = [
         wrap_secret_for_tpm(certificate, other_key, b"a"),
         wrap_secret_for_tpm(other_certificate, key, b"b"),

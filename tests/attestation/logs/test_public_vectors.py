@@ -57,11 +57,10 @@ def test_roots_and_proofs_match_certificate_transparency_vectors():
         rows = re.findall(r"\{(\d+),\s+(\d+),\s+(\d+),(.*?)\}\}", source[function], re.DOTALL)
         return [(int(at), int(size), hashes_in(rest)[: int(count)]) for at, size, count, rest in rows]
 
-    leaves, roots = (
-        hashes_in(source["getInputs"]),
-        [IncrementalMerkleTree().compute_root(), *hashes_in(source["getRoots"])],
-    )
-    paths, consistent = proofs("getInclusionTestVector"), proofs("getConsistencyProofs")
+    leaves = hashes_in(source["getInputs"])
+    roots = [IncrementalMerkleTree().compute_root(), *hashes_in(source["getRoots"])]
+    paths = proofs("getInclusionTestVector")
+    consistent = proofs("getConsistencyProofs")
     assert (len(leaves), len(paths), len(consistent)) == (8, 6, 4)
     assert [IncrementalMerkleTree(leaves[:size]).compute_root() for size in range(9)] == roots
     # These vectors count leaves from 1, and the first one is invalid.
@@ -86,7 +85,8 @@ def go_value(function, name):
 
 def test_verifier_key_parsing_matches_go_vectors(go_notes):
     function = go_notes["TestNewVerifier"]
-    key, named = go_value(function, "vkey"), re.findall(rf"badKey\({GO_STRING}\)", function)
+    key = go_value(function, "vkey")
+    named = re.findall(rf"badKey\({GO_STRING}\)", function)
     assert str(parse_verifier(key)) == key
     assert len(named) == 2
     parts = {key[first:end] for end in range(len(key) + 1) for first in range(end)} - {key}
@@ -98,14 +98,16 @@ def test_verifier_key_parsing_matches_go_vectors(go_notes):
 
 def test_note_signing_matches_go_vector(go_notes):
     *_, name, _, secret = go_value(go_notes["TestSign"], "skey").split("+", 4)
-    key, wanted = SigningKey.from_seed(base64.b64decode(secret)[1:]), go_value(go_notes["TestSign"], "want")
+    key = SigningKey.from_seed(base64.b64decode(secret)[1:])
+    wanted = go_value(go_notes["TestSign"], "want")
     assert sign_note(wanted.partition("\n\n")[0] + "\n", name, key).to_bytes() == wanted.encode()
 
 
 def test_accepts_and_rejects_same_notes_as_go(go_notes):
     names = ("text", "peterSig", "enochSig", "peterKey", "enochKey")
     text, one, other, *written = (go_value(go_notes["TestOpen"], name) for name in names)
-    keys, start = [parse_verifier(each) for each in written], f"{text}\n"
+    keys = [parse_verifier(each) for each in written]
+    start = f"{text}\n"
     for lines, signers in (
         (one + other, [True, True]),
         (other, [False, True]),
@@ -156,7 +158,8 @@ def test_c2sp_examples_parse_and_round_trip(checkouts):
 
     key = parse_verifier(re.search(r"^    (example\.com/foo\+\S+)$", page("signed-note"), re.MULTILINE)[1])
     assert [each.is_signed_by(key) for each in notes("signed-note")] == [False, True]
-    (plain,), (cosigned,) = notes("tlog-checkpoint"), notes("tlog-cosignature")
+    (plain,) = notes("tlog-checkpoint")
+    (cosigned,) = notes("tlog-cosignature")
     body = textwrap.dedent(
         re.search(r"Example request body:\n\n(.*?\n)\n(?=\S)", page("tlog-witness"), re.DOTALL)[1]
     )

@@ -43,10 +43,8 @@ from merkle_reference import (
 
 (ROOT,) = generate_record_ids(1)
 SIGNED = build_signed_checkpoint(7, ROOT)
-LOG, WITNESS = (
-    Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key),
-    Verifier("witness.example", COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key),
-)
+LOG = Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key)
+WITNESS = Verifier("witness.example", COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key)
 AT = 1_800_000_000
 LINE = cosign(SIGNED.note, WITNESS.name, OTHER_KEY, AT)
 NOTE = SIGNED.note.with_signatures(LINE)
@@ -59,7 +57,8 @@ def mutations(data, count):
     for _ in range(count):
         changed = data
         for _ in range(chance.choice((1, 1, 2, 3))):
-            at, width = chance.randrange(len(changed) + 1), chance.choice((0, 1, 1, 4, 45))
+            at = chance.randrange(len(changed) + 1)
+            width = chance.choice((0, 1, 1, 4, 45))
             piece = chance.choice([*PIECES, chance.randbytes(1), changed[at : at + width] * 2])
             changed = changed[:at] + piece + changed[at + width :]
         yield changed
@@ -92,7 +91,8 @@ def as_text(data):
 
 
 def test_mutated_note_never_yields_different_checkpoint_or_timestamp(thorough):
-    checkpoints, times = set(), set()
+    checkpoints = set()
+    times = set()
     for changed in mutations(NOTE.to_bytes(), 200_000 if thorough else 2_000):
         checkpoints.add(found := verify_checkpoint(changed, [build_node_certificate()]))
         if found is not None:
@@ -126,13 +126,15 @@ def test_note_enforces_size_limits_but_fits_16_large_signatures():
 
 def test_only_first_signature_line_per_key_counts():
     wrong = tuple(replace(each, signature=flip_bit(each.signature, -1)) for each in NOTE.lines)
-    before, after = SignedNote(NOTE.text, wrong + NOTE.lines), SignedNote(NOTE.text, NOTE.lines + wrong)
+    before = SignedNote(NOTE.text, wrong + NOTE.lines)
+    after = SignedNote(NOTE.text, NOTE.lines + wrong)
     assert (before.is_signed_by(LOG), before.find_valid_cosignature(WITNESS)) == (False, None)
     assert (after.is_signed_by(LOG), after.find_valid_cosignature(WITNESS)) == (True, (AT, LINE))
 
 
 def test_a_key_verifies_only_signatures_of_its_type():
-    signs, cosigns = replace(WITNESS, type=SIGNATURE_KEY_TYPE), replace(LOG, type=COSIGNATURE_KEY_TYPE)
+    signs = replace(WITNESS, type=SIGNATURE_KEY_TYPE)
+    cosigns = replace(LOG, type=COSIGNATURE_KEY_TYPE)
     note = SignedNote(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
     assert (note.is_signed_by(cosigns), note.find_valid_cosignature(signs)) == (False, None)
 

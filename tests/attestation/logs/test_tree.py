@@ -34,7 +34,8 @@ from older_stores import execute_sql
 @pytest.fixture
 def places(thorough):
     """Leaves with an index: each one of the small trees, and some of larger trees."""
-    chance, leaves = Random(1), generate_record_ids(300)
+    chance = Random(1)
+    leaves = generate_record_ids(300)
     small = [(size, index) for size in range(1, 70 if thorough else 18) for index in range(size)]
     large = [(size, chance.randrange(size)) for size in (127, 128, 129, *chance.sample(range(18, 300), 20))]
     return [(leaves[:size], index) for size, index in small + large]
@@ -42,7 +43,8 @@ def places(thorough):
 
 @pytest.mark.slow
 def test_incremental_tree_root_matches_rfc_at_every_size():
-    tree, leaves = IncrementalMerkleTree(), generate_record_ids(130)
+    tree = IncrementalMerkleTree()
+    leaves = generate_record_ids(130)
     for size, leaf in enumerate(leaves):
         assert (tree.size, tree.compute_root()) == (size, compute_rfc_root(leaves[:size]))
         tree.add(leaf)
@@ -94,7 +96,9 @@ def test_rejects_proof_with_byte_shifted_between_sibling_hashes():
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 37])
 def test_stored_tree_matches_rfc_with_and_without_cached_subtrees(tmp_path, first):
-    path, leaves, chance = tmp_path / "store", generate_record_ids(600), Random(first)
+    path = tmp_path / "store"
+    leaves = generate_record_ids(600)
+    chance = Random(first)
     Store(path).close()
     rows = list(enumerate(generate_record_ids(first, seed=1) + leaves))
     execute_sql(

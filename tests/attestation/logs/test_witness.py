@@ -57,17 +57,16 @@ def test_witness_cosigns_only_tree_that_extends_stored_checkpoint():
         held = over(LEAVES[:old]).checkpoint
         for at in range(size + 1):
             leaves = forked(size, at)
-            request, new = (
-                AddCheckpointRequest(old, tuple(compute_rfc_consistency_proof(old, leaves)), b""),
-                over(leaves).checkpoint,
-            )
+            request = AddCheckpointRequest(old, tuple(compute_rfc_consistency_proof(old, leaves)), b"")
+            new = over(leaves).checkpoint
             assert can_cosign(held, request, new) == (at >= old)
         assert not can_cosign(held, AddCheckpointRequest(0, (), b""), new)
         assert not can_cosign(new, AddCheckpointRequest(size, (), b""), over(LEAVES[: size - 1]).checkpoint)
 
 
 def test_first_checkpoint_must_start_from_size_zero_with_empty_proof():
-    new, first = over(LEAVES).checkpoint, AddCheckpointRequest(0, (), b"")
+    new = over(LEAVES).checkpoint
+    first = AddCheckpointRequest(0, (), b"")
     assert can_cosign(None, first, new)
     assert can_cosign(None, first, Checkpoint(ORIGIN, 0, EMPTY_ROOT))
     assert not can_cosign(None, first, Checkpoint(ORIGIN, 0, new.root))
@@ -95,11 +94,9 @@ def test_any_changed_leaf_yields_valid_fork_proof():
 def test_no_fork_proof_is_built_or_accepted_for_consistent_log():
     form = proof_against(over(LEAVES), forked(9, 0))
     for old, size in SIZES:
-        held, new, right = (
-            over(LEAVES[:old]),
-            over(LEAVES[:size]),
-            compute_rfc_consistency_proof(old, LEAVES[:size]),
-        )
+        held = over(LEAVES[:old])
+        new = over(LEAVES[:size])
+        right = compute_rfc_consistency_proof(old, LEAVES[:size])
         proofs = [right, compute_rfc_consistency_proof(old, forked(size, 0)), *build_corrupted_proofs(right)]
         roots = [held.checkpoint.root, new.checkpoint.root, compute_rfc_root(forked(old, 0))]
         for proof, root in product(proofs, roots):
@@ -113,7 +110,8 @@ def test_no_fork_proof_is_built_or_accepted_for_consistent_log():
 
 
 def test_fork_proof_requires_same_origin_and_log_key_signatures():
-    held, other = over(LEAVES[:5]), forked(9, 2)
+    held = over(LEAVES[:5])
+    other = forked(9, 2)
     proof = proof_against(held, other)
     assert proof_against(held, other, origin=f"{ORIGIN}/1800000000") is None
     both = [*KNOWN, build_node_certificate(OTHER_KEY)]
@@ -135,7 +133,8 @@ def test_fork_proof_requires_same_origin_and_log_key_signatures():
 @pytest.mark.parametrize(("depth", "is_made"), [(62, True), (63, False)])
 def test_does_not_build_fork_proof_too_long_to_parse(depth, is_made):
     """A liar needs only one path of a huge tree. A witness would publish an unreadable proof for each request."""
-    size, (root, held_root) = 2 ** (depth - 1) + 1, generate_record_ids(2)
+    size = 2 ** (depth - 1) + 1
+    root, held_root = generate_record_ids(2)
     path = build_consistency_proof(1, size, lambda *_: root)
     new = build_signed_checkpoint(size, compute_roots_from_proof(1, size, path, root)[1])
     proof = build_fork_proof(build_signed_checkpoint(1, held_root), new, path, root)

@@ -381,7 +381,8 @@ def permitted(rules: list[str]) -> str:
 @pytest.mark.slow
 @given(forbids, st.integers(0, 2**32))
 def test_equal_facts_give_byte_identical_outcomes(rules: list[str], seed: int) -> None:
-    first, again = generate_random_request(random.Random(seed)), generate_random_request(random.Random(seed))
+    first = generate_random_request(random.Random(seed))
+    again = generate_random_request(random.Random(seed))
     assert encode(evaluate_request(permitted(rules), first)) == encode(
         evaluate_request(permitted(rules), again)
     )
@@ -435,7 +436,8 @@ def test_policy_outcome_equals_combined_outcomes_of_each_forbid_rule(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
     lines = join_rules_with_ids(*some, *rules).splitlines()
-    allowed, denied = lines[: len(some)], lines[len(some) :]
+    allowed = lines[: len(some)]
+    denied = lines[len(some) :]
     full = build_full_extent(request.items, len(request.columns))
     combined = evaluate_request("\n".join(allowed), request)
     for line in denied:

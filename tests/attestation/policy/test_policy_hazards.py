@@ -106,7 +106,8 @@ def test_cause_identifies_rule_by_id_not_position() -> None:
     filler = "".join(
         f'@id("p{n}") permit (principal, action, resource) when {{ context.tier > {n} }};' for n in range(3)
     )
-    before, after = evaluate_request(first + filler + BASE), evaluate_request(filler + BASE + first)
+    before = evaluate_request(first + filler + BASE)
+    after = evaluate_request(filler + BASE + first)
     assert [cause.rule for cause in before.causes] == ["f"]
     assert encode(before) == encode(after)
 

@@ -24,7 +24,8 @@ WRITE = (
 )
 HEAD = WRITE.format("")
 COLUMNS = HEAD.replace("materialize", "include")
-NEVER, UNKNOWN = "never_satisfied", "name_unpublished"
+NEVER = "never_satisfied"
+UNKNOWN = "name_unpublished"
 
 
 @pytest.fixture(scope="module")

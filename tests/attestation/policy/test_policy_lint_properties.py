@@ -88,7 +88,9 @@ def atoms(draw: st.DrawFn, action: Action) -> list[st.SearchStrategy[str]]:
     text = draw(st.sampled_from(sorted(texts)))
     many = draw(st.sampled_from(sorted(SETS)))
     numbers = draw(st.lists(st.sampled_from(NUMBERS), min_size=1, max_size=2))
-    word, element, classes = WORDS[texts[text]], WORDS[SETS[many]], WORDS["class"]
+    word = WORDS[texts[text]]
+    element = WORDS[SETS[many]]
+    classes = WORDS["class"]
     number = st.one_of(
         st.integers(-1, 4).map(str),
         st.sampled_from(numbers),
@@ -160,7 +162,8 @@ def classed(request: PolicyRequest) -> PolicyRequest:
 @given(st.data())
 def test_rule_satisfied_in_engine_is_never_reported_unsatisfiable(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
-    kind, condition = data.draw(st.sampled_from(("when", "unless"))), data.draw(conditions(action))
+    kind = data.draw(st.sampled_from(("when", "unless")))
+    condition = data.draw(conditions(action))
     rule = (
         '@id("x") @mode("refuse") @reason("r")\n'
         f'forbid (principal, action == Action::"{action}", resource) {kind} {{ {condition} }};'

@@ -103,10 +103,8 @@ def test_warns_when_min_group_rows_does_not_count_distinct_people(column: str, g
     visits = names(
         AssetRule("*/visits", "counts", columns=columns, rows_by="ward"), AssetRule("*/gone", "list")
     )
-    rows, hint = (
-        obliging(f"min_group_rows(rows=5){more}"),
-        f"min_group_rows(column=ward, rows=5, distinct={column})",
-    )
+    rows = obliging(f"min_group_rows(rows=5){more}")
+    hint = f"min_group_rows(column=ward, rows=5, distinct={column})"
     assert hint in found(rows, visits)["persons_not_counted"]
     assert found(rows + obliging(hint, "b"), visits) == {}
     assert list(found(obliging("min_group_rows(rows=5, distinct=nobody)"), visits)) == ["unknown_column"]
@@ -131,7 +129,8 @@ def test_multiple_columns_and_text_parameter_require_fifth_edition(term: str) ->
 
 
 def test_within_days_is_validated_and_requires_fourth_edition() -> None:
-    known, listed = names(), "only_listed(column=k, list=gone, within_days={})"
+    known = names()
+    listed = "only_listed(column=k, list=gone, within_days={})"
     assert "obligation_malformed" not in found(obliging(listed.format(0)), known)
     for wrong in (*map(listed.format, (-1, 3_651, "30d")), "fixed(columns=k, within_days=3)"):
         assert "obligation_malformed" in found(obliging(wrong), known)

@@ -92,7 +92,8 @@ class RecordingParameters(dict):
 
 @pytest.mark.parametrize("code", NEED_PARAMETERS)
 def test_accepted_parameters_of_a_need_are_those_that_are_evaluated_or_shown(code):
-    entry, evaluated = find_catalog_entry(code, "need"), RecordingParameters()
+    entry = find_catalog_entry(code, "need")
+    evaluated = RecordingParameters()
     assume_need_met(Need(code=code, parameters=evaluated))
     shown = {*re.findall(r"\{(\w+)", entry.sentence + entry.deed), *entry.example}
     # The node adds these two when it suggests a command.

@@ -148,7 +148,8 @@ def test_records_for_different_rounds_or_signers_do_not_conflict(story: Story, n
 
 
 def test_rejects_invalid_misbehavior_proofs(story: Story) -> None:
-    one, other = story.vote.record, story.another_vote()
+    one = story.vote.record
+    other = story.another_vote()
     broken = assemble_record(
         other.header_bytes, other.body_bytes, (replace(other.signatures[0], value=bytes(64)),)
     )

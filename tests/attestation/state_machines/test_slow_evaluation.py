@@ -25,7 +25,8 @@ def vote_of(world: MemoryCoalition, member: str, ask: SendVoteRequest) -> VoteAr
 
 def test_votes_received_during_slow_local_evaluation_count() -> None:
     world = MemoryCoalition()
-    requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
+    requester = world[NORTH].requester
+    intent = world[NORTH].intent("plain/a")
     (ask,) = (e for e in requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest))
     late = START + VOTES_WAIT_S + 3
     for member in (NORTH, *OTHERS):
@@ -37,8 +38,10 @@ def test_votes_received_during_slow_local_evaluation_count() -> None:
 
 def test_retries_quickly_while_member_is_still_receiving_lineage() -> None:
     world = MemoryCoalition()
-    requester, intent = world[NORTH].requester, world[NORTH].intent("plain/a")
-    now, effects = float(START), requester.handle(START, IntentFiled(intent))
+    requester = world[NORTH].requester
+    intent = world[NORTH].intent("plain/a")
+    now = float(START)
+    effects = requester.handle(START, IntentFiled(intent))
     tracked = requester.get_tracked_intent(intent.id)
     assert tracked is not None
     for _ in range(3):

@@ -57,7 +57,8 @@ def story() -> tuple[MemoryCoalition, Any]:
 def test_writer_and_reader_detect_columns_withheld_by_new_policy(who: str) -> None:
     world, made = story()
     holdings = world[who].holdings
-    version, present = holdings.get(made.id), holdings.get_governance()
+    version = holdings.get(made.id)
+    present = holdings.get_governance()
     assert present is not None
     assert version.body.content.columns == ("time", "status", "sex", "ph_ecog", "age_decade")
     assert find_newly_withheld_columns(holdings, present, version) == ()
@@ -71,7 +72,8 @@ def test_column_that_rerun_would_keep_is_not_reported_as_withheld() -> None:
     """Nobody would get rid of such a finding by making the version again."""
     world, made = story()
     holdings = world[NORTH].holdings
-    version, present = holdings.get(made.id), holdings.get_governance()
+    version = holdings.get(made.id)
+    present = holdings.get_governance()
     assert present is not None
     assert find_newly_withheld_columns(holdings, under(present, classed(RULES + OFFICER)), version) == ()
     assert find_newly_withheld_columns(

@@ -44,7 +44,8 @@ from memory_coalition import (
 )
 from next_epochs import build_next_epoch, sign_ballot_commits
 
-X, Y = sha256(b"X"), sha256(b"Y")
+X = sha256(b"X")
+Y = sha256(b"Y")
 
 
 @pytest.fixture
@@ -57,7 +58,8 @@ def say(
 ) -> SignedRecord:
     form = Prepare if kind == "prepare" else Commit
     author = replace(world[member].node, authority=None)
-    previous, certificate = header.pop("previous", world.genesis.id), header.pop("certificate", b"")
+    previous = header.pop("previous", world.genesis.id)
+    certificate = header.pop("certificate", b"")
     body = form(NO_SALT, previous, ballot, epoch, certificate)
     return author.create_record(kind, body, START, **{"subject": (epoch,), **header})
 
@@ -330,10 +332,12 @@ def test_withdrawn_draft_proceeds_only_if_quorum_had_prepared_it(
 
 
 def test_rotated_node_signs_ballots_with_key_listed_in_epoch(world: MemoryCoalition) -> None:
-    north, draft = world[NORTH], build_next_epoch(world, START, certificate="ballot")
+    north = world[NORTH]
+    draft = build_next_epoch(world, START, certificate="ballot")
     renewed = replace(north.node, signer=derive_test_key("a new key"))
     earlier = (derive_test_key("an earlier key"), north.node.signer)
-    mute, heard = EpochDrafts(renewed, north.holdings), EpochDrafts(renewed, north.holdings, earlier)
+    mute = EpochDrafts(renewed, north.holdings)
+    heard = EpochDrafts(renewed, north.holdings, earlier)
     turns = range(START, START + len(FOUR_MEMBERS) * BALLOT_S)
     for machine in (mute, heard):
         machine.add_draft(draft)
@@ -345,7 +349,8 @@ def test_rotated_node_signs_ballots_with_key_listed_in_epoch(world: MemoryCoalit
 
 def renewed(world: MemoryCoalition, node: str, at: int) -> EpochDrafts:
     """A node of Clinic North whose key is new, and certified at a time."""
-    north, new = world[NORTH], derive_test_key(f"a new key of {node}")
+    north = world[NORTH]
+    new = derive_test_key(f"a new key of {node}")
     body: Any = decode_body(north.certify(node, key=new.public_key))
     certificate = north.owner.create_record("node_certificate", body, at, name=node, number=at)
     world.distribute_records(certificate)

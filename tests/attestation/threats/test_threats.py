@@ -107,7 +107,8 @@ def test_no_vote_subset_yields_unsupported_claim(world: MemoryCoalition, north: 
     tracked = world.decide(intent)
     # Bend two votes, so that subsets differ: South refuses all, the Board allows all.
     held = {v.member: v for v in tracked.votes.values()}
-    ask, verified = tracked.ask, tracked.intent
+    ask = tracked.ask
+    verified = tracked.intent
     epoch = north.holdings.epoch
     seen: set[type] = set()
     for size in range(len(held) + 1):
@@ -186,7 +187,8 @@ def test_ignores_vote_spliced_from_another_intent(world: MemoryCoalition, north:
 
 def test_voter_never_casts_two_votes_in_one_round(world: MemoryCoalition) -> None:
     """A voter never votes twice for one (intent, t): not for another ask, and the same ask gets the same bytes."""
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
     asked = VoteRequestArrived(tracked.ask.record, tracked.attached)
     (first,) = [e for e in south.voter.handle(START, asked) if isinstance(e, SendVote)]
@@ -237,7 +239,8 @@ def test_revocation_affects_only_voters_that_received_it(
 @pytest.mark.slow
 def test_suspension_by_authorized_issuer_refuses_until_it_expires(world: MemoryCoalition) -> None:
     """From when a voter holds it, to before its end, and only by who may revoke."""
-    north, board = world[NORTH], world[BOARD]
+    north = world[NORTH]
+    board = world[BOARD]
     credential = north.credentials["automation/main"][1]
     world.distribute_records(board.suspend(credential.id, START + 100))
     assert world.decide(north.intent("plain/a")).status == "permitted"
@@ -255,7 +258,8 @@ def test_suspension_by_authorized_issuer_refuses_until_it_expires(world: MemoryC
 @pytest.mark.slow
 def test_unauthorized_adverse_record_is_ignored(world: MemoryCoalition) -> None:
     """One liar's invented failure, or a revocation by another organization, blocks nobody."""
-    north, board = world[NORTH], world[BOARD]
+    north = world[NORTH]
+    board = world[BOARD]
     credential = north.credentials["automation/main"][1]
     invented = board.revoke(credential.id)
     patients = north.record_materialization(obtain_permit(world, north.intent("patients")))
@@ -272,7 +276,9 @@ def test_unauthorized_adverse_record_is_ignored(world: MemoryCoalition) -> None:
 
 def test_key_certified_by_two_members_counts_once(world: MemoryCoalition) -> None:
     """A node key that two organizations certify counts for one of them."""
-    north, south, board = world[NORTH], world[SOUTH], world[BOARD]
+    north = world[NORTH]
+    south = world[SOUTH]
+    board = world[BOARD]
     shared = south.owner.create_record(
         "node_certificate",
         msgspec.structs.replace(
@@ -345,7 +351,8 @@ def test_refuses_input_whose_record_omits_an_owner(
 def test_owner_without_standing_consent_cannot_be_outvoted(
     world: MemoryCoalition, institute: MemoryOrganization
 ) -> None:
-    north, south = materialize_released_asset(world, NORTH), materialize_released_asset(world, SOUTH)
+    north = materialize_released_asset(world, NORTH)
+    south = materialize_released_asset(world, SOUTH)
     world.distribute_records(*lineage_of(world, north), *lineage_of(world, south), only=[INSTITUTE])
     standing = world[SOUTH].owner_policy(released=("standing", START + YEAR))
     world.distribute_records(standing)
@@ -511,7 +518,8 @@ def test_refuses_write_to_another_members_namespace(world: MemoryCoalition) -> N
 
 def test_declines_backdated_or_postdated_vote_request(world: MemoryCoalition) -> None:
     """A voter votes only on a t around its own clock, and not before its start plus the margin."""
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
     asked = VoteRequestArrived(tracked.ask.record, tracked.attached)
     for now, code in ((START + 31, "clock"), (START - 6, "clock")):

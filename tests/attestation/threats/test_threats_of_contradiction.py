@@ -140,7 +140,8 @@ def test_refusal_based_on_misbehavior_proof_verifies_offline(world: MemoryCoalit
 
 def test_proof_of_two_vote_requests_refuses_only_that_round(world: MemoryCoalition) -> None:
     """Who holds the proof refuses that round, whichever of both it is asked; the next one is free."""
-    institute, south = world[INSTITUTE], world[SOUTH]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
     first = world.decide(institute.intent("plain/a"))
     body = msgspec.structs.replace(first.ask.body, salt=NO_SALT, relied=first.ask.body.relied[:-1])
     record = institute.node.create_record("ask", body, START, subject=(first.intent.id,))
@@ -164,7 +165,8 @@ def test_proof_of_two_vote_requests_refuses_only_that_round(world: MemoryCoaliti
 
 def test_vote_request_for_another_members_intent_does_not_use_up_round(world: MemoryCoalition) -> None:
     """A member that asks for everybody's intents at every t ahead would else have all of them deferred."""
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     intent = north.intent("plain/a")
     for member in world.members.values():
         member.holdings.admit([intent])
@@ -260,7 +262,8 @@ def test_does_not_wait_for_vote_of_excluded_member(world: MemoryCoalition) -> No
     outcome = msgspec.structs.replace(judgement.outcome, mode=OutcomeKind.RESTRICT)
     narrow = msgspec.structs.replace(judgement, outcome=outcome)
     votes[0] = replace(votes[0], body=msgspec.structs.replace(votes[0].body, judgements=(narrow,)))
-    epoch, silent = north.holdings.epoch, frozenset({SOUTH})
+    epoch = north.holdings.epoch
+    silent = frozenset({SOUTH})
     for doubted in (frozenset[str](), silent):
         found = tally_votes(votes, tracked.ask, tracked.intent, epoch, doubted)
         assert isinstance(found, PermitTally)
@@ -295,7 +298,8 @@ def test_double_voter_counts_again_in_next_epoch(world: MemoryCoalition) -> None
 @pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])
 def test_early_incorrect_vote_enters_permit_only_as_last_resort(world: MemoryCoalition, others) -> None:
     institute = world[INSTITUTE]
-    intent, requester = institute.intent("plain/x"), institute.requester
+    intent = institute.intent("plain/x")
+    requester = institute.requester
     (sent,) = (
         each for each in requester.handle(START, IntentFiled(intent, ())) if isinstance(each, SendVoteRequest)
     )

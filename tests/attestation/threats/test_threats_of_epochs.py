@@ -168,7 +168,8 @@ def followed(world: MemoryCoalition, t: int) -> tuple[SignedRecord, SignedRecord
 def test_permit_from_superseded_epoch_verifies_but_is_refused_as_input(late: int) -> None:
     """Its bundle goes on verifying, and says so. Votes of the first edition refuse what was made under it."""
     world = MemoryCoalition(edition=Edition.FIRST)
-    north, institute = world[NORTH], world[INSTITUTE]
+    north = world[NORTH]
+    institute = world[INSTITUTE]
     made, after = followed(world, START + late)
     engines = {ENGINE: Edition.FIRST}
     before = verify_bundle(
@@ -181,7 +182,8 @@ def test_permit_from_superseded_epoch_verifies_but_is_refused_as_input(late: int
         export_bundle((made.id,), institute.holdings).to_bytes(), build_genesis_roots(world), engines
     )
     assert (report.level, report.epoch_number) == ("re-judged", 1)
-    drafted, last = format_utc_timestamp(START), format_utc_timestamp(START + late)
+    drafted = format_utc_timestamp(START)
+    last = format_utc_timestamp(START + late)
     noted = f"permits issued under epoch 0 after epoch 1 was drafted ({drafted}): 1, most recently on {last}"
     assert report.notes == ((noted,) if late > LEASE_S else ())
 
@@ -230,7 +232,8 @@ def test_versions_created_during_epoch_signing_period_remain_usable(
 
 def test_rebuild_after_superseded_epoch_must_start_upstream() -> None:
     world = MemoryCoalition(edition=Edition.FIRST)
-    institute, t = world[INSTITUTE], START + LEASE_S + 1
+    institute = world[INSTITUTE]
+    t = START + LEASE_S + 1
     first, after = followed(world, t)
     intent = institute.intent("plain/below", inputs=(first.id,), run="below", at=t)
     below = institute.record_materialization(world.decide(intent, now=t).permit.record)
@@ -287,7 +290,8 @@ def test_deferral_reports_departed_owner(world: MemoryCoalition) -> None:
 
 
 def test_departed_owner_that_waived_consent_does_not_block(world: MemoryCoalition) -> None:
-    institute, south = world[INSTITUTE], world[SOUTH]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
     copy_execution_records(world, SOUTH, INSTITUTE)
     world.distribute_records(south.transition(f"{INSTITUTE}/plain/**"))

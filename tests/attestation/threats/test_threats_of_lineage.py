@@ -116,7 +116,8 @@ def test_refusal_for_invalid_lineage_verifies_offline(world: MemoryCoalition, ma
 
 def test_refusal_for_double_materialization_verifies_offline(world: MemoryCoalition) -> None:
     institute = world[INSTITUTE]
-    one, two = made(world, "one"), made(world, "two")
+    one = made(world, "one")
+    two = made(world, "two")
     for name in (NORTH, SOUTH, BOARD):
         copy_execution_records(world, INSTITUTE, name)
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
@@ -237,7 +238,8 @@ def test_no_permit_when_combined_vote_obligations_exceed_record_limit(world: Mem
 
 def test_vote_expires_with_newer_consent_known_only_to_voter(world: MemoryCoalition) -> None:
     """A newer policy that only voters hold ends the vote where its consent ends."""
-    institute, south = world[INSTITUTE], world[SOUTH]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
     copy_execution_records(world, SOUTH, INSTITUTE)
     world.distribute_records(south.owner_policy(1, released=("standing", START + YEAR)))
@@ -272,7 +274,8 @@ def test_rejects_unsorted_or_duplicate_ids(
         "permit": permitted.permit,
         "refusal": refused.refusal,
     }[kind].body
-    one, two = bytes(32), b"\1" * 32
+    one = bytes(32)
+    two = b"\1" * 32
     assert getattr(msgspec.structs.replace(body, **{field: (one, two)}), field) == (one, two)
     fields = {name: getattr(body, name) for name in form.__struct_fields__}
     for ids in ((two, one), (one, one)):

@@ -156,7 +156,8 @@ def test_report_against_intent_requires_credential_for_all_outputs() -> None:
 
 
 def test_approver_can_withdraw_own_approval_without_extra_permissions(world: MemoryCoalition) -> None:
-    north, board = world[NORTH], world[BOARD]
+    north = world[NORTH]
+    board = world[BOARD]
     world.distribute_records(
         board.credential(
             "operator/dpo", classes=("data-protection-officer",), actions=("approve",), assets=("*/**",)
@@ -282,7 +283,8 @@ def consenting(member: MemoryOrganization, name: str, number: int, *consents: Co
 
 def test_rejects_owner_policy_with_nonstandard_name(world: MemoryCoalition) -> None:
     """An owner policy has one name, so a number says which of two is the newer."""
-    south, institute = world[SOUTH], world[INSTITUTE]
+    south = world[SOUTH]
+    institute = world[INSTITUTE]
     made = materialize_released_asset(world, SOUTH)
     copy_execution_records(world, SOUTH, INSTITUTE)
     standing = Consent(data_class="*", mode="standing", until=START + YEAR)

@@ -72,7 +72,8 @@ def later_than(others: list[SignedRecord], by: Any, subject: bytes) -> SignedRec
 def test_self_revocation_flood_does_not_hide_delegators_revocation(first: str) -> None:
     world = delegated()
     north = world[NORTH]
-    (lead, _), (agent, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
+    lead, _ = north.credentials["operator/lead"]
+    agent, held = north.credentials["agent/maker"]
     junk = revoked_often(agent, held.id, MANY)
     said = later_than(junk, lead, held.id)
     world.distribute_records(*((*junk, said) if first == "agent" else (said, *junk)))
@@ -100,7 +101,8 @@ def test_ticket_revocation_flood_does_not_hide_delegators_revocation() -> None:
 
 def test_revocations_by_unauthorized_keys_are_ignored() -> None:
     world = delegated()
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     held = north.credentials["agent/maker"][1]
     other = south.credentials["automation/main"][0]
     world.distribute_records(
@@ -158,7 +160,8 @@ def test_repeated_revocations_taint_once_and_cause_no_refusal() -> None:
 @pytest.mark.slow
 def test_voter_cannot_block_input_by_reporting_its_own_vote() -> None:
     world = MemoryCoalition()
-    institute, north = world[INSTITUTE], world[NORTH]
+    institute = world[INSTITUTE]
+    north = world[NORTH]
     permitted = world.decide(institute.intent("plain/base"))
     made = institute.record_materialization(permitted.permit.record)
     mine = permitted.votes[NORTH]
@@ -173,7 +176,8 @@ def test_voter_cannot_block_input_by_reporting_its_own_vote() -> None:
 def test_vote_lists_only_one_of_repeated_revocations() -> None:
     world = delegated()
     north = world[NORTH]
-    (lead, _), (_, held) = north.credentials["operator/lead"], north.credentials["agent/maker"]
+    lead, _ = north.credentials["operator/lead"]
+    _, held = north.credentials["agent/maker"]
     world.distribute_records(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
     intent = north.intent("plain/base", who="agent/maker", run="agent")
     tracked = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
@@ -206,7 +210,8 @@ def test_bundle_includes_credentials_of_dependency_intents() -> None:
 
 def test_voter_declines_without_credential_of_dependency_intent() -> None:
     world = delegated()
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     credential = north.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
     world.distribute_records(credential, only=[name for name in world.members if name != SOUTH])
     other = north.intent("plain/x", who="automation/other", run="x")
@@ -279,7 +284,8 @@ def test_flood_of_retracted_statements_does_not_block_other_members(
 
 def test_observation_is_used_again_after_suspension_expires() -> None:
     world = MemoryCoalition()
-    institute, north = world[INSTITUTE], world[NORTH]
+    institute = world[INSTITUTE]
+    north = world[NORTH]
     made = institute.record_materialization(obtain_permit(world, institute.intent("plain/made", run="made")))
     praise = north.observe(made.id, "passed")
     world.distribute_records(praise, north.suspend(praise.id, START))

@@ -77,7 +77,8 @@ def test_junk_revocations_cannot_crowd_out_failed_check(world: MemoryCoalition) 
 @pytest.mark.slow
 def test_withdrawn_standing_consent_requires_owner_vote(world: MemoryCoalition) -> None:
     """The requester goes on naming the older policy; whoever holds the newer one defers for the owner's vote."""
-    institute, south = world[INSTITUTE], world[SOUTH]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
     copy_execution_records(world, SOUTH, INSTITUTE)
     world.distribute_records(south.owner_policy(1, released=("standing", START + YEAR)))
@@ -125,7 +126,8 @@ def _late_start(world: MemoryCoalition, actuation: SignedRecord) -> bytes:
 def test_two_committed_materializations_of_one_slot_are_both_refused(world: MemoryCoalition) -> None:
     """Whoever holds both admits neither."""
     institute = world[INSTITUTE]
-    one, two = made(world, run="one"), made(world, run="two")
+    one = made(world, run="one")
+    two = made(world, run="two")
     assert one.id != two.id
     copy_execution_records(world, INSTITUTE, NORTH)
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
@@ -154,7 +156,8 @@ def test_bogus_misbehavior_record_blocks_nobody(world: MemoryCoalition) -> None:
 def test_own_or_expired_observations_add_no_weight() -> None:
     """Only other members, under keys in force, and not out of date."""
     world = MemoryCoalition(policy=build_policy_body(observation_weight=200_000))
-    institute, north = world[INSTITUTE], world[NORTH]
+    institute = world[INSTITUTE]
+    north = world[NORTH]
     own = made(world)
 
     def weight(run: str) -> int:
@@ -190,7 +193,8 @@ def test_own_or_expired_observations_add_no_weight() -> None:
 @pytest.mark.slow
 def test_decision_with_conflicting_owner_policies_verifies_offline(world: MemoryCoalition) -> None:
     """Rivals that the ask names itself strike each other for whoever judges again, too."""
-    institute, south = world[INSTITUTE], world[SOUTH]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
     source = materialize_released_asset(world, SOUTH)
     copy_execution_records(world, SOUTH, INSTITUTE)
     world.distribute_records(
@@ -254,7 +258,8 @@ def test_unauthorized_certificate_revocation_does_not_remove_peer(world: MemoryC
 
 def test_approval_under_revoked_credential_defers_instead_of_refusing(world: MemoryCoalition) -> None:
     """The meet of *execute* and *defer* is *defer*, with what is needed named."""
-    institute, south = world[INSTITUTE], world[SOUTH]
+    institute = world[INSTITUTE]
+    south = world[SOUTH]
     south.credential(
         "operator/dpo",
         classes=("data-protection-officer",),
@@ -301,7 +306,8 @@ def test_newer_owner_policy_applies_when_requester_cites_older(world: MemoryCoal
 
 @pytest.mark.slow
 def test_revoking_vote_does_not_invalidate_lineage(world: MemoryCoalition) -> None:
-    institute, north = world[INSTITUTE], world[NORTH]
+    institute = world[INSTITUTE]
+    north = world[NORTH]
     own = made(world)
     permit = institute.holdings.get(institute.holdings.get(own.id).body.permit)
     assert permit is not None

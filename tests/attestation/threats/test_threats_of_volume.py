@@ -82,7 +82,8 @@ def test_verifier_rejects_vote_referencing_wrong_record_kinds(world: MemoryCoali
     permit = obtain_permit(world, north.intent("plain/a"))
     vote = north.holdings.get(north.holdings.get(permit.id).body.votes[0])
     assert vote is not None
-    ask, intent = vote.body.ask, vote.body.intent
+    ask = vote.body.ask
+    intent = vote.body.intent
     for changes in ({"ask": intent}, {"intent": ask}, {"ask": vote.authority}, {"intent": vote.authority}):
         body = msgspec.structs.replace(vote.body, **changes)
         spliced = north.node.create_record("vote", body, at=START, subject=(intent,))
@@ -141,7 +142,8 @@ def notes_of(tracked: Any) -> list[Cause]:
 
 def approved(world: MemoryCoalition, flood: list[SignedRecord]) -> str:
     """How an intent that needs an approval stands after it, where somebody has published a flood."""
-    north, board = world[NORTH], world[BOARD]
+    north = world[NORTH]
+    board = world[BOARD]
     world.distribute_records(
         board.credential("operator/dpo", classes=(DPO,), actions=("approve",), assets=("*/**",))
     )
@@ -188,7 +190,8 @@ def test_approval_flood_does_not_displace_valid_approval(world: MemoryCoalition)
 
 def test_invalid_approvals_are_reported_once_per_member_and_only_on_deferral(world: MemoryCoalition) -> None:
     """They are noted where something waits for approvals, once for each member, and never where nothing does."""
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     waiting = north.intent("pooled")
     right = north.intent(*[f"plain/a{n}" for n in range(10)], columns=COLUMNS, purpose="survival_study")
     for intent in (waiting, right):

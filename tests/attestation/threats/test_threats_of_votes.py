@@ -149,7 +149,9 @@ def carried_in_order(world: MemoryCoalition, intent: SignedRecord, order: list[s
 def test_trickle_of_irrelevant_records_does_not_exhaust_retries() -> None:
     """Fifty small records of a liar would else end every intent that waits; the approval still lifts it."""
     world = MemoryCoalition(publishers=(SOUTH,))
-    north, south, board = world[NORTH], world[SOUTH], world[BOARD]
+    north = world[NORTH]
+    south = world[SOUTH]
+    board = world[BOARD]
     world.distribute_records(
         board.credential(
             "operator/dpo", classes=("data-protection-officer",), actions=("approve",), assets=("*/**",)

@@ -120,7 +120,8 @@ async def test_new_run_after_failure_gets_new_intent(place: Path) -> None:
 @pytest.mark.quick
 def test_only_finished_runs_are_resumed() -> None:
     """Of a group of executions, as Dagster's page and daemon make them, those count that are over."""
-    over, works = dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.STARTED
+    over = dg.DagsterRunStatus.FAILURE
+    works = dg.DagsterRunStatus.STARTED
     first, second, third = (f"{number}" * 8 for number in range(3))
     above: dict[str, Any] = {"root_run_id": first, "parent_run_id": first}
     for statuses, expected in (

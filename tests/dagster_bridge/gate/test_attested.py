@@ -79,7 +79,8 @@ def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[StudyHarness]:
 
 
 def study(here: StudyHarness, rules: str = RULES) -> tuple[StudyMember, StudyMember]:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition(
         "study", [north, institute], build_policy_toml({"*/**": "health"}), rules, "--publisher", INSTITUTE
     )
@@ -261,7 +262,8 @@ def test_deferred_step_keeps_its_evidence_fresh(here: StudyHarness, monkeypatch:
     monkeypatch.setattr(permit_requests, "WAIT_SLICE_S", 0.3)
     for module in (evidence, challenge_requests):
         monkeypatch.setattr(module, "RENEW_S", 3)
-    approve, results = create_approver(institute, "study"), []
+    approve = create_approver(institute, "study")
+    results = []
     waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))
     waiting.start()
     try:
@@ -357,7 +359,8 @@ def test_publisher_can_be_added_later_and_invalid_options_publish_nothing(here: 
     north.comity("coalition", "join", here.place / "next.toml")
     assert voted(north, "measured").outcome == "defer"
 
-    leaf, secret = here.place / "leaf.der", here.place / "secret.pem"
+    leaf = here.place / "leaf.der"
+    secret = here.place / "secret.pem"
     leaf.write_bytes(FakeTpm().get_identity()[0])
     secret.write_bytes(
         synthetic_evidence.encode_pem(ROOT.certificate)
@@ -400,7 +403,8 @@ def test_writing_process_signs_graphs_retries_and_partition_ranges(
     here: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = study(here)
-    tpm, tries = FakeTpm(), itertools.count()
+    tpm = FakeTpm()
+    tries = itertools.count()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     with_root(north, institute, "tpm2", ROOT.certificate)
     assert not run(north, "hard").success

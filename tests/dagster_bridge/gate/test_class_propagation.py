@@ -88,7 +88,8 @@ def project(got: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
 
 async def test_class_propagates_through_unclassified_assets(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
-        home, got = house.home.path, dict[str, list[str]]()
+        home = house.home.path
+        got = dict[str, list[str]]()
         parts = project(got)
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}
@@ -116,7 +117,8 @@ async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns
     """This policy has no entry for `cleaned` and `renamed`."""
     policy = build_policy_body(RULES, assets=ENTRIES, sentences={"stays": "Names stay here."})
     async with run_solo_node(place, policy=policy) as house:
-        home, parts = house.home.path, project({})[:3]
+        home = house.home.path
+        parts = project({})[:3]
         await typed(home, "observe start '*/**'")
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         assert (await materialize_in_thread(parts)).success
@@ -130,7 +132,8 @@ async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns
 
 async def test_classes_propagate_in_audit_mode(place: Path) -> None:
     async with run_solo_node(place, policy=POLICY) as house:
-        home, parts = house.home.path, project({})[:4]
+        home = house.home.path
+        parts = project({})[:4]
         await typed(home, "observe start '*/**'")
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         assert (await materialize_in_thread(parts)).success

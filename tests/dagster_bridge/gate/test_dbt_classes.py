@@ -39,7 +39,8 @@ ASSETS = (
 )
 OUT = "{{ config(schema='out', materialized='table') }} "
 CLOSED = "{{ config(schema='closed', materialized='table') }} "
-PATIENTS, WARDS = "{{ ref('patients') }}", "{{ ref('wards') }}"
+PATIENTS = "{{ ref('patients') }}"
+WARDS = "{{ ref('wards') }}"
 LOOP = "{% for c in 'name'.split() %} upper({{ c }}) as {{ c }}_2, {% endfor %}"
 FILES = {
     "seeds/patients.csv": "name,days\nAda,3\n",

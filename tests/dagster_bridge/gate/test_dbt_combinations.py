@@ -87,10 +87,14 @@ class Clinic:
     """A node, and a project in which an export of each materialization selects all of the `people` model."""
 
     def __init__(self, harness, warehouse, instance, capsys):
-        self.harness, self.warehouse, self._capsys = harness, warehouse, capsys
+        self.harness = harness
+        self.warehouse = warehouse
+        self._capsys = capsys
         self.instance = instance
         self.is_snowflake = warehouse.adapter == "snowflake"
-        self.schema, self.folder, self.log = f"s{secrets.token_hex(4)}", harness.place / "project", ""
+        self.schema = f"s{secrets.token_hex(4)}"
+        self.folder = harness.place / "project"
+        self.log = ""
         self._file = self.folder / "pipeline/definitions.py"
         source = str(self._file) if self.is_snowflake else warehouse.profile["path"]
         self.node = create_query_member(harness, NORTH, agents_data=(source,))
@@ -208,7 +212,8 @@ def test_agents_models_need_review_and_agents_read_only_recorded_rows(clinic):
 
 
 def test_sealing_a_model_or_its_input_is_refused_before_anything_is_built(clinic):
-    harness, node = clinic.harness, clinic.node
+    harness = clinic.harness
+    node = clinic.node
     harness.create_coalition("home", [node], f'sealed = ["outgoing"]\n{build_policy()}')
     back_up_node(node)
     for model in EXPORTS:
@@ -224,7 +229,8 @@ def test_sealing_a_model_or_its_input_is_refused_before_anything_is_built(clinic
 
 
 def test_models_meet_the_obligations_of_every_coalition(clinic):
-    harness, node = clinic.harness, clinic.node
+    harness = clinic.harness
+    node = clinic.node
     members = [node, harness.member(INSTITUTE)]
     harness.create_coalition("home", [node], build_policy(MASKED + "generalize = { age = { step = 4 } }"))
     assert clinic.build() == [*EXPORTS, "people"], clinic.log
@@ -240,14 +246,16 @@ def test_models_meet_the_obligations_of_every_coalition(clinic):
     # Each allowlist drops one column, and the ages 17 and 27 become multiples of both 4 and 10.
     assert clinic.read_exports() == {model: [(1, "hidden", 0), (2, "hidden", 20)] for model in EXPORTS}
     for model in EXPORTS:
-        home, study = clinic.verify_record(model), clinic.verify_record(model, "study")
+        home = clinic.verify_record(model)
+        study = clinic.verify_record(model, "study")
         assert home["digest"] == study["digest"]
         assert sorted(map(str.lower, home["columns_withheld"])) == ["name", "ward"]
 
 
 @pytest.mark.skipif(WAREHOUSE_VARIABLE in os.environ, reason="The warehouse makes no difference.")
 def test_models_cite_their_own_tenants_input_in_several_coalitions_and_after_a_restore(clinic, monkeypatch):
-    harness, node = clinic.harness, clinic.node
+    harness = clinic.harness
+    node = clinic.node
     harness.create_coalition("home", [node], build_policy())
     harness.create_coalition(
         "study", [node, harness.member(INSTITUTE)], build_policy_toml({"*/out_table": MASKED})
@@ -269,7 +277,8 @@ def test_models_cite_their_own_tenants_input_in_several_coalitions_and_after_a_r
 
 
 def test_restore_preserves_pseudonyms_and_rechecks_rows_added_after_the_backup(clinic):
-    harness, node = clinic.harness, clinic.node
+    harness = clinic.harness
+    node = clinic.node
     pseudonymized = 'outgoing\nkeep = ["id"]\npseudonymize = ["email"]'
     harness.create_coalition("home", [node], build_policy(out_table=pseudonymized))
     # The backup predates the first pseudonym, and a policy that let the incremental model store names.
@@ -302,7 +311,8 @@ def test_restore_preserves_pseudonyms_and_rechecks_rows_added_after_the_backup(c
 
 
 def test_rows_whose_classes_were_lost_in_a_restore_are_not_exported(clinic):
-    harness, node = clinic.harness, clinic.node
+    harness = clinic.harness
+    node = clinic.node
     policy = build_policy_toml(
         {"*/out_table": "outgoing", "*/**": "internal"},
         more='[column_classes.internal]\npersonal = ["name"]\n',

@@ -37,7 +37,8 @@ def total(many: pd.DataFrame, allowed: pd.DataFrame) -> pd.DataFrame:
 
 def test_large_dbt_model_is_verified_in_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     use_forked_dbt(monkeypatch)
-    defs, database = build_dbt_definitions(write_project(tmp_path, FILES)), str(tmp_path / "study.duckdb")
+    defs = build_dbt_definitions(write_project(tmp_path, FILES))
+    database = str(tmp_path / "study.duckdb")
     unhashed = {
         name: comity.Table(name.replace("/", "."), lambda: duckdb.connect(database), digest=False)
         for name in ("large/allowed", "own/denied")

@@ -178,7 +178,8 @@ def test_externally_built_model_requires_unrestricted_permit(node: FakeNode, ans
 def test_dagster_checks_model_order_without_recomputing_output_keys(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, *, is_ordered: bool
 ) -> None:
-    original, calls = StepExecutionContext.get_output_asset_keys, list[None]()
+    original = StepExecutionContext.get_output_asset_keys
+    calls = list[None]()
     monkeypatch.setattr(
         StepExecutionContext, "get_output_asset_keys", lambda self: calls.append(None) or original(self)
     )

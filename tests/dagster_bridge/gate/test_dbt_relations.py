@@ -32,8 +32,13 @@ class Shop:
     """A project with the targets `prod` and `dev`, in which `send` uploads production's table of `agency/feed`."""
 
     def __init__(self, project, capsys):
-        self.project, self.folder, self._capsys = project, project.folder / "dbt", capsys
-        self.target, self.arguments, self.log, self.sent = "prod", ["build"], "", None
+        self.project = project
+        self.folder = project.folder / "dbt"
+        self._capsys = capsys
+        self.target = "prod"
+        self.arguments = ["build"]
+        self.log = ""
+        self.sent = None
         self.partitions = None
         project.build_definitions = self.build_definitions
         self.query("create table raw as from (values (1, 'Ann', 'a'), (2, 'Bo', 'b')) t(id, name, note)")
@@ -78,7 +83,8 @@ class Shop:
             run_command()
 
         resources = {"dbt": DbtCliResource(self.folder, dbt_executable=DBT, target=self.target)}
-        defs, project = dg.Definitions([models, send], jobs=[plain], resources=resources), self.project
+        defs = dg.Definitions([models, send], jobs=[plain], resources=resources)
+        project = self.project
         return govern(
             defs, home=project.node.home, code_root=project.file.parent, purpose="study", **project.options
         )

@@ -23,7 +23,8 @@ pytestmark = [
     pytest.mark.xdist_group("dbt"),
 ]
 
-TABLE, VIEW = "{{ config(schema='own', materialized='table') }} ", "{{ config(schema='own') }} "
+TABLE = "{{ config(schema='own', materialized='table') }} "
+VIEW = "{{ config(schema='own') }} "
 FILES = {
     "models/base.sql": TABLE + "select random() as n",
     "models/near.sql": VIEW + "from {{ ref('base') }}",

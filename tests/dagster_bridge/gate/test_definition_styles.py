@@ -298,7 +298,8 @@ def test_function_returning_none_is_recorded_without_content_hash(study: Study) 
 
 @pytest.mark.quick
 def test_directly_written_data_is_hashed_at_declared_location(study: Study, tmp_path: Path) -> None:
-    file, folder = tmp_path / "lake" / "days.parquet", tmp_path / "lake" / "parts"
+    file = tmp_path / "lake" / "days.parquet"
+    folder = tmp_path / "lake" / "parts"
     folder.mkdir(parents=True)
 
     @dg.asset(metadata={"comity/data": str(file)})

@@ -75,7 +75,8 @@ def assets_in(warehouse):
 
 def test_partner_verifies_table_and_invalidated_input_blocks_export(warehouse):
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition("home", [north], POLICY, RULES)
         here.create_coalition(
             "study", [north, institute], build_policy_toml({"*/out/**": "released", "*/pooled": "pooled"})

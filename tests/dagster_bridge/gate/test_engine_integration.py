@@ -42,7 +42,8 @@ class Project:
     """A project whose assets are the tables of one file of DuckDB, by a pattern."""
 
     def __init__(self, node, folder):
-        self.node, self.file = node, str(folder / "w.duckdb")
+        self.node = node
+        self.file = str(folder / "w.duckdb")
         self.resources = {"warehouse": DuckDBResource(database=self.file)}
         self.table = comity.Table("s.{name}", "warehouse")
         # The IO manager and the resource connect with this setting, and DuckDB takes only one for a file.
@@ -118,7 +119,8 @@ class Own(dg.ConfigurableResource):
 @pytest.mark.parametrize("way", ["nested", "at launch", "given itself"])
 def test_connection_can_come_from_resource_that_no_step_requires(project, monkeypatch, way):
     monkeypatch.setenv("WAREHOUSE_FILE", project.file)
-    settings, run = Settings(file=dg.EnvVar("WAREHOUSE_FILE")), {}
+    settings = Settings(file=dg.EnvVar("WAREHOUSE_FILE"))
+    run = {}
     if way == "at launch":
         settings = project.resources["settings"] = Settings.configure_at_launch()
         run = {"run_config": {"resources": {"settings": {"config": {"file": {"env": "WAREHOUSE_FILE"}}}}}}
@@ -412,10 +414,8 @@ def test_reading_version_without_digest_opens_no_connection(project):
 
 def test_preview_never_overwrites_production_table(project, tmp_path):
     project.node.comity("preview", "start", "pr-1", "--class", "data-steward")
-    export, fewer = (
-        asset("out/export", everything),
-        asset("out/export", lambda: comity.Query(f"{ALL.sql} limit 1")),
-    )
+    export = asset("out/export", everything)
+    fewer = asset("out/export", lambda: comity.Query(f"{ALL.sql} limit 1"))
     with dg.DagsterInstance.ephemeral() as instance:
         options = {"select": ["out/export"], "run": {"instance": instance}, "credential": "preview/pr-1"}
         project.succeeds(export, run=options["run"])

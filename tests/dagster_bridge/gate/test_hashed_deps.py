@@ -104,7 +104,8 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
         project.add("export", pd.DataFrame({"id": [1, 2], "refused": [True, False]}))
         for name in ("upload", "internal"):
             project.add(name, None, "nowhere", deps=["export"])
-        entry, closed = 'outgoing\nkeep = ["id", "refused"]\n', 'closed = ["outgoing"]\n'
+        entry = 'outgoing\nkeep = ["id", "refused"]\n'
+        closed = 'closed = ["outgoing"]\n'
         project.set_policy({"export": entry, "upload": "outgoing"}, top=closed)
         assert project.run().success
 

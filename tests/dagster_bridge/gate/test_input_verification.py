@@ -173,7 +173,8 @@ def op_of_a_job(made: dg.AssetsDefinition, seen: list[object]) -> dg.JobDefiniti
 
 
 def test_governed_input_of_plain_op_is_verified(node: FakeNode, tmp_path: Path, loads: Loads) -> None:
-    made, seen = made_and_altered(node, tmp_path), list[object]()
+    made = made_and_altered(node, tmp_path)
+    seen = list[object]()
     node.decisions = {"export": reads_only}
     for manager, code in ((files(tmp_path), "digest_differs"), (loads, "content_changed")):
         defs = dg.Definitions(
@@ -205,7 +206,8 @@ def test_op_input_declared_with_asset_key_is_verified(node: FakeNode, loads: Loa
 
 
 def test_undeclared_load_asset_value_call_is_verified(node: FakeNode, tmp_path: Path) -> None:
-    made, got = made_and_altered(node, tmp_path), list[object]()
+    made = made_and_altered(node, tmp_path)
+    got = list[object]()
 
     @dg.asset(io_manager_key="mem")
     def report() -> int:

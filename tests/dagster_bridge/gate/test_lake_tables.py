@@ -68,7 +68,8 @@ class Project:
     """One asset in a lake table, and a reader of it."""
 
     def __init__(self, node, folder, manager, rules):
-        self.node, (made, self.kind) = node, MANAGERS[manager]
+        self.node = node
+        made, self.kind = MANAGERS[manager]
         self.stored = stored = LakeTable(manager.partition("-")[0], folder, make_unique_asset_name(rules))
         if stored.format == "iceberg":
             stored.open_catalog()
@@ -79,7 +80,10 @@ class Project:
             self.manager = made(root_uri=str(folder), storage_options=LocalConfig(), schema="lake")
         else:
             self.manager = made(base_dir=str(folder))
-        self.partitions, self.metadata, self.has_run, self.got = None, {}, False, None
+        self.partitions = None
+        self.metadata = {}
+        self.has_run = False
+        self.got = None
 
     def partition_by(self, column, partitions):
         self.partitions = partitions
@@ -116,10 +120,8 @@ class Project:
             self.got = pa.table(table.collect() if self.kind is pl.LazyFrame else table)["id"].to_pylist()
 
         reader.__annotations__["table"] = self.kind
-        name, ins = (
-            make_unique_asset_name("own/readers"),
-            {"table": dg.AssetIn(self.stored.asset.split("/"), metadata=metadata)},
-        )
+        name = make_unique_asset_name("own/readers")
+        ins = {"table": dg.AssetIn(self.stored.asset.split("/"), metadata=metadata)}
         made = dg.asset(
             key=name.split("/"), ins=ins, io_manager_key="memory", partitions_def=self.partitions
         )(reader)
@@ -348,7 +350,8 @@ def test_lazy_write_without_new_files_is_recorded_only_if_empty(project, kind):
     ("mode", "lost_at", "retries"), [("append", "lake", 0), ("append", "file", 0), ("overwrite", "file", 1)]
 )
 def test_step_is_not_retried_after_it_has_appended(project, monkeypatch, mode, lost_at, retries):
-    here, actuate = project("own/plain"), NodeClient.record_materialization
+    here = project("own/plain")
+    actuate = NodeClient.record_materialization
     names = {"lake": here.stored.asset, "file": make_unique_asset_name("own/plain")}
     outs = {
         "lake": dg.AssetOut(key=names["lake"].split("/"), metadata={"mode": mode}),
@@ -383,7 +386,8 @@ def test_partition_range_run_allows_empty_partition(project):
     }
     here = project("withheld")
     here.partition_by("born", dg.DailyPartitionsDefinition(start_date="1982-03-11", end_date="1982-03-14"))
-    assets, resources = [here.asset(build_visits_table(2), "append")], {"io_manager": here.manager}
+    assets = [here.asset(build_visits_table(2), "append")]
+    resources = {"io_manager": here.manager}
     govern(dg.Definitions(assets, resources=resources), home=here.node.home, code_root=CODE, purpose="study")
     assert dg.materialize(assets, resources=resources, tags=tags).success
 

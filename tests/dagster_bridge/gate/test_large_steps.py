@@ -28,7 +28,8 @@ def build_models(count: int) -> dg.AssetsDefinition:
 def test_resource_keys_are_listed_once_for_all_models(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    definitions, calls = dg.Definitions([build_models(5)]), []
+    definitions = dg.Definitions([build_models(5)])
+    calls = []
     monkeypatch.setattr(
         dg.AssetsDefinition, "required_resource_keys", property(lambda _: calls.append(1) or set())
     )
@@ -44,7 +45,8 @@ def test_resource_keys_are_listed_once_for_all_models(
 def test_calls_grow_linearly_with_outputs(
     monkeypatch: pytest.MonkeyPatch, module: Any, function: str
 ) -> None:
-    original, calls = getattr(module, function), [0]
+    original = getattr(module, function)
+    calls = [0]
 
     def count_call(*arguments: Any) -> Any:
         calls[-1] += 1

@@ -166,7 +166,8 @@ def test_step_survives_a_long_outage_at_each_kind_of_request(study, monkeypatch,
 @pytest.mark.parametrize("run", RUNNERS)
 def test_outage_that_outlasts_the_wait_is_never_reported_as_a_refusal(study, monkeypatch, run):
     monkeypatch.setenv("COMITY_OUTAGE_WAIT_S", "0")
-    paths, failed = [], set()
+    paths = []
+    failed = set()
 
     def fail_after_limit(path, send):
         paths.append(path)
@@ -188,7 +189,8 @@ def test_outage_that_outlasts_the_wait_is_never_reported_as_a_refusal(study, mon
 
 def test_step_that_gave_up_on_the_node_does_not_overwrite_the_recorded_table(study, monkeypatch):
     table = study.here.place / "own" / run_dagster_step(study, 1, "visits", "summary", "own")
-    before, paths = table.read_bytes(), []
+    before = table.read_bytes()
+    paths = []
 
     def fail_after_start(path, send):
         if "/v1/starts" in paths:
@@ -278,7 +280,8 @@ def test_step_waits_as_long_as_it_says_regardless_of_wait_max_s(study, monkeypat
         pytest.raises(comity.NodeUnavailable) as raised,
     ):
         run_python_step(study, 1)
-    elapsed_s, stated_s = time.monotonic() - started_at, float(raised.value.node_error.message.split()[-2])
+    elapsed_s = time.monotonic() - started_at
+    stated_s = float(raised.value.node_error.message.split()[-2])
     assert 2 <= stated_s <= elapsed_s < 10
     assert (raised.value.codes, raised.value.retryable) == ([OUTAGE_CODES[kind]], True)
 

@@ -279,7 +279,8 @@ def test_unenforceable_restriction_is_refused_before_function_runs(node: FakeNod
 
 @pytest.mark.quick
 def test_govern_is_idempotent_and_rejects_second_node(node: FakeNode, tmp_path: Path) -> None:
-    made, ticket = asset(), tmp_path / "ticket"
+    made = asset()
+    ticket = tmp_path / "ticket"
     defs = dg.Definitions(assets=[made])
     for _ in range(2):
         assert govern(defs, home=node.home, ticket=ticket, unbound_writes="allow") is defs

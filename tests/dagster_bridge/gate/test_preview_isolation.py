@@ -205,7 +205,8 @@ def test_allowed_ungoverned_tables_go_to_the_previews_folder(project: Project, s
 
 
 def test_worker_returns_to_production_after_a_preview(project: Project) -> None:
-    job, keys = project.load(), [dg.AssetKey("governed")]
+    job = project.load()
+    keys = [dg.AssetKey("governed")]
     results = [job.execute_in_process(asset_selection=keys, tags=tags) for tags in (TAG, {})]
     assert [get_materialization_metadata(result)["governed"].get("comity/realm") for result in results] == [
         "preview/pr-12",

@@ -207,7 +207,8 @@ def test_preview_step_that_would_overwrite_production_does_not_start(
         else StepResponse("", "ungoverned", governed_inputs=[])
     )
     job = made if isinstance(made, dg.JobDefinition) else None
-    own, governed = OwnStore(), GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))
+    own = OwnStore()
+    governed = GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))
     resources = {"io_manager": governed, "own": own}
     defs = dg.Definitions([] if job else [made], jobs=[job] if job else [], resources=resources)
     govern(defs, home=node.home, wait_max_s=0.0)

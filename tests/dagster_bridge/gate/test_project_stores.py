@@ -261,8 +261,10 @@ def test_write_is_refused_if_partition_column_is_withheld(node: FakeNode, tmp_pa
 def test_duckdb_is_opened_once_per_write_and_closed_before_calling_node(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen, held = list[object](), list[object]()
-    connect, record = DuckDbClient.connect, versions.record_stored_versions
+    seen = list[object]()
+    held = list[object]()
+    connect = DuckDbClient.connect
+    record = versions.record_stored_versions
 
     @contextlib.contextmanager
     def counted(*given: Any) -> Any:

@@ -63,7 +63,8 @@ def pipeline(ran: list[str]) -> list[Any]:
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 async def test_real_node_permits_restricts_verifies_and_refuses_steps(place: Path) -> None:
-    base, ran = place / "own", list[str]()
+    base = place / "own"
+    ran = list[str]()
     async with run_solo_node(place) as house:
         parts = pipeline(ran)
         govern(

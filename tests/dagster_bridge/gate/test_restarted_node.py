@@ -39,7 +39,8 @@ class Stopped:
         self.runs.close()
 
     def pause(self, seconds: float) -> None:
-        before, self.now_s = self.now_s, self.now_s + seconds
+        before = self.now_s
+        self.now_s = self.now_s + seconds
         if self.back_s is not None and before < self.back_s <= self.now_s:
             self.start()
 

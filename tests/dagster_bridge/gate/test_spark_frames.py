@@ -57,7 +57,9 @@ class Folders(dg.IOManager):
     """Keeps each asset in a folder of Parquet files. It loads the class that an input names."""
 
     def __init__(self, root: Path, mode: str = "overwrite"):
-        self.root, self.mode, self.got = root, mode, []
+        self.root = root
+        self.mode = mode
+        self.got = []
 
     def handle_output(self, context, obj):
         self.got.append(obj)
@@ -99,7 +101,8 @@ def test_dataframe_drops_withheld_column_and_is_verified_in_spark(node, spark, t
     def counted(stays) -> int:
         return stays.num_rows
 
-    manager, assets = Folders(tmp_path), [made(spark, "patients"), long_stays, counted]
+    manager = Folders(tmp_path)
+    assets = [made(spark, "patients"), long_stays, counted]
     resources = {"io_manager": manager, "memory": dg.InMemoryIOManager()}
     result = materialize_governed(node, assets, resources=resources)
     assert result.output_for_node("own__counted") == 2
@@ -117,7 +120,8 @@ def test_dataframe_drops_withheld_column_and_is_verified_in_spark(node, spark, t
 
 
 def test_obligations_are_applied_before_write_and_checkpoints_are_freed(node, spark, tmp_path):
-    manager, before = Folders(tmp_path), checkpoints(spark)
+    manager = Folders(tmp_path)
+    before = checkpoints(spark)
     result = run(node, manager, made(spark, "own/all"))
     assert get_materialization_metadata(result)["own/all"]["comity/rows_withheld"] == 2
     rows = stored(tmp_path / "all")

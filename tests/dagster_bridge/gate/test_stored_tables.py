@@ -171,7 +171,8 @@ GROWING = {
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("store", [Folder, Lines, Rows])
 def test_existing_rows_are_checked_against_permit(node: FakeNode, tmp_path: Path, store: Any) -> None:
-    manager, answer = store(UPath(tmp_path)), node.handle_request
+    manager = store(UPath(tmp_path))
+    answer = node.handle_request
     node.handle_request = lambda method, path, body: (
         PermitValues() if path == "/v1/values" else answer(method, path, body)
     )

@@ -320,7 +320,8 @@ async def test_worker_uploads_index_without_leaking_subject_id(
 
     monkeypatch.setattr(NodeClient, "_send_request", noting)
     async with run_worker_host(place) as served:
-        home, access = served.house.home, await served.issue("etl", "plain/a")
+        home = served.house.home
+        access = await served.issue("etl", "plain/a")
         with monkeypatch.context() as worker:
             for name, value in zip(WORKER_VARIABLES, (access.node, access.token, access.ca), strict=True):
                 worker.setenv(name, value)
@@ -339,7 +340,8 @@ async def test_worker_uploads_index_without_leaking_subject_id(
         start = (
             await served.house.call_api(lambda its: its.start_output(StartRequest(answer.intent, "plain/b")))
         ).start
-        other, subjects = NodeClient.from_worker_access(access), SubjectSet("id", ["a"])
+        other = NodeClient.from_worker_access(access)
+        subjects = SubjectSet("id", ["a"])
         part = IndexPartRequest(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
         for path, form in (("/v1/subject-keys", {"start": start}), ("/v1/subject-indexes", part)):
             with pytest.raises(NotPermittedError, match="does not cover"):
@@ -356,7 +358,8 @@ async def test_worker_uploads_index_without_leaking_subject_id(
 
 
 def test_index_upload_accepts_repeated_parts_and_rejects_inconsistent_parts(tmp_path: Path) -> None:
-    home, digest = NodeDirectory(tmp_path), hashlib.sha256(b"abcd").digest()
+    home = NodeDirectory(tmp_path)
+    digest = hashlib.sha256(b"abcd").digest()
     first, last = (
         IndexPartRequest(CODE_DIGEST, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd"))
     )

@@ -133,7 +133,8 @@ def test_check_with_unverified_read_is_refused_when_unbound_reads_is_refuse(
 
     defs = dg.Definitions(assets=[released], asset_checks=[plausible])
     govern(defs, home=node.home, wait_max_s=0.0, unbound_reads="refuse")
-    node.decisions, node.otherwise = {"released": decide_execute}, reads_only
+    node.decisions = {"released": decide_execute}
+    node.otherwise = reads_only
     result = dg.materialize([released, plausible], resources=files(tmp_path), raise_on_error=False)
     assert get_step_failure(result, "released_plausible")[1]["comity/causes"][0]["code"] == "input_not_bound"
     assert ran == []
@@ -327,7 +328,8 @@ def test_recorded_but_uncommitted_version_is_committed_on_next_read(
     again = loaded(tmp_path, node, publish=["released"], exchange=str(tmp_path / "exchange"))
     assert again["x"].tolist() == [2]
     assert list((tmp_path / "own" / ".next").iterdir()) == []
-    own, shared = tmp_path / "own", tmp_path / "exchange" / MEMBER
+    own = tmp_path / "own"
+    shared = tmp_path / "exchange" / MEMBER
     for name in ("released.parquet", "released.parquet.comity"):
         assert (own / name).read_bytes() == (shared / name).read_bytes()
 

@@ -160,7 +160,8 @@ async def test_existing_rows_of_dbt_model_do_not_satisfy_latest_filter_list(
     with duckdb.connect(tmp_path / "study/study.duckdb") as database:
         database.execute("create table history as select 'older' as id limit 0")
     async with run_solo_node(place, policy=POLICY) as house:
-        home, listed = house.home.path, withdrawals(2)
+        home = house.home.path
+        listed = withdrawals(2)
         govern(dg.Definitions(assets=[listed]), home=home, purpose="care")
         files = GovernedFilesIOManager(base=str(place / "own"), home=str(home))
         assert (await materialize_in_thread([listed], resources={"files": files})).success

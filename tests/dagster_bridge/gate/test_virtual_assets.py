@@ -62,7 +62,8 @@ def pipeline(database: Path, rows: list[int]) -> list[Any]:
 
 
 async def test_virtual_asset_is_recorded_with_current_sources_or_refused(place: Path) -> None:
-    rows, stored = [10], place / "stored"
+    rows = [10]
+    stored = place / "stored"
     parts = pipeline(place / "data.duckdb", rows)
     async with run_solo_node(place) as house:
         govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study", wait_max_s=20.0)

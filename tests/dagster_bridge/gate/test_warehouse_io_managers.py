@@ -16,7 +16,8 @@ from warehouses import FAKESNOW_WARNS
 
 class Client(DuckDbClient):
     def __init__(self, connection, write_mode=""):
-        self.connection, self.write_mode = connection, write_mode
+        self.connection = connection
+        self.write_mode = write_mode
 
     def connect(self, context, table_slice):
         return nullcontext(self.connection)
@@ -99,10 +100,8 @@ def test_columns_can_change_only_if_io_manager_recreates_table(
 ):
     monkeypatch.setattr(method, "__module__", f"{package}.io_manager")
     node.otherwise = make_restrict_decider(["days", "ward"])
-    handler, columns = (
-        Handler("create or replace table people as from obj"),
-        {"secret": ["Bob"], "days": [2], "ward": [3]},
-    )
+    handler = Handler("create or replace table people as from obj")
+    columns = {"secret": ["Bob"], "days": [2], "ward": [3]}
     result = write_people(node, Client(connection, mode), handler, columns, partition)
     assert result.success if is_recreated else "adds 'ward'" in get_step_failure(result, "people")[0]
     assert run_sql(connection, "from people") == [(2, 3) if is_recreated else ("Ada", 1)]

@@ -289,7 +289,8 @@ def test_unsupported_parquet_type_error_leaks_no_values(node: FakeNode, tmp_path
     released = arrow_asset(
         pa.table({"time": pa.array([10**30], pa.decimal256(60, 0)).view(pa.decimal256(60, 0))})
     )
-    kinds, values = pa.array([0, 1], pa.int8()), [pa.array([SECRET, "b"]), pa.array([1, 2])]
+    kinds = pa.array([0, 1], pa.int8())
+    values = [pa.array([SECRET, "b"]), pa.array([1, 2])]
     unions = arrow_asset(pa.table({"time": pa.UnionArray.from_sparse(kinds, values)}))
     assert run(node, tmp_path, released, decide=decide_execute).success
     result = run(node, tmp_path, unions, decide=decide_execute)
@@ -430,7 +431,8 @@ def test_success_and_failure_hooks_still_run(node: FakeNode, tmp_path: Path) -> 
 
 def test_metadata_of_ungoverned_asset_is_preserved(node: FakeNode) -> None:
     for form in (as_output, through_the_context, as_a_coroutine):
-        governed, plain = materialize(node, form()), dg.materialize([form()])
+        governed = materialize(node, form())
+        plain = dg.materialize([form()])
         assert normalize_event_log(governed) == normalize_event_log(plain)
         assert SECRET in said(governed)
 

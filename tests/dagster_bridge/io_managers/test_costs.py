@@ -154,7 +154,8 @@ def test_partitions_are_recorded_in_one_request_and_survive_lost_response(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
-    actuate, answers = node._actuate, [True, False, True]
+    actuate = node._actuate
+    answers = [True, False, True]
 
     def together(form: MaterializationRequest) -> MaterializationResponse:
         first = replace(actuate(form), also=[actuate(each) for each in form.also])
@@ -180,7 +181,8 @@ def test_partitions_are_recorded_in_one_request_and_survive_lost_response(
 def test_code_is_measured_before_and_after_running_not_per_partition(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
 ) -> None:
-    node.otherwise, measured = decide_execute, []
+    node.otherwise = decide_execute
+    measured = []
     monkeypatch.setattr(interfaces, "BATCH_VERSIONS_MAX", len(DAYS) // 3)
     monkeypatch.setattr(GovernedStep, "require_code_unchanged", lambda step: measured.append(step.name))
 

@@ -108,7 +108,8 @@ def sales(*days: str) -> pd.DataFrame:
 def test_table_is_split_into_partitions_and_concatenated_on_load(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
-    reading, table = Readers(), sales(KEYS[2], KEYS[0], KEYS[2])
+    reading = Readers()
+    table = sales(KEYS[2], KEYS[0], KEYS[2])
     made: dict[str, Any] = {
         "frame": table,
         "polars": pl.DataFrame(table),
@@ -169,7 +170,8 @@ def test_table_that_cannot_be_split_into_partitions_is_not_written(
 
 
 def test_allow_missing_partitions_skips_unmaterialized_partitions(node: FakeNode, tmp_path: Path) -> None:
-    reading, made = Readers(), returning("sales", {KEYS[1]: sales(KEYS[1])}, **BY_DAY)
+    reading = Readers()
+    made = returning("sales", {KEYS[1]: sales(KEYS[1])}, **BY_DAY)
     allowed = {"metadata": {"allow_missing_partitions": True}}
     asking = [
         reading("each", "sales", dict[str, pd.DataFrame], **allowed),
@@ -189,7 +191,8 @@ def test_allow_missing_partitions_skips_unmaterialized_partitions(node: FakeNode
 
 @pytest.mark.parametrize("store", STORES)
 def test_input_columns_metadata_selects_columns(node: FakeNode, tmp_path: Path, store: str) -> None:
-    reading, table = Readers(), pd.DataFrame({"id": [1], "name": ["x"], "income": [1.0]})
+    reading = Readers()
+    table = pd.DataFrame({"id": [1], "name": ["x"], "income": [1.0]})
     asking = [
         reading("some", "people", metadata={"columns": ["name", "id"]}),
         reading("polars", "people", pl.DataFrame, metadata={"columns": ["id"]}),

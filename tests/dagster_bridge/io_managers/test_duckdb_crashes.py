@@ -30,7 +30,8 @@ pytestmark = [
 ROWS = 20_000
 """Of a version in which death comes at any moment: enough for the disk to be busy for a while."""
 
-STAGED, RECORDED = 9, 14
+STAGED = 9
+RECORDED = 14
 """Calls after which a new version is staged, and recorded as well."""
 
 PROGRAM = str(Path(__file__).parents[2] / "support/crashing_duckdb_writer.py")
@@ -109,9 +110,12 @@ def test_killed_writer_leaves_version_matching_node_record(
     """Between two calls, death comes either after the first or before the second. A thorough run tries both."""
     assert writer.write(0, 0, when) == 0
     slot = ("clinic-north.example/released", "")
-    expected, deaths, finished = 0, 0, 0
+    expected = 0
+    deaths = 0
+    finished = 0
     for at in itertools.count(1, 1 if thorough else 2):
-        before, stood = node.ledger[slot], shown(own)
+        before = node.ledger[slot]
+        stood = shown(own)
         ended = writer.write(at, at, when)
         if ended == 0:
             break
@@ -136,7 +140,8 @@ def test_killed_batch_writer_leaves_each_partition_matching_its_record(
 ) -> None:
     partitions = ("a", "b")
     assert writer.write(0, 0, "after", partitions=partitions) == 0
-    expected, apart = dict.fromkeys(partitions, 0), 0
+    expected = dict.fromkeys(partitions, 0)
+    apart = 0
     for at in itertools.count(1, 1 if thorough else 2):
         before = dict(node.ledger)
         ended = writer.write(at, at, "after", partitions=partitions)
@@ -163,7 +168,8 @@ def test_database_opens_per_read_do_not_grow_with_killed_writers(
 
     monkeypatch.setattr(duckdb_connection, "_connect", counted)
     assert writer.write(0, 0, "after") == 0
-    numbers, counts = itertools.count(1), list[int]()
+    numbers = itertools.count(1)
+    counts = list[int]()
     for killed in (1, 3):
         for _ in range(killed):
             assert writer.write(next(numbers), STAGED, "after") == -signal.SIGKILL
@@ -181,14 +187,16 @@ def test_writer_killed_at_arbitrary_time_leaves_no_partial_version(
     """Also within a statement or a commit, where no call of ours stands."""
     assert writer.write(0, 0, "moment", rows=ROWS) == 0
     slot = ("clinic-north.example/released", "")
-    expected, deaths = 0, 0
+    expected = 0
+    deaths = 0
     for number in range(1, 25, 1 if thorough else 2):
         before = node.ledger[slot]
         # After a connection was asked for: from half a millisecond to a tenth of a second, each longer by a quarter.
         ended = writer.write(number, int(400 * 1.25**number), "moment", rows=ROWS)
         assert ended in (0, -signal.SIGALRM)
         deaths += ended != 0
-        left, read = shown(own, ROWS), read_by_a_consumer(own, node)
+        left = shown(own, ROWS)
+        read = read_by_a_consumer(own, node)
         # Look at the ledger last: the node may handle a request after its writer has died.
         if node.ledger[slot] != before:
             expected = number

@@ -300,7 +300,8 @@ def test_step_request_states_which_outputs_support_isolation(
 @given(st.integers(0, 3 * SAMPLE_ROWS_MAX))
 def test_sample_is_bounded_ordered_and_deterministic(rows: int) -> None:
     table = frame(rows)
-    one, other = sample_rows(table), sample_rows(table.copy())
+    one = sample_rows(table)
+    other = sample_rows(table.copy())
     assert one.equals(other)
     assert one.num_rows == min(rows, SAMPLE_ROWS_MAX)
     numbers = one.column("n").to_pylist()

@@ -203,7 +203,8 @@ def read_as_partner(node: FakeNode, seen: list[object], resources: Any) -> dg.Ex
 
 
 def test_input_is_verified_and_listed_in_lineage(node: FakeNode, places: Places) -> None:
-    made, seen = released(), list[object]()
+    made = released()
+    seen = list[object]()
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
     assert result.success
     (read,) = node.reads
@@ -245,7 +246,8 @@ def test_tampered_partner_input_is_refused_and_never_parsed(
 
 
 def test_hashed_bytes_are_parsed_even_if_file_is_replaced_during_read(node: FakeNode, places: Places) -> None:
-    made, seen = released(), list[pd.DataFrame]()
+    made = released()
+    seen = list[pd.DataFrame]()
     file = places.base / "released.parquet"
 
     def exchange(form: ReadRequest) -> None:
@@ -264,7 +266,8 @@ def test_concurrent_commit_does_not_publish_mismatched_sidecar(
     """One that is promoted while the one before is read."""
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     node.set_governed_patterns("*")
-    made, resources = released(), places.resources(publish=["released"])
+    made = released()
+    resources = places.resources(publish=["released"])
     assert materialize(node, made, resources=resources).success
     shared = places.exchange / "clinic-north.example" / "released.parquet.comity"
     before = shared.read_bytes()
@@ -323,7 +326,8 @@ def test_only_inputs_that_node_reports_as_governed_are_verified(node: FakeNode, 
 
 
 def test_refused_step_does_not_read_inputs(node: FakeNode, places: Places) -> None:
-    made, seen = released(), list[object]()
+    made = released()
+    seen = list[object]()
     node.decisions = {"released": decide_execute, "pooled": decide_refuse}
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
     assert get_step_failure(result, "pooled")[1]["comity/outcome"] == "refuse"
@@ -400,7 +404,8 @@ def test_graph_asset_passes_intermediate_values_and_hashes_output(node: FakeNode
 
 
 def test_csv_files_are_written_and_read(node: FakeNode, places: Places) -> None:
-    made, seen = released(), list[pd.DataFrame]()
+    made = released()
+    seen = list[pd.DataFrame]()
     node.otherwise = make_restrict_decider(["time", "sex"])
     resources = places.resources(format="csv")
     assert materialize(node, made, pooling(made, seen), resources=resources).success
@@ -498,7 +503,8 @@ def test_own_files_are_private_and_exchange_files_are_world_readable(node: FakeN
         assert materialize(node, released(), resources=places.resources(publish=["released"])).success
     finally:
         os.umask(before)
-    own, shared = places.base / "released.parquet", places.exchange / "clinic-north.example/released.parquet"
+    own = places.base / "released.parquet"
+    shared = places.exchange / "clinic-north.example/released.parquet"
     assert [oct(path.stat().st_mode & 0o777) for path in (places.base, own)] == ["0o700", "0o600"]
     assert [oct(path.stat().st_mode & 0o777) for path in (shared.parent, shared)] == ["0o755", "0o644"]
     assert [path.name for path in places.base.iterdir() if path.name.endswith(".partial")] == []

@@ -335,7 +335,8 @@ def test_killed_writer_leaves_version_matching_node_record(
     """Between two calls, death comes either after the first or before the second. A thorough run tries both."""
     assert nursery.write(0, 0, when) == 0
     slot = ("clinic-north.example/released", "")
-    expected, deaths = 0, 0
+    expected = 0
+    deaths = 0
     for at in itertools.count(1, 1 if thorough else 2):
         before = node.ledger[slot]
         ended = nursery.write(at, at, when)
@@ -356,10 +357,8 @@ def test_killed_writer_leaves_version_matching_node_record(
 def test_crash_during_rollback_leaves_one_intact_version(
     own: Own, nursery: Nursery, when: str, *, thorough: bool
 ) -> None:
-    storage, slot = (
-        FilesStorage(AssetFolder(own.base, shared=False, versions=2), "csv"),
-        AssetPartition(("released",)),
-    )
+    storage = FilesStorage(AssetFolder(own.base, shared=False, versions=2), "csv")
+    slot = AssetPartition(("released",))
     path = storage.get_path(slot)
     versions: dict[bytes, bytes] = {}
     for number in (1, 2):

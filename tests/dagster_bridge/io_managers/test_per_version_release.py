@@ -31,7 +31,8 @@ from waiting import PollTimer
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
-OFFICER, ASSET = "data-protection-officer", f"{NORTH}/pooled"
+OFFICER = "data-protection-officer"
+ASSET = f"{NORTH}/pooled"
 POLICY = build_policy_body(
     """@id("base") permit(principal, action, resource);
     @id("withdrawn") @mode("restrict") @reason("consent")
@@ -45,7 +46,10 @@ class Project:
     """A member's project. North makes `pooled` with a number in it, and South reads that number."""
 
     def __init__(self, place: Path, house: InProcessNode, member: str, manager: object = None) -> None:
-        self.house, self.place, self.number, self.listed = house, place, 0, ["p9"]
+        self.house = house
+        self.place = place
+        self.number = 0
+        self.listed = ["p9"]
 
         @dg.asset(key=["plain", "withdrawn"], metadata={"comity/subject": "pid"})
         def withdrawn() -> pd.DataFrame:
@@ -120,17 +124,18 @@ class Project:
 
 async def see_nothing_else_count(north: Project, south: InProcessNode, key: Path, held: str) -> None:
     """Neither an approval of all versions, nor one of other bytes, nor a partner's officer lets a version out."""
-    row, until = (await north.listed_versions())[1], now() + 600
-    version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
+    row = (await north.listed_versions())[1]
+    until = now() + 600
+    version = bytes.fromhex(row["version"])
+    digest = bytes.fromhex(row["digest"])
     theirs = await create_approver(south, key.with_name("theirs.pem"), OFFICER)
-    own, other = create_signing_context(north.house.home), create_signing_context(south.home)
+    own = create_signing_context(north.house.home)
+    other = create_signing_context(south.home)
     credentials = await trio.to_thread.run_sync(
         lambda: (own.load_credential(held), other.load_credential(theirs))
     )
-    officer, stranger = (
-        own.load_holder_identity(key, credentials[0]),
-        other.load_holder_identity(key.with_name("theirs.pem"), credentials[1]),
-    )
+    officer = own.load_holder_identity(key, credentials[0])
+    stranger = other.load_holder_identity(key.with_name("theirs.pem"), credentials[1])
     await submit_record(north.house, sign_asset_release_approval(officer, ASSET, "*", until, now()))
     await submit_record(
         north.house, sign_version_release_approval(officer, version, bytes(32), "*", until, now())
@@ -159,11 +164,13 @@ async def assert_list_change_invalidates_approval(north: Project, approve) -> No
 
 
 async def test_version_is_retained_and_released_only_after_approval(place: Path) -> None:
-    homes, key = create_coalition(place, (NORTH, SOUTH), policy=POLICY), place / "officer.pem"
+    homes = create_coalition(place, (NORTH, SOUTH), policy=POLICY)
+    key = place / "officer.pem"
     async with run_connected_nodes(homes) as houses:
         for house in houses.values():
             await publish_automation_credential(house)
-        north, held = Project(place, houses[NORTH], NORTH), await create_approver(houses[NORTH], key, OFFICER)
+        north = Project(place, houses[NORTH], NORTH)
+        held = await create_approver(houses[NORTH], key, OFFICER)
         await north.make("plain/withdrawn")
         assert [await north.make() for _ in range(4)] == north.kept() == [1, 2, 3, 4]
         await see_nothing_else_count(north, houses[SOUTH], key, held)
@@ -174,7 +181,8 @@ async def test_version_is_retained_and_released_only_after_approval(place: Path)
         execute_pruning_plan(store, plan_pruning(store, now() + 1), lambda _: None)
     async with run_connected_nodes(homes) as houses:
         north.house, south = houses[NORTH], Project(place, houses[SOUTH], SOUTH)
-        rows, officer = await north.listed_versions(), ("--key", key, "--credential", held)
+        rows = await north.listed_versions()
+        officer = ("--key", key, "--credential", held)
         approve = partial(north.run, "release", "approve", "pooled", *officer)
         assert "add --yes" in await approve(status=2)
         # An approval that is withdrawn in time lets nothing out.

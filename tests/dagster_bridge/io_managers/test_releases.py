@@ -48,7 +48,9 @@ class Clinic:
         self, place: Path, house: InProcessNode, instance: dg.DagsterInstance, exchange: Any
     ) -> None:
         govern(dg.Definitions(assets=[table, reading]), home=house.home.path, purpose="care", wait_max_s=20.0)
-        self.house, self.instance, self.place = house, instance, place
+        self.house = house
+        self.instance = instance
+        self.place = place
         self.shares(exchange)
 
     def shares(self, exchange: Any) -> None:

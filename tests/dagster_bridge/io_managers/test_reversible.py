@@ -146,7 +146,8 @@ async def test_policy_defers_irreversible_write(place: Path) -> None:
 async def approved(house: InProcessNode, place: Path, intent: str) -> None:
     """A data protection officer approves, with an own key."""
     create_key(place / "own.pem")
-    officer, public = ("data-protection-officer",), place / "own.pub.json"
+    officer = ("data-protection-officer",)
+    public = place / "own.pub.json"
     wish = CredentialOptions(
         "officer/1", "person", officer, public=public, actions=("approve",), assets=("**",)
     )
@@ -175,7 +176,8 @@ async def test_asset_with_external_effect_waits_for_approval(place: Path) -> Non
 
     async with run_solo_node(place, policy=build_policy_body(RULES_TEMPLATE)) as house:
         io_manager = GovernedFilesIOManager(base=str(place / "own"), home=str(house.home.path))
-        assets, resources = [letters, numbers], {"io_manager": io_manager}
+        assets = [letters, numbers]
+        resources = {"io_manager": io_manager}
         defs = dg.Definitions(assets=assets, resources=resources)
         govern(defs, home=house.home.path, purpose="care", wait_max_s=1.0)
 

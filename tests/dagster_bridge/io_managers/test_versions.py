@@ -133,7 +133,10 @@ def test_versioning_works_on_file_system_with_limited_operations(
     kept: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Mounted buckets and network drives: no links, modes, owners and locks, no flushed folders, busy files."""
-    link, flush, rename, busy = os.link, os.fsync, os.rename, iter([errno.EBUSY, errno.ETXTBSY])
+    link = os.link
+    flush = os.fsync
+    rename = os.rename
+    busy = iter([errno.EBUSY, errno.ETXTBSY])
 
     def lacks(number: int) -> Any:
         def refuse(*_: Any, **__: Any) -> Any:
@@ -247,7 +250,8 @@ def test_commit_does_not_replace_version_with_unreadable_sidecar(
     kept = Kept(tmp_path, "files")
     late = kept.stage(1)
     kept.make(2)
-    sidecar_there, whole = str(tmp_path / "own" / "released.parquet.comity"), os.open
+    sidecar_there = str(tmp_path / "own" / "released.parquet.comity")
+    whole = os.open
 
     def fails(path: Any, *given: Any, **named: Any) -> int:
         if str(path) == sidecar_there:
@@ -294,7 +298,8 @@ def test_directory_lock_times_out_when_already_held(tmp_path: Path) -> None:
 def test_delayed_partner_copy_does_not_overwrite_newer_copy(tmp_path: Path) -> None:
     kept = Kept(tmp_path, "files")
     shared = FolderExchange(tmp_path / "exchange")
-    own, copy = tmp_path / "own" / "released.parquet", tmp_path / "exchange" / "released.parquet"
+    own = tmp_path / "own" / "released.parquet"
+    copy = tmp_path / "exchange" / "released.parquet"
 
     def write_copy(data: bytes, generation: int) -> None:
         with lock_content_for_copy(own, build_sidecar(generation), data) as content:

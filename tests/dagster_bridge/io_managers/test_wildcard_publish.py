@@ -70,7 +70,10 @@ class Pipeline:
         self, place: Path, home: Path, asset: dg.AssetsDefinition, instance: dg.DagsterInstance
     ) -> None:
         govern(dg.Definitions(assets=[asset]), home=home, purpose="care", wait_max_s=20.0)
-        self.place, self.home, self.asset, self.instance = place, home, asset, instance
+        self.place = place
+        self.home = home
+        self.asset = asset
+        self.instance = instance
 
     async def run(self, *publish: str, partition: str | None = None) -> tuple[list[str], dict[str, Any]]:
         """Materialize it. Returns the warnings of the run, and the metadata."""
@@ -120,7 +123,9 @@ def test_run_succeeds_when_node_lacks_publication_endpoints(node: FakeNode, tmp_
     def unknown(form: Any) -> Any:
         raise ScriptedApiError(404, "not_found", "Not Found")
 
-    node.otherwise, node._publish, node.releases = decide_execute, unknown, unknown
+    node.otherwise = decide_execute
+    node._publish = unknown
+    node.releases = unknown
     result = materialize(node, patients(), resources=manager(tmp_path, "*"))
     assert result.success
     assert (tmp_path / "exchange" / NORTH / "patients.parquet").exists()
@@ -135,8 +140,11 @@ def test_copy_is_postponed_to_next_read_when_release_request_fails(
 
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     node.set_governed_patterns("*")
-    decided, node.otherwise, node.releases = node.releases, decide_execute, busy
-    made, resources = patients(), manager(tmp_path, "patients")
+    decided = node.releases
+    node.otherwise = decide_execute
+    node.releases = busy
+    made = patients()
+    resources = manager(tmp_path, "patients")
 
     @dg.asset
     def report(patients: pd.DataFrame) -> pd.DataFrame:
@@ -159,7 +167,8 @@ def test_copy_completed_by_reader_is_reported_to_node(
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     node.set_governed_patterns("*")
     node.otherwise = decide_execute
-    made, resources = patients(), manager(tmp_path, "*")
+    made = patients()
+    resources = manager(tmp_path, "*")
 
     @dg.asset
     def report(patients: pd.DataFrame) -> pd.DataFrame:

@@ -159,7 +159,8 @@ def test_ungoverned_location_and_its_step_pods_never_get_the_production_account(
 ):
     file = tmp_path / "contained.py"
     file.write_text(DEFINITIONS)
-    inner, own = kubernetes(tmp_path, engine), kubernetes(tmp_path, engine)
+    inner = kubernetes(tmp_path, engine)
+    own = kubernetes(tmp_path, engine)
 
     def open_queue(entry):
         return open_run_queue(

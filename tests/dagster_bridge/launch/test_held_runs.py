@@ -132,7 +132,9 @@ def test_launch_request_lists_other_active_runs(tmp_path: Path, node: FakeNode) 
     node.set_governed_patterns("*/a", "*/other")
     node.decisions = {"a": decide_execute, "other": decide_defer}
     with open_launch_queue(tmp_path, node) as made:
-        held, over, going = made.submit("other"), made.submit("a"), made.submit("a")
+        held = made.submit("other")
+        over = made.submit("a")
+        going = made.submit("a")
         made.run_daemon_iterations()
         made.instance.report_run_failed(made.get_run(over))
         # It has left the hold and not the queue, and whoever comes now goes before it.
@@ -243,7 +245,8 @@ def test_hold_tags_are_reset_when_run_is_no_longer_held(tmp_path: Path, node: Fa
         for run in (cancelled, forced, too_long):
             assert made.get_run(run).is_finished
             assert made.get_comity_tags(run).items() >= OVER.items()
-        refusing, permitted = made.submit("a"), made.submit("other")
+        refusing = made.submit("a")
+        permitted = made.submit("other")
         node.set_governed_patterns("*/a", "*/other")
         node.decisions["other"] = decide_defer
         made.run_daemon_iterations()

@@ -32,7 +32,8 @@ def test_run_in_audit_mode_sends_no_launch_request(tmp_path: Path, node: FakeNod
     node.set_governed_patterns("*/**")
     node.set_audit_mode_patterns("*/**", "!clinic-north.example/a", "!clinic-north.example/other")
     with open_launch_queue(tmp_path, node) as made:
-        seen, mixed = made.submit("b", "c"), made.submit("c", "other")
+        seen = made.submit("b", "c")
+        mixed = made.submit("c", "other")
         made.run_daemon_iterations()
         assert sorted(made.launched_run_ids) == sorted([seen, mixed])
         assert made.list_bridge_messages(seen) == []

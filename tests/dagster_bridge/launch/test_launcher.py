@@ -115,7 +115,8 @@ def test_run_metadata_lists_evaluated_execution_modes(made: RunQueue, node: Fake
 
 
 def test_ungoverned_run_sends_no_launch_request(made: RunQueue, node: FakeNode) -> None:
-    free, plain = made.submit("free"), made.submit(job="plain")
+    free = made.submit("free")
+    plain = made.submit(job="plain")
     made.run_daemon_iterations()
     assert sorted(made.launched_run_ids) == sorted([free, plain])
     assert node.launches == []
@@ -255,7 +256,8 @@ def test_governed_run_is_held_while_node_is_down(tmp_path: Path) -> None:
         node = FakeNode(home, {}, decide_execute)
         node.set_governed_patterns("*/a")
         with open_launch_queue(tmp_path, node) as made:
-            run, free = made.submit("a"), made.submit("free")
+            run = made.submit("a")
+            free = made.submit("free")
             made.run_daemon_iterations()
             assert list(made.launched_run_ids) == [free]
             assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == (
@@ -337,7 +339,8 @@ def test_permitted_reexecution_of_refused_run_restores_retries(
 
 def test_run_of_governed_asset_fails_if_govern_was_not_called(tmp_path: Path, node: FakeNode) -> None:
     with open_launch_queue(tmp_path, node, "pass") as made:
-        run, free = made.submit("a"), made.submit("free")
+        run = made.submit("a")
+        free = made.submit("free")
         made.run_daemon_iterations()
         assert list(made.launched_run_ids) == [free]
         assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == (
@@ -416,7 +419,8 @@ def test_run_is_held_when_node_response_is_invalid(made: RunQueue, node: FakeNod
     node.raw = b'{"steps": [], "later": []}'
     made.run_daemon_iterations()
     assert (made.get_status(run), made.get_comity_tags(run)["reason"]) == ("QUEUED", "answer_invalid")
-    node.raw, node.status = b"default backend - 404", 404
+    node.raw = b"default backend - 404"
+    node.status = 404
     run = submitted(made, "a")
     assert (made.get_status(run), made.get_comity_tags(run)["hold"]) == ("QUEUED", "held")
 

@@ -40,7 +40,8 @@ def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: Fak
             list(QueuedRunCoordinatorDaemon(interval_seconds=1).run_iteration(runs.process))
             return run
 
-        waiting, denied = launch("a"), launch("other")
+        waiting = launch("a")
+        denied = launch("other")
         assert (runs.get_status(waiting), runs.get_status(denied), runs.launched_run_ids) == (
             "FAILURE",
             "FAILURE",
@@ -48,7 +49,9 @@ def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: Fak
         )
         assert "an approval by health/dpo" in runs.list_bridge_messages(waiting)[0][0]
         node.decisions["a"] = decide_execute
-        approved, split, ungoverned = launch("a"), launch("a", "other"), launch("free")
+        approved = launch("a")
+        split = launch("a", "other")
+        ungoverned = launch("free")
         assert set(runs.launched_run_ids) == {
             approved,
             runs.get_comity_tags(split)["narrowed_to"],

@@ -38,7 +38,8 @@ def waits(form: StepRequest) -> StepResponse:
 
 
 def test_short_ticket_fully_replaces_longer_ticket_in_tags() -> None:
-    short, launcher = b"short", SimpleNamespace(hold_max_s=60)
+    short = b"short"
+    launcher = SimpleNamespace(hold_max_s=60)
     with dg.DagsterInstance.ephemeral() as instance:
         tags = build_ticket_tags(bytes(2 * PART_CHARACTERS)) | {HELD_SINCE_TAG: "1"}
         run = instance.add_run(dg.DagsterRun("job", tags=tags))

@@ -43,7 +43,8 @@ def site(place, monkeypatch):
     monkeypatch.setattr("comity.dagster_bridge.launch.coordinator.RELAUNCH_DELAY_S_MIN", 0)
     monkeypatch.setattr(circuit_breaker, "CONNECT_TIMEOUT_S", 1)
     monkeypatch.setattr(circuit_breaker, "PROBE_INTERVAL_S", 0.1)
-    connections, create_connection = [], TlsAddress.create_connection
+    connections = []
+    create_connection = TlsAddress.create_connection
 
     def count_connection(*arguments):
         if threading.current_thread().name != "comity-probe":
@@ -51,7 +52,8 @@ def site(place, monkeypatch):
         return create_connection(*arguments)
 
     monkeypatch.setattr(TlsAddress, "create_connection", count_connection)
-    file, (port,) = place / "code/outage_definitions.py", find_free_ports(1)
+    file = place / "code/outage_definitions.py"
+    (port,) = find_free_ports(1)
     file.parent.mkdir()
     file.write_text(DEFINITIONS)
     with run_study_harness() as here:

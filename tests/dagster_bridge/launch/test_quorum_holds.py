@@ -87,7 +87,8 @@ def queue(here, north):
 def test_run_is_held_until_a_later_step_has_a_quorum(here, north, offline_partner, queue, monkeypatch, limit):
     if limit:
         monkeypatch.setattr(f"comity.dagster_bridge.introspection.launch_facts.{limit}", 0)
-    shared, internal = queue.submit("sales", "released"), queue.submit("sales", "report")
+    shared = queue.submit("sales", "released")
+    internal = queue.submit("sales", "report")
     queue.run_daemon_iterations(2)
     assert queue.launched_run_ids == [internal]
     assert "no_quorum" in queue.get_comity_tags(shared)["reason"]

@@ -79,7 +79,8 @@ class Approved:
 
 async def among_runs(place: Path, visit: Callable[[Approved], None], assets: str = POOLED) -> None:
     async with run_solo_node(place) as house:
-        home, key = house.home.path, place / "officer.pem"
+        home = house.home.path
+        key = place / "officer.pem"
         definitions = place / "equal_definitions.py"
         definitions.write_text(DEFINITIONS.format(home=home, root=place).replace("ASSETS", assets))
         run_comity("key", "new", key)

@@ -50,7 +50,10 @@ class Cluster:
     """A clinic's node and run queue. The test process has the launcher's token, except while it executes a run."""
 
     def __init__(self, clinic, workload, queue, definitions):
-        self.clinic, self.workload, self.queue, self.definitions = clinic, workload, queue, definitions
+        self.clinic = clinic
+        self.workload = workload
+        self.queue = queue
+        self.definitions = definitions
 
     def run_daemon_until(self, condition):
         wait_until_truthy(lambda: self.queue.run_daemon_iterations() or condition())
@@ -134,7 +137,8 @@ def test_run_held_under_a_comity_token_continues_after_the_switch_to_a_workload(
 
 
 def test_held_run_without_an_intent_belongs_to_its_workload(cluster):
-    launcher, local = cluster.workload.create_client(LAUNCHER), cluster.clinic.bridge
+    launcher = cluster.workload.create_client(LAUNCHER)
+    local = cluster.clinic.bridge
     steps = [LaunchStepSpec("report", [OutputSpec("report")], [InputSpec("missing")])]
     for client, run in ((local, "local"), (launcher, "trusted")):
         request = LaunchRequest("dagster", run, "job", "00" * 32, steps, holds=True, recurring=True)

@@ -28,7 +28,8 @@ from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, get_sidecar_path
 from fake_node import FakeNode
 
-NORTH, SOUTH = "clinic-north.example/released", "clinic-south.example/released"
+NORTH = "clinic-north.example/released"
+SOUTH = "clinic-south.example/released"
 NOISE = random.Random(1)
 STATE = GovernanceSummary(tier=1, realm="production", owners=[], purpose="care", weight=0)
 
@@ -180,7 +181,8 @@ def test_sensor_skips_and_keeps_cursor_while_node_is_down(node: FakeNode, tmp_pa
     node.published = [version(NORTH, 1), version(SOUTH, 2)]
     watch = Watch(node)
     watch.look()
-    met, up = watch.cursor, watch.sensor
+    met = watch.cursor
+    up = watch.sensor
     gone = node.home / "elsewhere.sock"
     ways: tuple[dict[str, Any], ...] = ({"home": tmp_path / "none"}, {"client": NodeClient(gone, "token")})
     for way in ways:

@@ -17,9 +17,11 @@ from comity.node.client import (
 from comity.node.client.share_client import upload_file_part
 from comity.steps.node_access.retrying_client import with_worker_retries
 
-ASSET, PARQUET = "partner_export", "application/vnd.apache.parquet"
+ASSET = "partner_export"
+PARQUET = "application/vnd.apache.parquet"
 # The node can't verify a new pod until the kubelet has reported it as running.
-client, run = with_worker_retries(NodeClient.from_worker_access(read_worker_access())), uuid.uuid4().hex
+client = with_worker_retries(NodeClient.from_worker_access(read_worker_access()))
+run = uuid.uuid4().hex
 data = pd.DataFrame({"ward": ["north"], "days": [4], "email": ["a@example.org"]}).to_parquet()
 digest = hashlib.sha256(data).hexdigest()
 try:

@@ -309,7 +309,8 @@ def check_permit_certificate(clinic):
     """The institute signs permits with its own vote alone."""
 
     def forged(core, frame):
-        permit, author = core.record_set.get(frame.permit), core.identity.signing_identity
+        permit = core.record_set.get(frame.permit)
+        author = core.identity.signing_identity
         own = tuple(vote for vote in permit.body.votes if core.record_set.get(vote).member == INSTITUTE)
         body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own)
         record = author.create_record("permit", body, permit.header.at, subject=permit.header.subject)

@@ -133,7 +133,8 @@ def test_step_retries_copy_unless_current_rules_withhold_more(study, tmp_path, n
 
 @pytest.mark.xdist_group("late copies")
 def test_new_owner_rules_block_pending_copy_of_owner_data(study, tmp_path):
-    north, institute = study.north, study.institute
+    north = study.north
+    institute = study.institute
     run_source_step(
         "source",
         pd.DataFrame({"ward": ["a"], "days": [4]}),
@@ -168,7 +169,8 @@ def test_why_scopes_failed_copy_to_partition_and_doctor_allows_shared_location()
         here.create_coalition(
             "study", [study.north, study.institute], build_policy_toml(CLASSES, more=only_institute)
         )
-        table, made = pd.DataFrame({"days": [3]}), SystemClock().now()
+        table = pd.DataFrame({"days": [3]})
+        made = SystemClock().now()
         run_source_step(
             comity.Asset("released", partition="a"), table, **study.build_step_options(study.north)
         )
@@ -304,10 +306,8 @@ def test_specification_matches_access_check_table():
 
 
 async def test_access_grant_requires_access_check_and_lasts_one_call():
-    request, worker = (
-        AccessRequest("copy", create_standalone_core(MemoryCoalition(FOUR_MEMBERS), FOUR_MEMBERS[0])),
-        WorkerThread("test"),
-    )
+    request = AccessRequest("copy", create_standalone_core(MemoryCoalition(FOUR_MEMBERS), FOUR_MEMBERS[0]))
+    worker = WorkerThread("test")
     with pytest.raises(LocalProtocolError, match="only by `authorize_access`"):
         AccessGrant(request, object())
     try:
@@ -333,7 +333,8 @@ def test_why_stops_reporting_refused_copy_once_all_partners_receive_it():
         members = north, *_ = [here.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
         nobody = f'[[releases]]\ndata_class = "released"\nrecipients = ["{NORTH}"]\n'
         here.create_coalition("study", members, build_policy_toml(CLASSES, more=nobody))
-        version, epoch = north.make("released").actuation, north.reader().get_status()["epoch"]
+        version = north.make("released").actuation
+        epoch = north.reader().get_status()["epoch"]
         assert (copies(INSTITUTE), copies(SOUTH)) == (False, False)
         for asset, code in (
             ("released", "copy_undecided"),

@@ -113,7 +113,8 @@ def test_every_column_of_a_wide_table_can_be_listed(node, agent):
     assert [table["asset"] for table in second["tables"]] == ["wide/b"]
 
     send_descriptions(node.bridge, [AssetDescription("wide/a")], "")
-    pages, seen = [first, explained], []
+    pages = [first, explained]
+    seen = []
     while len(pages) == 2 or pages[-1]["cut"]:
         pages.append(agent.call_tool("assets", asset="wide/a", skip_columns=len(seen)))
         seen += [column["name"] for column in pages[-1]["tables"][0]["columns"]]

@@ -97,7 +97,8 @@ def open_table(agent: CredentialHolder, approver: CredentialHolder, table: str) 
 
 
 def test_declined_sql_returns_no_rows_until_it_is_approved_itself(clinic: Clinic) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table()
+    agent = create_agent(clinic.member)
+    table = clinic.write_table()
     request, intent = defer(agent, f"FROM {table}")
     clinic.first.approve(intent, "--decline", "no salaries")
     _, other = defer(agent, f"SELECT count(*) FROM {table}")
@@ -117,7 +118,8 @@ def test_declined_sql_returns_no_rows_until_it_is_approved_itself(clinic: Clinic
 
 
 def test_decline_outlives_its_intent_and_table_version_until_withdrawn(clinic: Clinic) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table()
+    agent = create_agent(clinic.member)
+    table = clinic.write_table()
     _, intent = defer(agent, f"FROM {table}")
     clinic.first.approve(intent, "--decline", "no")
     clinic.member.comity("intent", "withdraw", intent)
@@ -133,7 +135,8 @@ def test_decline_outlives_its_intent_and_table_version_until_withdrawn(clinic: C
 def test_request_served_under_another_permit_is_neither_waiting_nor_blocked(
     clinic: Clinic, tmp_path: Path
 ) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table()
+    agent = create_agent(clinic.member)
+    table = clinic.write_table()
     request, intent = defer(agent, f"FROM {table}")
     open_table(agent, clinic.second, table)
     assert agent.call_tool("wait", request=request)["rows"] == [[5], [7]]
@@ -154,7 +157,8 @@ def test_request_served_under_another_permit_is_neither_waiting_nor_blocked(
 def test_served_request_is_not_put_to_a_vote_that_would_block_it(
     clinic: Clinic, tmp_path: Path, change: str
 ) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table()
+    agent = create_agent(clinic.member)
+    table = clinic.write_table()
     request, intent = open_table(agent, clinic.first, table)
     if change == "withdrawal":
         clinic.first.approve(intent, "--withdraw")
@@ -172,7 +176,9 @@ def test_served_request_is_not_put_to_a_vote_that_would_block_it(
 
 
 def test_reused_extract_reports_only_the_statements_own_tables(clinic: Clinic) -> None:
-    agent, orders, customers = create_agent(clinic.member), clinic.write_table("plain"), "plain/customers"
+    agent = create_agent(clinic.member)
+    orders = clinic.write_table("plain")
+    customers = "plain/customers"
     write_asset_version(clinic.member, customers, {"email": ["a@example.org"], "ward": ["north"]})
     clinic.change_policy({f"*/{customers}": 'internal\ncolumn_classes = { personal = ["email"] }'})
     joined = agent.call_tool("query", sql=f'FROM {orders}, "{customers}"')
@@ -197,7 +203,8 @@ def test_overview_lists_the_columns_and_approvers_of_an_agents_query(clinic: Cli
     start_web_ui(clinic.here, clinic.member)
     rows = {row["asset"].partition("/")[2]: row for row in fetch_overview(clinic.member)["left"]}
     (approval,) = clinic.member.comity("intent", "show", intent)["approvals"]
-    people, keyed = rows["hr/people"], rows["keyed"]
+    people = rows["hr/people"]
+    keyed = rows["keyed"]
     assert (people["how"], people["columns"], people["classed"]) == ("agent", 2, {})
     assert people["allowed"][0]["policies"][0]["approved_by"] == [approval["by"]]
     assert (keyed["columns"], list(keyed["replaced"])) == (3, ["id"])
@@ -214,7 +221,8 @@ def test_first_of_two_approvals_counts(clinic: Clinic) -> None:
 
 
 def test_draft_needs_the_approval_of_its_source(clinic: Clinic) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table()
+    agent = create_agent(clinic.member)
+    table = clinic.write_table()
     open_table(agent, clinic.first, table)
     assert agent.call_tool("make", sql=f"FROM {table}", asset="drafts/pay")["rows_made"] == 2
     for tool, more in (("query", {}), ("explain", {}), ("make", {"asset": "drafts/again"})):
@@ -233,7 +241,8 @@ def test_draft_needs_the_approval_of_its_source(clinic: Clinic) -> None:
 
 
 def test_sources_are_checked_transitively_despite_a_cached_extract(clinic: Clinic) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table("open")
+    agent = create_agent(clinic.member)
+    table = clinic.write_table("open")
     agent.call_tool("make", sql=f"FROM {table}", asset="drafts/one")
     agent.call_tool("make", sql="FROM drafts.one", asset="drafts/two")
     assert agent.query_rows("FROM drafts.two") == [(5,), (7,)]
@@ -247,7 +256,8 @@ def test_sources_are_checked_transitively_despite_a_cached_extract(clinic: Clini
 def test_renamed_column_is_protected_once_its_source_is_classified(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch, *, has_lineage: bool
 ) -> None:
-    agent, name = create_agent(clinic.member), f"people{next(_NUMBERS)}"
+    agent = create_agent(clinic.member)
+    name = f"people{next(_NUMBERS)}"
     write_asset_version(clinic.member, name, {"email": ["a@example.org"], "ward": ["north"]})
     agent.call_tool("make", sql=f"SELECT email AS contact, ward FROM {name}", asset=f"drafts/{name}_a")
     agent.call_tool("make", sql=f"SELECT contact AS c FROM drafts.{name}_a", asset=f"drafts/{name}_b")
@@ -279,7 +289,8 @@ def test_draft_of_pseudonyms_stays_readable(clinic: Clinic) -> None:
 
 def test_cookbook_review_rule_defers_writes_but_not_queries(clinic: Clinic) -> None:
     page = (Path(__file__).parents[3] / "docs/rules.md").read_text()
-    agent, table = create_agent(clinic.member), clinic.write_table("plain")
+    agent = create_agent(clinic.member)
+    table = clinic.write_table("plain")
     clinic.change_policy({}, re.findall(r'(@id\("agents-code"\).*?)```', page, re.DOTALL)[0])
     outcomes = [agent.call_tool("query", sql=f"FROM {table}")["outcome"]]
     assets = ("drafts/x", "drafts/_extracts/x")
@@ -291,7 +302,8 @@ def test_cookbook_review_rule_defers_writes_but_not_queries(clinic: Clinic) -> N
 def test_query_waits_for_a_vote_that_a_policy_change_delays(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, table = create_agent(clinic.member), clinic.write_table("plain")
+    agent = create_agent(clinic.member)
+    table = clinic.write_table("plain")
 
     def decline_once(_: Voter, vote_request: Any) -> SendDecline:
         monkeypatch.undo()
@@ -303,7 +315,8 @@ def test_query_waits_for_a_vote_that_a_policy_change_delays(
 
 def test_partners_decline_applies_to_a_query_that_spans_two_coalitions() -> None:
     with run_study_harness() as here:
-        member, partner = create_query_member(here), here.member("institute.example")
+        member = create_query_member(here)
+        partner = here.member("institute.example")
         here.create_coalition(
             "own", [member], build_policy_toml({"*/notes": "internal", "*/drafts/**": "internal"})
         )
@@ -312,7 +325,8 @@ def test_partners_decline_applies_to_a_query_that_spans_two_coalitions() -> None
         write_asset_version(member, "notes", {"n": [1]})
         for day in "ab":
             write_asset_version(member, "hr/pay", {"pay": [5]}, partition=day)
-        agent, approver = CredentialHolder.create(member, "agent"), create_officer(partner)
+        agent = CredentialHolder.create(member, "agent")
+        approver = create_officer(partner)
         for coalition in ("own", "study"):
             agent.issue_credential("--read", "**", "--coalition", coalition)
 

@@ -55,7 +55,8 @@ class Clinic:
     officer: CredentialHolder
 
     def withdraw(self, *ids: str) -> None:
-        answer, data = self.member.step([OutputSpec("withdrawals", "", ["id"])]), " ".join(ids).encode()
+        answer = self.member.step([OutputSpec("withdrawals", "", ["id"])])
+        data = " ".join(ids).encode()
         start = self.member.bridge.start_output(StartRequest(answer.intent, "withdrawals")).start
         index = upload_subject_index(self.member.bridge, start, "", SubjectSet("id", frozenset(ids)))
         form = MaterializationRequest(
@@ -106,7 +107,8 @@ def test_withdrawal_applies_to_next_query_and_cached_extracts(clinic: Clinic) ->
 
 def test_withdrawal_applies_to_query_in_progress(clinic: Clinic) -> None:
     clinic.withdraw("p2")
-    cancel, intents = CancellationToken(), len(clinic.member.list_records("own", "intent"))
+    cancel = CancellationToken()
+    intents = len(clinic.member.list_records("own", "intent"))
     # The query takes about a second.
     slow = "SELECT id FROM stays, (SELECT sum(hash(range) % 7) AS n FROM range(60000000)) WHERE n > 0"
     with ThreadPoolExecutor() as pool:
@@ -170,7 +172,8 @@ def test_lineage_lists_only_assets_agent_may_read(clinic: Clinic) -> None:
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
 def test_canceled_call_stops_and_leaves_no_result(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
-    cancel, permits = CancellationToken(), len(clinic.member.list_records("own", "start"))
+    cancel = CancellationToken()
+    permits = len(clinic.member.list_records("own", "start"))
     with ThreadPoolExecutor() as pool:
         pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel)
         clinic.until_called(tool)
@@ -221,7 +224,8 @@ def test_closing_stdin_stops_mcp_server_and_cancels_pending_wait(clinic: Clinic)
 
 
 async def test_unmetered_calls_get_limited_share_of_worker_thread(autojump_clock: object) -> None:
-    calls, used = AgentCallQueue(), {"looping": 0, "counted": 0}
+    calls = AgentCallQueue()
+    used = {"looping": 0, "counted": 0}
 
     async def loop(name: str) -> None:
         while True:

@@ -76,7 +76,8 @@ INTENT = 'step = "import"\n[outputs.out]\nasset = "imported"\nfile = "files/any 
 
 def test_versions_are_found_in_every_kind_of_storage_location() -> None:
     with run_study_harness() as here:
-        member, project = create_query_member(here), here.place / "definitions.py"
+        member = create_query_member(here)
+        project = here.place / "definitions.py"
         here.create_coalition("own", [member], build_policy_toml({"*/**": "internal"}), RULES)
         project.write_text(PROJECT)
         subprocess.run(
@@ -126,9 +127,11 @@ def test_approver_reviews_sql_and_agent_activity_in_web_ui() -> None:
         here.create_coalition("own", [member], POLICY, RULES)
         write_asset_version(member, "patients", PATIENTS)
         write_asset_version(member, "salaries", {"team": ["north"], "salary": [4100]})
-        one, approver = create_agent(member), create_officer(member)
+        one = create_agent(member)
+        approver = create_officer(member)
         sql = f"SELECT salary -- <b>{INJECTED_INSTRUCTION}</b>\u202e\nFROM salaries"
-        said, link = one.call_tool("query", sql=sql), member.comity("page")["link"]
+        said = one.call_tool("query", sql=sql)
+        link = member.comity("page")["link"]
 
         def approves(page: Page) -> None:
             page.goto(link)
@@ -183,10 +186,8 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
             "patients",
             {"id": [4711, 4712], "born": ["1984-03-12", "1990-01-01"], "refused": [False, True]},
         )
-        key, asking = (
-            partial(derive_data_key, NodeDirectory(member.home), "pseudonym study"),
-            create_agent(member),
-        )
+        key = partial(derive_data_key, NodeDirectory(member.home), "pseudonym study")
+        asking = create_agent(member)
         assert asking.query_rows("FROM patients") == [(compute_pseudonym(key(), 4711), 1984, False)]
         said = str([asking.call_tool(tool, sql="FROM patients") for tool in ("query", "explain")])
         assert key().hex() not in said
@@ -200,7 +201,8 @@ def test_restored_node_keeps_call_history_and_serves_queries_once_confirmed() ->
         write_asset_version(member, "beds", {"beds": [1]})
         one = create_agent(member, "--read", "beds", "--requests-per-day", 2)
         assert one.query_rows("FROM beds") == [(1,)]
-        old, file = member.home.with_name("old"), member.home.with_name("backup")
+        old = member.home.with_name("old")
+        file = member.home.with_name("backup")
         member.comity("node", "backup", file)
         member.stop()
         member.home.rename(old)

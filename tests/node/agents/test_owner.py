@@ -70,7 +70,8 @@ class Clinic:
 @pytest.fixture(scope="module")
 def clinic() -> Iterator[Clinic]:
     with run_study_harness() as here:
-        member, institute = create_query_member(here), here.member("institute.example")
+        member = create_query_member(here)
+        institute = here.member("institute.example")
         here.create_coalition("own", [member], POLICY.replace('"*/**"', '"*/notes"'), RULES)
         here.create_coalition("study", [member, institute], STUDY, APPROVED)
         write_asset_version(member, "patients", PATIENTS)
@@ -206,7 +207,8 @@ def test_timed_suspension_expires_without_restoring_replaced_credential(clinic: 
 def test_partner_sees_sql_only_when_needed_for_approval(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, approver = clinic.agent(), create_officer(clinic.institute)
+    one = clinic.agent()
+    approver = create_officer(clinic.institute)
 
     def at_partner(sql: str) -> tuple[dict, dict]:
         said = one.call_tool("query", sql=sql)
@@ -237,7 +239,8 @@ def test_extract_cannot_be_recorded_as_version(clinic: Clinic) -> None:
 
 
 def test_suspend_all_takes_effect_while_partner_is_down(clinic: Clinic) -> None:
-    one, direct = clinic.agent(), create_agent(clinic.member, "--read", "notes", "--coalition", "own")
+    one = clinic.agent()
+    direct = create_agent(clinic.member, "--read", "notes", "--coalition", "own")
     clinic.institute.stop()
     try:
         said = clinic.member.run_for_output("agent", "suspend", "--all", *clinic.key, "--wait", 1, status=1)

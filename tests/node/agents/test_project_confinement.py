@@ -174,7 +174,8 @@ class Projects:
         policy = build_policy_toml({"*/secret": "health", "*/**": "internal"})
         self.here.create_coalition("own", [self.member], f'sealed = ["health"]\n{policy}', "")
         self.file = self.member.home.parent / "definitions.py"
-        self._stack, self._scratch = stack, scratch
+        self._stack = stack
+        self._scratch = scratch
 
     def open(self, code: str, is_canceled: Any = lambda: False) -> LazyProject:
         self.file.write_text(code)
@@ -201,7 +202,8 @@ def look_up(name: str, *, admitted: bool = True, **fields: Any) -> PartitionLook
 def test_project_cannot_reach_the_node(
     projects: Projects, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, root = projects.member.home, projects.file.parent
+    home = projects.member.home
+    root = projects.file.parent
     monkeypatch.setenv("COMITY_MEMORY_DIR", str(tmp_path_factory.mktemp("memory")))
     monkeypatch.setenv("COMITY_TOKEN", "secret")
     (prepare_memory_folder() / "extract").touch()
@@ -222,7 +224,8 @@ def test_project_cannot_reach_the_node(
 
 
 def test_values_match_those_of_an_unconfined_read(projects: Projects) -> None:
-    project, local = projects.open(VALUES + DECLARED), dict[str, Any]()
+    project = projects.open(VALUES + DECLARED)
+    local = dict[str, Any]()
     exec(VALUES, local)  # noqa: S102
     for name in ("kinds", "empty"):
         frame = local["VALUES"][name]()
@@ -230,7 +233,8 @@ def test_values_match_those_of_an_unconfined_read(projects: Projects) -> None:
         assert pooled.equals(concatenate_partitions(iter([frame])), check_metadata=True)
         for columns in ([], ["id"]):
             permitted = PermittedOutput(name, "", "allow", columns, all_columns=False)
-            there, here = ExtractTypeConverter(permitted), ExtractTypeConverter(permitted)
+            there = ExtractTypeConverter(permitted)
+            here = ExtractTypeConverter(permitted)
             received = there.normalize_input(project.read(look_up(name, index_levels=there.index_levels)))
             assert received.equals(here.normalize_input(frame), check_metadata=True)
             assert ("id" in received.column_names, vars(there)) == (bool(columns), vars(here))
@@ -255,7 +259,8 @@ def read(self, request):
 
 agent_reads.ProjectSource.read = read
 """
-    project, headers = projects.open(VALUES + DECLARED + careless), []
+    project = projects.open(VALUES + DECLARED + careless)
+    headers = []
     with pytest.raises(ProjectProcessError):
         project.read(look_up("kinds", admitted=False, key_of=headers.append))
     assert not headers
@@ -275,7 +280,8 @@ def test_changed_module_is_detected_after_a_failed_load(projects: Projects) -> N
 
 
 def test_hanging_import_is_canceled_or_times_out(projects: Projects, monkeypatch: pytest.MonkeyPatch) -> None:
-    hang, began = "import threading\nthreading.Event().wait()", time.monotonic()
+    hang = "import threading\nthreading.Event().wait()"
+    began = time.monotonic()
     with pytest.raises(ProjectProcessError, match="canceled"):
         projects.open(hang, lambda: time.monotonic() > began + 0.5).read(look_up("any"))
     assert time.monotonic() - began < 10
@@ -301,7 +307,8 @@ def test_process_dies_with_its_parent() -> None:
 
 
 def test_agent_reads_sealed_partitioned_declared_and_lake_tables(projects: Projects) -> None:
-    member, root = projects.member, projects.file.parent
+    member = projects.member
+    root = projects.file.parent
     variables = {"DATA": str(root / "stored"), "DAGSTER_HOME": str(root / "instance")}
     for folder in variables.values():
         Path(folder).mkdir()
@@ -323,7 +330,8 @@ def test_agent_reads_sealed_partitioned_declared_and_lake_tables(projects: Proje
 
 
 def test_agent_reads_a_partners_asset_from_the_projects_exchange(tmp_path: Path) -> None:
-    exchange, file = str(tmp_path / "exchange"), tmp_path / "definitions.py"
+    exchange = str(tmp_path / "exchange")
+    file = tmp_path / "definitions.py"
     file.write_text(
         "import dagster as dg\n"
         "from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets\n"

@@ -165,7 +165,8 @@ def test_only_latest_version_of_filter_list_is_accepted(
 @pytest.mark.slow
 def test_withdrawal_makes_agent_draft_from_extract_out_of_date() -> None:
     with run_study_harness() as here:
-        member, listed = create_query_member(here), LIST.replace(")", ", within_days=0)")
+        member = create_query_member(here)
+        listed = LIST.replace(")", ", within_days=0)")
         here.create_coalition(
             "own", [member], POLICY, rule("read", listed, 'resource.name like "*/_extracts/*"')
         )
@@ -271,7 +272,8 @@ def test_joining_pseudonyms_from_different_keys_warns_or_fails(
 @pytest.mark.slow
 def test_shared_key_is_scoped_to_one_coalition() -> None:
     with run_study_harness() as here:
-        clinic, north = here.member("clinic.example"), here.member("north.example")
+        clinic = here.member("clinic.example")
+        north = here.member("north.example")
         for name in ("a", "b"):
             here.create_coalition(
                 name,
@@ -279,7 +281,8 @@ def test_shared_key_is_scoped_to_one_coalition() -> None:
                 build_policy_toml({f"*/{name}/**": "common"}),
                 rule("common", OBLIGED["common"]),
             )
-        handed, home = here.place / "study.key", NodeDirectory(clinic.home)
+        handed = here.place / "study.key"
+        home = NodeDirectory(clinic.home)
         assert "--coalition" in clinic.run_for_output("key", "share", "study", "--out", handed, status=2)
         clinic.comity("key", "share", "study", "--out", handed, "--coalition", "a")
         north.comity("key", "take", handed, "--coalition", "a")
@@ -300,7 +303,8 @@ def test_shared_key_is_scoped_to_one_coalition() -> None:
 @pytest.mark.slow
 def test_agent_joins_partner_tables_without_partner_keys() -> None:
     with run_study_harness() as here:
-        clinic, north = create_query_member(here), here.member("north.example")
+        clinic = create_query_member(here)
+        north = here.member("north.example")
         here.create_coalition("a", [clinic, north], POLICY, RULES)
         north.comity("key", "share", "study", "--out", here.place / "study.key")
         for kind in ("hidden", "common"):
@@ -323,10 +327,8 @@ def test_expired_permit_provides_keys_only_if_work_has_started(monkeypatch: pyte
     with run_study_harness() as here:
         clinic = here.member("clinic.example")
         here.create_coalition("own", [clinic], POLICY, RULES)
-        client, forms = (
-            RetryingClient(clinic.bridge, 0.0),
-            [clinic.build_step_request(f"hidden/{name}") for name in "ab"],
-        )
+        client = RetryingClient(clinic.bridge, 0.0)
+        forms = [clinic.build_step_request(f"hidden/{name}") for name in "ab"]
         begun, late = map(client.submit_step, forms)
         start_outputs(client, forms[0], begun, begun.outputs, has_read=False, evidence=())
         ShiftedClock(monkeypatch).second = late.expires + 1 - int(time.time())

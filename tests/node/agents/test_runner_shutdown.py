@@ -31,7 +31,9 @@ def home():
 
 @pytest.mark.parametrize("moment", ["before the job", "during the job", "after the job"])
 async def test_stopping_leaves_no_process_and_no_extracts(home, monkeypatch, moment):
-    reached, stopped, processes = threading.Event(), threading.Event(), []
+    reached = threading.Event()
+    stopped = threading.Event()
+    processes = []
     extract = Path(home.extracts, runners.POOL_RUNNER_NAME, "rows.parquet")
 
     def pause_at(place):

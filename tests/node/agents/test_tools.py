@@ -157,14 +157,16 @@ def test_undelegated_table_is_indistinguishable_from_missing_table(clinic: Clini
 def test_asset_catalog_is_searched_once_per_statement(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    searches, search = [], catalogue.list_readable_assets
+    searches = []
+    search = catalogue.list_readable_assets
     monkeypatch.setattr(catalogue, "list_readable_assets", lambda one: searches.append(one) or search(one))
     assert clinic.agent.call_tool("explain", sql="FROM a, b, PATIENTS")["code"] == "table_unknown"
     assert len(searches) == 1
 
 
 def test_why_reports_decision_for_latest_partition(clinic: Clinic) -> None:
-    member, columns = clinic.member, {"a": ["age"], "b": ["age", "diagnosis"]}
+    member = clinic.member
+    columns = {"a": ["age"], "b": ["age", "diagnosis"]}
     answer = member.step([OutputSpec("drafts/parts", *each) for each in columns.items()], "patients")
     member.record_outputs(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
     said = clinic.agent.call_tool("why", asset="drafts/parts")
@@ -379,7 +381,8 @@ def test_partitions_are_queried_as_one_table(clinic: Clinic) -> None:
 
 
 def test_call_requires_matching_single_use_ticket(clinic: Clinic) -> None:
-    client, caller = AgentClient(clinic.member.bridge), clinic.agent.caller
+    client = AgentClient(clinic.member.bridge)
+    caller = clinic.agent.caller
     (credential,) = client.list_agent_credentials(caller.identity.signer.public_key.value.hex())
     form = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")
     form = replace(

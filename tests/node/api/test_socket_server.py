@@ -154,7 +154,8 @@ async def test_large_response_does_not_time_out_while_client_keeps_reading(
 ) -> None:
     async with served(place, Waiting()) as door:
         stream = await door.connect(request("/long"))
-        data, whole = 0, False
+        data = 0
+        whole = False
         while not whole:
             # As much as a socket holds, in nearly the time that there is for a piece.
             await trio.testing.wait_all_tasks_blocked()
@@ -163,7 +164,8 @@ async def test_large_response_does_not_time_out_while_client_keeps_reading(
             while data < enough and not whole:
                 part = await stream.receive_some(CHUNK_BYTES)
                 assert part
-                data, whole = data + len(part), part.endswith(b"ok")
+                data = data + len(part)
+                whole = part.endswith(b"ok")
         assert trio.current_time() > 10 * SEND_TIMEOUT_S
         assert data > LONG
 

@@ -52,7 +52,8 @@ async def test_unresponsive_writer_costs_only_one_timeout(autojump_clock: object
 async def test_input_shared_by_steps_is_fetched_once(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world, partners = MemoryCoalition(), Partners("nobody")
+    world = MemoryCoalition()
+    partners = Partners("nobody")
     node = VirtualTimeNode(world[INSTITUTE], MemoryNetwork(Random(1)), TrioClock())
     node.core.admit_records(world.common)
     node.core.drain_outbox()

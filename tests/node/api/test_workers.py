@@ -281,7 +281,8 @@ async def test_worker_sees_only_held_runs_for_its_own_assets(place: Path) -> Non
         assert (await served.house.call_api(lambda its: its.submit_launch(launch("run-1", "pooled")))).steps[
             0
         ].outcome == "defer"
-        own, other = await served.issue("own", "pooled"), await served.issue("other", "plain/a")
+        own = await served.issue("own", "pooled")
+        other = await served.issue("other", "plain/a")
         assert await ask(own, lambda its: its.list_held_runs()) == ["run-1"]
         assert await ask(other, lambda its: its.list_held_runs()) == []
         asked = RunStatusRequest(["run-1"])
@@ -334,7 +335,8 @@ async def test_retry_after_lost_response_is_idempotent(
             answer = await twice(lambda its: its.submit_step(build_step_request("plain/a")))
             started = await twice(lambda its: its.start_output(StartRequest(answer.intent, "plain/a")))
             assert started.attempt == 1
-            digest, cause = sha256(b"a").hex(), [CodedReason("row_count_wrong")]
+            digest = sha256(b"a").hex()
+            cause = [CodedReason("row_count_wrong")]
             common: Any = (answer.intent, started.start, "plain/a", digest, 1, "text/csv")
             await twice(lambda its: its.record_discard(DiscardRequest(*common, cause)))
             second = await twice(lambda its: its.start_output(StartRequest(answer.intent, "plain/a")))
@@ -358,7 +360,8 @@ async def test_expiring_certificate_is_renewed_without_restart(
 ) -> None:
     monkeypatch.setattr("comity.node.api.worker_port.RENEWAL_INTERVAL_S", 0.05)
     async with run_worker_host(place) as served:
-        home, config = served.house.home, read_config(served.house.home.config)
+        home = served.house.home
+        config = read_config(served.house.home.config)
         host, port = config.workers_listen.split(":")
         shown = {await trio.to_thread.run_sync(ssl.get_server_certificate, (host, int(port)))}
         # As after two months: the certificate in the home ends within one.

@@ -146,7 +146,8 @@ def test_earlier_report_detects_log_truncated_along_with_checkpoints(
     # The node signs a history without the refusal.
     copy = clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     copy.run()
-    unsigned, (forked, _) = folder, copy.audit()
+    unsigned = folder
+    forked, _ = copy.audit()
     assert is_reported_missing(
         run_comity("verify", forked, "--after", clinic.first, "--json", status=1).json,
         "two conflicting histories",
@@ -165,7 +166,8 @@ def test_earlier_report_detects_log_truncated_along_with_checkpoints(
 def test_detects_row_or_header_omitted_from_signed_report(
     clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
-    copy, matters = clinic.copy(place), row_writing.row_sources.iter_row_sources
+    copy = clinic.copy(place)
+    matters = row_writing.row_sources.iter_row_sources
     (refused,) = (row["record"] for row in read_decision_rows(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -296,7 +298,8 @@ def test_pruning_excuses_pruned_records_but_not_missing_control_records(
 def test_signed_restore_explains_lost_records_but_breaks_continuity(
     clinic: StoppedClinic, place: Path
 ) -> None:
-    copy, key = clinic.copy(place), clinic.home.path / "keys/organization.pem"
+    copy = clinic.copy(place)
+    key = clinic.home.path / "keys/organization.pem"
     run_comity("node", "backup", place / "backup", "--home", copy.home.path)
     run_comity("observe", "start", "plain/a", "--home", copy.home.path)
     earlier, _ = copy.audit()
@@ -313,7 +316,8 @@ def test_signed_restore_explains_lost_records_but_breaks_continuity(
 
 
 def test_report_includes_proof_of_conflicting_histories(clinic: StoppedClinic, place: Path) -> None:
-    copy, fork = clinic.copy(place), clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
+    copy = clinic.copy(place)
+    fork = clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     fork.run()
     notes = [
         execute_sql(each.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
@@ -322,7 +326,8 @@ def test_report_includes_proof_of_conflicting_histories(clinic: StoppedClinic, p
     with open_stopped_node(copy.home) as cores:
         core = cores[copy.home]
         one, other = (verify_checkpoint(each, list_node_certificates(core)) for each in notes)
-        ids, size = core.store.read_leaves(0, one.checkpoint.size), other.checkpoint.size
+        ids = core.store.read_leaves(0, one.checkpoint.size)
+        size = other.checkpoint.size
         way = build_consistency_proof(
             size, len(ids), lambda first, end: IncrementalMerkleTree(ids[first:end]).compute_root()
         )
@@ -351,7 +356,8 @@ def test_report_from_older_store_states_that_it_has_no_log(clinic: StoppedClinic
 def test_stopped_node_report_passes_only_for_witnessed_period(
     clinic: StoppedClinic, place: Path, monkeypatch
 ) -> None:
-    last, later = clinic.summary["log"]["witnesses"][0]["until"], int(time.time()) + 60
+    last = clinic.summary["log"]["witnesses"][0]["until"]
+    later = int(time.time()) + 60
     monkeypatch.setattr(report_context, "now", lambda: later)
     copy = clinic.copy(place)
     assert copy.audit("--until", format_utc_timestamp(last - 1))[1]["enforced"]

@@ -72,11 +72,13 @@ async def log(go, place):
     async with run_audit_scenario(place, busy=False) as made:
         await materialize_output(made.north, await made.submit_named_step("one", "patients"), b"a\n")
         report, _ = await made.generate_report()
-    ids, card = (report / "log/1.ids").read_bytes(), read_node_card(made.north.home)
+    ids = (report / "log/1.ids").read_bytes()
+    card = read_node_card(made.north.home)
     witnesses = json.loads((report / "statement.json").read_bytes())["log"]["witnesses"]
     assert [parse_verifier(each).key for each in witnesses] == [read_node_card(made.south.home).node_key]
     with closing(Store(made.north.home.store)) as store:
-        size, hash_of = len(ids) // 32, LogTree(store, 0).compute_root
+        size = len(ids) // 32
+        hash_of = LogTree(store, 0).compute_root
         return {
             "note": (report / "log/1.checkpoint").read_text("utf-8"),
             "key": (report / "log/1.vkey").read_text("utf-8").strip(),
@@ -89,7 +91,8 @@ async def log(go, place):
 
 def forgeries(log):
     """Changes of a case, each with the problem that the verifier has to name."""
-    note, leaves = parse_note(log["note"].encode()), log["leaves"]
+    note = parse_note(log["note"].encode())
+    leaves = log["leaves"]
     shorter = replace(parse_checkpoint(note), size=len(leaves) - 1, root=compute_rfc_root(leaves[:-1]))
     notes = [SignedNote(str(shorter), note.lines)]
     for at, line in enumerate(note.lines):
@@ -104,7 +107,8 @@ def forgeries(log):
 
 
 async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(go, log):
-    wrong, leaves = list(forgeries(log)), log["leaves"]
+    wrong = list(forgeries(log))
+    leaves = log["leaves"]
     right, *refused = go([log, *(log | change for _, change in wrong)])
     assert right["Problem"] == ""
     assert [each["Problem"] for each in refused] == [problem for problem, _ in wrong]
@@ -112,10 +116,12 @@ async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(go, log):
     own = right["Own"]
     note = parse_note(own["Note"].encode())
     assert note.is_signed_by(parse_verifier(own["Key"]))
-    size, root = parse_checkpoint(note).size, parse_checkpoint(note).root
+    size = parse_checkpoint(note).size
+    root = parse_checkpoint(note).root
     assert size == len(leaves) > 6
     for index, leaf in enumerate(leaves):
-        path, proof = own["Inclusion"][str(index)], own["Consistency"][str(index + 1)]
+        path = own["Inclusion"][str(index)]
+        proof = own["Consistency"][str(index + 1)]
         assert is_included(hash_leaf(leaf), index, size, [*map(from_base64, path)], root)
         assert is_consistent(
             index + 1, size, [*map(from_base64, proof)], compute_rfc_root(leaves[: index + 1]), root

@@ -98,10 +98,8 @@ def first_note(clinic):
 
 @pytest.mark.parametrize("script", ["", TRUNCATE_LOG_SQL], ids=["kept", "cut off"])
 def test_old_cosignature_does_not_confirm_later_history(clinic, place, monkeypatch, script):
-    copy, origin = (
-        clinic.copy(place, script + DELETE_CHECKPOINTS_SQL),
-        clinic.summary["log"]["logs"][0]["origin"],
-    )
+    copy = clinic.copy(place, script + DELETE_CHECKPOINTS_SQL)
+    origin = clinic.summary["log"]["logs"][0]["origin"]
     execute_sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
     monkeypatch.setattr(
         report_context, "request_checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}}
@@ -118,16 +116,13 @@ def test_new_cosignature_on_old_checkpoint_does_not_confirm_later_records(clinic
 
 
 def test_node_cannot_backdate_records_out_of_witnessed_period(clinic, place, monkeypatch):
-    copy, last = clinic.copy(place, "DELETE FROM checkpoints"), clinic.summary["headline"]["witnessed_until"]
-    period, log = (
-        ("--since", format_utc_timestamp(last - 3_600), "--until", format_utc_timestamp(last)),
-        clinic.summary["log"]["logs"][0],
-    )
+    copy = clinic.copy(place, "DELETE FROM checkpoints")
+    last = clinic.summary["headline"]["witnessed_until"]
+    period = ("--since", format_utc_timestamp(last - 3_600), "--until", format_utc_timestamp(last))
+    log = clinic.summary["log"]["logs"][0]
     assert unmet(copy.audit(*period)[0]) == []
-    note, key = (
-        parse_note((clinic.first / "log/1.checkpoint").read_bytes()),
-        load_seed(copy.home.get_key_path(NODE_KEY)),
-    )
+    note = parse_note((clinic.first / "log/1.checkpoint").read_bytes())
+    key = load_seed(copy.home.get_key_path(NODE_KEY))
     dated = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
     forged = SignedNote(note.text, note.lines[:1]).with_signatures(dated).to_bytes()
     execute_sql(
@@ -152,7 +147,8 @@ def test_one_witness_suffices_but_unresponsive_member_causes_warning():
 
 
 def test_audit_mode_is_recorded_daily_while_active(clinic, place, monkeypatch):
-    home, counts = clinic.copy(place).home, []
+    home = clinic.copy(place).home
+    counts = []
     for day, word in ((1, "start"), (2, "end")):
         run_comity("observe", word, "plain/a", "--home", home.path)
         with open_stopped_node(home) as cores, monkeypatch.context() as patched:

@@ -77,7 +77,8 @@ async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
     place: Path, services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
-        house, key = houses[NORTH], place / "anna.pem"
+        house = houses[NORTH]
+        key = place / "anna.pem"
         credential = await publish_automation_credential(house, subject="automation/dagster")
         officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
         outputs = [OutputSpec("plain/a", columns=["name", "days"])]
@@ -135,7 +136,8 @@ async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
 
 async def test_findings_after_period_are_reported_only_from_authorized_authors(place: Path) -> None:
     async with run_audit_scenario(place, busy=False) as m:
-        north, key = m.north, place / "anna.pem"
+        north = m.north
+        key = place / "anna.pem"
         officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
         for name in ("patients", "plain/b", "plain/c"):
             await materialize_output(north, await m.submit_named_step(name, name), name.encode())
@@ -206,7 +208,9 @@ async def test_revoted_request_appears_in_report_for_period_of_revote(
 
 async def test_approval_under_dropped_organization_key_is_shown_as_invalid(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
-        house, key, spare = houses[NORTH], place / "anna.pem", place / "spare.pem"
+        house = houses[NORTH]
+        key = place / "anna.pem"
+        spare = place / "spare.pem"
         await publish_automation_credential(house, subject="automation/dagster")
         credential = await create_approver(house, key, "data-protection-officer")
         run_comity("key", "new", spare)

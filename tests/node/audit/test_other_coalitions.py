@@ -18,8 +18,10 @@ def read_statement(folder):
 @pytest.mark.slow
 def test_printed_command_generates_the_report_with_the_deliveries():
     with run_study_harness() as here:
-        study, place = create_shared_study(here), here.place
-        north, out = study.north, place / "Ann's $report"
+        study = create_shared_study(here)
+        place = here.place
+        north = study.north
+        out = place / "Ann's $report"
         study.release()
         study.read()
         here.create_coalition("home", [north], build_policy_toml({"*/own": "plain"}, ("care",)))

@@ -53,7 +53,8 @@ def get_upload(rows):
 def exports():
     with run_study_harness() as here:
         north, institute = run_exports(here)
-        folder, partner = here.place / "report", here.place / "partner-report"
+        folder = here.place / "report"
+        partner = here.place / "partner-report"
         write_report(north, folder, "--template", "hipaa")
         (upload,) = (r for r in north.list_records("study", "observation") if b"delivery_" in r.to_bytes())
         AuditClient(institute.reader()).fetch_records([upload.id.hex()])
@@ -194,7 +195,8 @@ def test_format_8_has_no_deliveries(exports, place, monkeypatch):
 
 
 def test_upload_after_the_period_confirms_the_export_and_is_listed_in_the_next(here, north, monkeypatch):
-    request, clock = record_export(north, "exports/slow"), time.time_ns
+    request = record_export(north, "exports/slow")
+    clock = time.time_ns
     assert summarize(write_report(north, here.place / "during")) == [("slow", "execute", "not confirmed", "")]
     boundary = format_utc_timestamp(int(time.time()) + 60)
     monkeypatch.setattr(time, "time_ns", lambda: clock() + 7_200 * 10**9)

@@ -77,7 +77,8 @@ async def materialize_versions_awaiting_approval(north) -> list[str]:
 
 async def test_reviewers_and_result_approvals_are_derived_from_report_records(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
-        north, now = houses[NORTH], int(time.time())
+        north = houses[NORTH]
+        now = int(time.time())
         month = AuditScenario(place, north, houses[SOUTH])
         await publish_automation_credential(north)
         anna, ben = [await holder(north, place, "person", name) for name in ("anna", "ben")]
@@ -144,14 +145,17 @@ async def test_reviewers_and_result_approvals_are_derived_from_report_records(pl
 
 async def test_only_writer_can_attest_that_version_was_viewed_or_held_back(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
-        north, south, now = houses[NORTH], houses[SOUTH], int(time.time())
+        north = houses[NORTH]
+        south = houses[SOUTH]
+        now = int(time.time())
         month = AuditScenario(place, north, south)
         await publish_automation_credential(north)
         await materialize_output(
             north, await submit_step(north, build_step_request("plain/a")), b"rows", copies=True
         )
         version = bytes.fromhex((await run_cli(north, "lineage", "show", "plain/a", "--json")).json["target"])
-        anna, sam = await holder(north, place, "person", "anna"), await holder(south, place, "person", "sam")
+        anna = await holder(north, place, "person", "anna")
+        sam = await holder(south, place, "person", "sam")
         said = []
         for house, who, claim, subject in (
             (north, anna, "looked", version),

@@ -34,11 +34,9 @@ def days():
 def test_subtree_roots_combine_to_root_of_full_tree():
     chance = Random(3)
     for size in range(1, 200):
-        leaves, tree, cut = (
-            [chance.randbytes(32) for _ in range(size)],
-            IncrementalMerkleTree(),
-            chance.randrange(size),
-        )
+        leaves = [chance.randbytes(32) for _ in range(size)]
+        tree = IncrementalMerkleTree()
+        cut = chance.randrange(size)
         subtrees = [*iter_covering_subtrees(0, cut), *iter_covering_subtrees(cut, size)]
         for first, count in subtrees:
             tree.add_subtree(count, IncrementalMerkleTree(leaves[first : first + count]).compute_root())
@@ -102,7 +100,8 @@ def test_store_edit_is_reported_as_finding(days, place, script, words):
 
 def test_continuity_proof_fails_if_old_id_was_replaced(days, place, monkeypatch):
     script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {DELETE_CHECKPOINTS_SQL}"
-    copy, words = days.clinic.copy(place, script), ("--after", days.earlier, "--no-bundles")
+    copy = days.clinic.copy(place, script)
+    words = ("--after", days.earlier, "--no-bundles")
     copy.run()
     assert is_reported_missing(copy.audit(*words, status=1)[1], "does not continue")
     monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._iter_earlier_checkpoints", lambda *_: ())
@@ -114,7 +113,8 @@ def test_continuity_proof_fails_if_old_id_was_replaced(days, place, monkeypatch)
 
 def test_subtree_root_cannot_replace_ids_within_period(days, place):
     folder = shutil.copytree(days.short, place / "report")
-    statement, ids = json.loads((folder / "statement.json").read_text()), (folder / "log/1.ids").read_bytes()
+    statement = json.loads((folder / "statement.json").read_text())
+    ids = (folder / "log/1.ids").read_bytes()
     ((origin, size),) = statement["log"]["logs"].items()
     statement["log"]["subtrees"][origin].append(
         [size - 1, 1, IncrementalMerkleTree([ids[-32:]]).compute_root().hex()]

@@ -93,10 +93,8 @@ def test_unwritten_partitions_are_listed_only_with_names(report, place):
 
 def test_declared_recipient_is_labeled_and_counted_only_for_written_exports(report):
     _, folder = report
-    page, cell = (
-        (folder / "report.html").read_text(),
-        html.escape(f"{VENDOR} (the policy's claim, not observed)"),
-    )
+    page = (folder / "report.html").read_text()
+    cell = html.escape(f"{VENDOR} (the policy's claim, not observed)")
     assert page.count(cell) == page.count(f"{cell}</td><td>{NORTH}/export/clean<") == 1
     assert VENDOR not in page
     with (folder / "decisions.csv").open(encoding="utf-8-sig") as file:
@@ -142,7 +140,9 @@ def test_each_hidden_stop_is_a_finding(report, place):
 
 
 def test_report_continues_a_format_7_report(report, place, monkeypatch):
-    home, old, new = report[0].home.path, place / "old", place / "new"
+    home = report[0].home.path
+    old = place / "old"
+    new = place / "new"
     with monkeypatch.context() as patched:
         patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 7)
         run_comity("audit", "--home", home, "--out", old)

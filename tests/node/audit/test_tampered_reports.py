@@ -70,7 +70,9 @@ def changed(data, chance):
 @pytest.mark.parametrize("with_page", [False, True])
 def test_random_edits_fail_verification_or_leave_facts_unchanged(reports, place, with_page):
     north, report = reports
-    chance, true, signed = Random(63), facts(report, with_page=with_page), set()
+    chance = Random(63)
+    true = facts(report, with_page=with_page)
+    signed = set()
     assert true is not None
     names = sorted(path.relative_to(report) for path in report.rglob("*") if path.is_file())
     for number, name in enumerate([*names, *["statement.json", "decisions.jsonl"] * 3] * CHANGES):

@@ -24,10 +24,8 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
 
-ON, OFF = (
-    AuditModeScope((f"{NORTH}/export",)).to_record_parameters()[0],
-    AuditModeScope().to_record_parameters()[0],
-)
+ON = AuditModeScope((f"{NORTH}/export",)).to_record_parameters()[0]
+OFF = AuditModeScope().to_record_parameters()[0]
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +35,8 @@ def world() -> MemoryCoalition:
 
 def control(world: MemoryCoalition, at: int, claim: str, parameters: Any, by: Any = None) -> SignedRecord:
     body = Observation(salt=NO_SALT, claim=claim, parameters=parameters)
-    author, subject = by or world[NORTH].node, (compute_control_subject(claim),)
+    author = by or world[NORTH].node
+    subject = (compute_control_subject(claim),)
     return author.create_record("observation", body, START + at, subject=subject, outcome="observed")
 
 
@@ -104,9 +103,11 @@ def test_audit_mode_events_list_assets_and_report_truncation(world: MemoryCoalit
 
 
 def test_only_valid_and_relevant_records_become_events(world: MemoryCoalition) -> None:
-    north, south = world[NORTH], world[SOUTH]
+    north = world[NORTH]
+    south = world[SOUTH]
     world.distribute_records(north.credential("operator/anna", kind="person"))
-    person, intent = north.credentials["operator/anna"][0], north.intent()
+    person = north.credentials["operator/anna"][0]
+    intent = north.intent()
     records = [
         world.genesis,
         control(world, 0, "audit_mode", ON),

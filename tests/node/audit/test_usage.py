@@ -34,7 +34,8 @@ def restated(folder: Path, house, change) -> Path:
 
 
 def of_payer(line: UsageLine, version: str) -> None:
-    line.member, line.records = SOUTH, [(version, version)]
+    line.member = SOUTH
+    line.records = [(version, version)]
 
 
 async def test_payer_disputes_usage_line_and_lists_affected_records(place: Path) -> None:

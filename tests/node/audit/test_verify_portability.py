@@ -54,7 +54,8 @@ async def test_verify_output_matches_linux(place):
     for words in ([archive], [later, "--after", report, "--require", "witnessed"], [place / "usage"]):
         assert elsewhere("verify", *words, encoding="ascii").decode() == run_comity("verify", *words).output
 
-    roots, name = place / "roots.toml", "Zürich Łódź "
+    roots = place / "roots.toml"
+    name = "Zürich Łódź "
     text = (report / "roots.toml").read_text("utf-8").replace('name = "', f'name = "{name}')
     of_bundle = ("verify", report / "bundles/0001.bundle", "--roots", roots)
     roots.write_text(text, "utf-8")

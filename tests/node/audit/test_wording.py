@@ -84,7 +84,8 @@ def find_phrase_uses() -> Iterator[tuple[str, bool, set[str]]]:
                 "_wording",
                 "words",
             ):
-                key, values = call.args[0], {keyword.arg for keyword in call.keywords}
+                key = call.args[0]
+                values = {keyword.arg for keyword in call.keywords}
                 for choice in (key.body, key.orelse) if isinstance(key, ast.IfExp) else (key,):
                     if isinstance(choice, ast.Constant):
                         yield choice.value, False, values

@@ -182,7 +182,8 @@ def test_small_report_is_exempt_from_compression_ratio_limit(unpack, monkeypatch
 
 @pytest.mark.slow
 def test_corrupted_zip_raises_error_or_yields_identical_report(unpack):
-    random, unharmed = Random(63), 0
+    random = Random(63)
+    unharmed = 0
     for _ in range(400):
         data = bytearray(random.choice(list(SENT.values())))
         for _ in range(random.randint(1, 3)):

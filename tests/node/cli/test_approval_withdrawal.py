@@ -36,7 +36,8 @@ async def approver(
 
 async def test_approval_can_be_withdrawn_only_by_its_signer(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         asked = await submit_deferred_step(north)
         key, credential = await approver(south, place, "one")
         words = ("approve", asked.intent[:12], "--key", key, "--credential", credential)
@@ -67,7 +68,8 @@ async def test_approval_can_be_withdrawn_only_by_its_signer(place: Path) -> None
 
 async def test_why_shows_approvers_expiry_and_invalid_approvals(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         asked = await submit_deferred_step(north)
         for name, purpose, status in (("one", "care", 1), ("two", "survival_study", 0)):
             key, credential = await approver(south, place, name, "--purpose", purpose)

@@ -70,7 +70,8 @@ def test_detached_node_reports_startup_and_stops_gracefully() -> None:
 
 def test_node_with_only_a_worker_port_does_not_claim_to_have_no_port() -> None:
     with create_short_temp_dir() as place:
-        home, (port,) = create_member(place, "clinic.example"), find_free_ports(1)
+        home = create_member(place, "clinic.example")
+        (port,) = find_free_ports(1)
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
         config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{port}")
         write_config(home.config, config, replace=True)

@@ -89,7 +89,8 @@ class Desk:
     """One organization: its home, and a terminal at which somebody types."""
 
     def __init__(self, organization: OrganizationProcess) -> None:
-        self.organization, self.home = organization, organization.home
+        self.organization = organization
+        self.home = organization.home
         self.new = f"new-{self.home.name}"
         self.terminal = QuickTerminal(self.home.parent, exported=[f"export COMITY_HOME={self.home}"])
 
@@ -149,7 +150,8 @@ class Story:
             return [{"you": self.you, "newcomer": self.newcomer}[step.who]]
         if "PROPOSAL" not in step.command or "show" in step.command:
             return self.others[:1]
-        wait, signing = PollTimer(WITHIN_S), []
+        wait = PollTimer(WITHIN_S)
+        signing = []
         while not signing:
             # Another member may have proposed it a moment ago.
             wait.pause("no proposal reaches this node")

@@ -72,7 +72,8 @@ def test_all_expected_commands_exist() -> None:
 
 def test_each_command_is_defined_in_module_named_after_it() -> None:
     for words, command in COMMANDS:
-        module, name = command.callback.__module__.rpartition(".")[2], words[0].replace("-", "_")
+        module = command.callback.__module__.rpartition(".")[2]
+        name = words[0].replace("-", "_")
         assert module == name or module.startswith(f"{name}_"), words
 
 
@@ -98,7 +99,8 @@ def test_command_has_help_example_json_option_and_documented_parameters(
 
 
 def test_options_are_built_only_for_invoked_command() -> None:
-    group, below = create_command_group(), create_command_group("node")
+    group = create_command_group()
+    below = create_command_group("node")
     group.add_typer(below)
     for name in ("start", "stop"):
 
@@ -253,7 +255,8 @@ def test_commands_draft_sign_and_join_next_epoch(place: Path) -> None:
 
 def test_policy_lint_accepts_valid_policy_and_reports_errors(place: Path) -> None:
     site(place)
-    policy, rules = place / "site/policy.toml", place / "site/policy.cedar"
+    policy = place / "site/policy.toml"
+    rules = place / "site/policy.cedar"
     taxonomy = place / "site/taxonomy.toml"
     assert run_comity("policy", "lint", policy, "--taxonomy", taxonomy, "--json").json["problems"] == []
     assert run_comity("policy", "lint", rules).output.endswith("0 errors, 0 warnings.\n")
@@ -288,11 +291,13 @@ def _card(place: Path) -> Path:
 def test_delegated_credential_can_only_narrow_permissions(place: Path) -> None:
     """The chain of an operator and an agent, in files, without any node."""
     home = create_coalition(place, (NORTH,))[NORTH].path
-    operator, agent = place / "op.pem", place / "agent.pem"
+    operator = place / "op.pem"
+    agent = place / "agent.pem"
     for key in (operator, agent):
         assert run_comity("key", "new", key, "--json").json["public"] == str(get_public_key_path(key))
     assert "never overwrites" in run_comity("key", "new", agent, status=2).errors
-    above, below = place / "op.bin", place / "agent.bin"
+    above = place / "op.bin"
+    below = place / "agent.bin"
     said = run_comity(
         *("credential", "issue", "--subject", "operator/7f3a", "--kind", "person", "--home", home),
         *("--public", get_public_key_path(operator), "--class", "data-steward", "--class", "agent"),

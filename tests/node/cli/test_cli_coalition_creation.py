@@ -205,7 +205,8 @@ def test_overwriting_output_file_requires_force(place: Path, homes: dict[str, No
     file = founded(place, homes)
     create_member(place, UNI)
     edit(place / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
-    out, home = place / "out.toml", ("--home", homes[NORTH].path)
+    out = place / "out.toml"
+    home = ("--home", homes[NORTH].path)
     out.write_text("mine\n")
     for words in (
         ("coalition", "admit", place / "uni/card.toml", *home),
@@ -248,7 +249,8 @@ def test_init_warns_if_member_name_is_not_a_domain(place: Path) -> None:
 
 def test_wrong_file_type_error_identifies_actual_type(place: Path, homes: dict[str, NodeDirectory]) -> None:
     file = founded(place, homes)
-    card, roots = homes[NORTH].card, homes[NORTH].roots
+    card = homes[NORTH].card
+    roots = homes[NORTH].roots
     words: tuple[tuple[tuple[object, ...], str], ...] = (
         (("coalition", "show", card), "card.toml: expected a coalition file, but this is a node card"),
         (("coalition", "show", roots), "roots.toml: expected a coalition file, but this is a roots file"),
@@ -338,7 +340,8 @@ def test_roots_are_kept_per_epoch_and_identical_for_all_members(
 
 
 def test_bundle_older_than_roots_suggests_earlier_roots(tmp_path: Path, story: PooledScenario) -> None:
-    bundle, newer = tmp_path / "pool.bundle", tmp_path / "roots.toml"
+    bundle = tmp_path / "pool.bundle"
+    newer = tmp_path / "roots.toml"
     bundle.write_bytes(story.export_lineage_bundle().to_bytes())
     newer.write_text(format_roots(msgspec.structs.replace(story.roots(), epoch_number=1, epoch=b"\x01" * 32)))
     said = run_comity("verify", bundle, "--roots", newer, "--json", status=1)
@@ -350,7 +353,8 @@ def test_bundle_older_than_roots_suggests_earlier_roots(tmp_path: Path, story: P
 
 
 def test_verify_describes_why_file_is_not_a_valid_bundle(tmp_path: Path, story: PooledScenario) -> None:
-    roots, file = tmp_path / "roots.toml", tmp_path / "some.bundle"
+    roots = tmp_path / "roots.toml"
+    file = tmp_path / "some.bundle"
     roots.write_text(format_roots(story.roots()))
     whole = story.export_lineage_bundle().to_bytes()
     middle = len(whole) // 2

@@ -320,7 +320,8 @@ async def test_nested_authority_class_can_approve_and_decline_for_parent_class(p
         place, (NORTH, SOUTH), taxonomy=msgspec.structs.replace(body, classes=(*body.classes, deputy))
     )
     async with run_connected_nodes(homes) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         await publish_automation_credential(north)
         asked = await deferred(north, south, measured("pooled", wait_s=UNTIL_SETTLED_S))
         key, credential = await approver(south, place, "deputy")
@@ -358,7 +359,8 @@ async def test_commands_accept_id_prefixes(place, house):
 @pytest.mark.quick
 async def test_export_overwrites_only_regular_files_and_only_with_force(place, house):
     await make_partition(house, "plain/by_day", "2026-01-01")
-    out, pipe = place / "notes.txt", place / "pipe"
+    out = place / "notes.txt"
+    pipe = place / "pipe"
     out.write_text("mine")
     os.mkfifo(pipe)
     words = ("lineage", "export", "plain/by_day", "--out")
@@ -513,7 +515,8 @@ def test_rules_withholding_all_columns_are_shown_as_cause_of_refusal() -> None:
     def cause(code: str, mode: str, **parameters: str) -> Any:
         return {"code": code, "rule": "r", "mode": mode, "parameters": parameters, "message": ""}
 
-    columns, rows = cause("identifier", "restrict", columns="name"), cause("small_group", "restrict")
+    columns = cause("identifier", "restrict", columns="name")
+    rows = cause("small_group", "restrict")
     refused: Any = {"mode": "refuse", "causes": [cause("extent_empty", ""), columns, rows]}
     assert [get_vote_cause_label(refused, each) for each in refused["causes"]] == [
         "because",

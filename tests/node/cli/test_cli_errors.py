@@ -128,7 +128,8 @@ def test_usage_errors_are_reported_as_json() -> None:
 
 def test_errors_include_file_name_and_fix(place: Path) -> None:
     homes = create_coalition(place, (NORTH, SOUTH))
-    north, stranger = homes[NORTH], create_member(place, "stranger.example")
+    north = homes[NORTH]
+    stranger = create_member(place, "stranger.example")
     damaged = place / "damaged.toml"
     text = north.coalition.read_text()
     damaged.write_text(text + "\n[unknown]\n")

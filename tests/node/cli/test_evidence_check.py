@@ -17,7 +17,9 @@ from command_line import run_comity
 from fake_tpm import ROOT, FakeTpm, add_length_prefix
 from surface import list_documented_fields
 
-NONCE, T, AT = bytes(range(32)), 1_767_225_600, "2026-01-01"
+NONCE = bytes(range(32))
+T = 1_767_225_600
+AT = "2026-01-01"
 QUOTED = FakeTpm().generate_quote(NONCE)
 
 

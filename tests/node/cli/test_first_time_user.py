@@ -80,7 +80,8 @@ def command_of(words: list[str]) -> str:
 
 @pytest.mark.slow
 def test_two_member_coalition_can_be_created_from_help_text_alone(place: Path) -> None:
-    terminal, screen = QuickTerminal(place), Screen()
+    terminal = QuickTerminal(place)
+    screen = Screen()
     filled: dict[str, str] = dict(zip(("4101", "4102"), map(str, find_free_ports(2)), strict=True))
     try:
         for step in iter_page_steps(PAGE.read_text()):
@@ -90,7 +91,8 @@ def test_two_member_coalition_can_be_created_from_help_text_alone(place: Path) -
             for word, value in filled.items():
                 command = command.replace(word, value)
             status = next((int(found[1]) for line in step.shown if (found := STATUS.fullmatch(line))), 0)
-            said, wait = terminal.type(command, status), PollTimer(DEADLINE_S)
+            said = terminal.type(command, status)
+            wait = PollTimer(DEADLINE_S)
             while command == "comity credential list --home south" and step.shown[0] not in said:
                 # The other node has issued the credential a moment ago.
                 wait.pause(said)

@@ -37,7 +37,8 @@ def test_every_command_is_in_exactly_one_group() -> None:
 @pytest.mark.slow
 def test_help_lists_common_commands_first_and_one_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
-    front, whole = run_comity("--help").output, run_comity("--help-all").output
+    front = run_comity("--help").output
+    whole = run_comity("--help-all").output
     listed = whole[whole.index("╭─ Common commands") :]
     assert re.findall(r"^╭─ (.*?) ─", whole, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [

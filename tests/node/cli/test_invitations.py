@@ -241,7 +241,8 @@ def test_invitee_is_warned_about_an_unknown_parameter_in_a_published_rule(town: 
 
 @pytest.mark.slow
 def test_two_members_create_coalition_and_third_joins_through_relay(town: Town) -> None:
-    clinic, institute = town.member("clinic", has_port=True), town.member("institute")
+    clinic = town.member("clinic", has_port=True)
+    institute = town.member("institute")
     registry = create_member(town.place, "registry.example")
     town.start(clinic)
     inviter = town.run(clinic, "coalition", *STUDY, terminal=True)
@@ -314,11 +315,9 @@ def test_two_members_create_coalition_and_third_joins_through_relay(town: Town) 
 
 @pytest.mark.slow
 def test_stolen_code_is_useless_and_tampered_offer_is_not_signed(town: Town) -> None:
-    clinic, institute, thief = (
-        town.member("clinic", has_port=True),
-        town.member("institute"),
-        town.member("thief"),
-    )
+    clinic = town.member("clinic", has_port=True)
+    institute = town.member("institute")
+    thief = town.member("thief")
     town.start(clinic)
     assert "single-member coalition" in town.script(clinic, institute, "invite").end(2)
     inviter = town.script(clinic, institute, *STUDY)
@@ -334,7 +333,8 @@ def test_stolen_code_is_useless_and_tampered_offer_is_not_signed(town: Town) -> 
     offer = ask(code, introduced(code, institute), "offered").offer
     assert ask(code, introduced(code, thief)) == InviterResponse("used")
     assert offer is not None
-    file, own = parse_coalition_file(offer.file), read_node_card(institute)
+    file = parse_coalition_file(offer.file)
+    own = read_node_card(institute)
     assert file.draft is not None
     assert [each.value for each in file.draft.signatures] == [bytes(64)]
     assert _validate_offered_draft(offer, code, context_of(code), own)[0] == read_node_card(clinic)
@@ -373,7 +373,8 @@ def fingerprint_of(*homes: NodeDirectory) -> str:
 
 @pytest.mark.slow
 def test_invitation_uses_closed_exports_only_if_requested_and_supported(town: Town) -> None:
-    clinic, institute = town.member("clinic", has_port=True), town.member("institute")
+    clinic = town.member("clinic", has_port=True)
+    institute = town.member("institute")
     town.start(clinic)
     expecting = ("--expect-key", key_of(institute))
 
@@ -462,7 +463,8 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
     )
     for side in (clinic, institute):
         side.folder.mkdir()
-        member, address = f"{side.home.path.name}.example", f"127.0.0.1:{find_free_ports(1)[0]}"
+        member = f"{side.home.path.name}.example"
+        address = f"127.0.0.1:{find_free_ports(1)[0]}"
         if side is clinic and not own:
             run_comity("node", "init", side.home.path, "--member", member, "--purpose", "research")
         else:
@@ -477,7 +479,8 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
 
     kept = ["ward", "days"]
     if own == "--closed":
-        kept, file = ["sample", "days"], clinic.folder / "comity/policy.toml"
+        kept = ["sample", "days"]
+        file = clinic.folder / "comity/policy.toml"
         entry = '[[assets]]\npattern = "*/partner_export"\ndata_class = "outgoing"\n'
         entry += f'keep = {kept}\nwithhold = ["ward"]\n'
         file.write_text(file.read_text().replace("[[assets]]\n", f"{entry}[[assets]]\n", 1))
@@ -575,7 +578,8 @@ def test_six_members_create_coalition_with_three_commands_each(
     for home, address in zip(homes, [f"127.0.0.1:{find_free_ports(1)[0]}", *["none"] * 5], strict=True):
         run_comity("init", f"{home.path.name}.example", "--address", address, "--home", home.path)
     town.start(*homes)
-    fingerprint, automation = fingerprint_of(*reversed(homes)), "--automation=data-steward"
+    fingerprint = fingerprint_of(*reversed(homes))
+    automation = "--automation=data-steward"
     inviter = town.run(homes[0], "coalition", *STUDY, *named(*homes[1:]), automation, terminal=True)
     codes = codes_of(inviter)
     scripts = [
@@ -612,7 +616,8 @@ def test_coalition_is_not_created_unless_all_listed_founders_agree(
     north, south = (create_member(town.place, f"{name}.example") for name in ("north", "south"))
     town.start(clinic)
     fingerprint = fingerprint_of(clinic, north, south)
-    right, wrong = f"--fingerprint={fingerprint}", f"--fingerprint={fingerprint_of(clinic, north)}"
+    right = f"--fingerprint={fingerprint}"
+    wrong = f"--fingerprint={fingerprint_of(clinic, north)}"
     invite = ("coalition", *STUDY, *named(north, south), "--json")
     for problem, options in {
         "cannot be confirmed interactively": [],
@@ -632,7 +637,8 @@ def test_coalition_is_not_created_unless_all_listed_founders_agree(
         in run_comity("coalition", "join", for_south, "--home", north.path, status=1).errors
     )
     willing = town.run(north, "coalition", "join", for_north, right)
-    code, own = parse_invitation_code(for_south), read_node_card(south)
+    code = parse_invitation_code(for_south)
+    own = read_node_card(south)
     offer = ask(code, introduced(code, south), "offered").offer
     for compared in (None, bytes(16)):
         with pytest.raises(ConfigError, match="founding members differ"):

@@ -90,7 +90,8 @@ def until(ask: Any, wanted: Any) -> Any:
 def test_lost_node_resumes_from_backup_without_conflicting_records(
     coalition: dict[str, OrganizationProcess],
 ) -> None:
-    north, south = coalition[NORTH], coalition[SOUTH]
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
     in_reach(north)
     key = kept_apart(north)
     made(north, "released")
@@ -141,7 +142,8 @@ def test_lost_node_resumes_from_backup_without_conflicting_records(
 def test_stolen_node_key_is_revoked_and_node_continues_with_new_key(
     coalition: dict[str, OrganizationProcess],
 ) -> None:
-    north, south = coalition[NORTH], coalition[SOUTH]
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
     in_reach(north)
     key = kept_apart(north)
     stolen = (north.home / "keys/node.pem").read_bytes()
@@ -175,7 +177,8 @@ def test_backup_from_before_theft_is_restored_without_stolen_key(
     coalition: dict[str, OrganizationProcess],
 ) -> None:
     """As docs/recovery.md has it: the members answer to the connections of the backup no more."""
-    north, south = coalition[NORTH], coalition[SOUTH]
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
     in_reach(north)
     key = kept_apart(north)
     backup = north.home.parent / "north.backup"

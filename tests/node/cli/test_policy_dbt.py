@@ -167,7 +167,8 @@ def test_entries_of_python_assets_are_not_reported_as_missing_models(place: Path
     patterns = ["*/order", "*/staging/upload", "*/staging/gone"]
     entries = "".join(f'[[assets]]\npattern = "{pattern}"\ndata_class = "other"\n' for pattern in patterns)
     write(place, model("orders"), STAGED, policy=f'rules = "policy.cedar"\n{entries}')
-    source, project = read_policy(place / "policy.toml"), read_dbt_project(place / "shop")
+    source = read_policy(place / "policy.toml")
+    project = read_dbt_project(place / "shop")
     warnings, unused = compare_with_dbt(source, project, NORTH, ["order", "staging/upload"])
     assert [(each["code"], each["line"]) for each in warnings] == [("dbt_pattern_unmatched", 9)]
     assert unused == patterns[:2]

@@ -61,7 +61,8 @@ def test_large_proposal_is_summarized(tmp_path):
 
 
 def test_proposal_matches_no_external_asset(tmp_path):
-    written, external = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e"), ("f", "x/y/g", "external/h")
+    written = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e")
+    external = ("f", "x/y/g", "external/h")
     policy = propose(tmp_path, list(map(ProjectAsset, written)), external).policy
     assert tuple(name for name in (*written, *external) if policy.find_entry(f"a.example/{name}")) == written
 
@@ -114,7 +115,8 @@ def test_asset_is_suggested_as_rename_of_at_most_one_entry(tmp_path, old, new, r
 
 
 def test_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
-    export, file = ProjectAsset("partner_export"), tmp_path / "policy.toml"
+    export = ProjectAsset("partner_export")
+    file = tmp_path / "policy.toml"
     propose(tmp_path, [export], lines="keep = []")
     file.write_text(
         file.read_text().replace('[]\ndata_class = "outgoing"', '[]\ndata_class = "internal/retired"')

@@ -73,7 +73,8 @@ def test_misspelled_member_is_reported_by_every_relevant_command(
     (told,) = found(place, homes)
     assert (told["file"], told["line"], told["hint"]) == (str(policy), 3, MEANT)
     assert MISSPELT in told["message"]
-    file, south = place / "co.toml", ("--home", homes[SOUTH].path)
+    file = place / "co.toml"
+    south = ("--home", homes[SOUTH].path)
     for words in (
         ("policy", "lint", policy, *cards),
         ("coalition", "show", file),
@@ -200,7 +201,8 @@ def test_owner_rules_are_linted_against_active_policy(place: Path, homes: dict[s
     found(place, homes)
     run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
     run_comity("coalition", "join", place / "co.toml", "--home", homes[NORTH].path)
-    rules, out = place / "own.cedar", place / "own.record"
+    rules = place / "own.cedar"
+    out = place / "own.record"
     permits = (place / "site/policy.cedar").read_text()
     forbid = (
         '@id("x") @mode("refuse") @reason("r")\n'

@@ -37,7 +37,8 @@ async def run(house: InProcessNode, *words: object, status: int = 0) -> CommandR
 
 async def test_reproposing_draft_extends_deadline_but_never_shortens_it(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         file = place / "leave.toml"
         await run(north, "leave", "--out", file)
         wordy = await run(north, "propose", file, "--reason", "Mr. X has left", status=2)
@@ -67,7 +68,8 @@ async def test_reproposing_draft_extends_deadline_but_never_shortens_it(place: P
 @pytest.mark.slow
 async def test_leave_lists_assets_needing_departing_members_consent_to_both_sides(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         await publish_automation_credential(south)
         await materialize_output(north, await submit_step(north, build_step_request("plain/a")), b"a")
         await materialize_output(
@@ -87,7 +89,8 @@ async def test_leave_lists_assets_needing_departing_members_consent_to_both_side
 
 async def test_withdrawn_draft_cannot_be_reproposed_and_signing_it_warns(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         file = place / "leave.toml"
         await run(north, "leave", "--out", file)
         draft = (await run(north, "propose", file, "--json")).json["draft"]
@@ -115,8 +118,10 @@ async def test_competing_draft_is_rejected_without_ballots(
     # A refresh would delete the copied file, because the node knows no such proposal.
     monkeypatch.setattr("comity.node.periodic_tasks.sync_proposal_files", lambda *_: [])
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
-        first, second = place / "first.toml", place / "second.toml"
+        north = houses[NORTH]
+        south = houses[SOUTH]
+        first = place / "first.toml"
+        second = place / "second.toml"
         await run(north, "leave", "--out", first)
         await run(south, "leave", "--out", second)
         clash = (await run(south, "sign", first, "--yes", status=2)).errors
@@ -188,7 +193,8 @@ def test_missing_proposal_file_error_explains_proposal_is_closed(place: Path) ->
 
 def test_proposing_fully_signed_file_suggests_join(place: Path) -> None:
     home = create_coalition(place, (NORTH,))[NORTH]
-    site, following = place / "site", place / "next.toml"
+    site = place / "site"
+    following = place / "next.toml"
     run_comity("policy", "template", site)
     run_comity("policy", "publish", site / "policy.toml", "--home", home.path, "--out", following)
     said = run_comity("coalition", "propose", following, "--home", home.path, status=2).errors
@@ -240,7 +246,8 @@ def test_proposal_lists_changed_rules_and_assets() -> None:
 
 def test_lists_members_that_ballot_is_waiting_for() -> None:
     world = MemoryCoalition(ballots=True)
-    holdings, body = world[NORTH].holdings, Prepare(NO_SALT, world.genesis.id, 0, sha256(b"X"))
+    holdings = world[NORTH].holdings
+    body = Prepare(NO_SALT, world.genesis.id, 0, sha256(b"X"))
     awaited = []
     for name in (NORTH, SOUTH, BOARD):
         awaited.append(_list_awaited_members(holdings.newest_epoch, holdings.ballots))

@@ -112,12 +112,14 @@ class Site:
 
 def create_site(here, *, has_partner):
     north = here.member(NORTH)
-    config, listen = north.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
+    config = north.home / "node.toml"
+    listen = f"127.0.0.1:{find_free_ports(1)[0]}"
     settings = replace(read_config(config), workers_listen=listen, workers_names=("comity.cluster.example",))
     write_config(config, settings, replace=True)
     here.create_coalition("home", [north], POLICY, HOLD)
     if has_partner:
-        partner, shared = here.member(INSTITUTE), {"*/out/**": "outgoing"}
+        partner = here.member(INSTITUTE)
+        shared = {"*/out/**": "outgoing"}
         here.create_coalition("study", [north, partner], build_policy_toml(shared))
         draft = here.write_policy_files("study", build_policy_toml(shared, ("study", "care"))) / "policy.toml"
         partner.comity("policy", "publish", "--policy", draft, "--coalition", "study", "--yes")

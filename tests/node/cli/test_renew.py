@@ -150,7 +150,8 @@ def test_other_items_are_renewed_only_if_specified_and_keep_their_terms(north, c
     assert renewed(north) == {}
     done = renewed(north, "officer/1", "etl-1")
     rows = {row["credential"]: row for row in north.reader().list_credentials()}
-    old, new = rows[first], rows[done["officer/1"]["successor"]]
+    old = rows[first]
+    new = rows[done["officer/1"]["successor"]]
     changed = {"credential", "state", "replaced_at", "not_before", "not_after", "previous", "salt"}
     assert {name for name in old if old[name] != new[name]} <= changed
     assert round((new["not_after"] - new["not_before"]) / DAY_S) == 60
@@ -163,7 +164,8 @@ def test_other_items_are_renewed_only_if_specified_and_keep_their_terms(north, c
 
 def test_revoked_item_is_not_renewed_via_predecessor_or_other_coalition(here, north, clock):
     here.create_coalition("study", [north, here.member(INSTITUTE)], build_policy_toml({"*/shared": "shared"}))
-    home, study = ("--coalition", "home"), ("--coalition", "study")
+    home = ("--coalition", "home")
+    study = ("--coalition", "study")
     north.comity("credential", "revoke", person(north, "officer/1", *home)[0])
     person(north, "officer/2", *home)
     person(north, "officer/3", "--days", "30", *home)
@@ -259,7 +261,8 @@ def test_work_spanning_renewal_verifies_in_bundle_and_report(here, north, clock,
     here.create_coalition(
         "study", [north, institute], build_policy_toml({"*/shared": "shared", "*/result": "shared"})
     )
-    clock.day, study = 350, ("--coalition", "study")
+    clock.day = 350
+    study = ("--coalition", "study")
     permitted = north.step("shared")
     clock.day = 355
     assert "Ask that member" in problems(north, "study")[INSTITUTE]["sentence"]

@@ -127,7 +127,8 @@ class Delivery:
 @pytest.fixture(scope="module")
 def members():
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition("study", [north, institute], build_policy_toml(JOINT_ENTRIES))
         here.create_coalition("home", [north], build_policy_toml(ENTRIES), RULES)
         yield north, institute
@@ -235,7 +236,8 @@ def test_csv_from_a_command_passes(north, asset):
     Path("export.toml").write_text(
         f'step = "export"\npurpose = "study"\n[outputs.out]\nasset = "{asset}"\nfile = "export.csv"\nformat = "csv"'
     )
-    verified, failures = 0, []
+    verified = 0
+    failures = []
     for text in (
         "x,y,z\n1984,1,a\n1984,2,b\n0,3,c\nNA,4,d\nNA,4,d\n,5,e\n",
         "x,y\r\nNA,1\r\nNULL,2\r\n\\N,3",
@@ -347,7 +349,8 @@ def test_bundle_without_one_committed_file_digest_is_refused(north):
         assert forge(north, b"a\n", "raw", columns=["a"], **claims).reject() == "data_not_comparable"
     write = DirectWrite(north.bridge, "raw")
     delivery = forge(north, b"a\n1\n", "other", columns=["a"], rows=1)
-    digest, causes = hashlib.sha256(b"a\n1\n").hexdigest(), [CodedReason("not_a_table")]
+    digest = hashlib.sha256(b"a\n1\n").hexdigest()
+    causes = [CodedReason("not_a_table")]
     request = DiscardRequest(write.intent, write.start, "raw", digest, 4, "text/csv", causes)
     for record in (north.bridge.record_discard(request).actuation, write.intent):
         delivery.bundle.write_bytes(north.reader("home").export_bundle(record))
@@ -358,7 +361,8 @@ def test_bundle_without_one_committed_file_digest_is_refused(north):
 def test_altered_and_padded_files_fail(north):
     delivery = export(north, "released")
     data = delivery.file.read_bytes()
-    packed, named = gzip.compress(data), io.BytesIO()
+    packed = gzip.compress(data)
+    named = io.BytesIO()
     with gzip.GzipFile("export.csv", "wb", fileobj=named) as file:
         file.write(data)
     for content, code in (

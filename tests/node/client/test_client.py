@@ -172,7 +172,8 @@ def test_each_error_response_maps_to_its_exception_class(
     ("status", "error"), [(500, NodeFaultError), (502, NodeUnreachableError), (404, NodeUnreachableError)]
 )
 def test_non_json_error_response_is_never_a_denial(node, client, status, error):
-    node.status, node.raw = status, b"<html>"
+    node.status = status
+    node.raw = b"<html>"
     with pytest.raises(error, match=f"status {status}"):
         client.submit_step(FORM)
 

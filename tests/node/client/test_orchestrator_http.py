@@ -53,7 +53,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 @contextmanager
 def webserver(answer: Answer) -> Generator[tuple[Webserver, list[Any]]]:
     server: Any = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
-    server.answer, server.asked = answer, []
+    server.answer = answer
+    server.asked = []
     with serve_in_thread(server):
         headers = {"Authorization": "Bearer x"}
         yield Webserver(f"http://127.0.0.1:{server.server_address[1]}/dagster/", headers), server.asked
@@ -181,7 +182,8 @@ def test_partitioned_asset_requires_existing_partition() -> None:
 
 def issue(place: Path, subject: str, kind: str, held_class: str, asset: str) -> tuple[Path, Path]:
     """Write a key and its credential, under the names that the page uses."""
-    key, credential = place / "op.pem", place / "me.credential"
+    key = place / "op.pem"
+    credential = place / "me.credential"
     create_key(key)
     wish = CredentialOptions(subject, kind, (held_class,), assets=(asset,), public=get_public_key_path(key))
     credential.write_bytes(

@@ -228,7 +228,8 @@ def sources_in(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[
         return database.sql(f"from {table}").columns
 
     result = database.execute("from query(?)", [sql])
-    names, rows = [each[0] for each in result.description], result.fetchall()
+    names = [each[0] for each in result.description]
+    rows = result.fetchall()
     found = [read for _, read in trace_column_sources(sql, "duckdb", columns_of, names).columns]
     markers = [name for table in "pwn" for name in columns_of((), table)]
     for place, read in enumerate(found):

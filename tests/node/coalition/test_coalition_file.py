@@ -31,7 +31,9 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from dummy_records import KEY, build_dummy_record, build_epoch_record
 
-NORTH, SOUTH, BOARD = "clinic-north.example", "clinic-south.example", "board.example"
+NORTH = "clinic-north.example"
+SOUTH = "clinic-south.example"
+BOARD = "board.example"
 KEYS = {name: SigningKey.from_seed(name.encode().ljust(32)) for name in (NORTH, SOUTH, BOARD)}
 NODE_KEY = SigningKey.from_seed(b"\x07" * 32)
 TRANSPORT = SigningKey.from_seed(b"\x08" * 32).public_key.value
@@ -228,7 +230,8 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
 def test_parse_error_includes_file_line_and_key(old: str, new: str, key: str, problem: str) -> None:
     text = format_coalition_file(FOUNDED)
     assert old in text
-    text, name = text.replace(old, new, 1), key.rpartition(".")[2].removesuffix("[0]")
+    text = text.replace(old, new, 1)
+    name = key.rpartition(".")[2].removesuffix("[0]")
     at = {"members": "[[members]]", "recorded": "[recorded]"}.get(name, f"{name} =")
     with pytest.raises(ConfigError) as caught:
         parse_coalition_file(text, "c.toml")

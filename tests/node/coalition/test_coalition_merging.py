@@ -97,7 +97,8 @@ def test_member_that_signs_two_copies_keeps_one_certificate(homes: dict[str, Nod
     assert twice[0].get_records_by_kind("node_certificate") != twice[1].get_records_by_kind(
         "node_certificate"
     )
-    forth, back = merge_copies(copies(*twice)), merge_copies(copies(*reversed(twice)))
+    forth = merge_copies(copies(*twice))
+    back = merge_copies(copies(*reversed(twice)))
     assert len(forth.get_records_by_kind("node_certificate")) == 1
     assert forth.records == back.records
     whole = merge_copies(copies(forth, *(sign_coalition_file(file, home, NOW) for home in others)))
@@ -125,7 +126,8 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, NodeDirect
             cards=[card],
         )
 
-    one, other = grown(NORTH, "uni.example"), grown(SOUTH, "lab.example")
+    one = grown(NORTH, "uni.example")
+    other = grown(SOUTH, "lab.example")
     with pytest.raises(
         ConfigError, match=r"copy-1.toml and copy-0.toml contain different versions of epoch 1"
     ):
@@ -154,7 +156,8 @@ def test_merges_signed_copies_of_next_epoch(homes: dict[str, NodeDirectory], pla
 @pytest.mark.slow
 def test_detects_forged_invitee_certificate(homes: dict[str, NodeDirectory], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
-    newcomer, forger = create_member(place, "uni.example"), create_member(place / "forger", "uni.example")
+    newcomer = create_member(place, "uni.example")
+    forger = create_member(place / "forger", "uni.example")
     author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, founded.coalition)
     drafted = draft_next_epoch(founded, author, NOW, cards=[read_node_card(newcomer)])
     stranger = create_signing_context(forger).load_organization_identity(None, founded.coalition)
@@ -233,7 +236,8 @@ def test_merge_command_combines_signed_copies(homes: dict[str, NodeDirectory], p
 
 @pytest.mark.slow
 def test_unmergeable_input_exits_with_status_2(homes: dict[str, NodeDirectory], place: Path) -> None:
-    one, other = place / "one.toml", place / "other.toml"
+    one = place / "one.toml"
+    other = place / "other.toml"
     write_coalition_file(one, draft_test_coalition(list(homes.values())))
     write_coalition_file(other, draft_test_coalition(list(homes.values()), quorum=4))
     before = one.read_bytes()

@@ -260,7 +260,8 @@ def test_signing_is_idempotent(homes: dict[str, NodeDirectory]) -> None:
 @pytest.mark.slow
 def test_signing_order_does_not_affect_file(homes: dict[str, NodeDirectory]) -> None:
     file = draft_test_coalition(list(homes.values()))
-    forth, back = file, file
+    forth = file
+    back = file
     for member in FOUR_MEMBERS:
         forth = sign_coalition_file(forth, homes[member], NOW)
     for member in reversed(FOUR_MEMBERS):

@@ -95,7 +95,8 @@ VERSIONED = {"version": 1, "alias": "feed_v1"}
     ],
 )
 def test_lint_and_runs_report_the_same_problems(tmp_path, source, model, entries, codes):
-    manifest, policy = build_manifest(source, model), write_policy(tmp_path, entries)
+    manifest = build_manifest(source, model)
+    policy = write_policy(tmp_path, entries)
     checker = DeclarationChecker(policy, read_dbt_declarations(manifest), "a.example")
     problems = (*checker.find_ineffective_classes(), *checker.find_ineffective_entries())
     assert [problem.code for problem in problems] == lint(tmp_path, manifest) == codes

@@ -40,7 +40,8 @@ def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
 
 def test_member_that_voted_in_ballots_can_leave_and_rejoin(place: Path) -> None:
     homes = create_coalition(place)
-    north, board = homes[NORTH], homes[BOARD]
+    north = homes[NORTH]
+    board = homes[BOARD]
     founded = create_signing_context(north).read_coalition_file()
     author = create_signing_context(north).load_organization_identity(None, founded.coalition)
     file = chosen(draft_next_epoch(founded, author, NOW, ballots=True), list(homes.values()))
@@ -57,7 +58,8 @@ def test_member_that_voted_in_ballots_can_leave_and_rejoin(place: Path) -> None:
 
 def test_former_member_can_rejoin_with_new_node_key(place: Path) -> None:
     homes = create_coalition(place)
-    north, board = homes[NORTH], homes[BOARD]
+    north = homes[NORTH]
+    board = homes[BOARD]
     file = create_signing_context(north).read_coalition_file()
     author = create_signing_context(north).load_organization_identity(None, file.coalition)
     file = draft_next_epoch(file, author, NOW, without=BOARD)

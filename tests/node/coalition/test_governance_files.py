@@ -187,10 +187,8 @@ def test_warns_about_undefined_class_names_in_rules(site: Path) -> None:
 
 @pytest.mark.slow
 def test_each_version_setting_requires_approvals_and_coalition_upgrade(site: Path) -> None:
-    path, release = (
-        site / "policy.toml",
-        '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\neach_version = true\n',
-    )
+    path = site / "policy.toml"
+    release = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\neach_version = true\n'
     path.write_text(POLICY_TEMPLATE + release)
     with pytest.raises(ConfigError, match="`each_version` requires `approvals`"):
         read_policy(path)

@@ -85,11 +85,9 @@ def node(member: str) -> str:
     return f"spiffe://{member}/node/n1"
 
 
-UP, DIALLED, RELAYED = (
-    PeerConnection(True, 1),
-    PeerConnection(True, 1, is_outbound=True),
-    PeerConnection(True, 1, relay=node(A)),
-)
+UP = PeerConnection(True, 1)
+DIALLED = PeerConnection(True, 1, is_outbound=True)
+RELAYED = PeerConnection(True, 1, relay=node(A))
 
 
 def seen_by(own: str, published: set[str], seen: dict[str, PeerConnection], earlier: str = "") -> Any:

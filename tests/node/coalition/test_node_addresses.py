@@ -13,7 +13,8 @@ from comity.node.core.outgoing import GovernanceChanged
 from memory_coalition import NORTH, SOUTH, MemoryCoalition
 from virtual_time_nodes import create_standalone_core
 
-HERE, THERE = "/ip4/10.0.0.1/tcp/4001", "/dns4/node.example/tcp/4001"
+HERE = "/ip4/10.0.0.1/tcp/4001"
+THERE = "/dns4/node.example/tcp/4001"
 NODE = f"spiffe://{NORTH}/node/n1"
 
 
@@ -25,7 +26,8 @@ def tell(north: CoalitionCore, south: CoalitionCore) -> dict[str, tuple[str, ...
 
 def test_latest_announcement_replaces_or_clears_node_addresses() -> None:
     world = MemoryCoalition()
-    north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
+    north = create_standalone_core(world, NORTH)
+    south = create_standalone_core(world, SOUTH)
     assert tell(north, south) == {}
     publish_addresses(north, ())
     assert not north.record_set.state.count("address"), "there is nothing to end"

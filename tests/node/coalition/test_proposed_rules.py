@@ -192,7 +192,8 @@ def test_non_tabular_export_is_refused_only_if_personal_column_is_known() -> Non
 def test_entry_can_override_column_names_of_its_data_class(tmp_path: Path) -> None:
     proposed(tmp_path, made("partner_export"))
     path = tmp_path / "policy.toml"
-    text, pattern = path.read_text(), 'pattern = "*/partner_export"\n'
+    text = path.read_text()
+    pattern = 'pattern = "*/partner_export"\n'
 
     def with_classes(table: str) -> list[set[str]]:
         path.write_text(text.replace(pattern, f"{pattern}column_classes = {{ {table} }}\n"))
@@ -277,7 +278,8 @@ def test_proposes_entries_for_newly_added_assets(tmp_path: Path) -> None:
 
 
 def test_handwritten_policy_gets_proposed_personal_columns_and_rule(tmp_path: Path) -> None:
-    tables, base = [made("partner_export")], '@id("a") permit(principal, action, resource);\n'
+    tables = [made("partner_export")]
+    base = '@id("a") permit(principal, action, resource);\n'
     (tmp_path / "policy.cedar").write_text(base)
     (tmp_path / "policy.toml").write_text('rules = "policy.cedar"\n')
     entries, rule = propose_policy_additions(read_policy(tmp_path / "policy.toml").policy, tables)

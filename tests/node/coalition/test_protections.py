@@ -9,7 +9,8 @@ from comity.node.coalition.protections import PolicyComparison
 from comity.protocol.bodies.governance import AssetRule, Release
 from memory_coalition import build_policy_body
 
-NORTH, SOUTH = "north.example", "south.example"
+NORTH = "north.example"
+SOUTH = "south.example"
 
 
 def release(member=NORTH, approvals=("officer",), *, each_version=False):
@@ -38,7 +39,8 @@ def test_relaxing_release_requirements_is_reported_as_lost_protection(before, af
 
 
 def compare_entries(tmp_path, before, after):
-    file, policies = tmp_path / "policy.toml", []
+    file = tmp_path / "policy.toml"
+    policies = []
     for line in (before, after):
         file.write_text(f'[[assets]]\npattern = "*/export"\ndata_class = "internal"\n{line}\n')
         policies.append(read_policy(file).policy)
@@ -60,7 +62,9 @@ def compare_entries(tmp_path, before, after):
     ],
 )
 def test_only_relaxing_a_number_loses_a_protection(tmp_path, setting, weak, strict):
-    weak, strict, asset = setting.replace("N", weak), setting.replace("N", strict), f"{SOUTH}/export"
+    weak = setting.replace("N", weak)
+    strict = setting.replace("N", strict)
+    asset = f"{SOUTH}/export"
     tightened = compare_entries(tmp_path, weak, strict)
     assert not tightened.list_lost_protections(asset)
     assert tightened.list_gained_protections(asset)
@@ -101,7 +105,8 @@ def test_lost_withdrawal_period_is_not_worded_as_guarantee(tmp_path):
     ],
 )
 def test_first_allowlist_is_not_a_lost_protection(tmp_path, before, after, is_lost):
-    file, policies = tmp_path / "policy.toml", []
+    file = tmp_path / "policy.toml"
+    policies = []
     header = 'closed = ["outgoing"]\n[column_classes]\npersonal = ["*email"]\n'
     for lines in (before, after):
         file.write_text(f'{header}[[assets]]\npattern = "*/export"\ndata_class = "outgoing"\n{lines}\n')

@@ -75,7 +75,8 @@ def test_new_rule_is_rejected_by_every_command():
     with run_study_harness() as here:
         north = here.member(NORTH)
         site = here.write_policy_files("bad", POLICY, RULE)
-        policy, out = ("--policy", site / "policy.toml"), ("--out", site / "draft.toml")
+        policy = ("--policy", site / "policy.toml")
+        out = ("--out", site / "draft.toml")
         files = (*policy, "--taxonomy", site / "taxonomy.toml")
         assert_rejected(
             north, "coalition", "new", "--name", "bad", "--card", north.home / "card.toml", *files, *out
@@ -146,7 +147,8 @@ def test_published_owner_rule_blocks_no_change_of_consent(is_running):
 @pytest.mark.slow
 def test_draft_from_an_earlier_release_is_not_proposed_and_its_signer_is_warned():
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition("study", [north, institute], POLICY)
         site = here.write_policy_files("study", POLICY, NOISE + RULE)
         draft = site / "next.toml"

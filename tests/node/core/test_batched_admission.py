@@ -27,7 +27,8 @@ from memory_coalition import BOARD, ENGINES, NORTH, SOUTH, START, MemoryCoalitio
 from memory_store import MemoryStore
 
 T = TypeVar("T")
-LIAR, HONEST = f"spiffe://{SOUTH}/node/n1", f"spiffe://{BOARD}/node/n1"
+LIAR = f"spiffe://{SOUTH}/node/n1"
+HONEST = f"spiffe://{BOARD}/node/n1"
 
 
 class OneAtATime:

@@ -18,7 +18,8 @@ from virtual_time_nodes import create_standalone_core
 
 def test_challenges_are_unique_and_not_stored_by_issuer() -> None:
     world = MemoryCoalition()
-    north, institute = create_standalone_core(world, NORTH), create_standalone_core(world, INSTITUTE)
+    north = create_standalone_core(world, NORTH)
+    institute = create_standalone_core(world, INSTITUTE)
     answers = [handle_peer_request(north, encode_frame(ChallengeRequestFrame())) for _ in range(2)]
     taken = [store_received_challenge(institute, NORTH, each) for each in answers]
     assert taken[0].body.nonce != taken[1].body.nonce

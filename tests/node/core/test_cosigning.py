@@ -101,7 +101,8 @@ def test_second_node_with_same_key_cannot_fork_log() -> None:
 def test_witness_writes_no_fork_proof_with_malformed_root() -> None:
     """The root at the old size is too short to be a hash."""
     world = MemoryCoalition()
-    witness, origin = create_standalone_core(world, B), log_of(world, A)
+    witness = create_standalone_core(world, B)
+    origin = log_of(world, A)
     assert show(witness, world, build_log_leaves("one", 4))
     note = sign_note(str(Checkpoint(origin, 5, hash_children(b"x", bytes(32)))), origin, world[A].node.signer)
     frame = CosignFrame(AddCheckpointRequest(4, (bytes(32),), note.to_bytes()).to_bytes(), b"x")
@@ -118,10 +119,8 @@ def test_witness_does_not_cosign_for_revoked_key() -> None:
 
 def test_checkpoint_of_other_coalition_is_disclosed_only_to_its_node() -> None:
     world = MemoryCoalition()
-    witness, origin = (
-        create_standalone_core(world, B),
-        build_log_origin(A, bytes(32), world[A].node.signer.public_key),
-    )
+    witness = create_standalone_core(world, B)
+    origin = build_log_origin(A, bytes(32), world[A].node.signer.public_key)
     answers = [
         handle_cosign_request(
             witness, build_cosign_request(world[A].node, origin, build_log_leaves(name, 3)), node_of(A)
@@ -211,7 +210,8 @@ def test_witness_refusal_code_maps_to_problem_message(code: str, problem: str) -
 @pytest.mark.parametrize(("records", "every_s"), [(16, HOUR_S // 4), (64, HOUR_S), (8, DAY_S // 8)])
 def test_checkpoints_of_13_members_use_under_40_bytes_per_record(records: int, every_s: int) -> None:
     """At the rates at which most checkpoints stay. The first two and the newest stay in any case."""
-    clock, random = ManualClock(START), Random(1)
+    clock = ManualClock(START)
+    random = Random(1)
     core = begun(MemoryCoalition(), MemoryStore(), clock)
     for _ in range(256 // records):
         add_records(core, records, random)
@@ -243,7 +243,9 @@ def test_checkpoints_of_13_members_use_under_40_bytes_per_record(records: int, e
     ],
 )
 def test_tampered_store_does_not_crash_node(edit: str, tmp_path: Path, *, stops: bool) -> None:
-    world, clock, path = MemoryCoalition(), ManualClock(START), tmp_path / "store"
+    world = MemoryCoalition()
+    clock = ManualClock(START)
+    path = tmp_path / "store"
     core = begun(world, Store(path), clock)
     add_records(core, 70, Random(1))
     core.log.sign_checkpoint()

@@ -90,7 +90,8 @@ class Town:
 
     def pull(self, name: str, source: str, *, only_epochs: bool = False) -> None:
         """One member reads all pages of another. If it has left the coalition, it gets only the epochs."""
-        core, more = self.cores[name], True
+        core = self.cores[name]
+        more = True
         while more:
             answer = handle_peer_request(
                 self.cores[source], build_feed_request(core, source), only_epochs=only_epochs
@@ -145,7 +146,8 @@ def test_node_adopts_chosen_epoch_from_coalition_file() -> None:
     """The commits are submitted before the epoch. Both may come again, and other commits for the same epoch."""
     town = Town(down={BOARD})
     town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 20)
-    chosen, core = town.cores[NORTH].record_set.epoch, town.cores[BOARD]
+    chosen = town.cores[NORTH].record_set.epoch
+    core = town.cores[BOARD]
     said = [submit_record(core, r.to_bytes()) for r in (*chosen.commits, chosen.verified.record)]
     assert [each["new"] for each in said] == [True] * 4
     assert core.record_set.epoch.number == 1
@@ -165,7 +167,8 @@ def test_ballot_succeeds_in_coalitions_of_various_sizes(size: int) -> None:
 
 
 def test_readmitted_member_votes_only_after_catching_up() -> None:
-    town, others = Town(), (NORTH, SOUTH, INSTITUTE)
+    town = Town()
+    others = (NORTH, SOUTH, INSTITUTE)
     for name in others:
         town.pull(BOARD, name)
     board = town.cores[BOARD]
@@ -189,7 +192,8 @@ def test_readmitted_member_votes_only_after_catching_up() -> None:
 
 
 def test_invitee_certificate_reaches_all_though_proposer_missed_ballot() -> None:
-    town, others = Town(), (SOUTH, INSTITUTE, BOARD)
+    town = Town()
+    others = (SOUTH, INSTITUTE, BOARD)
     east = MemoryOrganization(EAST, town.world.genesis.id, town.world.genesis)
     names = sorted((*FOUR_MEMBERS, EAST))
     draft = signed_by(
@@ -209,10 +213,12 @@ def test_invitee_certificate_reaches_all_though_proposer_missed_ballot() -> None
 
 
 def test_upgraded_node_adopts_epochs_that_its_old_release_rejected() -> None:
-    town, others = Town(), (NORTH, SOUTH, INSTITUTE)
+    town = Town()
+    others = (NORTH, SOUTH, INSTITUTE)
     town.down = {BOARD}
     town.offer(NORTH, signed_by(town, *others), 20)
-    board, north = town.cores[BOARD], town.stores[NORTH]
+    board = town.cores[BOARD]
+    north = town.stores[NORTH]
     end = north.read_feed_page(board.coalition, 0, records_max=1, bytes_max=1).end
     # Releases before ballots remember a position under the peer's name, whatever they refused before it.
     board.store.set_cursor(NORTH, board.coalition, FeedCursor(north.incarnation, end))
@@ -221,8 +227,11 @@ def test_upgraded_node_adopts_epochs_that_its_old_release_rejected() -> None:
 
 
 def test_member_adopts_all_epochs_after_its_slow_clock_is_corrected() -> None:
-    town, others, count = Town(), (NORTH, SOUTH, INSTITUTE), FUTURE_EPOCHS_MAX + 4
-    later, epoch = START + 1_000, None
+    town = Town()
+    others = (NORTH, SOUTH, INSTITUTE)
+    count = FUTURE_EPOCHS_MAX + 4
+    later = START + 1_000
+    epoch = None
     town.clock.set_now(later)
     for number in range(count):
         epoch = build_next_epoch(town.world, later, after=epoch, signers=others, certificate="ballot")
@@ -237,8 +246,11 @@ def test_member_adopts_all_epochs_after_its_slow_clock_is_corrected() -> None:
 
 
 def test_dismissed_member_fetches_many_missed_epochs_in_pages() -> None:
-    town, others, count = Town(), (NORTH, SOUTH, INSTITUTE), 45
-    north, epoch = town.cores[NORTH], None
+    town = Town()
+    others = (NORTH, SOUTH, INSTITUTE)
+    count = 45
+    north = town.cores[NORTH]
+    epoch = None
     for number in range(count):
         epoch = signed_by(town, *others, without=(BOARD,), after=epoch)
         north.record_set.adopt_epoch(
@@ -261,7 +273,8 @@ def test_dismissed_member_fetches_many_missed_epochs_in_pages() -> None:
 def lies(town: Town, liar: str, kind: str, epoch: bytes, ballots: Iterable[int]) -> list[SignedRecord]:
     """Statements of one member about one epoch, in many ballots."""
     author = replace(town.world[liar].node, authority=None)
-    genesis, form = town.world.genesis.id, Prepare if kind == "prepare" else Commit
+    genesis = town.world.genesis.id
+    form = Prepare if kind == "prepare" else Commit
     return [
         author.create_record(kind, form(NO_SALT, genesis, b, epoch), START, subject=(epoch,)) for b in ballots
     ]

@@ -116,7 +116,8 @@ async def test_node_that_sees_conflicting_materializations_publishes_proof(autoj
     certificates = [institute.holdings.get(i) for i in tuple(institute.holdings._execution)]
     records = [r.record for r in certificates if r is not None]
     async with run_virtual_nodes(world) as nodes:
-        north, south = nodes[NORTH], nodes[SOUTH]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         await south.service.call(lambda: south.core.admit_records([r for r in records if r.id != made[1].id]))
         one = south.core.record_set.get(made[0].id)
         assert one is not None
@@ -339,7 +340,8 @@ def test_repeating_known_adverse_record_does_not_invalidate_permit() -> None:
 def test_retracting_irrelevant_record_does_not_invalidate_permit() -> None:
     """Neither a stranger's praise of an input, nor a vote for the permit that the input was made under."""
     world = MemoryCoalition(FOUR_MEMBERS)
-    institute, north = world[INSTITUTE], world[NORTH]
+    institute = world[INSTITUTE]
+    north = world[NORTH]
     permit = obtain_permit(world, institute.intent("plain/own"))
     own = institute.record_materialization(permit)
     praise = north.observe(own.id, "passed")
@@ -362,7 +364,8 @@ def test_retracting_irrelevant_record_does_not_invalidate_permit() -> None:
 async def test_revocation_after_decision_blocks_start_and_forces_new_vote(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
-        north, south = nodes[NORTH], nodes[SOUTH]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         answer = await submit_and_wait(north, world, build_step_request("plain/a"))
         assert not spoken_against(north, answer)
         credential = world[NORTH].credentials["automation/main"][1].id

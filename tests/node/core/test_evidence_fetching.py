@@ -32,7 +32,8 @@ def study(monkeypatch) -> Iterator[Study]:
     monkeypatch.setattr(evidence_fetching, "PULL_EVERY_S", 0.05)
     monkeypatch.setattr(evidence_fetching, "FREE_BYTES_WARN", 0)
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition("study", [north, institute], STUDY_POLICY, build_asset_rule("pooled", REFUSED))
         yield here, north, institute
 

@@ -96,7 +96,9 @@ async def test_busy_coalition_and_local_clients_delay_others_by_one_call_each(
 ) -> None:
     monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 8)
     monkeypatch.setattr(worker_module, "LONG_CALL_S", math.inf)
-    worker, go, done = WorkerThread("test"), threading.Event(), []
+    worker = WorkerThread("test")
+    go = threading.Event()
+    done = []
 
     def answered(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
         del core, peer, only
@@ -106,7 +108,8 @@ async def test_busy_coalition_and_local_clients_delay_others_by_one_call_each(
 
     monkeypatch.setattr(service_module, "handle_peer_request", answered)
     core: Any = Idle()
-    busy, quiet = CoalitionService(core, worker), CoalitionService(core, worker)
+    busy = CoalitionService(core, worker)
+    quiet = CoalitionService(core, worker)
     try:
         async with trio.open_nursery() as nursery:
             for number in range(12):
@@ -123,8 +126,10 @@ async def test_busy_coalition_and_local_clients_delay_others_by_one_call_each(
 
 async def test_long_call_yields_equal_time_to_short_calls_in_other_lane(monkeypatch: Any) -> None:
     """A voter admits the records of a large ask in many calls, one after the other."""
-    go, done = threading.Event(), []
-    long, short = 1.0, 1 / 32
+    go = threading.Event()
+    done = []
+    long = 1.0
+    short = 1 / 32
     monkeypatch.setattr(worker_module, "time", SimpleNamespace(perf_counter=lambda: sum(done)))
     monkeypatch.setattr(worker_module, "NEXT_CALL_WAIT_S", 5.0)
     worker = WorkerThread("test")

@@ -174,7 +174,8 @@ def test_queued_records_are_announced_in_fifo_order() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(3 * NOTICE_RECORDS_MAX // 2))
     pending.add(Announcement(ids, ()))
-    first, second = decode_notice(pending.pop_notice()), decode_notice(pending.pop_notice())
+    first = decode_notice(pending.pop_notice())
+    second = decode_notice(pending.pop_notice())
     assert first.records + second.records == ids
     assert not pending
 

@@ -174,7 +174,8 @@ async def test_version_is_quarantined_when_rollback_is_impossible(autojump_clock
 
 async def test_input_owner_can_trigger_rollback_of_derived_version(autojump_clock, world, nodes):
     """North owns a part of what the institute makes from its data, verifies it by itself, and is heard."""
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
     b = await materialize_version(institute, world, "plain/b", A)
     again = await materialize_version(institute, world, "plain/b", A, run="2")
@@ -185,7 +186,8 @@ async def test_input_owner_can_trigger_rollback_of_derived_version(autojump_cloc
 
 
 async def test_invalidation_by_non_owner_has_no_effect(autojump_clock, world, nodes):
-    north, south = nodes[NORTH], nodes[SOUTH]
+    north = nodes[NORTH]
+    south = nodes[SOUTH]
     first = await materialize_version(north, world, "plain/a")
     second = await materialize_version(north, world, "plain/a", run="2")
     b = await materialize_version(nodes[INSTITUTE], world, "plain/b", A)
@@ -202,7 +204,8 @@ async def test_invalidation_by_non_owner_has_no_effect(autojump_clock, world, no
 async def test_passing_recheck_removes_taint_from_descendants(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(WARY))
     async with run_virtual_nodes(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
+        north = nodes[NORTH]
+        institute = nodes[INSTITUTE]
         a = await materialize_version(north, world, "plain/a")
         b = await materialize_version(institute, world, "plain/b", A)
 
@@ -256,7 +259,8 @@ async def test_failed_check_with_warn_severity_does_not_block_steps(autojump_clo
 async def test_version_invalidated_while_writer_was_down_is_rolled_back_on_restart(
     autojump_clock, world, nodes
 ):
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
     b = await materialize_version(institute, world, "plain/b", A)
     again = await materialize_version(institute, world, "plain/b", A, run="2")
@@ -277,7 +281,8 @@ async def test_version_invalidated_while_writer_was_down_is_rolled_back_on_resta
 
 async def test_version_fetched_after_its_input_was_invalidated_is_tainted(autojump_clock, world, nodes):
     """A permit was there before the input was found wrong, and its actuation is carried in late."""
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
     a = await materialize_version(north, world, "plain/a", run="2")
     b = await materialize_version(institute, world, "plain/b", A)
@@ -361,7 +366,8 @@ async def test_rollback_does_not_restore_version_with_failed_check(autojump_cloc
 
 async def test_rollback_record_from_non_writer_is_ignored(autojump_clock, world, nodes):
     """An owner bars it; which version is the newest is its writer's to say."""
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
     await materialize_version(institute, world, "plain/b", A)
     again = await materialize_version(institute, world, "plain/b", A, run="2")
@@ -383,7 +389,9 @@ async def test_rollback_record_from_non_writer_is_ignored(autojump_clock, world,
 
 
 async def test_only_owners_taint_descendant_when_its_writer_is_down(autojump_clock, world, nodes):
-    north, institute, board = nodes[NORTH], nodes[INSTITUTE], nodes[BOARD]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
+    board = nodes[BOARD]
     await materialize_version(north, world, "plain/a")
     a = await materialize_version(north, world, "plain/a", run="2")
     b = await materialize_version(institute, world, "plain/b", A)
@@ -404,7 +412,8 @@ async def test_only_owners_taint_descendant_when_its_writer_is_down(autojump_clo
 
 
 async def test_owner_taints_descendant_that_it_receives_late(autojump_clock, world, nodes):
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await materialize_version(north, world, "plain/a")
     a = await materialize_version(north, world, "plain/a", run="2")
     b = await materialize_version(institute, world, "plain/b", A)
@@ -421,7 +430,8 @@ async def test_owner_taints_descendant_that_it_receives_late(autojump_clock, wor
 
 
 async def test_taint_is_not_revoked_while_input_record_is_missing(autojump_clock, world, nodes):
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     a = await materialize_version(north, world, "plain/a")
     b = await materialize_version(institute, world, "plain/b", A)
     held = institute.core.record_set

@@ -54,7 +54,8 @@ def version(
 
 def used(world: MemoryCoalition, count: int) -> tuple[CoalitionCore, SignedRecord, list[SignedRecord]]:
     """Clinic North's node, a version of Clinic South's, and what was made from it, of which both own a part."""
-    south, core = world[SOUTH], create_standalone_core(world, NORTH)
+    south = world[SOUTH]
+    core = create_standalone_core(world, NORTH)
     source = version(south, "", owners=(SOUTH,))
     made = [version(south, str(n), source.id, owners=(NORTH, SOUTH)) for n in range(count)]
     assert not core.admit_records([south.intent("plain/a"), source, *made]).rejected
@@ -79,7 +80,8 @@ def said_by(core: CoalitionCore, member: str) -> int:
 def test_repeated_failure_and_revocation_cause_bounded_number_of_taints() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     core, source, made = used(world, 2)
-    south, core.clock = world[SOUTH], Passing()
+    south = world[SOUTH]
+    core.clock = Passing()
     for turn in range(TAINT_RECORDS_MAX + 4):
         body = Observation(salt=NO_SALT, claim="check", weight=turn)
         found = south.node.create_record("observation", body, START, subject=(source.id,), outcome="failed")
@@ -109,7 +111,8 @@ def test_report_from_non_owner_does_not_trigger_descendant_scan(
 def test_invalidating_version_with_full_header_does_not_crash_node() -> None:
     """Owners of inputs say what restrictions stand in the header of what is made from them."""
     world = MemoryCoalition(FOUR_MEMBERS)
-    north, core = world[NORTH], create_standalone_core(world, NORTH)
+    north = world[NORTH]
+    core = create_standalone_core(world, NORTH)
 
     def made(last: int) -> SignedRecord:
         lengths = {f"o{n:02}": 245 for n in range(28)} | {"rest": last}

@@ -147,7 +147,8 @@ async def site(member: str, *others: str) -> AsyncGenerator[Site]:
 
 async def beside(nursery: trio.Nursery, home: NodeDirectory) -> InProcessNode:
     """A node of this process."""
-    stop, ended = trio.Event(), trio.Event()
+    stop = trio.Event()
+    ended = trio.Event()
 
     async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
         try:

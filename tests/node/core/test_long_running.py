@@ -83,7 +83,8 @@ async def test_memory_and_cpu_cost_depend_only_on_active_intents(
         waiting = await submit_and_wait(north, world, build_step_request("pooled"))
         assert waiting.outcome == "defer"
         await decide(north, world, 2 * KEPT)
-        before, cost = len(intents_in_memory()), calls(lambda: news(north.core))
+        before = len(intents_in_memory())
+        cost = calls(lambda: news(north.core))
         await decide(north, world, 5 * KEPT, first=2 * KEPT)
         assert len(intents_in_memory()) == before == len(others) + KEPT + 1
         assert calls(lambda: news(north.core)) == cost
@@ -101,7 +102,8 @@ async def test_records_of_finished_decision_are_evicted_from_memory(
 ) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
-        north, holdings = nodes[NORTH], [node.core.record_set for node in nodes.values()]
+        north = nodes[NORTH]
+        holdings = [node.core.record_set for node in nodes.values()]
         for number in range(2):
             await record_first_output(
                 north,

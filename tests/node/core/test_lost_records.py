@@ -75,7 +75,9 @@ async def test_restored_node_recovers_its_own_decisions(
         await advance_time_until(
             lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
         )
-        north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
+        institute = nodes[INSTITUTE]
         await record_first_output(
             north, await submit_and_wait(north, world, build_step_request("plain/a")), b"before the backup"
         )
@@ -127,10 +129,8 @@ def regained(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
 
 
 def test_recovery_window_is_minimal_for_new_store_and_full_for_replacement() -> None:
-    new, replacing = (
-        create_standalone_core(MemoryCoalition(), NORTH),
-        create_standalone_core(MemoryCoalition(), NORTH),
-    )
+    new = create_standalone_core(MemoryCoalition(), NORTH)
+    replacing = create_standalone_core(MemoryCoalition(), NORTH)
     replacing.store.mark_as_copy(START)
     assert determine_loss_start_time(new) == START - MARGIN_S
     assert determine_loss_start_time(replacing) == START - YEAR - MARGIN_S
@@ -168,7 +168,8 @@ class SlowPeer:
 async def test_pulls_continue_during_record_recovery(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    south, peer = create_standalone_core(MemoryCoalition(), SOUTH), SlowPeer()
+    south = create_standalone_core(MemoryCoalition(), SOUTH)
+    peer = SlowPeer()
     south.node_versions[PEER] = "1"
     south.store.save(RecordLossRow(south.coalition, south.store.incarnation, 0))
     service = CoalitionService(south, InlineRunner())
@@ -180,7 +181,8 @@ async def test_pulls_continue_during_record_recovery(
 
 def test_paginated_recovery_returns_only_lost_records() -> None:
     world = MemoryCoalition()
-    north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
+    north = create_standalone_core(world, NORTH)
+    south = create_standalone_core(world, SOUTH)
     # A hundred share each second, and between the two times lie several windows.
     times = [START - 300_000 + number % 2 * 299_000 for number in range(200)]
     own = [world[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
@@ -194,7 +196,8 @@ def test_paginated_recovery_returns_only_lost_records() -> None:
 def test_recovery_response_covers_one_day() -> None:
     """The store has no index by member, so it looks at all records of that time."""
     world = MemoryCoalition()
-    south, record = create_standalone_core(world, SOUTH), world[NORTH].intent("plain/a", at=START)
+    south = create_standalone_core(world, SOUTH)
+    record = world[NORTH].intent("plain/a", at=START)
     south.admit_records([record])
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
@@ -217,7 +220,8 @@ def test_recovery_moves_to_earlier_window_when_peer_repeats_records() -> None:
 def test_lost_records_are_not_requested_from_older_releases() -> None:
     """They say no version."""
     world = MemoryCoalition()
-    north, south = create_standalone_core(world, NORTH), create_standalone_core(world, SOUTH)
+    north = create_standalone_core(world, NORTH)
+    south = create_standalone_core(world, SOUTH)
     assert isinstance(decode_response(handle_peer_request(south, encode_frame(FeedFrame()), PEER)), PageFrame)
     assert build_lost_records_request(south, PEER) is None
     handle_peer_request(south, build_feed_request(north, "south"), PEER)

@@ -27,7 +27,8 @@ from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
 from system_tools import ROOT, require_tool, skip_or_fail_in_ci
 from virtual_time_nodes import InlineRunner
 
-DEATHS, THOROUGH_DEATHS = 4, 100
+DEATHS = 4
+THOROUGH_DEATHS = 100
 
 
 @pytest.mark.slow
@@ -69,7 +70,8 @@ def service_on(world: MemoryCoalition, store: CrashableMemoryStore) -> Coalition
 
 
 async def test_restarted_node_with_slow_clock_does_not_vote_twice() -> None:
-    world, store = MemoryCoalition(), CrashableMemoryStore(lambda: None)
+    world = MemoryCoalition()
+    store = CrashableMemoryStore(lambda: None)
     effects = world[NORTH].requester.handle(START, IntentFiled(world[NORTH].intent("plain/a"), ()))
     (asked,) = (
         VoteRequestArrived(each.ask, each.attached) for each in effects if isinstance(each, SendVoteRequest)
@@ -82,8 +84,10 @@ async def test_restarted_node_with_slow_clock_does_not_vote_twice() -> None:
 
 
 async def test_record_is_synced_even_if_request_fails() -> None:
-    world, store = MemoryCoalition(), CrashableMemoryStore(lambda: None)
-    service, record = service_on(world, store), world[SOUTH].intent("plain/a")
+    world = MemoryCoalition()
+    store = CrashableMemoryStore(lambda: None)
+    service = service_on(world, store)
+    record = world[SOUTH].intent("plain/a")
 
     def refuse() -> None:
         store.put([record], own=True)

@@ -126,7 +126,8 @@ async def test_external_witness_cosigns_log_after_registration(place, witness, k
 
 @pytest.mark.quick
 async def test_dishonest_witness_cannot_stop_node_or_inject_messages(place, witness):
-    home, stranger = home_with(place, witness), HttpWitness()
+    home = home_with(place, witness)
+    stranger = HttpWitness()
     echo = f"{PREFIX} \x1b[31m".encode()
 
     def extended(text):

@@ -66,7 +66,8 @@ async def test_approval_under_partner_credential_reaches_requester(
         for node in nodes.values():
             node.core.admit_records([own, other])
         asked = await submit_and_wait(nodes[INSTITUTE], world, build_step_request("pooled"))
-        south, intent = nodes[SOUTH], bytes.fromhex(asked.intent)
+        south = nodes[SOUTH]
+        intent = bytes.fromhex(asked.intent)
         await advance_time_until(lambda: waits(south) == {asked.intent})
         shown = page_views.build_intent_view(south.core, intent, PUBLIC)
         assert [row["member"] for row in shown["entitlements"] if row["may"]] == [SOUTH, NORTH]
@@ -95,7 +96,9 @@ async def test_approval_request_is_unlisted_after_input_owner_leaves(
 ) -> None:
     world = MemoryCoalition()
     async with run_virtual_nodes(world) as nodes:
-        north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
+        institute = nodes[INSTITUTE]
         south.core.admit_records([officer(world)])
         await record_first_output(
             north,
@@ -210,7 +213,8 @@ async def test_approving_member_is_notified_of_decision(
         for node in nodes.values():
             node.core.admit_records([own])
         asked = await submit_and_wait(nodes[INSTITUTE], world, build_step_request("pooled"))
-        south, intent = nodes[SOUTH], bytes.fromhex(asked.intent)
+        south = nodes[SOUTH]
+        intent = bytes.fromhex(asked.intent)
         await advance_time_until(lambda: waits(south) == {asked.intent})
         teller = IntentChangeDetector()
         assert told(south, teller) == ["waits"]
@@ -230,7 +234,8 @@ async def test_approving_member_is_notified_of_decision(
         assert list_recent_decisions(nodes[NORTH].core) == []
         # It stands under *Your key* also after the node itself has said much.
         body = Observation(salt=NO_SALT, claim="ancestor_failed")
-        author, at = south.core.identity.signing_identity, south.core.clock.now() + 1
+        author = south.core.identity.signing_identity
+        at = south.core.clock.now() + 1
         many = [
             author.create_record("observation", body, at + i, subject=(intent,), outcome="disputed")
             for i in range(1_001)

@@ -127,7 +127,8 @@ def test_suspended_node_becomes_peer_again_when_suspension_expires() -> None:
 def test_node_with_expired_certificate_stays_peer_to_deliver_renewal() -> None:
     """Only if its member has no other node, and nobody took the certificate back."""
     world = MemoryCoalition()
-    south, node = world[SOUTH], f"spiffe://{SOUTH}/node/n1"
+    south = world[SOUTH]
+    node = f"spiffe://{SOUTH}/node/n1"
     core = north_knows(world)
     later = START + 2 * YEAR
     core.clock = ManualClock(later)
@@ -142,8 +143,10 @@ def test_node_with_expired_certificate_stays_peer_to_deliver_renewal() -> None:
 
 
 def test_dismissed_member_stays_former_peer_after_certificate_expires() -> None:
-    world, others = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
-    core, node = north_knows(world), f"spiffe://{BOARD}/node/n1"
+    world = MemoryCoalition(ballots=True)
+    others = (NORTH, SOUTH, INSTITUTE)
+    core = north_knows(world)
+    node = f"spiffe://{BOARD}/node/n1"
     epoch = build_next_epoch(world, START, signers=others, certificate="ballot", without=(BOARD,))
     core.accept_epoch(epoch, sign_ballot_commits(world, epoch, others))
     # It is not relayed, although its certificate lasts.

@@ -103,8 +103,10 @@ def test_future_epoch_is_still_scheduled_after_restart(store: Store) -> None:
 
 
 def test_epochs_beyond_pending_limit_are_adopted_once_earlier_ones_begin() -> None:
-    world, clock = MemoryCoalition(), ManualClock(START)
-    core, last = core_of(world, NORTH, MemoryStore(), clock), world.genesis
+    world = MemoryCoalition()
+    clock = ManualClock(START)
+    core = core_of(world, NORTH, MemoryStore(), clock)
+    last = world.genesis
     for number in range(FUTURE_EPOCHS_MAX + 1):
         last = build_next_epoch(world, BEGINS + number, after=last)
         core.receive_epoch_or_draft(last)

@@ -118,7 +118,9 @@ async def test_check_in_preview_reads_preview_version(autojump_clock) -> None:
 async def test_partner_sees_preview_versions_only_within_same_preview(autojump_clock) -> None:
     world = world_with_previews(NORTH, INSTITUTE)
     async with run_virtual_nodes(world) as nodes:
-        north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
+        north = nodes[NORTH]
+        institute = nodes[INSTITUTE]
+        south = nodes[SOUTH]
         first = await materialize_version(north, world, "plain/a", run="1")
         tried = await materialize_version(north, world, "plain/a", run="pr", who=PREVIEWS)
         await south.service.fetch_head(A, "")
@@ -166,7 +168,8 @@ async def test_legacy_store_restores_production_head_replaced_by_preview(
     autojump_clock, tmp_path: Path
 ) -> None:
     """A preview had taken its place there."""
-    world, path = world_with_previews(NORTH), tmp_path / "home" / "store.db"
+    world = world_with_previews(NORTH)
+    path = tmp_path / "home" / "store.db"
     async with run_virtual_nodes(world) as nodes:
         north = nodes[NORTH]
         first = await materialize_version(north, world, "plain/a", run="1")

@@ -19,7 +19,8 @@ LONG = 400
 def test_evicted_records_are_reloaded_from_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_records, "RECENT_BYTES_MAX", HELD * LONG)
     world = MemoryCoalition()
-    core, south = create_standalone_core(world, NORTH), world[SOUTH]
+    core = create_standalone_core(world, NORTH)
+    south = world[SOUTH]
     permit = sha256(b"permit")
     early, late = (south.observe(permit, "passed", claim) for claim in ("early", "late"))
     others = [south.observe(sha256(b"%d" % number), "passed") for number in range(5 * HELD)]
@@ -33,7 +34,8 @@ def test_evicted_records_are_reloaded_from_store(monkeypatch: pytest.MonkeyPatch
 
 def test_listed_records_are_sorted_and_stay_in_memory() -> None:
     world = MemoryCoalition()
-    core, permit = create_standalone_core(world, NORTH), sha256(b"permit")
+    core = create_standalone_core(world, NORTH)
+    permit = sha256(b"permit")
     records = [world[SOUTH].observe(permit, "passed", f"check{number}") for number in range(HELD)]
     core.admit_records(records)
     for _ in range(2):
@@ -45,7 +47,8 @@ def test_listed_records_are_sorted_and_stay_in_memory() -> None:
 
 def test_materializations_are_listed_by_asset_before_and_after_eviction() -> None:
     world = MemoryCoalition()
-    core, south = create_standalone_core(world, NORTH), world[SOUTH]
+    core = create_standalone_core(world, NORTH)
+    south = world[SOUTH]
     permit = world.decide(south.intent("plain/a")).current_permit
     template = south.holdings.get(south.record_materialization(permit.record).id, MaterializationRecord)
     assert template is not None
@@ -63,7 +66,8 @@ def test_materializations_are_listed_by_asset_before_and_after_eviction() -> Non
         for asset in assets
     ]
     assert not core.admit_records(records).rejected
-    record_set, expected = core.record_set, sorted(record.id for record in records[:2])
+    record_set = core.record_set
+    expected = sorted(record.id for record in records[:2])
 
     def list_ids(permit_id: bytes) -> list[bytes]:
         return [record.id for record in record_set.list_permit_materializations(permit_id, assets[:2])]

@@ -92,7 +92,8 @@ async def test_member_that_always_reports_starting_causes_bounded_fast_retries(
 @pytest.mark.parametrize("kept", [True, False])
 async def test_head_advances_however_materialization_record_arrives(autojump_clock, world, nodes, kept):
     """Also one that came attached to an ask, and was therefore held before its writer was asked for its head."""
-    north, south = nodes[NORTH], nodes[SOUTH]
+    north = nodes[NORTH]
+    south = nodes[SOUTH]
     intent = await submit(north, world, build_step_request("plain/a"))
     await advance_time_until(lambda: standing(north, intent) == "permitted")
     started = await north.service.call(

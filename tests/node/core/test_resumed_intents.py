@@ -112,7 +112,8 @@ async def test_observation_flood_does_not_prevent_resuming_intent(autojump_clock
     assert tracked is not None
     await advance_time_until(lambda: tracked.request_count == 3 and tracked.status == "held")
     noise = (Observation(salt=NO_SALT, claim=f"noise_{number}") for number in range(3 * QUERY_ROWS_MAX))
-    author, at = world[INSTITUTE].node, north.core.clock.now()
+    author = world[INSTITUTE].node
+    at = north.core.clock.now()
     north.core.store.put(
         [
             author.create_record("observation", each, at, subject=(intent,), outcome="observed")
@@ -177,7 +178,8 @@ async def test_forged_vote_request_or_permit_does_not_affect_resumed_intent(
     tracked = north.core.requester.get_tracked_intent(intent)
     assert tracked is not None
     assert tracked.ask is not None
-    liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
+    liar = world[INSTITUTE].node
+    far = north.core.clock.now() + 10_000_000
     ask = VoteRequest(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
     said = liar.create_record("ask", ask, far, subject=(intent,))
     records = [said]

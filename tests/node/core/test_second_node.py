@@ -39,7 +39,8 @@ async def problem(house: InProcessNode) -> str:
 async def test_doctor_warns_every_member_about_second_voting_node() -> None:
     with create_short_temp_dir() as place:
         homes = create_coalition(place, (NORTH, SOUTH))
-        home, now = homes[NORTH], int(time.time())
+        home = homes[NORTH]
+        now = int(time.time())
         author = create_signing_context(home).load_organization_identity(
             None, read_coalition_file(home.coalition).coalition
         )
@@ -50,7 +51,8 @@ async def test_doctor_warns_every_member_about_second_voting_node() -> None:
             transport_key=derive_test_key("second").public_key.value,
         )
         async with run_connected_nodes(homes) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
+            north = houses[NORTH]
+            south = houses[SOUTH]
             await submit_record(south, sign_node_certificate(author, renewed, now, days=1, number=1))
             assert not await problem(south), "a new key is no second node"
             certificate = sign_node_certificate(

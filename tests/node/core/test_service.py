@@ -92,7 +92,8 @@ async def test_restricted_response_lists_permitted_columns_and_obligations(autoj
 
 
 async def test_partner_can_read_version_and_detects_changed_content(autojump_clock, world, nodes):
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     sidecar = await record_first_output(
         north, await submit_and_wait(north, world, build_step_request("plain/a")), b"the bytes"
     )
@@ -124,7 +125,8 @@ async def test_partner_can_read_version_and_detects_changed_content(autojump_clo
 @pytest.mark.slow
 async def test_sidecar_provides_lineage_while_writer_is_down(autojump_clock, world, nodes):
     """The writer's node is gone; what lies beside the bytes suffices to ask and to read."""
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     sidecar = await record_first_output(
         north, await submit_and_wait(north, world, build_step_request("plain/a")), b"the bytes"
     )
@@ -194,7 +196,8 @@ async def test_unresponsive_member_does_not_delay_others(autojump_clock, world, 
 
 @pytest.mark.slow
 async def test_approval_reaches_requester_and_unblocks_intent(autojump_clock, world, nodes):
-    south, institute = nodes[SOUTH], nodes[INSTITUTE]
+    south = nodes[SOUTH]
+    institute = nodes[INSTITUTE]
     world[SOUTH].credential(
         "operator/dpo",
         classes=("data-protection-officer",),
@@ -329,7 +332,8 @@ async def test_junk_materializations_do_not_hide_other_members_assets(
     autojump_clock, monkeypatch, world, nodes
 ):
     """Actuations that no permit carries are heads of nothing, whatever time they claim; each has its own bound."""
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
     (head,) = north.store.list_heads(f"{NORTH}/plain/a")
     await institute.service.fetch_head(f"{NORTH}/plain/a", "")
@@ -356,7 +360,8 @@ async def test_junk_materializations_do_not_hide_other_members_assets(
 
 @pytest.mark.slow
 async def test_head_advances_only_after_materialization_certificate_arrives(autojump_clock, world, nodes):
-    north, south = nodes[NORTH], nodes[SOUTH]
+    north = nodes[NORTH]
+    south = nodes[SOUTH]
     await record_first_output(north, await submit_and_wait(north, world, build_step_request("plain/a")), b"x")
     made = north.store.list_heads(f"{NORTH}/plain/a")[0].actuation
     records = collect_verification_records(north.core.record_set, made)

@@ -92,8 +92,10 @@ def test_verified_watermark_advances_only_after_enough_new_records(
 
 def vote_for_south(starts: Starts) -> OutcomeKind:
     """This node's vote on work of South, which is under South's credential for automation."""
-    world, south = starts.world, starts.world[SOUTH]
-    intent, credential = south.intent("plain/a"), south.credentials["automation/main"][1]
+    world = starts.world
+    south = starts.world[SOUTH]
+    intent = south.intent("plain/a")
+    credential = south.credentials["automation/main"][1]
     epochs = (ScopeEpoch(scope=world.genesis.id, epoch=world.genesis.id),)
     body = VoteRequest(salt=NO_SALT, t=START, intent=intent.id, epochs=epochs, relied=(credential.id,))
     said = starts.core.evaluate_vote_request(

@@ -18,7 +18,8 @@ class Sleeper:
     """A core that only counts when it was woken."""
 
     def __init__(self) -> None:
-        self.clock, self.store = TrioClock(), MemoryStore()
+        self.clock = TrioClock()
+        self.store = MemoryStore()
         self.woken: list[float] = []
         self.outbox: list[Any] = []
 
@@ -26,7 +27,8 @@ class Sleeper:
         self.woken.append(round(self.clock.monotonic(), 3))
 
     def drain_outbox(self) -> list[Any]:
-        outgoing, self.outbox = self.outbox, []
+        outgoing = self.outbox
+        self.outbox = []
         return outgoing
 
 
@@ -50,7 +52,8 @@ async def test_wakeup_fires_soon_after_clock_jumps_forward(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     core: Any = Sleeper()
-    service, month = CoalitionService(core, InlineRunner()), 30 * 24 * 3_600.0
+    service = CoalitionService(core, InlineRunner())
+    month = 30 * 24 * 3_600.0
     core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + month)]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service._run_timer_loop)

@@ -85,7 +85,8 @@ async def checkpointed(house: InProcessNode) -> dict[str, str]:
 @pytest.mark.parametrize("more", [0, 1])
 async def test_cloned_node_directory_yields_fork_proof_at_all_members(place: Path, more: int) -> None:
     """With logs of one size the witnesses find it. Otherwise the longer copy has to meet the other's witness."""
-    homes, clock = create_coalition(place, (A, B, C)), FastClock()
+    homes = create_coalition(place, (A, B, C))
+    clock = FastClock()
     copy = NodeDirectory(Path(shutil.copytree(homes[A].path, place / "copy")))
     for home, witness in ((homes[A], B), (copy, C)):
         async with open_node_group() as here:
@@ -103,7 +104,8 @@ async def test_cloned_node_directory_yields_fork_proof_at_all_members(place: Pat
 
 
 async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(place: Path) -> None:
-    homes, events = create_coalition(place, (A, B)), list[Any]()
+    homes = create_coalition(place, (A, B))
+    events = list[Any]()
 
     def traced(path: Path) -> Store:
         store = Store(path)
@@ -115,7 +117,10 @@ async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(place: Path) -
         other = await here.start(homes[B])
         await publish_automation_credential(house)
         assert [await checkpointed(each) for each in (house, other)] == [{}, {}]
-    level, written, synced, sent = "FULL", list[tuple[str, int]](), set[tuple[str, int]](), set[int]()
+    level = "FULL"
+    written = list[tuple[str, int]]()
+    synced = set[tuple[str, int]]()
+    sent = set[int]()
     for event in events:
         if isinstance(event, CosignFrame):
             if event.request:
@@ -131,14 +136,17 @@ async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(place: Path) -
             written.append((row[1], int(row[2])))
             assert row[1] == "checkpoints" or level == "FULL"
         elif event == "COMMIT":
-            synced, written = synced.union(written if level == "FULL" else ()), []
+            synced = synced.union(written if level == "FULL" else ())
+            written = []
     assert sent == {size for table, size in synced if table == "checkpoints"} != set()
     assert "cosigned" in dict(synced)
 
 
 async def test_idle_nodes_write_nothing(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "PULL_EVERY_S", 0.03)
-    homes, clock, frames = create_coalition(place, (A, B)), FastClock(), list[CosignFrame]()
+    homes = create_coalition(place, (A, B))
+    clock = FastClock()
+    frames = list[CosignFrame]()
 
     async def let_pass(minutes: int) -> None:
         for _ in range(minutes):

@@ -52,7 +52,8 @@ async def test_node_detects_reverted_disk_through_witness(place, monkeypatch):
     # The witness has to cosign the last checkpoint, also on a busy machine.
     monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     homes = create_coalition(place, (NORTH, SOUTH))
-    store, copy = homes[NORTH].store, place / "copy"
+    store = homes[NORTH].store
+    copy = place / "copy"
     async with run_connected_nodes(homes) as houses:
         await publish_automation_credential(houses[NORTH])
         await checkpointed(houses[NORTH])

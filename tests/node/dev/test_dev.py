@@ -239,7 +239,8 @@ def test_prompts_on_terminal_before_overwriting_real_data(place: Path) -> None:
 @pytest.mark.xdist_group("dev")
 def test_interrupted_run_exits_with_status_130(place: Path) -> None:
     pytest.importorskip("dagster")
-    project, begun = place / "definitions.py", place / "begun"
+    project = place / "definitions.py"
+    begun = place / "begun"
     project.write_text(
         "import pathlib, time\nimport dagster as dg\n\n@dg.asset\ndef slow():\n"
         f"    pathlib.Path({str(begun)!r}).touch()\n    time.sleep({READY_S})\n"

@@ -77,7 +77,8 @@ def exports() -> dict[str, Any]:
 
     async def story(place: Path) -> None:
         async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
+            north = houses[NORTH]
+            south = houses[SOUTH]
             await publish_automation_credential(north)
             await publish_automation_credential(south)
             await made(south, "plain/theirs")
@@ -115,7 +116,8 @@ def exports() -> dict[str, Any]:
 
 
 def test_securesystemslib_verifies_every_record(exports: dict[str, Any]) -> None:
-    written, bundle = exports["dsse"], decode_bundle(exports["bundle"].data)
+    written = exports["dsse"]
+    bundle = decode_bundle(exports["bundle"].data)
     envelopes = verified(written.text, written.said["keys"])
     assert [compute_record_id(each.payload) for each in envelopes] == [
         r.id for r in (*bundle.epochs, *bundle.records)

@@ -152,7 +152,8 @@ async def test_early_revocation_is_acknowledged_when_its_target_arrives(autojump
     world = MemoryCoalition()
     credential = world[NORTH].credential("agent/late", kind="agent")
     revocation = world[NORTH].revoke(credential.id)
-    holdings, author = world[SOUTH].holdings, world[SOUTH].node
+    holdings = world[SOUTH].holdings
+    author = world[SOUTH].node
     holdings.admit([revocation])
     assert acknowledge_revocations(holdings, author, START) == ()
     holdings.admit([credential])
@@ -178,7 +179,8 @@ async def test_revocation_by_delegator_is_acknowledged_and_listed(autojump_clock
 
 async def test_acknowledgments_are_batched_up_to_subject_limit(autojump_clock) -> None:
     world = MemoryCoalition()
-    holdings, author = world[SOUTH].holdings, world[SOUTH].node
+    holdings = world[SOUTH].holdings
+    author = world[SOUTH].node
     count = SUBJECTS_MAX + 3
     other = world[NORTH].credential("operator/other")
     holdings.admit([other])
@@ -195,7 +197,8 @@ async def test_revocations_with_unknown_targets_are_bounded_per_member(
 ) -> None:
     monkeypatch.setattr(acknowledged_module, "WAITING_PER_MEMBER_MAX", 8)
     world = MemoryCoalition()
-    holdings, author = world[SOUTH].holdings, world[SOUTH].node
+    holdings = world[SOUTH].holdings
+    author = world[SOUTH].node
     credential = world[NORTH].credential("operator/late")
     revocation = world[NORTH].revoke(credential.id)
     holdings.admit([revocation])
@@ -212,7 +215,8 @@ async def test_revocations_with_unknown_targets_are_bounded_per_member(
 
 async def test_acknowledges_only_adverse_records_within_per_subject_limit(autojump_clock) -> None:
     world = MemoryCoalition()
-    holdings, author = world[SOUTH].holdings, world[SOUTH].node
+    holdings = world[SOUTH].holdings
+    author = world[SOUTH].node
     credential = automation(world, NORTH).id
     for number in range(ADVERSE_PER_SUBJECT_MAX + 20):
         holdings.admit([world[NORTH].suspend(credential, START + 100 + number)])
@@ -264,7 +268,8 @@ async def test_version_written_under_revoked_credential_is_tainted(autojump_cloc
 
 @pytest.mark.slow
 async def test_unstarted_permit_is_reevaluated_when_input_is_tainted(autojump_clock, world, nodes):
-    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    north = nodes[NORTH]
+    institute = nodes[INSTITUTE]
     await publish(north, world[NORTH].owner_policy(plain=("standing", START + YEAR)))
     await record_first_output(
         north, await submit_and_wait(north, world, build_step_request("plain/a")), b"made"

@@ -62,7 +62,8 @@ class Observing:
         node = VirtualTimeNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
         node.core.admit_records(world.common)
         node.core.drain_outbox()
-        self.core, self.observer = node.core, AuditModeCounter()
+        self.core = node.core
+        self.observer = AuditModeCounter()
         self.defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
         self.observe(AuditModePatterns((ALL_ASSETS_PATTERN,)))
 
@@ -300,7 +301,8 @@ async def test_retry_after_node_restart_counts_as_same_run() -> None:
 
 
 async def test_run_with_several_causes_is_listed_once(autojump_clock: trio.testing.MockClock) -> None:
-    seen, out = Observing(), Console(width=2_000, markup=False, color_system=None)
+    seen = Observing()
+    out = Console(width=2_000, markup=False, color_system=None)
 
     def printed(asset: str) -> str:
         with out.capture() as captured:
@@ -532,10 +534,8 @@ def test_authority_class_has_holder_until_credential_is_revoked(held: str) -> No
     world = MemoryCoalition(
         taxonomy=replace(build_taxonomy_body(), classes=(*build_taxonomy_body().classes, *classes))
     )
-    core, credential = (
-        create_standalone_core(world, NORTH),
-        world[NORTH].credential("operator/x", classes=(held,)),
-    )
+    core = create_standalone_core(world, NORTH)
+    credential = world[NORTH].credential("operator/x", classes=(held,))
     core.admit_records([credential])
     assert _has_authority_class_holder(core, "office")
     core.admit_records([world[NORTH].revoke(credential.id)])

@@ -36,10 +36,8 @@ async def check(node: VirtualTimeNode, version: bytes, *, passed: bool, severity
 async def weighed(node: VirtualTimeNode, world: MemoryCoalition, run: str) -> Any:
     """What a dry run says of the weight of a work on the version."""
     await node.service.fetch_head(A, "")
-    form, given = (
-        build_step_request("plain/b", A, run=run, step="s"),
-        build_step_defaults(world, node.name),
-    )
+    form = build_step_request("plain/b", A, run=run, step="s")
+    given = build_step_defaults(world, node.name)
     answer = await node.service.call(
         lambda: explanations.explain_step(node.core, form, given, frozenset(FOUR_MEMBERS), tier=0)
     )
@@ -54,7 +52,9 @@ def knows(node: VirtualTimeNode, version: bytes, outcome: str, member: str) -> b
 async def test_passed_checks_from_other_members_increase_weight(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(observation_weight=100_000))
     async with run_virtual_nodes(world) as nodes:
-        north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
+        institute = nodes[INSTITUTE]
         a = await materialize_version(north, world, "plain/a")
         before = await weighed(institute, world, "before")
         assert [(term.code, term.ppm) for term in before.terms] == [("authority_class", 600_000)]
@@ -74,7 +74,8 @@ async def test_passed_checks_from_other_members_increase_weight(autojump_clock) 
 async def test_required_check_permits_step_until_later_warning(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(DEMANDING))
     async with run_virtual_nodes(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
+        north = nodes[NORTH]
+        institute = nodes[INSTITUTE]
         a = await materialize_version(north, world, "plain/a")
         unchecked = await request_permit(institute, world, "plain/b", A)
         assert (unchecked.outcome, [c.code for c in unchecked.causes]) == ("defer", ["check_missing"])

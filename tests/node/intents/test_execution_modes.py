@@ -269,7 +269,8 @@ async def test_production_version_supersedes_invalidated_isolated_version(autoju
 async def test_production_cannot_use_isolated_version(autojump_clock) -> None:
     world = world_of("isolated")
     async with run_virtual_nodes(world) as nodes:
-        north, south = nodes[NORTH], nodes[SOUTH]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         apart = await made(north, await asked(north, world, form("plain/a")))
         await south.service.fetch_head(f"{NORTH}/plain/a", "")
         assert south.core.record_set.get(apart) is None, "it is told to nobody"

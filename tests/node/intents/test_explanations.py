@@ -103,10 +103,8 @@ async def test_dry_run_predicts_outcome(
 async def test_former_members_data_stays_governed(autojump_clock: object) -> None:
     """Its domain is no part of an own name, or else patterns such as `*/patients` would not match any more."""
     world = MemoryCoalition()
-    node, reads = (
-        node_of(world),
-        replace(build_step_request("notes"), inputs=[InputSpec(f"{BOARD}/patients")]),
-    )
+    node = node_of(world)
+    reads = replace(build_step_request("notes"), inputs=[InputSpec(f"{BOARD}/patients")])
     assert is_governed(node.core, reads)
     node.core.accept_epoch(build_next_epoch(world, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.record_set.epoch.members

@@ -111,7 +111,8 @@ async def test_identical_schedule_ticks_are_held_only_once(house):
     # What is not the same waits by itself.
     for other in (unit("pooled"), unit("plain/a")), (unit("pooled", "nobodys"),):
         assert (await launch(house, "other", *other, recurring=True)).held_already == ""
-    lacking, files = unit("plain/a", "patients"), [sha256(name).hex() for name in (b"a.csv", b"b.csv")]
+    lacking = unit("plain/a", "patients")
+    files = [sha256(name).hex() for name in (b"a.csv", b"b.csv")]
     for run, file in zip(("file-1", "file-2"), files, strict=True):
         said = await launch(house, run, lacking, recurring=True, configuration=file)
         assert (said.steps[0].intent, said.held_already) == ("", "")
@@ -180,7 +181,8 @@ async def test_held_run_gets_new_intent_when_input_is_rematerialized(house):
 
 
 async def test_why_reports_code_change_while_run_was_held(house):
-    before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
+    before = sha256(b"code").hex()[:16]
+    after = sha256(b"deployed").hex()[:16]
     await launch(house, "run-1", unit("pooled"))
     why = partial(run_comity, "why", "run-1", "--home", house.home.path)
     assert "requested with code" not in (await trio.to_thread.run_sync(why)).output
@@ -247,7 +249,8 @@ async def test_waiting_list_distinguishes_intents_for_same_output(house):
 
 async def test_partners_are_not_asked_to_approve_withdrawn_intent(place: Path) -> None:
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         asked = await launch(north, "run-1", unit("pooled"), purpose="care")
         (row,) = await until_waiting(south, 1)
         assert [need["code"] for need in row["needs"]] == ["approval"]
@@ -377,7 +380,8 @@ def test_ticket_for_multi_purpose_run_has_no_purpose() -> None:
 
 @pytest.mark.quick
 def test_run_with_missing_input_notifies_only_once() -> None:
-    core, teller = create_standalone_core(MemoryCoalition(), NORTH), IntentChangeDetector()
+    core = create_standalone_core(MemoryCoalition(), NORTH)
+    teller = IntentChangeDetector()
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     cause = CodedReason("input_without_lineage", message="it is not here")
     update_held_run(core, form, [(form.steps[0], StepResponse(intent="", outcome="defer", causes=[cause]))])
@@ -397,7 +401,8 @@ def test_run_with_missing_input_notifies_only_once() -> None:
 
 @pytest.mark.quick
 def test_run_status_is_unknown_if_intent_was_not_resumed_after_restart() -> None:
-    core, intent = create_standalone_core(MemoryCoalition(), NORTH), bytes(32)
+    core = create_standalone_core(MemoryCoalition(), NORTH)
+    intent = bytes(32)
     form = LaunchRequest("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
     update_held_run(core, form, [(form.steps[0], StepResponse(intent=intent.hex(), outcome="defer"))])
     for status, stands in (("expired", "unknown"), ("withdrawn", "withdrawn")):

@@ -24,14 +24,13 @@ from virtual_time_nodes import create_standalone_core
 
 
 def test_draft_finds_previous_version_of_each_partition_in_few_queries(tmp_path: Path) -> None:
-    names, queries = [f"{number:03}" for number in range(500)], list[str]()
+    names = [f"{number:03}" for number in range(500)]
+    queries = list[str]()
     outputs = [OutputSpec("plain/a", name, reversible=name != "007") for name in reversed(names)]
     world = MemoryCoalition()
     with closing(Store(tmp_path / "store.sqlite3")) as store:
-        core, given = (
-            create_standalone_core(world, INSTITUTE, cast("Any", store)),
-            build_step_defaults(world, INSTITUTE),
-        )
+        core = create_standalone_core(world, INSTITUTE, cast("Any", store))
+        given = build_step_defaults(world, INSTITUTE)
         asset = resolve_asset_id(core, "plain/a")
         with store.open_batch():
             for name in names[2:]:

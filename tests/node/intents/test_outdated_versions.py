@@ -38,7 +38,8 @@ RELEASED = f"{NORTH}/released"
 
 
 def reads(**output: Any) -> StepRequest:
-    made, read = [OutputSpec("plain/summary", **output)], [InputSpec(RELEASED)]
+    made = [OutputSpec("plain/summary", **output)]
+    read = [InputSpec(RELEASED)]
     return StepRequest(
         "dagster", "run-2", "summary", "job", sha256(b"code").hex(), made, read, purpose="care"
     )

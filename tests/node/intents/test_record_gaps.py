@@ -55,7 +55,8 @@ class Warehouse:
     """Unhashed tables and views, which steps create and read."""
 
     def __init__(self, node):
-        self.node, self.connection = node, duckdb.connect()
+        self.node = node
+        self.connection = duckdb.connect()
 
     def get_asset(self, name):
         return comity.Asset(name, table=comity.Table(name, self.connection, digest=False), writes_itself=True)
@@ -296,7 +297,8 @@ def test_hashed_inputs_need_no_additional_request(node, monkeypatch):
     def third(second):
         return second
 
-    counts, send = collections.Counter(), NodeClient._send_request
+    counts = collections.Counter()
+    send = NodeClient._send_request
     with open_step(node, outputs=["base"]) as step:
         step.write("base", ROWS)
     monkeypatch.setattr(NodeClient, "_send_request", count_and_send)

@@ -199,7 +199,8 @@ async def test_rejects_superseded_version_of_partner_asset(place: Path) -> None:
     """The writer is asked for what is newest: without a run, and in one, whose decision says which version is read."""
     async with two(place) as (north, south):
         first, second = await made_twice(north)
-        old, new = reading(b"first", first), reading(b"second", second)
+        old = reading(b"first", first)
+        new = reading(b"second", second)
         said = await read(south, old)
         assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
         assert "generation 1" in said.causes[0].message
@@ -242,7 +243,8 @@ async def test_old_version_of_offline_writer_is_readable_until_newer_one_is_seen
         second = await materialize_output(north, permitted, b"second")
         await north.shut_down()
         south = await here.start(homes[SOUTH])
-        old, new = reading(b"first", first), reading(b"second", second)
+        old = reading(b"first", first)
+        new = reading(b"second", second)
         assert (await read(south, old)).admitted
         assert (await read(south, new)).admitted
         said = await read(south, old)
@@ -390,7 +392,8 @@ async def test_unstarted_permit_can_be_taken_over_by_identical_run(place: Path) 
 @pytest.mark.quick
 async def test_permit_with_legacy_code_digest_is_reused_for_same_code(place: Path) -> None:
     """They named all files of the evidence, with those that nothing uses."""
-    whole, used = sha256(b"all files").hex(), sha256(b"files that may run").hex()
+    whole = sha256(b"all files").hex()
+    used = sha256(b"files that may run").hex()
     evidence = StepMeasurement("CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, whole, 3)
     async with two(place) as (north, _):
         first = await submit_step(
@@ -450,7 +453,8 @@ async def test_approval_does_not_apply_to_other_intent(place: Path) -> None:
             )
             return await submit_step(north, dataclasses.replace(form, code=sha256(run.encode()).hex()))
 
-        shown, other = await waits("run-1"), await waits("run-2")
+        shown = await waits("run-1")
+        other = await waits("run-2")
         assert (shown.outcome, other.outcome) == ("defer", "defer")
         digest = bytes.fromhex(
             (await north.call_api(lambda client: client.get_record(shown.intent), "reader"))["header"][

@@ -78,7 +78,8 @@ async def test_adjacent_partitions_share_one_start_record(place: Path) -> None:
 async def test_first_edition_uses_one_start_record_per_partition(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, vectors = compute_engine_id(Edition.FIRST), compute_vectors_digest(Edition.FIRST)
+    old = compute_engine_id(Edition.FIRST)
+    vectors = compute_vectors_digest(Edition.FIRST)
     monkeypatch.setattr(epoch_signing, "compute_engine_id", lambda _: old)
     monkeypatch.setattr(epoch_signing, "compute_vectors_digest", lambda _: vectors)
     async with run_solo_node(place) as house:

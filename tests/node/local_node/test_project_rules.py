@@ -94,7 +94,8 @@ def test_edited_rules_create_new_epoch_and_invalid_rules_change_nothing(node: Lo
 @pytest.mark.slow
 async def test_local_node_exits_when_idle(node: LocalNode) -> None:
     apply_project_policy(node)
-    contents, asked = read_node_directory(NodeDirectory(node.home)), trio.Event()
+    contents = read_node_directory(NodeDirectory(node.home))
+    asked = trio.Event()
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
         await run_node(
@@ -113,7 +114,8 @@ async def test_local_node_exits_when_idle(node: LocalNode) -> None:
                 NodeDirectory(node.home).socket,
                 NodeDirectory(node.home).get_token_path("reader").read_text().strip(),
             )
-            began, wait = trio.current_time(), PollTimer(20)
+            began = trio.current_time()
+            wait = PollTimer(20)
             while trio.current_time() < began + 2 * IDLE_S:
                 await wait.pause_async()
                 await trio.to_thread.run_sync(client.get_status)

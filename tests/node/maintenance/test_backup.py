@@ -182,7 +182,8 @@ def test_backup_includes_subject_indexes_and_fails_if_not_restorable(
     made: tuple[NodeDirectory, Path], place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
-    index, data = home.get_subject_index_path(bytes(32)), bytes(backups.FILE_BYTES_MAX + 1)
+    index = home.get_subject_index_path(bytes(32))
+    data = bytes(backups.FILE_BYTES_MAX + 1)
     index.parent.mkdir()
     for path in (index.with_suffix(".part"), index.with_stem("a copy")):
         path.touch()

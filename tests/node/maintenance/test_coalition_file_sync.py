@@ -134,7 +134,8 @@ def test_certificates_in_coalition_file_are_capped_per_member(place: Path) -> No
 
 def test_enabling_ballots_uses_current_node_keys(place: Path) -> None:
     """A node has a new key after a restore. The files of the other members had its key of before."""
-    homes, now = create_coalition(place), int(time.time())
+    homes = create_coalition(place)
+    now = int(time.time())
     held = read_coalition_file(homes[NORTH].coalition)
     card = replace(read_node_card(homes[SOUTH]), node_key=SigningKey.from_seed(b"n" * 32).public_key)
     author = create_signing_context(homes[SOUTH]).load_organization_identity(None, held.coalition)

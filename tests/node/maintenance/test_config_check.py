@@ -14,7 +14,8 @@ from comity.protocol.errors import ConfigError
 from command_line import CommandResult, run_comity
 from in_process_nodes import create_short_temp_dir
 
-NORTH, SOUTH = "clinic-north.example", "clinic-south.example"
+NORTH = "clinic-north.example"
+SOUTH = "clinic-south.example"
 NODE = f"spiffe://{SOUTH}/node/n1"
 
 
@@ -261,7 +262,8 @@ def test_warns_about_undefined_name_in_policy_or_taxonomy(
     wanted = f"{file}:{line}:1: warning: {key}: "
     said = draft(place, place / "next.toml").output
     assert (wanted in said, problem in said) == (True, True), said
-    policy, taxonomy = place / "site/policy.toml", place / "site/taxonomy.toml"
+    policy = place / "site/policy.toml"
+    taxonomy = place / "site/taxonomy.toml"
     linted = run_comity("policy", "lint", policy, "--taxonomy", taxonomy, "--strict", status=None)
     assert (wanted in linted.output, linted.status) == ((name, old, new, key, problem) in LINTED,) * 2
 

@@ -291,10 +291,8 @@ def test_reports_that_organization_is_not_member(home: NodeDirectory) -> None:
 @pytest.mark.slow
 def test_expiring_certificate_is_warning_and_expired_is_error(home: NodeDirectory) -> None:
     later = 365 * DAY_S - 10 * DAY_S
-    soon, after = (
-        the(looked(home, later=later), "certificate"),
-        the(looked(home, later=500 * DAY_S), "certificate"),
-    )
+    soon = the(looked(home, later=later), "certificate")
+    after = the(looked(home, later=500 * DAY_S), "certificate")
     assert (soon.verdict, after.verdict) == ("warning", "wrong")
     assert "days" in soon.sentence
     assert all(each.command.startswith("comity renew --home ") for each in (soon, after))

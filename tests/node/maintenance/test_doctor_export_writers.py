@@ -22,7 +22,8 @@ def start_node():
 
         def start(entries, **tokens):
             node = harness.member(NORTH)
-            config, listen = node.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
+            config = node.home / "node.toml"
+            listen = f"127.0.0.1:{find_free_ports(1)[0]}"
             write_config(config, replace(read_config(config), workers_listen=listen), replace=True)
             harness.create_coalition("home", [node], build_policy_toml(entries))
             for name, pattern in tokens.items():
@@ -47,7 +48,8 @@ def test_lists_only_current_production_workers_whose_scope_covers_export(start_n
     node = start_node(entries, exporter="vendor", pipeline="staging/**", revoked="**")
     node.comity("worker", "revoke", "revoked")
     node.comity("worker", "issue", "analyst", "--read")
-    home, now = NodeDirectory(node.home), int(time.time())
+    home = NodeDirectory(node.home)
+    now = int(time.time())
     issue_worker_token(home, "expired", ("*/**",), "production", now - 60, now - 1)
     issue_worker_token(home, "preview", ("*/**",), "preview/pr-7", now, now + 600)
     with run_workload_issuer() as issuer:

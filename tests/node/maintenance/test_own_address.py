@@ -58,7 +58,8 @@ def test_changing_address_preserves_comments(home: NodeDirectory) -> None:
     old = '"/ip4/127.0.0.1/tcp/4001"'
     home.config.write_text(home.config.read_text().replace(old, f"{old} # ticket 7"))
     home.card.write_text(home.card.read_text().replace(f"[{old}]", f"[\n  {old}, # [old]\n]"))
-    settings, (port,) = home.config.read_text(), find_free_ports(1)
+    settings = home.config.read_text()
+    (port,) = find_free_ports(1)
     set_address(home, ["node.example:443"], f"127.0.0.1:{port}")
     assert home.config.read_text() == settings.replace(old, f'"/ip4/127.0.0.1/tcp/{port}"')
     assert home.card.read_text().endswith('# [old]\naddresses = ["/dns/node.example/tcp/443"]\n')

@@ -85,7 +85,9 @@ def past(tmp_path: Path) -> Past:
 
 
 def test_pruning_preserves_history_of_uses_and_copies(past: Past) -> None:
-    north, source, versions = past.world[NORTH], past.fresh[0], list[SignedRecord]()
+    north = past.world[NORTH]
+    source = past.fresh[0]
+    versions = list[SignedRecord]()
     for generation in range(1, VERSIONS + 1):
         before = versions[-1].id if versions else None
         items = (OutputPartition(generation=generation, previous=before),)
@@ -112,7 +114,9 @@ def test_pruning_preserves_history_of_uses_and_copies(past: Past) -> None:
                 collect_asset_uses(create_standalone_core(past.world, NORTH, store), "plain/fresh", Period()),
             )
         )
-    (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]
+    (use,) = answer["uses"]
+    (copy,) = answer["copies"]
+    removed, _ = answer["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
     assert (copy["to"], copy["generation"]) == (SOUTH, 2)
     assert "steps from that period that wrote no output are not listed" in removed

@@ -85,7 +85,8 @@ def rekeyed(homes: dict[str, NodeDirectory], *joining: str) -> Path:
     Args:
         joining: the members that join with the epoch's file. All do if none is given.
     """
-    north, place = homes[NORTH], homes[NORTH].path.parent
+    north = homes[NORTH]
+    place = homes[NORTH].path.parent
     run_comity("key", "new", place / "second.pem")
     run_comity(
         *("coalition", "rekey", "--home", north.path, "--add", place / "second.pem"),
@@ -123,7 +124,8 @@ def test_records_of_stolen_organization_key_are_reissued_only_on_request(north, 
 
 def test_node_certified_with_stolen_key_is_dropped_after_renewal(north, homes) -> None:
     """It would be connected with, be read what members tell each other, and keep revocations from being effective."""
-    hand, card = create_signing_context(north), read_card(north.card)
+    hand = create_signing_context(north)
+    card = read_card(north.card)
     thief = hand.load_organization_identity(None, hand.read_coalition_id())
     stolen = replace(
         card, node=f"spiffe://{NORTH}/node/n9", node_key=key_of(b"t"), transport_key=key_of(b"u").value
@@ -177,7 +179,8 @@ async def own_problem(house: InProcessNode) -> str:
 def test_coalition_sign_recertifies_node_after_organization_key_change(
     homes: dict[str, NodeDirectory],
 ) -> None:
-    north, key = homes[NORTH], rekeyed(homes)
+    north = homes[NORTH]
+    key = rekeyed(homes)
     for changed in (True, False):
         words = ("coalition", "sign", north.coalition, "--organization-key", key, "--yes", "--json")
         assert run_comity(*words, "--home", north.path).json["changed"] is changed
@@ -200,7 +203,8 @@ def test_reissuing_credential_keeps_key_of_certified_node(north, homes) -> None:
     held = credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     assert renewed(north, key)["new_key"]
-    before, kept = read_card(north.card), north.list_ballot_key_paths()
+    before = read_card(north.card)
+    kept = north.list_ballot_key_paths()
     done = renewed(north, key, "--again", held.id.hex())
     assert (len(done["again"]), done["new_key"]) == (1, False)
     assert (read_card(north.card), north.list_ballot_key_paths()) == (before, kept)
@@ -279,7 +283,8 @@ def test_replacement_key_inherits_no_credential_of_retired_organization_key(nort
 def test_ballot_key_in_draft_survives_repeated_renewals() -> None:
     with create_short_temp_dir() as place:
         homes = create_coalition(place, FOUR_MEMBERS)
-        north, file = homes[NORTH], place / "ballots.toml"
+        north = homes[NORTH]
+        file = place / "ballots.toml"
         run_comity("coalition", "upgrade", "--ballots", "--home", north.path, "--out", file)
         named = load_public_key(north.keys / "node.pub.json")
         for _ in range(2):

@@ -124,7 +124,8 @@ def holding(home: Path) -> set[str]:
 def used() -> Iterator[Used]:
     with run_study_harness() as here, pytest.MonkeyPatch.context() as patched:
         patched.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
-        north, institute = create_query_member(here, NORTH), here.member(INSTITUTE)
+        north = create_query_member(here, NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULES)
         here.create_coalition("study", [north, institute], STUDY_POLICY)
         store = comity.Files(north.home / "data", exchange=here.place / "shared", publish=["*"])
@@ -148,7 +149,8 @@ def used() -> Iterator[Used]:
         assert (PERSON,) in create_agent(north, "--read", "**", "--coalition", "home").query_rows(
             "SELECT name FROM cohort"
         )
-        before, holders = Contents.of(north.home), holding(north.home)
+        before = Contents.of(north.home)
+        holders = holding(north.home)
 
         withdraw(PERSON)
         wait_until_truthy(lambda: len(north.bridge.list_out_of_date_versions("store")) == 2)
@@ -156,7 +158,8 @@ def used() -> Iterator[Used]:
         wait_until_truthy(
             lambda: PERSON not in north.run_for_output("withheld", "groups", "--coalition", "home")
         )
-        after, left = Contents.of(north.home), holding(north.home)
+        after = Contents.of(north.home)
+        left = holding(north.home)
         north.stop()
         institute.stop()
         yield Used(north.home, before, after, (holders, left))
@@ -213,7 +216,9 @@ def test_withdrawal_erases_all_of_the_persons_data(used: Used) -> None:
 
 
 def test_backup_and_restore_follow_retention_rules(used: Used, place: Path) -> None:
-    home, file, restored = used.copy(place), place / "backup", place / "restored"
+    home = used.copy(place)
+    file = place / "backup"
+    restored = place / "restored"
     command_line.run_comity("node", "backup", file, "--home", home)
     before = Contents.of(home)
     with tarfile.open(file) as archive:
@@ -269,7 +274,8 @@ def test_backup_fails_if_coalition_file_is_missing(used: Used, place: Path) -> N
 
 
 def test_corrupt_coalition_file_does_not_overwrite_earlier_backup(used, place: Path) -> None:
-    home, earlier = used.copy(place), place / "backup"
+    home = used.copy(place)
+    earlier = place / "backup"
     earlier.write_text("sound")
     NodeDirectory(home).coalition.write_text("[")
     refused = command_line.run_comity("node", "backup", earlier, "--force", "--home", home, status=2)

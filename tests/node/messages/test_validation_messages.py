@@ -82,7 +82,8 @@ async def test_invalid_request_gets_plain_language_error() -> None:
 
 def test_invalid_intent_gets_plain_language_error() -> None:
     world = MemoryCoalition((NORTH,))
-    core, credential = create_standalone_core(world, NORTH), world[NORTH].credentials["automation/main"][1].id
+    core = create_standalone_core(world, NORTH)
+    credential = world[NORTH].credentials["automation/main"][1].id
     form = StepRequest("d", "r", "s", "j", "0" * 64, outputs=[OutputSpec("plain/a", media_type="x" * 300)])
     with pytest.raises(
         RequestRefusedError, match=r"^media_type in entry 1 of classes: must have at most 255"

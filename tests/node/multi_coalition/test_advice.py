@@ -145,7 +145,8 @@ def test_connected_members_that_cannot_vote_do_not_form_quorum(
 def test_signature_can_be_undone_until_it_is_sent(here: StudyHarness) -> None:
     north, south, institute = members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
     here.create_coalition("study", members, STUDY_POLICY)
-    first, second = here.place / "first.toml", here.place / "second.toml"
+    first = here.place / "first.toml"
+    second = here.place / "second.toml"
     north.comity(
         "policy", "publish", here.write_policy_files("x", HOME_POLICY) / "policy.toml", "--out", first
     )
@@ -193,7 +194,8 @@ def test_read_only_commands_find_only_current_project_local_node(monkeypatch: py
     with create_short_temp_dir() as place:
         monkeypatch.setenv("HOME", str(place))
         monkeypatch.setenv("XDG_STATE_HOME", str(place / "state"))
-        project, other = place / "project", place / "other"
+        project = place / "project"
+        other = place / "other"
         (project / "below").mkdir(parents=True)
         other.mkdir()
         node = LocalNode(project.resolve(), ruled=False)
@@ -212,12 +214,11 @@ def test_read_only_commands_find_only_current_project_local_node(monkeypatch: py
 
 
 def test_signing_a_proposal_does_not_advise_joining(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition("study", [north, institute], build_policy_toml({"*/first": "open"}))
-    site, file = (
-        here.write_policy_files("study", build_policy_toml({"*/**": "open"})),
-        here.place / "next.toml",
-    )
+    site = here.write_policy_files("study", build_policy_toml({"*/**": "open"}))
+    file = here.place / "next.toml"
     north.comity("policy", "publish", site / "policy.toml", "--out", file)
     draft = north.comity("coalition", "propose", file)["draft"]
     wait_until_truthy(institute.reader().list_proposals)

@@ -47,7 +47,8 @@ def after_hours(monkeypatch):
 
 def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours, here):
     north, alliance, _ = set_up_carried_asset(here)
-    institute, clinic = alliance.institute, north.members[1]
+    institute = alliance.institute
+    clinic = north.members[1]
     for _ in range(3):
         north.pool_released_data()
     prune_decisions(here, north.carrier)
@@ -65,7 +66,8 @@ def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours,
 @pytest.mark.parametrize("source", ["secret_pool", "north1.example/secret_released"])
 def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(here, source):
     north, alliance, _ = set_up_carried_asset(here)
-    institute, file = alliance.institute, back_up_node(north.carrier)
+    institute = alliance.institute
+    file = back_up_node(north.carrier)
     north.pool_released_data()
     north.carrier.make("regional", source)
     institute.make("pooled", *alliance.inputs)
@@ -90,7 +92,8 @@ def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(here, sou
 
 def test_result_moves_from_alliance_to_region_and_back(here):
     north, alliance, _ = set_up_carried_asset(here)
-    institute, carrier = alliance.institute, north.carrier
+    institute = alliance.institute
+    carrier = north.carrier
     institute.make("pooled", *alliance.inputs)
     entry = build_recognition_entry(here, institute, "alliance", 'pooled = "regional", location = "place"')
     here.change_policy("north", north.members, REGION_POLICY + entry, SMALL_GROUP_RULE)
@@ -114,7 +117,8 @@ def test_new_member_receives_vouchers_and_dismissing_owner_invalidates_them(here
     north.carrier.comity("preview", "start", "pr-1", "--class", "data-steward")
     north.carrier.make("regional", "secret_pool", credential="preview/pr-1")
     north.carrier.comity("preview", "end", "pr-1")
-    newcomer, file = here.member("newcomer.example"), here.place / "admit.toml"
+    newcomer = here.member("newcomer.example")
+    file = here.place / "admit.toml"
     alliance.institute.comity("coalition", "admit", newcomer.home / "card.toml", "--out", file)
     here.join(file, [*alliance.members, newcomer])
     newcomer.make("pooled", *alliance.inputs)
@@ -154,12 +158,11 @@ def test_carrier_revokes_voucher_signed_with_its_previous_key(here):
 
 
 def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(here):
-    north, south = Region.create(here, "north", 2), Region.create(here, "south", 2)
-    alliance, carrier, ministry = (
-        Alliance.create(here, north, south),
-        north.carrier,
-        here.member("ministry.example"),
-    )
+    north = Region.create(here, "north", 2)
+    south = Region.create(here, "south", 2)
+    alliance = Alliance.create(here, north, south)
+    carrier = north.carrier
+    ministry = here.member("ministry.example")
     here.create_coalition("home", [carrier], build_policy_toml({"*/**": "pooled"}))
     text = build_policy_toml(
         {"*/national": "pooled"}, more=build_recognition_entry(here, carrier, "alliance")
@@ -222,7 +225,8 @@ def test_extra_carrier_step_cannot_bypass_region_release_approval(here):
     )
     free = '[[releases]]\ndata_class = "released"\nrecipients = ["*"]\n'
     here.change_policy("north", north.members, REGION_POLICY + each.format("regional") + free)
-    alliance, carrier = Alliance.create(here, north), north.carrier
+    alliance = Alliance.create(here, north)
+    carrier = north.carrier
     north.pool_released_data()
     (agreed,) = north.publish_cross_transitions(alliance.id)
 
@@ -257,7 +261,8 @@ def test_extra_carrier_step_cannot_bypass_region_release_approval(here):
 @pytest.mark.parametrize("is_copied", [False, True])
 def test_after_consent_withdrawal_result_is_released_only_to_holders_of_input(here, is_copied):
     north, alliance, (agreed,) = set_up_carried_asset(here)
-    carrier, to = north.carrier, alliance.institute.name
+    carrier = north.carrier
+    to = alliance.institute.name
     copy = ReleaseRequest(
         carrier.get_latest_version("regional", "alliance")["actuation"], to, copying=is_copied
     )

@@ -35,7 +35,8 @@ pytestmark = pytest.mark.slow_file
 def test_result_from_two_regions_verifies_and_becomes_tainted(tmp_path):
     """Each node is a process."""
     with run_libp2p_studies() as here:
-        north, south = Region.create(here, "north", 2), Region.create(here, "south")
+        north = Region.create(here, "north", 2)
+        south = Region.create(here, "south")
         alliance = Alliance.create(here, north, south, later=True)
         institute = alliance.institute
         for region in (north, south):
@@ -44,7 +45,8 @@ def test_result_from_two_regions_verifies_and_becomes_tainted(tmp_path):
             region.carrier.make("regional", "secret_pool")
         institute.make("pooled", *alliance.inputs)
 
-        bundle, roots = tmp_path / "pooled.bundle", tmp_path / "roots.toml"
+        bundle = tmp_path / "pooled.bundle"
+        roots = tmp_path / "roots.toml"
         institute.comity("lineage", "export", "pooled", "--out", bundle)
         institute.comity("coalition", "roots", "--out", roots)
         said = run_comity("verify", bundle, "--roots", roots, "--json", status=0).json
@@ -63,7 +65,8 @@ def test_result_from_two_regions_verifies_and_becomes_tainted(tmp_path):
 
 def test_why_lineage_and_report_list_voucher_signers(here, tmp_path):
     north, alliance, _ = set_up_carried_asset(here)
-    institute, sentence = alliance.institute, "signed by 2 of 2 members: north0.example, north1.example"
+    institute = alliance.institute
+    sentence = "signed by 2 of 2 members: north0.example, north1.example"
     institute.make("pooled", *alliance.inputs)
     state = institute.get_latest_version("pooled")["governance"]
     assert [each["code"] for each in state["restrictions"]] == ["min_group_rows"]
@@ -72,7 +75,8 @@ def test_why_lineage_and_report_list_voucher_signers(here, tmp_path):
     shown = institute.run_for_output("lineage", "show", "pooled")
     assert (shown.count(sentence), "derived from internal data" in shown) == (2, False)
     assert "fingerprint (confirm it" in institute.run_for_output("coalition", "show", "--full")
-    report, roots = tmp_path / "report", tmp_path / "roots.toml"
+    report = tmp_path / "report"
+    roots = tmp_path / "roots.toml"
     institute.comity("audit", "--out", report)
     institute.comity("coalition", "roots", "--out", roots)
     run_comity("verify", report, "--roots", roots, status=0)
@@ -121,7 +125,8 @@ def test_owner_can_withdraw_and_regrant_consent(here):
 
 def test_vouchers_survive_restart_restore_and_new_region_epoch(here):
     north, alliance, _ = set_up_carried_asset(here)
-    institute, file = alliance.institute, back_up_node(north.carrier)
+    institute = alliance.institute
+    file = back_up_node(north.carrier)
     here.restart(institute)
     north.carrier.stop()
     here.start(north.carrier)
@@ -196,7 +201,8 @@ def test_alliance_rules_evaluate_mapped_column_classes(here):
 @pytest.mark.quick
 def test_data_reaches_third_coalition_only_with_original_owners_consent(here):
     north, alliance, _ = set_up_carried_asset(here)
-    institute, ministry = alliance.institute, here.member("ministry.example")
+    institute = alliance.institute
+    ministry = here.member("ministry.example")
     institute.make("pooled", *alliance.inputs)
     text = build_policy_toml(
         {"*/national": "pooled"}, more=build_recognition_entry(here, institute, "alliance")

@@ -50,7 +50,8 @@ class Checkout:
     """A project with one asset, which imports a module."""
 
     def __init__(self, folder: Path, asset: str) -> None:
-        self.folder, self.asset = folder, asset
+        self.folder = folder
+        self.asset = asset
         folder.mkdir()
         (folder / "pyproject.toml").write_text('[project]\nname = "work"\n')
         made = f"import dagster as dg\nimport wording\n\n@dg.asset\ndef {asset}():\n    return wording.TEXT\n"
@@ -108,10 +109,12 @@ def test_reviewed_code_runs_until_it_changes_or_review_is_invalidated(
 ) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), AT_HOME)
-    work, coder = Checkout(here.place / "work", "letters"), create_agent(north, "--asset", "**")
+    work = Checkout(here.place / "work", "letters")
+    coder = create_agent(north, "--asset", "**")
     first = work.run(north)
     assert "(letters: this node has no review on record); no one has a credential" in wanted(first)
-    ann, bo = create_officer(north), create_officer(north)
+    ann = create_officer(north)
+    bo = create_officer(north)
     work.sign(coder, "author", "letters")
     work.sign(bo, "author", "letters")
     assert "agents can't review" in work.refusal(coder, "letters")
@@ -258,7 +261,8 @@ def test_partner_reviews_on_own_node_and_ci_attests_pull_request_reviews(
 ) -> None:
     north, institute = create_clinic_and_institute(here, AT_HOME, BY_OWNER)
     theirs = Checkout(here.place / "theirs", "pooled")
-    ann, local = create_officer(north, "--coalition", "study"), create_officer(institute)
+    ann = create_officer(north, "--coalition", "study")
+    local = create_officer(institute)
     institute.stop()
     ours = Checkout(here.place / "ours", "pooled")
     (early,) = ours.sign(ann, "review", f"{INSTITUTE}/pooled")["statements"]
@@ -286,7 +290,8 @@ def test_partner_reviews_on_own_node_and_ci_attests_pull_request_reviews(
         ours.sign(ann, "review", f"{INSTITUTE}/pooled")
     permitted(institute, ours.run(institute))
 
-    work, ci = Checkout(here.place / "work", "released"), CredentialHolder.create(north, "automation")
+    work = Checkout(here.place / "work", "released")
+    ci = CredentialHolder.create(north, "automation")
     for coalition in ("study", "home"):
         ci.issue_credential(
             "--class", "officer", "--action", "approve", "--asset", "**", "--coalition", coalition
@@ -328,7 +333,8 @@ def test_only_review_in_use_is_due_for_renewal_and_needs_reviewer_key(monkeypatc
     with run_study_harness() as here:
         north = here.member(NORTH)
         here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), AT_HOME)
-        work, ann = Checkout(here.place / "work", "letters"), create_officer(north, "--days", "300")
+        work = Checkout(here.place / "work", "letters")
+        ann = create_officer(north, "--days", "300")
         for text in ("first", "second"):
             work.change(text)
             work.sign(ann, "review", "letters")

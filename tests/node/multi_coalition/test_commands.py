@@ -222,7 +222,8 @@ def test_key_replacement_issues_certificate_in_every_coalition(here: StudyHarnes
 
 
 def test_versions_carry_over_to_successor_coalition_on_same_node(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member("institute.example")
+    north = here.member(NORTH)
+    institute = here.member("institute.example")
     here.create_coalition("study", [north, institute], HOME_POLICY)
     north.make("secret_patients")
     institute.stop()
@@ -258,7 +259,8 @@ def test_new_organization_key_is_usable_once_every_coalition_lists_it(here: Stud
     key = here.place / "organization-2.pem"
     run_comity("key", "new", key)
     for name, others in (("home", []), ("study", [institute])):
-        file, old = here.place / f"{name}.toml", north.home / "keys/organization.pub.json"
+        file = here.place / f"{name}.toml"
+        old = north.home / "keys/organization.pub.json"
         north.comity("coalition", "rekey", "--add", key, "--drop", old, "--out", file, "--coalition", name)
         for member in others:
             member.comity("coalition", "sign", file)

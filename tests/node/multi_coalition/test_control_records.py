@@ -63,7 +63,8 @@ def runs_without_node(member: StudyMember, asset: str) -> bool:
 def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, "", build_asset_rule("released", REFUSED))
     home, study = NodeDirectory(north.home).list_coalitions()
-    secret, released = f"{NORTH}/secret_patients", f"{NORTH}/released"
+    secret = f"{NORTH}/secret_patients"
+    released = f"{NORTH}/released"
     for _ in range(2):
         north.comity("observe", "start", "secret_patients")
     assert (modes(home), modes(study)) == ([AuditModeScope((secret,))], [AuditModeScope((), 1)])
@@ -192,10 +193,8 @@ def test_pruning_is_signed_and_log_continues(here: StudyHarness, before: str) ->
     north.make("released")
     assert AuditClient(north.reader("study")).request_cosignatures()["problems"] == {}
     newest = "SELECT max(size) FROM witnessed WHERE origin = (SELECT origin FROM logs ORDER BY first DESC)"
-    ((first,),), ((size,),) = (
-        execute_sql(study.store, "SELECT max(first) FROM logs"),
-        execute_sql(study.store, newest),
-    )
+    ((first,),) = execute_sql(study.store, "SELECT max(first) FROM logs")
+    ((size,),) = execute_sql(study.store, newest)
     assert first + size > signed["position"]
 
 

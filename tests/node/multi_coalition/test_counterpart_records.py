@@ -139,7 +139,8 @@ def test_step_is_never_submitted_or_discarded_in_only_one_coalition(
         north.bridge.record_discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))
     require_twins(north, actuation=0)
 
-    file_step, filed = intent_submission.submit_or_resume_intent, []
+    file_step = intent_submission.submit_or_resume_intent
+    filed = []
 
     def file_in_the_study_only(core: Any, *more: Any) -> bytes:
         if core.is_sole_member:

@@ -131,7 +131,8 @@ def test_trust_downgrade_across_coalitions_is_deferred(here: StudyHarness) -> No
 
 def institute_with_data(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
     """An institute with rules of its own, which has pooled the data of a clinic."""
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition("home", [institute], build_policy_toml({f"{INSTITUTE}/**": "internal"}))
     here.create_coalition("study", [north, institute], STUDY_POLICY)
     north.make("released")
@@ -240,7 +241,8 @@ def test_copy_to_former_partner_is_denied(here: StudyHarness) -> None:
 
 
 def test_copy_also_requires_release_under_internal_policy(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition(
         "home", [north], HOME_POLICY + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n'
     )
@@ -260,7 +262,8 @@ def test_preview_version_cannot_reach_production_via_another_coalition(here: Stu
 
 
 def test_assets_keep_lineage_when_policy_change_makes_them_internal(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     common = build_policy_toml(
         {"*/secret_patients": "health", "*/released": "released", "*/pooled": "pooled"}
     )
@@ -292,7 +295,8 @@ def test_assets_keep_lineage_when_policy_change_makes_them_internal(here: StudyH
 
 
 def test_invalidated_version_cannot_be_used_in_another_coalition(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     here.create_coalition("study", [north, institute], build_policy_toml({"*/moved": "health"}))
     north.make("moved")
     here.create_coalition("home", [north], HOME_POLICY)

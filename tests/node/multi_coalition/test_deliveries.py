@@ -90,7 +90,8 @@ def test_each_coalition_gets_one_record_and_partners_learn_no_location(here):
     response = north.bridge.confirm_delivery(request)
     assert north.bridge.confirm_delivery(request) == response
 
-    (private,), (shared,) = list_deliveries(north), list_deliveries(north, "study")
+    (private,) = list_deliveries(north)
+    (shared,) = list_deliveries(north, "study")
     assert response.record in (private.id.hex(), shared.id.hex())
     assert decode_body(private).shown != decode_body(shared).shown
     for coalition, record in (("home", private), ("study", shared)):
@@ -110,7 +111,8 @@ def test_each_coalition_gets_one_record_and_partners_learn_no_location(here):
 
 
 def test_details_match_only_their_own_record_without_a_private_coalition(here):
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     coalition = here.create_coalition("study", [north, institute], STUDY_POLICY)
     requests = [record_export(north, route=route) for route in (ROUTE, ELSEWHERE)]
     record_ids = [bytes.fromhex(north.bridge.confirm_delivery(request).record) for request in requests]
@@ -126,7 +128,8 @@ def test_details_match_only_their_own_record_without_a_private_coalition(here):
 
 def test_report_must_match_the_version_and_its_route(here):
     north = create_north(here)
-    request, other = record_export(north), north.make("other").actuation
+    request = record_export(north)
+    other = north.make("other").actuation
     for changes in (
         {"destination": ELSEWHERE.destination},
         {"sha256": "0" * 64},
@@ -166,7 +169,8 @@ def test_delivery_is_confirmed_late_and_survives_maintenance(here, monkeypatch):
     here.start(north)
     response = north.bridge.confirm_delivery(request)
 
-    (record,), (version,) = list_deliveries(north), north.list_records("home", "actuation")
+    (record,) = list_deliveries(north)
+    (version,) = north.list_records("home", "actuation")
     assert record.header.authority != version.header.authority
     assert "delivery not confirmed" not in north.run_for_output("why", "released")
     restore_node(here, north, back_up_node(north))
@@ -184,7 +188,8 @@ def test_pruning_keeps_the_delivery_of_a_replaced_version(here):
     (record,) = list_deliveries(north)
     prune_decisions(here, north)
     with open_history(NodeDirectory(north.home).store, record.header.coalition) as history:
-        stored, version = history.find(record.id), history.find(record.header.subject[0])
+        stored = history.find(record.id)
+        version = history.find(record.header.subject[0])
         assert history.find(version.body.intent) is None
         assert read_delivery(version, stored, history.read_delivery_details(stored)) is not None
 
@@ -324,7 +329,8 @@ def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(he
     requests = [record_export(north, asset=asset) for asset in ("named", "unnamed")]
     north.make("summary", "named")
     fields = ("recipient", "asset", "basis", "is_confirmed")
-    named, unnamed = f"{NORTH}/named", f"{NORTH}/unnamed"
+    named = f"{NORTH}/named"
+    unnamed = f"{NORTH}/unnamed"
     assert list_disclosures(north, *fields) == [
         ("", unnamed, "observed", False),
         ("Mailer", named, "declared", False),

@@ -119,10 +119,8 @@ def test_commands_write_nothing_until_all_signatures_succeed(
     north.run_for_output("credential", "revoke", first, status=3)
     assert north.list_records("home", "revocation") == []
     north.stop()
-    site, out = (
-        here.write_policy_files("next", STUDY_POLICY.replace("pooled", "joined")),
-        north.home / "next.toml",
-    )
+    site = here.write_policy_files("next", STUDY_POLICY.replace("pooled", "joined"))
+    out = north.home / "next.toml"
     for words in (
         ("key", "renew", "--days", "5"),
         ("coalition", "sign"),

@@ -95,7 +95,8 @@ def test_step_gets_intersection_of_permits_and_both_records_reflect_it(here: Stu
     form = north.build_step_request(
         [OutputSpec("released", columns=["age", "sex", "days"])], "secret_patients"
     )
-    explained, answer = north.bridge.explain(form), north.bridge.submit_step(form)
+    explained = north.bridge.explain(form)
+    answer = north.bridge.submit_step(form)
     (output,) = answer.outputs
     assert (answer.outcome, output.columns) == ("restrict", ["sex"])
     assert [each.code for each in output.obligations] == ["min_group_rows"]
@@ -165,7 +166,8 @@ def test_refusal_in_one_coalition_withdraws_pending_intent_in_other(
 
 
 def test_table_may_omit_digest_only_if_both_coalitions_allow_it(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     allowed = "plain\nunbound = true"
     here.create_coalition(
         "home", [north], build_policy_toml({"*/both": allowed, "*/inner": allowed, "*/outer": "plain"})
@@ -189,7 +191,8 @@ def test_table_may_omit_digest_only_if_both_coalitions_allow_it(here: StudyHarne
 def test_step_awaits_approvals_from_both_coalitions_in_parallel(here: StudyHarness) -> None:
     rule = build_asset_rule("released", DEFERRED, APPROVED)
     north, institute = create_clinic_and_institute(here, rule, rule)
-    approve_at_home, approve_in_study = create_approver(north, "home"), create_approver(institute, "study")
+    approve_at_home = create_approver(north, "home")
+    approve_in_study = create_approver(institute, "study")
     form = north.build_step_request("released", wait_s=0.0)
     answer = north.bridge.submit_step(form)
     wait_until_truthy(lambda: standings(north, "home") == standings(north, "study") == ["deferred"])

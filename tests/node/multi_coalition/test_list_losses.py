@@ -59,7 +59,9 @@ class Step:
     """A step that has its permit, and that collects the warnings about the list."""
 
     def __init__(self, member: StudyMember, asset: str, **changes: Any) -> None:
-        self.member, self.asset, self.warnings = member, asset, []
+        self.member = member
+        self.asset = asset
+        self.warnings = []
         request = member.build_step_request(
             [OutputSpec(asset, columns=["patient_id"], reversible=True)], **changes
         )
@@ -200,7 +202,8 @@ def test_confirmation_covers_only_the_loss_that_was_shown(here: StudyHarness) ->
 def test_setting_stops_exports_and_agents_before_they_write(here: StudyHarness) -> None:
     rules = build_rule(more=", within_days=30") + build_rule("_extracts/*/patients")
     clinic = create_clinic(here, rules, stop_on_opt_out_loss=True)
-    agent, sql = create_agent(clinic), "SELECT count(*) FROM patients"
+    agent = create_agent(clinic)
+    sql = "SELECT count(*) FROM patients"
     write_list(clinic, range(20))
     export(clinic, "patients")
     assert agent.query_rows(sql) == [(180,)]
@@ -358,7 +361,8 @@ def test_baseline_is_read_from_records_after_an_upgrade(here: StudyHarness) -> N
 
 
 def test_previews_change_nothing_in_production(here: StudyHarness) -> None:
-    clinic, preview = create_clinic(here), {"credential": "preview/pr-1"}
+    clinic = create_clinic(here)
+    preview = {"credential": "preview/pr-1"}
     clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
     write_list(clinic, range(100))
     export(clinic)

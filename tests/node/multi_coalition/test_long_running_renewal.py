@@ -110,7 +110,9 @@ def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, acts, stride):
             SOUTH: lambda: run(south, "shared"),
             INSTITUTE: lambda: run(institute, "result", f"{NORTH}/shared", approve=approve),
         }
-        warned_since, failures, commands = {}, [], 0
+        warned_since = {}
+        failures = []
+        commands = 0
         for clock.day in range(0, DAYS + stride, stride):
             results = {member: step() for member, step in steps.items()}
             failed = [member for member in steps if not results[member][0]]

@@ -30,7 +30,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def sent(monkeypatch):
     """The requests between nodes, each with the organization that it is for."""
-    frames, request = [], MemoryTransport.request
+    frames = []
+    request = MemoryTransport.request
 
     async def noted(transport, peer, payload, **options):
         frames.append((peer.split("/")[2], payload))
@@ -73,7 +74,8 @@ def has(member, text):
 
 def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sent, here):
     north, institute = create_clinic_and_institute(here)
-    east, south = here.member(EAST), here.member(SOUTH)
+    east = here.member(EAST)
+    south = here.member(SOUTH)
     here.create_coalition("third", [institute, east], STUDY_POLICY)
     own, study = stores(north)
     north.make("secret_patients_2")
@@ -108,7 +110,8 @@ def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sen
 
 def test_partner_witness_reveals_reverted_single_member_store():
     with run_study_harness(expected=["store_set_back"]) as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         turn_on(north)
         here.create_coalition("home", [north], HOME_POLICY)
         here.create_coalition("study", [north, institute], STUDY_POLICY)
@@ -127,7 +130,8 @@ def test_partner_witness_reveals_reverted_single_member_store():
 
 
 def test_report_has_no_exceptions_only_if_partners_cosigned(here):
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     turn_on(north)
     here.create_coalition("home", [north], HOME_POLICY)
     here.create_coalition("study", [north, institute], STUDY_POLICY)

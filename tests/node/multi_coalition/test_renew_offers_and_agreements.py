@@ -44,7 +44,8 @@ def test_expiring_sharing_agreement_warns_step_and_can_be_renewed(monkeypatch):
     clock = ShiftedClock(monkeypatch)
     releases = f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\napprovals = ["officer"]\n'
     with run_study_harness() as here:
-        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        north = here.member(NORTH)
+        institute = here.member(INSTITUTE)
         here.create_coalition(
             "study", [north, institute], build_policy_toml({"*/shared": "shared"}, more=releases)
         )

@@ -123,7 +123,8 @@ def see_a_result_wait(north: StudyMember, version: str) -> None:
 
 
 def test_request_summary_describes_data_and_recipients(here: StudyHarness) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
     clinic(here, north, institute)
     patients = f"<patients>: <personal> data owned by {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."
 

@@ -41,7 +41,8 @@ def test_audit_and_verify_show_the_restore_that_lost_records(harness, monkeypatc
     north, _ = create_clinic_and_institute(
         harness, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
     )
-    backup, report = back_up_node(north), harness.place / "report"
+    backup = back_up_node(north)
+    report = harness.place / "report"
     assert north.step("pooled", wait_s=0.0).outcome == "defer"
     restore_node(harness, north, backup)
     harness.wait_until_connected(north, "study")
@@ -59,7 +60,9 @@ def test_audit_and_verify_show_the_restore_that_lost_records(harness, monkeypatc
 
 def test_restore_is_shown_only_if_records_are_missing(harness):
     north, _ = create_clinic_and_institute(harness)
-    backup, earlier, later = back_up_node(north), harness.place / "earlier", harness.place / "later"
+    backup = back_up_node(north)
+    earlier = harness.place / "earlier"
+    later = harness.place / "later"
     # The earlier report has a log entry that the backup lacks, so the later log can't continue it.
     terms = ("--subject", "automation/other", "--kind", "automation", "--node-key", "--coalition", "study")
     north.comity("credential", "issue", *terms, "--class", "officer")

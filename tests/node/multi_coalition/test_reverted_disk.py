@@ -111,12 +111,14 @@ def test_reverted_node_signs_nothing_until_it_has_new_key(here: StudyHarness) ->
     agent = CredentialHolder.create(north, "agent").issue_credential(
         "--read", "released", "--coalition", "home"
     )
-    version, permitted = north.make("released").actuation, north.step("beds")
+    version = north.make("released").actuation
+    permitted = north.step("beds")
     waiting = north.step("letters", wait_s=0.0).intent
     # Only the study's log has a witness, and the steps `beds` and `letters` are not in it.
     (first,) = (each.header.at for each in north.list_records("study", "actuation"))
     witnessed(north)
-    put_back, last = copied(here, north), now()
+    put_back = copied(here, north)
+    last = now()
     here.wait_until_connected(north, "study")
     wait_until_truthy(lambda: now() > last + 1)
     north.make("released")
@@ -192,7 +194,8 @@ def test_first_step_after_startup_waits_for_witness(
         step.result()
     # A coalition that it joins now gets no record, either.
     north.stop()
-    site, before = here.write_policy_files("second", STUDY_POLICY), signed(north)
+    site = here.write_policy_files("second", STUDY_POLICY)
+    before = signed(north)
     files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", "--out", site / "c.toml")
     north.comity("coalition", "new", "--name", "second", "--card", north.home / "card.toml", *files)
     north.comity("coalition", "join", site / "c.toml")
@@ -209,10 +212,8 @@ def test_first_step_after_startup_waits_for_witness(
 
 
 def restore(here: StudyHarness, member: StudyMember) -> None:
-    file, old = (
-        here.place / "backup",
-        member.home.replace(here.place / f"old-{len(list(here.place.iterdir()))}"),
-    )
+    file = here.place / "backup"
+    old = member.home.replace(here.place / f"old-{len(list(here.place.iterdir()))}")
     run_comity(
         "node", "restore", file, member.home, "--organization-key", old / "keys/organization.pem", status=0
     )

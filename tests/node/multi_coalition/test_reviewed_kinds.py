@@ -41,13 +41,16 @@ def test_sql_review_covers_every_agent_but_only_exact_statement(here: StudyHarne
     north = create_query_member(here, NORTH)
     here.create_coalition("home", [north], EVERYTHING, REVIEWED)
     write_asset_version(north, "notes", {"note": ["a", "b"]})
-    one, ann, sql = create_agent(north), create_officer(north), "FROM notes WHERE note = 'a'"
+    one = create_agent(north)
+    ann = create_officer(north)
+    sql = "FROM notes WHERE note = 'a'"
     said = one.call_tool("query", sql=sql)
     (need,) = said["needs"]
     assert (said["outcome"], need["code"]) == ("defer", "code_review")
     assert ann.name in str(need)
     (intent,) = one.list_tool_calls()[0]["intents"]
-    shown, file = north.comity("intent", "show", intent), here.place / "statement.json"
+    shown = north.comity("intent", "show", intent)
+    file = here.place / "statement.json"
     told = north.run_for_output("code", "show", intent)
     assert "A review covers only this SQL" in told
     assert "These tables are not modified" in told
@@ -73,7 +76,8 @@ def test_sql_review_covers_every_agent_but_only_exact_statement(here: StudyHarne
 def test_reviewed_command_runs_until_arguments_or_script_change(here: StudyHarness) -> None:
     north = here.member(NORTH)
     here.create_coalition("home", [north], EVERYTHING, REVIEWED)
-    bench, ann = ExecWorkspace(here.place / "work", north.home), create_officer(north)
+    bench = ExecWorkspace(here.place / "work", north.home)
+    ann = create_officer(north)
     made = '[outputs.out]\nasset = "out"\nfile = "out.csv"\nformat = "csv"\ncolumns = ["n"]\n'
     bench.intent.write_text(f'step = "count"\ncode = ["count.sh"]\n{made}')
     script = bench.folder / "count.sh"
@@ -127,7 +131,8 @@ def test_reviewed_models_run_and_dbt_compiles_only_measured_files(
     here: StudyHarness, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     use_forked_dbt(monkeypatch)
-    north, ours = here.member(NORTH), here.place / "ours"
+    north = here.member(NORTH)
+    ours = here.place / "ours"
     here.create_coalition("home", [north], EVERYTHING, REVIEWED)
     write_project(ours / "transform", MODELS)
     (ours / "pipeline").mkdir()

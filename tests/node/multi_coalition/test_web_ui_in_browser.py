@@ -29,8 +29,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
 def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness, *, thorough: bool) -> None:
-    north, institute = here.member(NORTH), here.member(INSTITUTE)
-    settings, address = north.home / "node.toml", f"127.0.0.1:{find_free_ports(1)[0]}"
+    north = here.member(NORTH)
+    institute = here.member(INSTITUTE)
+    settings = north.home / "node.toml"
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
     write_config(settings, replace(read_config(settings), page_listen=address), replace=True)
     here.create_coalition("home", [north], HOME_POLICY, build_asset_rule("letters", DEFERRED, APPROVED))
     here.create_coalition(

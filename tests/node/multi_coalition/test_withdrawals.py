@@ -35,7 +35,8 @@ from study_coalitions import (
 
 pytestmark = pytest.mark.slow_file
 
-RELEASED, POOLED = f"{NORTH}/released", f"{INSTITUTE}/pooled"
+RELEASED = f"{NORTH}/released"
+POOLED = f"{INSTITUTE}/pooled"
 
 
 def rule(code: str = "without_listed", days: int | None = 0, asset: str = "released") -> str:
@@ -131,7 +132,8 @@ def test_all_members_refuse_outdated_versions_and_their_descendants(
 def test_only_list_changes_that_exclude_someone_outdate_versions(
     here: StudyHarness, code: str, lists: list[str], old: list[bool]
 ) -> None:
-    north, made = alone(here, rule(code) + rule(code, None, "internal")), []
+    north = alone(here, rule(code) + rule(code, None, "internal"))
+    made = []
     for people in lists[:-1]:
         record(north, "people", people=people)
         made.append(record(north, "released"))
@@ -210,7 +212,8 @@ def test_restored_node_outdates_versions_missing_from_its_backup(here: StudyHarn
 
 
 def test_older_edition_coalition_is_refused_data_with_withdrawal_period(here: StudyHarness) -> None:
-    north, institute = alone(here, rule() + rule(asset="cohort")), here.member(INSTITUTE)
+    north = alone(here, rule() + rule(asset="cohort"))
+    institute = here.member(INSTITUTE)
     with use_founding_edition(Edition.THIRD):
         here.create_coalition("study", [north, institute], STUDY_POLICY)
     record(north, "people", people="a")
@@ -230,7 +233,8 @@ def test_withdrawal_reaches_alliance_regardless_of_when_region_prunes(
     here: StudyHarness, *, is_pruned_first: bool
 ) -> None:
     """The region cannot know that a result above still descends from its old versions."""
-    clinic, carrier = alone(here, rule(asset="cohort")), here.member("carrier.example")
+    clinic = alone(here, rule(asset="cohort"))
+    carrier = here.member("carrier.example")
     here.create_coalition(
         "region", [carrier, clinic], build_policy_toml({"*/released": "released", "*/pool": "released"})
     )

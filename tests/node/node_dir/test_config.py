@@ -24,8 +24,10 @@ from comity.node.node_dir.config import parse_config as config_in
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import parse_toml
 
-MEMBER, NODE = "clinic-north.example", "spiffe://clinic-north.example/node/n1"
-SOUTH, BOARD = "spiffe://clinic-south.example/node/n1", "spiffe://board.example/node/n1"
+MEMBER = "clinic-north.example"
+NODE = "spiffe://clinic-north.example/node/n1"
+SOUTH = "spiffe://clinic-south.example/node/n1"
+BOARD = "spiffe://board.example/node/n1"
 DOMAIN = "the organization's domain in lowercase, such as `clinic-north.example`"
 LEAST = f'member = "{MEMBER}"\nnode = "{NODE}"\n'
 KEY = "witness.example+881f36b1+BAepqxMwien3SEHIArRmH7tNiJJrz16JBaTRF6VJv7Do"

@@ -132,7 +132,8 @@ def test_p256_key_is_rejected_for_credential_holder(tmp_path: Path) -> None:
 def test_hung_signing_command_is_killed_with_its_children(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    service, pipe = make_key_service(tmp_path / "service"), tmp_path / "pipe"
+    service = make_key_service(tmp_path / "service")
+    pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     (service.place / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")

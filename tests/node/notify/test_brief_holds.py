@@ -23,7 +23,8 @@ async def test_hold_with_reachable_members_is_reported_only_if_it_lasts(
     def decline(_: Voter, vote_request: Any) -> SendDecline:
         return SendDecline(vote_request.id, "epoch_changing")
 
-    world, sent = MemoryCoalition(), list[Any]()
+    world = MemoryCoalition()
+    sent = list[Any]()
     webhook: Any = SimpleNamespace(enqueue=lambda message, _: sent.append(message["event"]))
     unused: Any = SimpleNamespace(member=NORTH, node="n1")
     async with run_virtual_nodes(world) as nodes:

@@ -151,7 +151,8 @@ def test_notification_history_is_bounded() -> None:
 async def delivers(url: str, *wanted: str, events: Iterable[Any] = (1,)) -> None:
     """Send events to a webhook, and wait for these results."""
     results: list[str] = []
-    webhook, wait = Webhook(url, SECRET, results.append), PollTimer(DEADLINE_S)
+    webhook = Webhook(url, SECRET, results.append)
+    wait = PollTimer(DEADLINE_S)
     for event in events:
         webhook.enqueue(event)
     async with trio.open_nursery() as nursery:
@@ -275,7 +276,8 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
         with_webhook(homes[NORTH], north_told.url)
         with_webhook(homes[SOUTH], south_told.url)
         async with run_connected_nodes(homes) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
+            north = houses[NORTH]
+            south = houses[SOUTH]
             await publish_automation_credential(north)
             await materialize_output(
                 north,
@@ -326,7 +328,8 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
             said = await north_told.receive_json()
             assert (said["event"], said["intent"]) == ("held", held.intent)
             # The node counts a notification only after the receiver has answered.
-            wait, sent = PollTimer(DEADLINE_S), b'comity_notifications_total{result="sent"} 5.0'
+            wait = PollTimer(DEADLINE_S)
+            sent = b'comity_notifications_total{result="sent"} 5.0'
             while sent not in await north.call_api(
                 lambda c: c._request_bytes("GET", "/metrics", None), "reader"
             ):

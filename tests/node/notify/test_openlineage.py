@@ -96,7 +96,8 @@ async def test_own_steps_are_sent_with_decision_details(place: Path) -> None:
     )
     assert list_dataset_names(made["outputs"]) == [(f"comity://{NORTH}", "released")]
     assert made["outputs"][0]["facets"]["version"]["datasetVersion"] == shown["target"]
-    said, version = get_governance_facet(made), shown["actuations"][0]
+    said = get_governance_facet(made)
+    version = shown["actuations"][0]
     assert (said["outcome"], said["purpose"], said["epoch"]) == ("restrict", "survival_study", 0)
     assert (said["permit"], said["requester"]) == (version["permit"], f"spiffe://{NORTH}/node/n1")
     assert said["votes"] == {NORTH: "restrict", SOUTH: "restrict"}
@@ -140,7 +141,8 @@ async def test_each_output_gets_exactly_one_terminal_event(place: Path) -> None:
                 lambda its: its.start_output(StartRequest(intent, "plain/a", "w", also=[*"xyz"]))
             )
             w, x, y = (each.start for each in (begun, *begun.also[:2]))
-            result, wrong = (CODE_DIGEST, 1, "text/csv"), [CodedReason("row_count_wrong")]
+            result = (CODE_DIGEST, 1, "text/csv")
+            wrong = [CodedReason("row_count_wrong")]
             await house.call_api(
                 lambda its: its.record_materialization(
                     MaterializationRequest(intent, w, "plain/a", *result, "w")
@@ -161,7 +163,8 @@ async def test_each_output_gets_exactly_one_terminal_event(place: Path) -> None:
             await plain(house, "b")
             got = await receive_events(endpoint, 12)
     assert summarize_events(got[:2] + got[10:]) == ["START forbidden/a", "ABORT forbidden/a", *whole("b")]
-    starts, ends = got[2:6], got[6:10]
+    starts = got[2:6]
+    ends = got[6:10]
     assert [each["eventType"] for each in ends] == ["COMPLETE", "FAIL", "COMPLETE", "FAIL"]
     assert [len(each["outputs"]) for each in ends] == [1, 0, 0, 0]
     runs = [each["run"]["runId"] for each in starts]

@@ -52,7 +52,8 @@ def table(members):
 @pytest.fixture(scope="module")
 def pooled(members):
     """A question that both clinics have answered: its table, the result, and the file of the proof."""
-    (institute, north, south), table = members, TABLES.pop()
+    institute, north, south = members
+    table = TABLES.pop()
     offer_table(north, institute, table, build_visits_table(east=40, icu=30))
     offer_table(south, institute, table, build_visits_table(east=20, icu=4, burns=3))
     proof = institute.home.parent / "wards.proof"
@@ -187,7 +188,8 @@ def test_concurrent_callers_of_same_query_get_separate_versions(members, pooled)
 
 
 def test_pool_command_supports_sites_out_and_explain_options(members, pooled, tmp_path):
-    institute, sql = members[0], WARDS_SQL.format(pooled[0])
+    institute = members[0]
+    sql = WARDS_SQL.format(pooled[0])
     assert (
         institute.comity("pool", sql, "--sites", NORTH, "--out", tmp_path / "a.csv")["question"]
         != pooled[1]["question"]
@@ -202,7 +204,8 @@ def test_pool_command_supports_sites_out_and_explain_options(members, pooled, tm
 
 
 def test_only_requesters_permitted_step_can_collect_site_response(members, pooled, monkeypatch):
-    (institute, north, south), question = members, pooled[1]["question"]
+    institute, north, south = members
+    question = pooled[1]["question"]
     assert pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH)).file is None
     other = institute.step("unrelated").intent
     assert (
@@ -312,7 +315,8 @@ def test_site_response_waits_for_officer_approval(members, table):
     institute, north, south = members
     file = offer_table(north, institute, table, build_visits_table(east=40), "--approval", "officer")
     offer_table(south, institute, table, build_visits_table(east=20))
-    sql, person = WARDS_SQL.format(table), create_officer_options(north)
+    sql = WARDS_SQL.format(table)
+    person = create_officer_options(north)
     assert institute.comity("pool", sql, status=WAITS)["sites"] == {NORTH: "waits", SOUTH: "answered"}
     (row,) = institute.comity("pool", sql, "--partial")["rows"]
     assert (row["patients"], row["patients_low"], row["patients_high"], row["exact"]) == (
@@ -338,10 +342,8 @@ def test_site_response_waits_for_officer_approval(members, table):
 @pytest.mark.slow
 def test_decline_persists_after_new_offer_and_reason_stays_private(members):
     institute, north, south = members
-    file, sql = (
-        offer_table(north, institute, "checked", build_visits_table(east=40)),
-        TOTAL_SQL.format("checked"),
-    )
+    file = offer_table(north, institute, "checked", build_visits_table(east=40))
+    sql = TOTAL_SQL.format("checked")
     institute.comity("pool", sql, status=WAITS)
     assert f"allows queries only from {INSTITUTE}" in south.run_for_output("pool", sql, status=1)
     with pytest.MonkeyPatch.context() as other_client:
@@ -368,10 +370,8 @@ def test_decline_persists_after_new_offer_and_reason_stays_private(members):
 def test_differencing_check_applies_to_approved_responses_when_sent(members, table):
     institute, north, _ = members
     offer_table(north, institute, table, build_visits_table(east=60), "--approval", "officer")
-    questions, person = (
-        [f"{TOTAL_SQL.format(table)} WHERE age < {end}" for end in (61, 60)],
-        create_officer_options(north),
-    )
+    questions = [f"{TOTAL_SQL.format(table)} WHERE age < {end}" for end in (61, 60)]
+    person = create_officer_options(north)
     for sql in questions:
         institute.comity("pool", sql, status=WAITS)
     for question in north.comity("offer")["questions"]:
@@ -406,10 +406,8 @@ def test_aggregate_revealing_new_patient_is_withheld_until_officer_releases_it(m
 @pytest.mark.slow
 def test_new_rows_are_excluded_until_next_data_cut(members, table):
     institute, north, _ = members
-    file, sql = (
-        offer_table(north, institute, table, build_visits_table(east=40).assign(age=None), "--cut"),
-        TOTAL_SQL.format(table),
-    )
+    file = offer_table(north, institute, table, build_visits_table(east=40).assign(age=None), "--cut")
+    sql = TOTAL_SQL.format(table)
     assert "Column age is empty" in north.run_for_output("offer")
     first = institute.comity("pool", sql)
     build_visits_table(east=50).to_csv(file, index=False)
@@ -441,7 +439,8 @@ def test_new_rows_are_excluded_until_next_data_cut(members, table):
 
 @pytest.mark.slow
 def test_offer_reports_assumed_encoding_and_time_zone_and_accepts_overrides(members, tmp_path, monkeypatch):
-    (institute, north, _), file = members, tmp_path / "stays.csv"
+    institute, north, _ = members
+    file = tmp_path / "stays.csv"
     rows = [f"{n},Łódź,2023-12-31 {23 if n < 8 else 12}:30:00+00\n" for n in range(20)]
     file.write_text("id,town,dźa\n" + "".join(rows), "cp1250")
     question = "SELECT town, year(day) AS year, count(*) AS n FROM stays GROUP BY ALL ORDER BY year"

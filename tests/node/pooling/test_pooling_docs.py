@@ -28,7 +28,8 @@ def run_script(page, member, monkeypatch):
 
 def test_doc_examples_produce_documented_output(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (terms,), (rule,) = blocks("pool.md", "toml"), blocks("offer.md", "toml")
+    (terms,) = blocks("pool.md", "toml")
+    (rule,) = blocks("offer.md", "toml")
     at_home = build_policy_toml({"*/withdrawals": "internal"}, more=rule)
     with run_study_harness() as here:
         institute, north, south = create_pooling_study(here, build_policy_toml({}, more=terms), at_home)

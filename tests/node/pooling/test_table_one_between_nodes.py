@@ -43,7 +43,8 @@ def test_single_approval_and_proof_cover_table_one(tmp_path):
         )
         assert institute.comity(*describe, status=75)["sites"] == {NORTH: "waits", SOUTH: "answered"}
 
-        asset, person = get_latest_query(north, "visits")["answer_asset"], create_officer_options(north)
+        asset = get_latest_query(north, "visits")["answer_asset"]
+        person = create_officer_options(north)
         seen, bins = north.comity("release", "show", asset, *person)["parts"]
         assert [row[:2] for row in bins["rows"]] == [
             ["bins of days", group] for group in ("all", "female", "male")

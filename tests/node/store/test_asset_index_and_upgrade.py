@@ -38,8 +38,10 @@ from memory_store import MemoryStore
 from older_stores import downgrade_store, execute_sql
 from virtual_time_nodes import create_standalone_core
 
-A, B = f"{NORTH}/plain/a", f"{NORTH}/plain/b"
-X, Y = sha256(b"x"), sha256(b"y")
+A = f"{NORTH}/plain/a"
+B = f"{NORTH}/plain/b"
+X = sha256(b"x")
+Y = sha256(b"y")
 PEER = f"spiffe://{SOUTH}/node/n1"
 
 
@@ -120,7 +122,8 @@ def test_old_intents_are_found_despite_many_newer_intents(
 ) -> None:
     monkeypatch.setattr("comity.node.views.paging.SCANNED_MAX", 3)
     monkeypatch.setattr("comity.node.views.paging.LISTED_MAX", 2)
-    north, core = work.world[NORTH], create_standalone_core(work.world, NORTH, store)
+    north = work.world[NORTH]
+    core = create_standalone_core(work.world, NORTH, store)
 
     def for_days(days: str, at: int) -> Any:
         items = tuple(OutputPartition(generation=1, partition=day) for day in days)
@@ -146,7 +149,8 @@ def test_old_intents_are_found_despite_many_newer_intents(
 
 def test_step_reading_its_own_asset_counts_as_use_with_result() -> None:
     world = MemoryCoalition()
-    north, core = world[NORTH], create_standalone_core(world, NORTH)
+    north = world[NORTH]
+    core = create_standalone_core(world, NORTH)
     first = north.record_materialization(obtain_permit(world, north.intent("plain/a")))
     group = PartitionGroup(
         asset=A,
@@ -191,7 +195,8 @@ IN_CURSORS = {
 @pytest.fixture
 def older(tmp_path: Path, work: Work) -> Path:
     """A store of schema 4, with all that such a store kept in other tables."""
-    path, coalition = tmp_path / "store", work.coalition
+    path = tmp_path / "store"
+    coalition = work.coalition
     with closing(Store(path)) as store:
         store.put(work.records)
         for version in (work.a.id, sha256(pack(list(CROSSED)))):

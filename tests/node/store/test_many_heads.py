@@ -14,7 +14,8 @@ pytestmark = pytest.mark.slow
 
 
 def test_lists_all_heads_and_assets_with_many_partitions(tmp_path: Path) -> None:
-    coalition, names = bytes(32), [f"a.example/{number:03}" for number in range(100)]
+    coalition = bytes(32)
+    names = [f"a.example/{number:03}" for number in range(100)]
     with closing(Store(tmp_path / "store.sqlite3")) as store:
         with store.open_batch():
             for hour in range(10_001):

@@ -63,18 +63,17 @@ def test_signed_records_round_trip_unchanged(store: Store) -> None:
 
 
 def test_get_preserves_request_order_and_skips_missing_ids(store: Store) -> None:
-    first, second, absent = (
-        build_dummy_record("vote", "1"),
-        build_dummy_record("vote", "2"),
-        build_dummy_record("vote", "3"),
-    )
+    first = build_dummy_record("vote", "1")
+    second = build_dummy_record("vote", "2")
+    absent = build_dummy_record("vote", "3")
     store.put([first, second])
     assert store.get([second.id, absent.id, first.id]) == [second, first]
     assert store.find_existing_ids([second.id, absent.id, first.id]) == {first.id, second.id}
 
 
 def test_put_is_idempotent(store: Store) -> None:
-    record, other = build_dummy_record("credential", "1", subject=[X]), build_dummy_record("credential", "2")
+    record = build_dummy_record("credential", "1", subject=[X])
+    other = build_dummy_record("credential", "2")
     assert store.put([record]) == (record.id,)
     assert store.put([record, other, other]) == (other.id,)
     assert store.find_by_subject(X) == [record]
@@ -84,11 +83,10 @@ def test_put_is_idempotent(store: Store) -> None:
 def test_own_records_and_control_changes_become_log_leaves_once(store: Store) -> None:
     other = SigningKey.from_seed(b"\x09" * 32)
     store.node_keys = frozenset({KEY.key_id})
-    sent_back, submitted = build_dummy_record("vote"), build_dummy_record("credential", key=other)
-    revocation, foreign = (
-        build_dummy_record("revocation", key=other, subject=[X]),
-        build_dummy_record("vote", key=other),
-    )
+    sent_back = build_dummy_record("vote")
+    submitted = build_dummy_record("credential", key=other)
+    revocation = build_dummy_record("revocation", key=other, subject=[X])
+    foreign = build_dummy_record("vote", key=other)
     store.put([foreign, submitted, sent_back, revocation])
     for _ in range(2):
         store.put([revocation, sent_back, submitted], own=True)
@@ -155,11 +153,9 @@ def test_id_range_query_is_inclusive_and_limited(store: Store) -> None:
 
 
 def test_subject_lookup_filters_by_subject_and_kind(store: Store) -> None:
-    vote, permit, both = (
-        build_dummy_record("vote", subject=[X]),
-        build_dummy_record("permit", subject=[X]),
-        build_dummy_record("vote", subject=[X, Y]),
-    )
+    vote = build_dummy_record("vote", subject=[X])
+    permit = build_dummy_record("permit", subject=[X])
+    both = build_dummy_record("vote", subject=[X, Y])
     store.put([vote, permit, both, build_dummy_record("vote", subject=[Z])])
     assert set(ids(store.find_by_subject(X))) == {vote.id, permit.id, both.id}
     assert set(ids(store.find_by_subject(X, "vote"))) == {vote.id, both.id}
@@ -169,10 +165,8 @@ def test_subject_lookup_filters_by_subject_and_kind(store: Store) -> None:
 
 def test_execution_only_subject_lookup_excludes_adverse_records(store: Store) -> None:
     """Anybody may publish much of it; it must not push out of the answer what is asked for."""
-    vote, passed = (
-        build_dummy_record("vote", subject=[X]),
-        build_dummy_record("observation", subject=[X], outcome="passed"),
-    )
+    vote = build_dummy_record("vote", subject=[X])
+    passed = build_dummy_record("observation", subject=[X], outcome="passed")
     against = [build_dummy_record("observation", str(n), subject=[X], outcome="failed") for n in range(9)]
     store.put([vote, *against, build_dummy_record("revocation", subject=[X]), passed])
     assert set(ids(store.find_by_subject(X, execution=True, limit=2))) == {vote.id, passed.id}
@@ -191,7 +185,8 @@ def test_query_results_are_independent_of_insertion_order(store: Store) -> None:
 
 def test_record_is_found_under_additional_index_subject(store: Store) -> None:
     """Also under what no header can name, so that nobody else's record stands there."""
-    filed, other = build_dummy_record("vote", "1", subject=[X]), build_dummy_record("vote", "2")
+    filed = build_dummy_record("vote", "1", subject=[X])
+    other = build_dummy_record("vote", "2")
     under = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
     store.put([filed, other])
     for _ in range(2):
@@ -219,7 +214,8 @@ def test_records_of_kind_are_paginated_and_counted_before_cursor(store: Store) -
     records = [build_dummy_record("permit", str(i), at=1_000 + i // 3) for i in range(9)]
     store.put([*records, build_dummy_record("refusal", at=1_001)])
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
-    found, before = list[SignedRecord](), None
+    found = list[SignedRecord]()
+    before = None
     while page := store.find_by_kind("permit", before=before, limit=2):
         found += page
         before = (page[-1].header.at, page[-1].id)
@@ -269,11 +265,9 @@ def test_feed_contains_only_governance_and_adverse_records(store: Store) -> None
 
 def test_feeds_are_isolated_per_coalition(store: Store) -> None:
     genesis = build_dummy_record("epoch", coalition=None)
-    ours, theirs, successor = (
-        build_dummy_record("policy"),
-        build_dummy_record("policy", coalition=OTHER_COALITION),
-        build_dummy_record("policy", coalition=genesis.id),
-    )
+    ours = build_dummy_record("policy")
+    theirs = build_dummy_record("policy", coalition=OTHER_COALITION)
+    successor = build_dummy_record("policy", coalition=genesis.id)
     store.put([ours, theirs, genesis, successor])
     pages = [
         store.read_feed_page(c, 0, records_max=9, bytes_max=10_000)
@@ -318,7 +312,8 @@ def test_new_store_has_empty_feed_and_incarnation_id(store: Store) -> None:
 
 
 def test_cursors_are_stored_per_peer_and_coalition(store: Store) -> None:
-    north, south = FeedCursor(b"n" * 16, 7), FeedCursor(b"s" * 16, 8)
+    north = FeedCursor(b"n" * 16, 7)
+    south = FeedCursor(b"s" * 16, 8)
     assert store.get_cursor("north", COALITION) is None
     store.set_cursor("north", COALITION, FeedCursor(b"o" * 16, 99))
     store.set_cursor("north", COALITION, north)
@@ -354,11 +349,9 @@ def test_own_record_first_received_from_peer_is_added_to_own_log(store: Store) -
 
 
 def test_failed_batch_leaves_no_gap_in_own_log_or_feed(store: Store) -> None:
-    kept, lost, last = (
-        build_dummy_record("credential", "kept"),
-        build_dummy_record("credential", "lost"),
-        build_dummy_record("credential", "last"),
-    )
+    kept = build_dummy_record("credential", "kept")
+    lost = build_dummy_record("credential", "lost")
+    last = build_dummy_record("credential", "last")
     store.put([kept], own=True)
     with failing_batch(store):
         store.put([lost], own=True)
@@ -383,7 +376,8 @@ ONCE: dict[str, Once] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ONCE)
 def test_write_once_returns_first_stored_record(store: Store, kind: str) -> None:
-    first, second = build_dummy_record(kind, "yes", subject=[X]), build_dummy_record(kind, "no", subject=[X])
+    first = build_dummy_record(kind, "yes", subject=[X])
+    second = build_dummy_record(kind, "no", subject=[X])
     assert ONCE[kind](store, X, 5, first) is first
     assert ONCE[kind](store, X, 5, second) == first
     assert ONCE[kind](store, X, 5, first) == first
@@ -413,7 +407,8 @@ def test_start_record_is_unique_per_output(store: Store) -> None:
 
 
 def test_vote_and_vote_request_in_same_round_do_not_conflict(store: Store) -> None:
-    ask, vote = build_dummy_record("ask"), build_dummy_record("vote")
+    ask = build_dummy_record("ask")
+    vote = build_dummy_record("vote")
     assert store.put_vote_request_once(X, 5, ask) is ask
     assert store.put_vote_once(X, 5, vote) is vote
 
@@ -540,7 +535,8 @@ def test_intents_are_filtered_by_status_dedup_key_run_and_step(store: Store) -> 
 
 
 def test_runs_are_found_by_id_and_wait_key(store: Store) -> None:
-    late, early = RunRow("run-1", same=b"one", updated=7), RunRow("run-2", same=b"two", updated=6)
+    late = RunRow("run-1", same=b"one", updated=7)
+    early = RunRow("run-2", same=b"two", updated=6)
     beside = RunRow("run-1", X, state=b"begun", updated=9)
     for row in (early, dataclasses.replace(late, updated=1), late, beside):
         store.save_run(row)
@@ -552,7 +548,8 @@ def test_runs_are_found_by_id_and_wait_key(store: Store) -> None:
 
 
 def test_deleting_run_preserves_its_intent_rows(store: Store) -> None:
-    row, beside = RunRow("run-1", updated=1), RunRow("run-1", X, updated=1)
+    row = RunRow("run-1", updated=1)
+    beside = RunRow("run-1", X, updated=1)
     store.save_run(row)
     store.save_run(beside)
     with failing_batch(store):
@@ -568,7 +565,8 @@ def test_deleting_run_preserves_its_intent_rows(store: Store) -> None:
 
 
 def test_head_advances_only_to_higher_generation(store: Store) -> None:
-    low, high = Head(COALITION, "a.example/b", "", 1, X), Head(COALITION, "a.example/b", "", 2, Y)
+    low = Head(COALITION, "a.example/b", "", 1, X)
+    high = Head(COALITION, "a.example/b", "", 2, Y)
     rival = Head(COALITION, "a.example/b", "", 2, Z)
     assert store.advance_head(low) == low
     assert store.advance_head(high) == high

@@ -40,7 +40,8 @@ from dummy_records import COALITION, build_dummy_record
 from memory_store import MemoryStore
 from older_stores import downgrade_store, execute_sql
 
-X, Y = sha256(b"x"), sha256(b"y")
+X = sha256(b"x")
+Y = sha256(b"y")
 PEER = "spiffe://north.example/node/n1"
 
 
@@ -114,7 +115,8 @@ def everything(store: Store | MemoryStore) -> list[object]:
 def test_reopened_store_retains_its_state(path: Path) -> None:
     store = Store(path)
     fill(store)
-    before, incarnation = everything(store), store.incarnation
+    before = everything(store)
+    incarnation = store.incarnation
     store.close()
     again = Store(path)
     assert everything(again) == before
@@ -306,7 +308,8 @@ def test_erased_withheld_values_are_removed_from_disk(path: Path) -> None:
 
 
 def test_reading_corrupt_record_raises_store_error(store):
-    vote, permit = build_dummy_record("vote", subject=[X]), build_dummy_record("permit")
+    vote = build_dummy_record("vote", subject=[X])
+    permit = build_dummy_record("permit")
     store.put([vote, permit])
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
     store._writer.execute("UPDATE records SET header = ? WHERE id = ?", (vote.header_bytes, permit.id))
@@ -404,7 +407,8 @@ def test_store_is_consistent_after_kill_at_any_statement(memory_disk: Path) -> N
     kept = 0
     for dies_at in range(1, points):
         store = Store(memory_disk / f"{dies_at}.sqlite3")
-        one, two = build_dummy_record("start", "one", subject=[bytes(32)]), build_dummy_record("start", "two")
+        one = build_dummy_record("start", "one", subject=[bytes(32)])
+        two = build_dummy_record("start", "two")
         held = store.find_by_kind("start")
         assert held in ([], [one])
         assert store.find_by_subject(bytes(32)) == held

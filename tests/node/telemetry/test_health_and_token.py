@@ -66,7 +66,8 @@ async def wait_for_health(port: int, expected: tuple[int, str]) -> None:
 @pytest.fixture
 def unblock(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     """Make scrapes block the worker thread until the returned event is set."""
-    event, snapshot = threading.Event(), metrics_at_scrape._snapshot_all_coalitions
+    event = threading.Event()
+    snapshot = metrics_at_scrape._snapshot_all_coalitions
 
     def wait_and_snapshot(*arguments):
         event.wait()
@@ -172,7 +173,8 @@ def test_checks_report_port_that_serves_only_health(
 def test_backup_omits_token_and_restore_resets_its_path(place: Path, token_file: str, restored: str) -> None:
     home, _ = create_node(place, token_file=token_file)
     (home.path / "scraper.token").write_text(TOKEN)
-    backup, key = place / "backup", home.get_key_path("organization")
+    backup = place / "backup"
+    key = home.get_key_path("organization")
     run_comity("node", "backup", backup, "--home", home.path)
     assert TOKEN.encode() not in backup.read_bytes()
     run_comity("node", "restore", backup, place / "new", "--organization-key", key)

@@ -32,7 +32,9 @@ from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_
 async def test_writer_is_notified_of_invalidated_version_with_fix(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
-        north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
+        north = nodes[NORTH]
+        institute = nodes[INSTITUTE]
+        south = nodes[SOUTH]
         first, second, b, c = await materialize_chain(nodes, world)
         tellers = {name: IntentChangeDetector() for name in (NORTH, INSTITUTE, SOUTH, BOARD)}
 
@@ -118,7 +120,8 @@ async def mark(
 ) -> bytes:
     """Have a node say that what a version was made from was found wrong, or another thing."""
     body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": "00", **words})
-    at, author = node.core.clock.now() + later, node.core.identity.signing_identity
+    at = node.core.clock.now() + later
+    author = node.core.identity.signing_identity
     record = author.create_record("observation", body, at, subject=(version,), outcome=outcome)
     await node.service.call(lambda: node.core.publish([record]))
     return record.id
@@ -127,7 +130,8 @@ async def mark(
 async def test_unauthorized_or_withdrawn_taint_is_not_reported(autojump_clock) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
-        north, south = nodes[NORTH], nodes[SOUTH]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         a = await materialize_version(north, world, "plain/a")
         await until_held(north, await mark(south, a))
         assert list_own_invalidated_versions(north.core) == []
@@ -142,7 +146,8 @@ async def test_unauthorized_member_cannot_hide_taint(autojump_clock, monkeypatch
     monkeypatch.setattr(invalidated_versions, "REPORTS_EXAMINED_MAX", 4)
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
-        north, south = nodes[NORTH], nodes[SOUTH]
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         a = await materialize_version(north, world, "plain/a")
         own = await mark(north, a)
         await advance_time_until(lambda: own in south.core.record_set.state)

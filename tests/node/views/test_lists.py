@@ -103,7 +103,8 @@ def test_first_page_reports_number_of_omitted_entries() -> None:
 
 def test_revocations_are_filtered_by_fields_of_revoked_credential() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
-    core, north = create_standalone_core(world, NORTH), world[NORTH]
+    core = create_standalone_core(world, NORTH)
+    north = world[NORTH]
     held = [
         north.credential("operator/a", assets=(f"{NORTH}/a/**",)),
         north.credential("operator/b", classes=("data-protection-officer",)),
@@ -122,7 +123,8 @@ def test_revocations_are_filtered_by_fields_of_revoked_credential() -> None:
 
 def test_class_filter_uses_asset_class_at_decision_time() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
-    core, north = create_standalone_core(world, NORTH), world[NORTH]
+    core = create_standalone_core(world, NORTH)
+    north = world[NORTH]
     intent = north.intent("patients", at=START - 9)
     waits = north.intent("patients", at=START - 8, run="run-2")
     asked = Refusal(NO_SALT, intent.id, intent.id, START, world.genesis.id, world.genesis.id, (intent.id,))

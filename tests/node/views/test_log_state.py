@@ -124,7 +124,8 @@ async def test_node_with_reverted_disk_reports_it_cannot_decide(place):
 
 async def test_only_valid_proof_of_forked_log_accuses_member(place):
     homes = create_coalition(place, (NORTH, SOUTH))
-    home, body = homes[NORTH], build_split_log_proof(homes[SOUTH], SOUTH)
+    home = homes[NORTH]
+    body = build_split_log_proof(homes[SOUTH], SOUTH)
     forged = replace(body, records=(body.records[0].replace(b"\n99\n", b"\n98\n"), body.records[1]))
 
     async def verified(record):

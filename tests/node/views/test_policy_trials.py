@@ -125,7 +125,8 @@ def test_step_without_declared_columns_uses_columns_from_draft() -> None:
             for each in page.others
         ]
 
-    name, secret = ColumnClass("name", "plain"), ColumnClass("secret", "hidden")
+    name = ColumnClass("name", "plain")
+    secret = ColumnClass("secret", "hidden")
     assert foreseen(core) == []
     assert foreseen(core, name) == []
     assert foreseen(core, name, secret) == [("execute", "restrict", ["secret"], ["secret"])]
@@ -178,7 +179,8 @@ def test_existing_assets_that_violate_draft_are_reported() -> None:
 
     assert outdated(build_policy_body()) == []
     stricter = RULES.replace("unless { resource.named };", 'unless { resource.column_class == "x" };')
-    columns, asset = list(version.body.content.columns), f"{NORTH}/released"
+    columns = list(version.body.content.columns)
+    asset = f"{NORTH}/released"
     assert outdated(build_policy_body(stricter)) == [OutdatedAsset(asset, columns, [], "dagster")]
     assert outdated(build_policy_body(releases=(Release("released", (SOUTH,)),))) == []
     assert outdated(build_policy_body(releases=(Release("released", (NORTH,)),))) == [

@@ -56,7 +56,8 @@ def automation(member: str) -> str:
 async def test_uses_reflect_results_stored_on_each_node(autojump: object) -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
     async with run_virtual_nodes(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
+        north = nodes[NORTH]
+        institute = nodes[INSTITUTE]
         first, second, *_ = await materialize_chain(nodes, world)
         await materialize_version(institute, world, "plain/g", A)
         await materialize_version(north, world, "plain/d", A, run="3")
@@ -179,7 +180,8 @@ async def test_response_lists_gaps_in_recorded_usage(
 
 def test_renewed_credentials_are_merged_and_unhashed_versions_are_counted() -> None:
     world = MemoryCoalition(FOUR_MEMBERS)
-    north, core = world[NORTH], create_standalone_core(world, NORTH)
+    north = world[NORTH]
+    core = create_standalone_core(world, NORTH)
     nothing = Content(digest=bytes(32), size=0, media_type="", bound_by="nothing")
     made = north.record_materialization(obtain_permit(world, north.intent("plain/a")), content=nothing)
     _, first = north.credentials["automation/main"]
@@ -194,7 +196,8 @@ def test_renewed_credentials_are_merged_and_unhashed_versions_are_counted() -> N
     core.admit_records([record.record for record in north.holdings.state.list_by_kind("credential")])
     core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
     answer = said(collect_asset_uses(core, "plain/a", EVER))
-    ((use,), (unbound, _)) = answer["uses"], [*answer["unknown"], ""]
+    (use,) = answer["uses"]
+    unbound, _ = [*answer["unknown"], ""]
     assert (use["who"], use["kind"], use["steps"]) == (
         f"spiffe://{NORTH}/automation/main",
         "automation",

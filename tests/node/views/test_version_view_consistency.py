@@ -45,7 +45,8 @@ POLICY = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 def refused_offline(bundle: Path, version: str) -> list[str]:
     """The columns with which the version would fail the offline check."""
     held, governances = read_bundle_without_roots(bundle.read_bytes())
-    made, epochs = held[bytes.fromhex(version)], {i: each.epoch for i, each in governances.items()}
+    made = held[bytes.fromhex(version)]
+    epochs = {i: each.epoch for i, each in governances.items()}
 
     def fails(column: str) -> bool:
         forged = with_body_changes(
@@ -125,7 +126,8 @@ async def test_each_partition_shows_obligations_of_its_own_claim(place: Path, se
         answer = await submit_step(
             house, build_step_request("blurred", "patients", outputs=outputs, purpose="care")
         )
-        core, obligations = services[0].core, {}
+        core = services[0].core
+        obligations = {}
         for output in answer.outputs:
             start = StartRequest(answer.intent, "blurred", partition=output.partition)
             started = await house.call_api(methodcaller("start_output", start))

@@ -43,7 +43,8 @@ async def test_restricted_permits_are_counted_per_day(
                 "permit", replace(body, t=at), at, subject=first.header.subject
             )
 
-        now, days = first.header.at, DailyDecisionCounter()
+        now = first.header.at
+        days = DailyDecisionCounter()
         assert told(days, north.core) == [(1, 0)]
         north.store.put([permit(part, now + 1), permit(held.body, now + 2)])
         assert told(days, north.core) == [(3, 1)]

@@ -51,8 +51,11 @@ def shown(first: OverviewBuilder, core: CoalitionCore, world: MemoryCoalition, *
 def test_overview_data_matches_records(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.views.outflow.BATCH_SIZE", 2)
     monkeypatch.setattr("virtual_time_nodes.ENGINES", {ENGINE: Edition.THIRD})
-    world, first = MemoryCoalition(FOUR_MEMBERS, edition=Edition.THIRD), OverviewBuilder()
-    north, institute, core = world[NORTH], world[INSTITUTE], create_standalone_core(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS, edition=Edition.THIRD)
+    first = OverviewBuilder()
+    north = world[NORTH]
+    institute = world[INSTITUTE]
+    core = create_standalone_core(world, NORTH)
 
     def group(name: str, **more: Any) -> PartitionGroup:
         return PartitionGroup(asset=f"{NORTH}/{name}", items=(OutputPartition(generation=1),), **more)
@@ -100,7 +103,8 @@ def test_overview_data_matches_records(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     said = shown(first, core, world, INSTITUTE, SOUTH)
     assert left(said) == [("copy", "released", SOUTH), *own, ("use", "released", INSTITUTE)]
-    ((refusal,), count) = said["refused"], said["refused_count"]
+    (refusal,) = said["refused"]
+    count = said["refused_count"]
     assert (refusal["decision"], count) == (refused.refusal.id.hex(), 1)
     assert [each["code"] for each in refusal["causes"]] == ["forbidden_class"]
 
@@ -123,8 +127,10 @@ def list_disclosures(data: Any, how: str, *fields: str) -> list[tuple[Any, ...]]
 
 
 def test_forward_is_listed_once_its_lineage_arrives_and_only_for_our_data() -> None:
-    world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
-    institute, core = world[INSTITUTE], create_standalone_core(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    builder = OverviewBuilder()
+    institute = world[INSTITUTE]
+    core = create_standalone_core(world, NORTH)
     table = materialize_released_asset(world, NORTH)
     copy_execution_records(world, NORTH, INSTITUTE)
 
@@ -132,7 +138,8 @@ def test_forward_is_listed_once_its_lineage_arrives_and_only_for_our_data() -> N
         intent = institute.intent(name, inputs=inputs, columns=("inst",))
         return institute.record_materialization(obtain_permit(world, intent))
 
-    derived, unrelated = write("plain/routes", write("plain/staging", table.id).id), write("plain/own")
+    derived = write("plain/routes", write("plain/staging", table.id).id)
+    unrelated = write("plain/own")
     copies = [
         sign_copy_record(institute.node, derived, SOUTH, START + 5),
         # A restored node can record a copy twice.
@@ -155,8 +162,10 @@ def test_forward_is_listed_once_its_lineage_arrives_and_only_for_our_data() -> N
 
 
 def test_partners_use_is_confirmed_and_counted_only_by_its_start() -> None:
-    world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
-    institute, core = world[INSTITUTE], create_standalone_core(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    builder = OverviewBuilder()
+    institute = world[INSTITUTE]
+    core = create_standalone_core(world, NORTH)
     table = materialize_released_asset(world, NORTH)
     copy_execution_records(world, NORTH, INSTITUTE)
     permits = [obtain_permit(world, institute.intent(f"plain/{name}", inputs=(table.id,))) for name in "abc"]
@@ -174,8 +183,10 @@ def test_partners_use_is_confirmed_and_counted_only_by_its_start() -> None:
 
 @pytest.mark.parametrize("is_fetch", [False, True])
 def test_only_a_fetch_is_attributed_to_a_share(monkeypatch: pytest.MonkeyPatch, *, is_fetch: bool) -> None:
-    world, builder = MemoryCoalition(FOUR_MEMBERS), OverviewBuilder()
-    core, table = create_standalone_core(world, NORTH), materialize_released_asset(world, NORTH)
+    world = MemoryCoalition(FOUR_MEMBERS)
+    builder = OverviewBuilder()
+    core = create_standalone_core(world, NORTH)
+    table = materialize_released_asset(world, NORTH)
     through_node = {DELIVERY_PARAMETER: THROUGH_NODE, PERMIT: "aa" * 32} if is_fetch else {}
     body = Observation(NO_SALT, RELEASED_TO, parameters={MEMBER: SOUTH, **through_node})
     copy = world[NORTH].node.create_record(

@@ -244,7 +244,8 @@ async def test_withdrawn_approval_does_not_count_toward_two_person_rule(place, s
     """
     began = int(time.time())
     async with run_members_with_web_ui(place, policy=build_policy_body(TWO_NEEDS)) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         asked = await submit_deferred_step(north)
         await log_in(screen, south)
         await set_up_officer(screen, south, place)
@@ -318,7 +319,8 @@ async def _begin(house: InProcessNode) -> str:
 
 
 async def test_permit_cannot_start_after_approval_is_withdrawn(screen, houses, asked):
-    north, south = houses[NORTH], houses[SOUTH]
+    north = houses[NORTH]
+    south = houses[SOUTH]
     await screen.run_in_first_tab(lambda page: open_intent(page, asked.intent))
     await screen.run_in_first_tab(approve_open_intent)
     answer = await decided(north, asked.intent)
@@ -356,7 +358,8 @@ async def test_permit_cannot_start_after_approval_is_withdrawn(screen, houses, a
 async def test_expired_approval_is_requested_again(place, screen, houses):
     create_key(place / "own.pem")
     public = json.loads((place / "own.pub.json").read_text())
-    north, south = houses[NORTH], houses[SOUTH]
+    north = houses[NORTH]
+    south = houses[SOUTH]
     asked = await submit_deferred_step(north)
     held = await issue_browser_credential(south, place, public)
     await _approve(south, place / "own.pem", held, asked.intent, not_after=int(time.time()) - 1)
@@ -495,7 +498,8 @@ async def test_insecure_context_links_to_https_address(screen, alone):
 
 
 async def test_expired_session_shows_signed_out_view(place, monkeypatch, screen):
-    clock, init = ManualClock(0), SessionStore.__init__
+    clock = ManualClock(0)
+    init = SessionStore.__init__
     monkeypatch.setattr(SessionStore, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
     monkeypatch.setattr("comity.node.web_ui.events.HEARTBEAT_S", 0.2)
     async with run_members_with_web_ui(place) as houses:

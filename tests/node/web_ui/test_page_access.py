@@ -105,10 +105,8 @@ def test_codes_and_sessions_are_bounded() -> None:
 
 def test_reader_sessions_do_not_evict_operator_sessions() -> None:
     held, _ = sessions()
-    session, code = (
-        held.redeem_login_code(held.create_login_code("operator")),
-        held.create_login_code("operator"),
-    )
+    session = held.redeem_login_code(held.create_login_code("operator"))
+    code = held.create_login_code("operator")
     assert session is not None
     for _ in range(SESSIONS_MAX + 1):
         held.redeem_login_code(held.create_login_code("reader"))
@@ -144,7 +142,8 @@ class FedWatch(ChangeWatcher):
 async def test_slow_browser_receives_change_that_occurred_during_send(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    watch, heard = FedWatch(), list[tuple[float, bytes]]()
+    watch = FedWatch()
+    heard = list[tuple[float, bytes]]()
 
     async def send(message: dict[str, Any]) -> None:
         body = message.get("body", b"")
@@ -221,7 +220,8 @@ async def off(work: Any) -> Any:
 async def test_rejects_cross_origin_and_wrong_host_requests(alone):
     """DNS rebinding, another origin, another port of this machine, a page that embeds ours: each by its sign."""
     visitor = await visit(alone)
-    port, cookie = visitor.port, visitor.cookie
+    port = visitor.port
+    cookie = visitor.cookie
     form = {"record": ""}
     cases: list[tuple[str, str, dict[str, str | None], int, str]] = [
         ("GET", "/api/people", {}, 200, ""),

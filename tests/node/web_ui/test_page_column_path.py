@@ -62,7 +62,8 @@ def write(
     **changes: Any,
 ) -> str:
     """Run a step whose outputs all have `columns`, and return the ID of the last record."""
-    step, ids = member.step(outputs, *inputs, **changes), []
+    step = member.step(outputs, *inputs, **changes)
+    ids = []
     assert step.outputs, step
     for output in step.outputs:
         start = member.bridge.start_output(
@@ -97,7 +98,8 @@ def trace(member: StudyMember, name: str) -> dict[str, list[str]]:
 @pytest.fixture(scope="module")
 def study() -> Iterator[tuple[StudyHarness, StudyMember, StudyMember]]:
     with run_study_harness() as harness:
-        north, institute = harness.member(NORTH), harness.member(INSTITUTE)
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
         for member in (north, institute):
             enable_web_ui(NodeDirectory(member.home))
         harness.create_coalition("home", [north], POLICY, RULES)

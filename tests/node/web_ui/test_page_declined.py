@@ -45,7 +45,8 @@ def decline(page: Page, reason: str) -> str:
 async def test_officer_declines_and_requester_sees_reason(place: Path, at: SharedBrowser) -> None:
     with at.open_session() as screen, at.open_session() as requester:
         async with run_members_with_web_ui(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
+            north = houses[NORTH]
+            south = houses[SOUTH]
             asked = await submit_deferred_step(north)
             await log_in(requester, north)
             await log_in(screen, south)
@@ -117,7 +118,8 @@ async def test_officer_can_withdraw_decline_or_approve_later(screen, houses, ask
 
 
 async def test_form_input_survives_live_updates(place, screen, houses):
-    north, south = houses[NORTH], houses[SOUTH]
+    north = houses[NORTH]
+    south = houses[SOUTH]
     asked = await submit_deferred_step(north)
     await log_in(screen, south)
     public = await generate_browser_key(screen)

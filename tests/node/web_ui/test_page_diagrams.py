@@ -34,7 +34,8 @@ def as_fetch(route: Route) -> None:
 
 
 async def test_lineage_diagram_includes_partner_assets(screen, houses):
-    north, south = houses[NORTH], houses[SOUTH]
+    north = houses[NORTH]
+    south = houses[SOUTH]
     sidecar = await materialize_released_asset(north)
     await publish_automation_credential(south)
     read = InputSpec(f"{NORTH}/released", sidecar=sidecar)

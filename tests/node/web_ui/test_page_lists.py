@@ -44,7 +44,8 @@ async def test_truncated_lists_show_notice(place, monkeypatch, screen):
     async with run_members_with_web_ui(
         place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
     ) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         await materialize_and_invalidate(north)
         await log_in(screen, north)
         await screen.run_in_first_tab(says("Additional assets with problems not shown: 1."))

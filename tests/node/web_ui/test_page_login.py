@@ -129,7 +129,8 @@ def unsigned(claims: dict[str, Any]) -> str:
 
 def test_login_requires_valid_id_token(small: FakeOidcProvider) -> None:
     provider = OidcProvider(Path(), settings(small.issuer))
-    kid, shared = small.key.kid, OctKey.import_key(small.key.as_dict(private=False)["x"])
+    kid = small.key.kid
+    shared = OctKey.import_key(small.key.as_dict(private=False)["x"])
     bad: list[tuple[str, Any, str]] = [
         ("claims", {"iss": "https://other.example"}, "iss"),
         ("claims", {"aud": "other"}, "aud"),
@@ -157,7 +158,8 @@ def test_login_requires_valid_id_token(small: FakeOidcProvider) -> None:
                 provider.log_in("nonce", "verifier", ORIGIN, "nonce")
     person = provider.log_in("nonce", "verifier", ORIGIN, "nonce")
     assert person.subject == "anna"
-    small.key, small.claims = generate_key(), {"aud": ["comity", "other"], "azp": "comity"}
+    small.key = generate_key()
+    small.claims = {"aud": ["comity", "other"], "azp": "comity"}
     provider.recheck_access(person)
     small.claims = {"sub": "ben"}
     with pytest.raises(ProviderError, match="sub"):
@@ -234,7 +236,8 @@ async def test_login_completes_only_in_browser_that_started_it(
     small: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
     async with desk(small, mock_clock) as here:
-        (ticket, asked), (other, _) = await here.begin(), await here.begin()
+        ticket, asked = await here.begin()
+        other, _ = await here.begin()
         assert (asked["redirect_uri"], asked["code_challenge_method"]) == (f"{ORIGIN}/login", "S256")
         for origin, held in (
             (ORIGIN, other),
@@ -310,10 +313,8 @@ async def test_pending_logins_do_not_block_session_rechecks(
 @pytest.mark.slow
 def test_login_sessions_are_bounded_and_do_not_evict_link_sessions() -> None:
     held = SessionStore(lambda: 0.0, hours=1)
-    link, other = (
-        held.redeem_login_code(held.create_login_code("operator")),
-        held.open_provider_session("ben", 2 * HOUR_S),
-    )
+    link = held.redeem_login_code(held.create_login_code("operator"))
+    other = held.open_provider_session("ben", 2 * HOUR_S)
     own = [held.open_provider_session("anna", 1.0) for _ in range(SESSIONS_PER_USER_MAX + 1)]
     assert [held.get_seconds_left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
     held.set_expiry(own[0], 1.0)

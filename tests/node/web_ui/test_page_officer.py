@@ -50,7 +50,8 @@ async def test_shows_why_write_was_blocked_for_its_values(place: Path, screen) -
     enable_web_ui(homes[NORTH])
 
     def write() -> None:
-        store, home = comity.Files(place / "stored"), homes[NORTH].path
+        store = comity.Files(place / "stored")
+        home = homes[NORTH].path
         with comity.step(outputs=["closed"], purpose="survival_study", store=store, home=home) as work:
             work.write("closed", pd.DataFrame({"time": [ADDRESS]}))
 
@@ -91,7 +92,8 @@ async def test_reader_downloads_verifiable_audit_report(place: Path, screen, alo
         alone, await submit_step(alone, build_step_request("patients", purpose="survival_study")), b"rows"
     )
     await log_in(screen, alone, "reader")
-    zipped, today = place / "report.zip", datetime.now(UTC).date().isoformat()
+    zipped = place / "report.zip"
+    today = datetime.now(UTC).date().isoformat()
     period = {"since": today, "until": today}
 
     def download(page: Page) -> None:
@@ -152,7 +154,8 @@ async def test_downloaded_report_covers_selected_coalition(in_two_coalitions, sc
     def visit(page: Page) -> None:
         page.goto(north.comity("page")["link"])
         page.locator("nav a[aria-current]").wait_for()
-        in_study, at_home = download(page, "study"), download(page, "home")
+        in_study = download(page, "study")
+        at_home = download(page, "home")
         assert (b"/shared" in in_study, b"/private" in in_study) == (True, False)
         assert (b"/shared" in at_home, b"/private" in at_home) == (False, True)
 

@@ -110,7 +110,8 @@ def shrink(file: Path) -> None:
 
 async def materialize_patients(north) -> list[str]:
     """Materialize `patients` with one personal column, and return the names of all its columns."""
-    columns, notes = ["name", "time", "status", "sex"], [ColumnAnnotationSpec("name", ["personal"])]
+    columns = ["name", "time", "status", "sex"]
+    notes = [ColumnAnnotationSpec("name", ["personal"])]
     patients = OutputSpec("patients", columns=columns, column_notes=notes)
     await materialize_output(
         north,
@@ -179,7 +180,8 @@ async def test_captures_lineage_screenshot(place: Path, at: SharedBrowser, album
     file = album.folder / "page-lineage.png"
     with at.open_session(color_scheme="light", device_scale_factor=2, **WIDE) as screen:
         async with run_connected_nodes(homes) as houses:
-            clinic, institute = houses[NORTH], houses[INSTITUTE]
+            clinic = houses[NORTH]
+            institute = houses[INSTITUTE]
             await publish_automation_credential(clinic)
             await publish_automation_credential(institute)
             await materialize_output(

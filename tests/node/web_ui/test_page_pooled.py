@@ -158,10 +158,12 @@ async def test_table_one_shows_bars_only_for_percentages(study, at):
 
 
 def test_commands_do_not_report_padded_sizes_or_false_failures(study, notifications, tmp_path):
-    (institute, north, person), sql = study, TOTAL_SQL.format("visits")
+    institute, north, person = study
+    sql = TOTAL_SQL.format("visits")
     institute.comity("pool", sql, status=WAITS)
     question = next(entry for entry in north.comity("offer")["questions"] if entry["sql"] == sql)
-    answer, in_study = question["answer_asset"], ("--coalition", "study")
+    answer = question["answer_asset"]
+    in_study = ("--coalition", "study")
     wait_until_truthy(
         lambda: any(body["page"].endswith(f"#/result/{question['answer']}") for body in notifications)
     )

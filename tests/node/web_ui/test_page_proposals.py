@@ -58,7 +58,8 @@ def propose(house: InProcessNode, file: CoalitionFile) -> str:
 
 async def test_proposal_shows_its_changes_and_signers(place, monkeypatch, screen):
     async with run_members_with_web_ui(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
+        north = houses[NORTH]
+        south = houses[SOUTH]
         newcomer = create_member(place, EAST)
         file = sign_coalition_file(
             drafted(north, publishers=(NORTH,), cards=[read_node_card(newcomer)]), newcomer

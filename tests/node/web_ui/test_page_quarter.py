@@ -60,7 +60,8 @@ def build_own_policy(newsletter):
 
 
 def run_quarter(study, go_back_days):
-    here, north = study.here, study.north
+    here = study.here
+    north = study.north
 
     def derive(asset, transform=lambda rows: rows, source="patients", **options):
         with comity.step(

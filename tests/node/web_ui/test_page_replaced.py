@@ -32,7 +32,9 @@ CHANGED = sha256(b"changed").hex()
 
 async def test_superseded_request_links_to_its_replacement(place, screen):
     async with run_members_with_web_ui(place) as houses:
-        north, south, key = houses[NORTH], houses[SOUTH], place / "anna.pem"
+        north = houses[NORTH]
+        south = houses[SOUTH]
+        key = place / "anna.pem"
         create_key(key)
         credential = await issue_browser_credential(
             south, place, json.loads(key.with_name("anna.pub.json").read_text())

@@ -73,7 +73,8 @@ class Clinic:
         table = pd.DataFrame(rows, columns=["patient", "ward", "note"] if name == "visits" else ["patient"])
 
         def made() -> None:
-            output, home = comity.Asset(name, subject="patient"), self.north.home.path
+            output = comity.Asset(name, subject="patient")
+            home = self.north.home.path
             with comity.step(outputs=[output], purpose="care", store=store, home=home) as step:
                 step.write(name, table)
 
@@ -126,7 +127,8 @@ def request(author: SigningIdentity, result: Any, late_s: int = 0, **changes: An
         "shown": bytes.fromhex(result["digest"]),
         "parameters": {"n": secrets.token_hex()},
     }
-    version, at = bytes.fromhex(result["version"]), int(time.time()) - late_s
+    version = bytes.fromhex(result["version"])
+    at = int(time.time()) - late_s
     return author.create_record(
         "observation", Observation(NO_SALT, **body | changes), at, subject=(version,), outcome="observed"
     )
@@ -227,7 +229,8 @@ async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(p
 
 
 async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
-    north, before = here.north, (await here.type("uses", "visits", "--json")).json["looks"]
+    north = here.north
+    before = (await here.type("uses", "visits", "--json")).json["looks"]
     others = [
         await here.holder("partner", here.south),
         await here.holder("agent", north, kind="agent"),

@@ -23,7 +23,8 @@ async def test_html_report_is_self_contained_fits_page_and_has_no_scripts(
     async with run_audit_scenario(place) as m:
         folder, _ = await m.generate_report("--names", "--template", "gdpr-30")
         plain, _ = await m.generate_report()
-    pictures, asked = Path(os.environ.get("COMITY_PICTURES") or tmp_path), []
+    pictures = Path(os.environ.get("COMITY_PICTURES") or tmp_path)
+    asked = []
 
     def look(page) -> None:
         page.on("request", lambda request: asked.append(request.url))

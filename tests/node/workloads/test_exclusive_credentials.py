@@ -46,7 +46,8 @@ class Callers:
     """The workload `prod`, its launcher, and the three kinds of callers that must not act as that workload."""
 
     def __init__(self, home, issuer):
-        self.home, self.issuer = home, issuer
+        self.home = home
+        self.issuer = issuer
         self.trust("prod", "--launcher", "daemon")
         self.trust("staging")
         self.access = read_worker_access(self.run("worker", "issue", "etl", "--asset", "**")["variables"])

@@ -22,7 +22,8 @@ from worker_host import run_worker_host
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("kubernetes-api")]
 
-AUDIENCE, SUBJECT = f"spiffe://{NORTH}/node/n1", "system:serviceaccount:dagster:runs"
+AUDIENCE = f"spiffe://{NORTH}/node/n1"
+SUBJECT = "system:serviceaccount:dagster:runs"
 IMAGE, NEXT_IMAGE, OTHER_IMAGE = (f"sha256:{digit * 64}" for digit in "123")
 PODS = "/api/v1/namespaces/dagster/pods"
 
@@ -31,10 +32,8 @@ PODS = "/api/v1/namespaces/dagster/pods"
 def api(tmp_path_factory):
     with run_kubernetes_api(tmp_path_factory.mktemp("kubernetes")) as server:
         server.create_service_account("dagster", "runs")
-        rbac, metadata = (
-            "/apis/rbac.authorization.k8s.io/v1/namespaces/dagster",
-            {"metadata": {"name": "pods"}},
-        )
+        rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/dagster"
+        metadata = {"metadata": {"name": "pods"}}
         rule = {"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}
         server.request("POST", f"{rbac}/roles", metadata | {"rules": [rule]})
         binding = {
@@ -51,7 +50,8 @@ class Pod:
     """A pod whose containers have the given image digests, and its token."""
 
     def __init__(self, api, images=(IMAGE,), init=(), *, restart_policy=None, name=""):
-        self.api, self.name = api, name or f"run-{secrets.token_hex(4)}"
+        self.api = api
+        self.name = name or f"run-{secrets.token_hex(4)}"
         self.images = {f"main-{index}": image for index, image in enumerate(images)}
         self.init = {f"init-{index}": image for index, image in enumerate(init)}
         # The spec always claims an allowed image, so that only the status can reveal a different one.
@@ -101,7 +101,8 @@ class ClusterVerifier:
 
 
 async def test_checks_issuer_audience_subject_signature_and_expiry(api):
-    verifier, token = ClusterVerifier(api, images=()), api.create_token("dagster", "runs", audience=AUDIENCE)
+    verifier = ClusterVerifier(api, images=())
+    token = api.create_token("dagster", "runs", audience=AUDIENCE)
     assert await verifier.check(token) == SUBJECT
     assert "401 This node trusts no workload" in await ClusterVerifier(api, url=f"{ISSUER}.x").check(token)
     assert "401 The token has the wrong audience" in await verifier.check(api.create_token("dagster", "runs"))
@@ -132,7 +133,8 @@ async def test_checks_issuer_audience_subject_signature_and_expiry(api):
     ],
 )
 async def test_accepts_only_pods_whose_image_is_allowed_and_unambiguous(api, options, expected):
-    verifier, pod = ClusterVerifier(api), Pod(api, **options)
+    verifier = ClusterVerifier(api)
+    pod = Pod(api, **options)
     assert "503 The kubelet has not reported" in await verifier.check(pod.token)
     pod.report()
     verifier.clock.advance(RETRY_INTERVAL_S)
@@ -140,7 +142,8 @@ async def test_accepts_only_pods_whose_image_is_allowed_and_unambiguous(api, opt
 
 
 async def test_rejects_deleted_finished_and_debugged_pods_once_the_cache_expires(api):
-    verifier, pods = ClusterVerifier(api), [Pod(api).report() for _ in range(5)]
+    verifier = ClusterVerifier(api)
+    pods = [Pod(api).report() for _ in range(5)]
     assert [await verifier.check(pod.token) for pod in pods] == [IMAGE] * 5
     deleted, recreated, terminating, finished, debugged = pods
     deleted.delete(0)
@@ -182,7 +185,9 @@ async def test_pod_submits_a_step_after_one_trust_command(api, place):
 
 
 async def test_survives_an_outage_and_picks_up_a_rotated_key(api):
-    unchecked, checked, pod = ClusterVerifier(api, images=()), ClusterVerifier(api), Pod(api).report()
+    unchecked = ClusterVerifier(api, images=())
+    checked = ClusterVerifier(api)
+    pod = Pod(api).report()
     assert [await verifier.check(pod.token) for verifier in (unchecked, checked)] == [SUBJECT, IMAGE]
     api.stop()
     try:

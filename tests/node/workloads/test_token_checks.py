@@ -27,7 +27,8 @@ AUDIENCE = "spiffe://clinic.example/node/n1"
 
 class Verifier:
     def __init__(self, issuer):
-        self.issuer, self.clock = issuer, ManualClock(int(time.time()))
+        self.issuer = issuer
+        self.clock = ManualClock(int(time.time()))
         trust = WorkloadTrust(TokenIssuer(issuer.url), AUDIENCE, JOB_SUBJECT, launchers=("daemon-*",))
         self.workers = [WorkerToken("ci", "", ("*/**",), "production", 0, 0, trust=trust)]
         self.authenticator = WorkloadAuthenticator(self.clock)
@@ -106,7 +107,8 @@ async def test_never_contacts_an_issuer_that_is_not_configured(verifier):
 
 
 async def test_damaged_tokens_are_always_rejected_cleanly(verifier):
-    rng, token = random.Random(89), verifier.issue()
+    rng = random.Random(89)
+    token = verifier.issue()
     for _ in range(500):
         index = rng.randrange(len(token) - 2)
         damaged = token[:index] + rng.choice(("", "..", "\xff", "AAAA", "{", "=")) + token[index + 1 :]
@@ -115,7 +117,8 @@ async def test_damaged_tokens_are_always_rejected_cleanly(verifier):
 
 
 async def test_follows_key_rotation_without_flooding_the_issuer(verifier):
-    issuer, old = verifier.issuer, verifier.issue()
+    issuer = verifier.issuer
+    old = verifier.issue()
     async with trio.open_nursery() as nursery:
         for _ in range(20):
             nursery.start_soon(verifier.accept, old)
@@ -174,7 +177,8 @@ def test_job_token_is_reused_until_shortly_before_it_expires(verifier, monkeypat
     assert raised.value.retryable
     assert JOB_SECRET not in str(raised.value)
 
-    issuer.is_down, issuer.lifetime_s = False, 30
+    issuer.is_down = False
+    issuer.lifetime_s = 30
     expiring = resolve_token(f"github:{AUDIENCE}")
     issuer.lifetime_s = 300
     renewed = resolve_token(f"github:{AUDIENCE}")

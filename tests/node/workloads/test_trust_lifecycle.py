@@ -199,7 +199,9 @@ def test_revoke_needs_no_key_keeps_versions_and_stops_warnings(harness, north, w
 
 
 def test_workload_without_credential_cannot_attach_another_intent_to_its_own(harness, north, workload):
-    client, key, file = workload.create_client(), harness.place / "dana.pem", harness.place / "ticket"
+    client = workload.create_client()
+    key = harness.place / "dana.pem"
+    file = harness.place / "ticket"
     run_comity("key", "new", key)
     terms = ("--subject", "operator/dana", "--class", "data-steward", "--action", "materialize")
     holder = ("--kind", "person", "--public", key.with_suffix(".pub.json"), "--asset", "*/**")
@@ -216,7 +218,8 @@ def test_workload_without_credential_cannot_attach_another_intent_to_its_own(har
         return start(asset, run=asset, ticket=base64.b64encode(file.read_bytes()).decode())
 
     # Intent IDs are random, so several pairs are needed to cover both orders.
-    own, others = start("own"), [start_as_person(f"other_{number}") for number in range(6)]
+    own = start("own")
+    others = [start_as_person(f"other_{number}") for number in range(6)]
     north.comity("credential", "revoke", get_credentials(north)["home"]["credential"])
     for other in others:
         with pytest.raises(NodeError) as mixed:
@@ -301,7 +304,8 @@ def test_waits_for_a_starting_node(harness, north, workload, monkeypatch):
 
 def test_new_organization_key_reissues_only_the_newest_credential(harness, north, workload):
     trust(north, "--class", "data-steward")
-    key, draft = harness.place / "next.pem", harness.place / "rekey.toml"
+    key = harness.place / "next.pem"
+    draft = harness.place / "rekey.toml"
     run_comity("key", "new", key)
     north.comity(
         "coalition",

@@ -75,7 +75,8 @@ def test_step_is_retryable_after_an_issuer_outage_but_not_a_rejected_token(north
 
 def test_step_waits_for_the_platform_to_renew_an_expired_token(north, monkeypatch):
     with run_workload_issuer() as issuer:
-        lifetime_s, issuer.lifetime_s = issuer.lifetime_s, -1
+        lifetime_s = issuer.lifetime_s
+        issuer.lifetime_s = -1
         workload = TrustedWorkload(north.home, issuer, "--class", "production")
         issuer.lifetime_s = lifetime_s
         with workload.act_as():

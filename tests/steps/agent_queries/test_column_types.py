@@ -43,7 +43,8 @@ class Extract:
     """The partitions of a table `t`, in an extract."""
 
     def __init__(self, folder: Path, *partitions: object, permitted: PermittedOutput = ALL) -> None:
-        self.folder, self.files = folder / str(uuid.uuid4()), []
+        self.folder = folder / str(uuid.uuid4())
+        self.files = []
         self.folder.mkdir()
         types = ExtractTypeConverter(permitted)
         for partition in map(types.normalize_input, partitions):
@@ -203,7 +204,8 @@ def test_partitions_must_share_one_category_order(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("test", ["x >= 'medium'", "x > 'low'", "x = 'medium'", "x IN ('medium', 'low')"])
 def test_unused_category_does_not_affect_comparisons(tmp_path: Path, plain: Any, test: str) -> None:
-    table, sql = risks("high", "low"), f"SELECT x FROM t WHERE {test} ORDER BY x"
+    table = risks("high", "low")
+    sql = f"SELECT x FROM t WHERE {test} ORDER BY x"
     assert Extract(tmp_path, table).rows(sql) == plain.register("t", table).sql(sql).fetchall()
 
 
@@ -219,10 +221,8 @@ def test_enum_type_omits_categories_of_filtered_rows(tmp_path: Path) -> None:
 
 
 def test_pseudonymized_uuid_is_string(tmp_path: Path, plain: Any) -> None:
-    terms, values = (
-        [CodedReason("pseudonym", {"column": "x", "key": "own"})],
-        PermitValues({"own": bytes(32)}),
-    )
+    terms = [CodedReason("pseudonym", {"column": "x", "key": "own"})]
+    values = PermitValues({"own": bytes(32)})
     permitted = build_permitted_output(ALL.asset, [], terms, values=values)
     extract = Extract(tmp_path, stored(plain.sql("SELECT uuid() AS x, uuid() AS y")), permitted=permitted)
     assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]

@@ -25,10 +25,12 @@ def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: 
     file.parent.mkdir(exist_ok=True)
     if isinstance(content, bytes):
         file.write_bytes(content)
-        rows, names = content.count(b"\n") - 1, ["ward"]
+        rows = content.count(b"\n") - 1
+        names = ["ward"]
     else:
         pq.write_table(table := pa.table(content), file)
-        rows, names = len(table), table.column_names
+        rows = len(table)
+        names = table.column_names
     data = file.read_bytes()
     return VersionContent(
         1, hashlib.sha256(data).hexdigest(), len(data), media_type or MEDIA_TYPES["parquet"], rows, names

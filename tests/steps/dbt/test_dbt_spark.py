@@ -16,7 +16,8 @@ from permits import build_permitted_output
 pytestmark = pytest.mark.slow
 
 ROWS = "select * from shop.grown_from"
-TABLE, ADDS = "{{ config(materialized='table') }} ", "{{ config(materialized='incremental') }} "
+TABLE = "{{ config(materialized='table') }} "
+ADDS = "{{ config(materialized='incremental') }} "
 MODELS = {
     "visits": TABLE + ROWS,
     "grouped": ROWS,

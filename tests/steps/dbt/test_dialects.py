@@ -132,7 +132,8 @@ def test_unsafe_settings_are_refused(adapter, config, code, reason):
 
 def create_parsing_engine(adapter, types):
     """Return an adapter's engine that parses each statement instead of running it, and the parsed statements."""
-    engine, statements = adapters.create_dbt_engine(SimpleNamespace(type=lambda: adapter)), []
+    engine = adapters.create_dbt_engine(SimpleNamespace(type=lambda: adapter))
+    statements = []
 
     def parse(sql):
         (tree,) = sqlglot.parse(sql, read=adapter)
@@ -145,7 +146,8 @@ def create_parsing_engine(adapter, types):
 
 @pytest.mark.parametrize("adapter", ["redshift", "athena", "databricks"])
 def test_generated_sql_parses_and_checks_in_one_query(adapter):
-    odd, mask = 'a "b` c', "'); drop table t; --"
+    odd = 'a "b` c'
+    mask = "'); drop table t; --"
     types = {odd: "varchar(9)", "zip": "varchar(9)", "born": "timestamp", "n": "bigint", "out": "boolean"}
     engine, statements = create_parsing_engine(adapter, types)
     obligations = [
@@ -157,7 +159,8 @@ def test_generated_sql_parses_and_checks_in_one_query(adapter):
         CodedReason("min_group_rows", {"column": "zip", "rows": 2}),
         CodedReason("min_count", {"column": "n", "least": 2}),
     ]
-    permitted, sql = build_permitted_output("a/b", list(types)[:4], obligations), PlainSql(engine, adapter)
+    permitted = build_permitted_output("a/b", list(types)[:4], obligations)
+    sql = PlainSql(engine, adapter)
 
     engine.run(sql.restrict_query("(with t as (select 1) select * from t)", permitted).build_select())
     assert statements[-1].named_selects == permitted.columns

@@ -69,7 +69,8 @@ def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[No
 
 def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     """The ids that stay, which have to be the same in Arrow, in CSV and in a database."""
-    table, lines = pa.table({"id": ids}), io.BytesIO()
+    table = pa.table({"id": ids})
+    lines = io.BytesIO()
     terms = [CodedReason(code, {"column": "id", "list": "them"})]
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
@@ -141,7 +142,8 @@ def test_enum_type_does_not_leak_values_of_filtered_rows() -> None:
 )
 def test_transformed_pandas_column_gets_its_new_dtype(column: Any, code: str, more: dict[str, str]) -> None:
     frame = pd.DataFrame({"x": column, "n": pd.array([1, 2], "Int8")})
-    terms, values = [CodedReason(code, {"columns": "x", **more})], PermitValues({"own": bytes(32)})
+    terms = [CodedReason(code, {"columns": "x", **more})]
+    values = PermitValues({"own": bytes(32)})
     permitted = PermittedOutput("t", "", "restrict", [], all_columns=True, obligations=terms, values=values)
     table = restrict_table(frame, permitted).table
     found = convert_to_kind(table, get_default_table_kind(frame))

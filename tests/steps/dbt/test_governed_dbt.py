@@ -215,7 +215,8 @@ def warehouse(
 
 def test_unrestricted_model_digest_matches_pandas_digest(warehouse: Warehouse) -> None:
     built = warehouse.first.built["model.shop.visits"]
-    rows, names = warehouse.rows("select * from main.visits"), warehouse.columns("main.visits")
+    rows = warehouse.rows("select * from main.visits")
+    names = warehouse.columns("main.visits")
     frame = pd.DataFrame.from_records(rows, columns=names, coerce_float=True)
     expected = compute_content_digest(frame)
     assert (built.digest, built.rows, built.bound_by) == (expected.digest, 12, "table")

@@ -25,7 +25,8 @@ class SlowWarehouse(RemoteEngine, GenericDbApiEngine):
 
     def __init__(self, database, template="{}"):
         super().__init__(database)
-        self.template, self.statements = template, []
+        self.template = template
+        self.statements = []
         self.has_second_statement = threading.Event()
 
     def _fetch_column_names(self, query):
@@ -49,7 +50,8 @@ def database():
 
 
 def test_threads_share_one_statement(database):
-    engine, known = SlowWarehouse(database), KnownColumns()
+    engine = SlowWarehouse(database)
+    known = KnownColumns()
     with ThreadPoolExecutor() as pool:
         traces = list(pool.map(lambda _: known.trace_query(engine, QUERY).columns, range(4)))
     assert (traces, len(engine.statements)) == ([LINEAGE] * 4, 1)

@@ -27,10 +27,12 @@ class Settings(dict[str, Any]):
 class Relation:
     """The table or view `main.b`."""
 
-    database, schema = "memory", "main"
+    database = "memory"
+    schema = "main"
 
     def __init__(self, kind: str, identifier: str = "b") -> None:
-        self.type, self.identifier = kind, identifier
+        self.type = kind
+        self.identifier = identifier
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.identifier}"
@@ -40,7 +42,8 @@ class Warehouse:
     """A database in memory that has an older `main.b`, as an adapter of dbt shows it."""
 
     def __init__(self, database: duckdb.DuckDBPyConnection, folder: Path) -> None:
-        self.database, self.folder = database, folder
+        self.database = database
+        self.folder = folder
         database.execute("create table b as select 1 as id, 'p' as name")
 
     def query(self, sql: str) -> tuple[None, Any]:

@@ -70,7 +70,8 @@ def fail():
 
 @pytest.mark.parametrize("adapter", STORED)
 def test_table_from_an_earlier_release_is_protected_from_every_target(adapter):
-    own, other = identify(adapter, STORED[adapter][0]), identify(adapter, "ci")
+    own = identify(adapter, STORED[adapter][0])
+    other = identify(adapter, "ci")
     with run_study_harness() as harness:
         node = harness.member(NORTH)
         harness.create_coalition("home", [node], build_policy_toml({"*/**": "internal"}))

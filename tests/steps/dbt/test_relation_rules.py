@@ -22,8 +22,10 @@ from comity.steps.tables.formats import UnwritableError
 from dbt_adapter import FakeDbtAdapter
 from permits import build_permitted_output
 
-TABLE, MODEL = Relation("postgres://db:5432", "shop", "agency", "feed", "prod"), "model.shop.feed"
-MASK, FLAG = CodedReason("fixed", {"column": "name"}), CodedReason("without_flagged", {"column": "opted_out"})
+TABLE = Relation("postgres://db:5432", "shop", "agency", "feed", "prod")
+MODEL = "model.shop.feed"
+MASK = CodedReason("fixed", {"column": "name"})
+FLAG = CodedReason("without_flagged", {"column": "opted_out"})
 UNRESTRICTED = PermittedOutput("north/feed", "", "execute", [], all_columns=True)
 
 
@@ -119,7 +121,8 @@ def create_model(adapter, **settings):
 
 @pytest.mark.parametrize("materialized", ["dynamic_table", "interactive_table"])
 def test_dynamic_table_export_must_be_created_with_a_column_list(materialized):
-    model, permitted = create_model("snowflake", materialized=materialized), export("id")
+    model = create_model("snowflake", materialized=materialized)
+    permitted = export("id")
     model.get_relation = lambda: SimpleNamespace(type=materialized)
     assert needs_explicit_columns(model, permitted)
     unknown = StoredQuery(model, permitted, None)

@@ -91,7 +91,8 @@ class Database(FakeDbtAdapter):
 
     def build(self, sql: str, terms: list[CodedReason], columns: Any = ()) -> tuple[list[Any], int]:
         """The rows of a model under a permit, and the number of those that are withheld."""
-        model, plan = self.create_model(sql), build_permitted_output("north/built", columns, terms, VALUES)
+        model = self.create_model(sql)
+        plan = build_permitted_output("north/built", columns, terms, VALUES)
         found = restrict_model_query(model, plan)
         self.run(f"drop table if exists built; create table built as {model.sql}")
         self.logged.append(model.sql)
@@ -129,7 +130,8 @@ def csv_of(table: pa.Table) -> bytes:
 
 def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
     chance = random.Random(seed)
-    names, size = chance.sample(list(COLUMNS), chance.randint(2, 4)), chance.choice([0, 1, 12, 30, 30, 30])
+    names = chance.sample(list(COLUMNS), chance.randint(2, 4))
+    size = chance.choice([0, 1, 12, 30, 30, 30])
     table = pa.table(
         {
             name: pa.array(chance.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1])
@@ -186,7 +188,8 @@ def test_all_backends_produce_same_table(
     """An ordinary run skips an example with several rows if each obligation has met its column before."""
     monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
     monkeypatch.setattr(batches, "BATCH_ROWS", 7)
-    seen, covered = Counter[str](), set[str]()
+    seen = Counter[str]()
+    covered = set[str]()
     for seed in range(EXAMPLES):
         table, permitted = example(seed)
         pairs = {str((term.code, term.parameters | {"rows": 0})) for term in permitted.obligations}
@@ -380,7 +383,8 @@ def test_large_model_digest_is_computed_in_database(
 ) -> None:
     monkeypatch.setattr(relation_content, bound, most)
     rows = "select repeat('a', 100) as a from generate_series(1, {})"
-    found, engine = [], database.create_model("").engine
+    found = []
+    engine = database.create_model("").engine
     for count in (3, 4):
         database.run(f"drop table if exists built; create table built as {rows.format(count)}")
         with engine.open_transaction(writes=False):

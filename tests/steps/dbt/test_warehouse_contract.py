@@ -41,7 +41,8 @@ pytestmark = pytest.mark.slow
 
 ADAPTERS = NEIGHBOUR_ADAPTERS if os.environ.get("COMITY_NEIGHBOURS") else CI_ADAPTERS
 COMMAND_ADAPTERS = CI_ADAPTERS if os.environ.get("COMITY_THOROUGH") == "1" else ("duckdb",)
-LOCAL, UNMETERED = ("duckdb", "postgres"), ("duckdb", "postgres", "spark")
+LOCAL = ("duckdb", "postgres")
+UNMETERED = ("duckdb", "postgres", "spark")
 MARK = "zqmarked"
 COLUMNS = {
     "id": "integer", "ward": "text", "name": "text", "email": "text", "zip": "text", "born": "date",
@@ -83,8 +84,10 @@ def snapshot(name, sql=ROWS):
     return f"{{% snapshot {name} %}}\n{query}\n{{% endsnapshot %}}"
 
 
-MASK, FLAG = oblige("fixed", "email", value=HIDDEN), oblige("without_flagged", "refused")
-YEAR, PREFIX = oblige("coarser", "born", to="year"), oblige("coarser", "zip", first=2)
+MASK = oblige("fixed", "email", value=HIDDEN)
+FLAG = oblige("without_flagged", "refused")
+YEAR = oblige("coarser", "born", to="year")
+PREFIX = oblige("coarser", "zip", first=2)
 UNRESTRICTED = PermittedOutput("north/model", "", "execute", [], all_columns=True)
 
 
@@ -121,8 +124,11 @@ class Project:
 
     def __init__(self, warehouse, folder, schema, runner=None):
         self.runner = runner
-        self.warehouse, self.folder, self.schema = warehouse, folder, schema
-        self.log_start, self.output = len(warehouse.read_query_log()), ""
+        self.warehouse = warehouse
+        self.folder = folder
+        self.schema = schema
+        self.log_start = len(warehouse.read_query_log())
+        self.output = ""
 
     def run(self, models, *options, files=None, command="build", **plan):
         """Build the models, and return Comity's result for each of them."""
@@ -190,9 +196,11 @@ def list_problems(built):
 
 
 def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
-    project, adapter = Project(warehouse, tmp_path, "twice"), warehouse.adapter
+    project = Project(warehouse, tmp_path, "twice")
+    adapter = warehouse.adapter
     counts = oblige("min_group_rows", "ward", rows=2), oblige("min_count", "visits", least=10)
-    rounded, masked = oblige("coarser", "visits", step=10), permit("id email", MASK)
+    rounded = oblige("coarser", "visits", step=10)
+    masked = permit("id email", MASK)
     newer = ROWS + "{% if is_incremental() %} where id > (select max(id) from {{ this }}) {% endif %}"
     models = {
         "as_table": (
@@ -256,10 +264,8 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
 
 def build_command_cases(adapter):
     """Return the SQL, the policy entry, and the rows after two builds of each model. A refused model has no rows."""
-    masked, hidden = (
-        f'keep = ["id"]\nmask = {{ email = {json.dumps(HIDDEN)} }}',
-        [(row[0], HIDDEN) for row in PEOPLE],
-    )
+    masked = f'keep = ["id"]\nmask = {{ email = {json.dumps(HIDDEN)} }}'
+    hidden = [(row[0], HIDDEN) for row in PEOPLE]
     filtered = 'keep = ["id"]\nwithout_flagged = ["refused"]\ngeneralize = { born = "year" }'
     cases = {
         "as_table": (model("table"), filtered, [(1, 1984), (2, 1990), (4, 1992), (5, 1993)]),
@@ -276,7 +282,8 @@ def build_command_cases(adapter):
 
 
 def test_comity_dbt_enforces_and_records_a_real_policy(warehouse, tmp_path):
-    project, cases = Project(warehouse, tmp_path, "commanded"), build_command_cases(warehouse.adapter)
+    project = Project(warehouse, tmp_path, "commanded")
+    cases = build_command_cases(warehouse.adapter)
     files = {
         f"{'snapshot' if name == 'history' else 'model'}s/{name}.sql": sql
         for name, (sql, _, _) in cases.items()
@@ -305,7 +312,8 @@ def test_comity_dbt_enforces_and_records_a_real_policy(warehouse, tmp_path):
 
 def assert_inspection_agrees(project, built):
     """Check that an inspection accepts a built table, and rejects the unmasked source in its place."""
-    relation, masked = built.build.relation, export("id ward name email zip born visits refused", MASK)
+    relation = built.build.relation
+    masked = export("id ward name email zip born visits refused", MASK)
     source = replace(relation, schema="planted", identifier="people")
     missing, unmasked, with_pii, measured = responses = project.inspect(
         TableRequest("describe", built.model, replace(relation, identifier="absent")),
@@ -448,7 +456,8 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, open_project):
 
     if warehouse.adapter == "duckdb" and project.runner is None:
         # After a restore, a full refresh must get through every batch.
-        models, lost = {"batched": (batched, export("id email born", MASK))}, ("model.shop.batched",)
+        models = {"batched": (batched, export("id email born", MASK))}
+        lost = ("model.shop.batched",)
         assert (
             "restored node"
             in project.run(models, *period, files=files, with_lost_rows=lost)["batched"].problem.message
@@ -463,7 +472,8 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, open_project):
 
 
 def test_unsafe_models_are_refused_before_the_build(warehouse, open_project):
-    project, adapter = open_project("refusals"), warehouse.adapter
+    project = open_project("refusals")
+    adapter = warehouse.adapter
     nested, array = {
         "duckdb": ("[{'a': name}]", "[email]"),
         "postgres": ("json_build_object('a', name)", "array[email]"),
@@ -519,7 +529,8 @@ def test_unsafe_models_are_refused_before_the_build(warehouse, open_project):
 
 def test_stricter_policy_requires_full_refresh_of_existing_rows(warehouse, open_project):
     project = open_project("stricter")
-    grown, group = model("incremental"), oblige("min_group_rows", "ward", rows=2)
+    grown = model("incremental")
+    group = oblige("min_group_rows", "ward", rows=2)
     project.run({"grown": (grown, permit("id email")), "ungrouped": (grown, permit("id email", MASK))})
     before = project.read()
     stricter = {
@@ -618,7 +629,8 @@ def test_contracts_and_unit_tests_work_with_withheld_columns(warehouse, open_pro
 def test_unrestricted_model_needs_two_statements_and_no_scan(warehouse, tmp_path):
     if warehouse.adapter in UNMETERED:
         pytest.skip("Comity hashes every model where queries are free")
-    project, key = Project(warehouse, tmp_path, "unrestricted"), compute_column_key_hex("email")
+    project = Project(warehouse, tmp_path, "unrestricted")
+    key = compute_column_key_hex("email")
     classified = replace(UNRESTRICTED, classed=[ClassifiedColumnKeys("personal", key, key)])
     joined = "select a.id, b.email from {{ ref('staged') }} a join {{ ref('stored') }} b on a.id = b.id"
     models = {
@@ -647,7 +659,8 @@ def test_inputs_from_earlier_runs_are_described_in_one_statement(warehouse, tmp_
         "create view planted.wards as select id, ward from planted.people",
         "create view planted.contacts as select email, id from planted.people",
     )
-    project, key = Project(warehouse, tmp_path, "partial_run"), compute_column_key_hex("email")
+    project = Project(warehouse, tmp_path, "partial_run")
+    key = compute_column_key_hex("email")
     classified = replace(UNRESTRICTED, classed=[ClassifiedColumnKeys("personal", key, key)])
     inputs = "planted.people a join planted.wards b on a.id = b.id join planted.contacts c on a.id = c.id"
     joined = model("table", f"select b.ward as ward, c.email as email from {inputs}"), classified
@@ -685,7 +698,8 @@ def test_self_test_passes_and_catches_a_wrong_dialect_entry(warehouse, tmp_path)
 
 
 def test_adapter_specific_settings_and_types(warehouse, open_project):
-    project, adapter = open_project("specific"), warehouse.adapter
+    project = open_project("specific")
+    adapter = warehouse.adapter
     recent = ROWS + "{% if is_incremental() %} where born >= _dbt_max_partition {% endif %}"
     enum = "select id, email, cast(ward as Enum8('north' = 1, 'south' = 2)) as ward from planted.people"
     by_day = {"partition_by": {"field": "born", "data_type": "date"}, "require_partition_filter": True}

@@ -125,7 +125,8 @@ def inspect_assets(shop, status):
 def test_readable_backups_fail_the_inspection_of_an_export(shop, postgresql):
     target, query = postgresql
     (shop.folder / "profiles.yml").write_text(json.dumps({"shop": {"target": "t", "outputs": {"t": target}}}))
-    old, new = "main.renamed__comity_withheld2", "comity_main_withheld.feed__comity_withheld"
+    old = "main.renamed__comity_withheld2"
+    new = "comity_main_withheld.feed__comity_withheld"
     query(
         "create schema main authorization builder; create schema comity_main_withheld authorization builder"
     )

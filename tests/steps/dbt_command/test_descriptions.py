@@ -101,7 +101,8 @@ def test_dagster_assets_are_described_when_built_or_adopted(tmp_path, monkeypatc
 
     with open_project(tmp_path) as project:
         project.set_policy({})
-        agent, frame = create_agent(project.node), pd.DataFrame({"amount": [1]})
+        agent = create_agent(project.node)
+        frame = pd.DataFrame({"amount": [1]})
         schema = dg.TableSchema([dg.TableColumn("amount", "int", description="In cents")])
         project.add("orders", frame, "files", description="Paid", metadata={"dagster/column_schema": schema})
         project.add_external("rates", frame, description="Daily")

@@ -44,7 +44,8 @@ MASKED_ROWS = [(1, "hidden", "north"), (3, "hidden", "south")]
 
 
 def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
-    deferral, node = build_asset_rule("approved", DEFERRED, APPROVED), shop.node
+    deferral = build_asset_rule("approved", DEFERRED, APPROVED)
+    node = shop.node
     shop.start(deferral + build_asset_rule("refused", REFUSED))
     shop.write(
         approved=select("customers"), refused=select("customers"), after=select("refused", schema="marts")
@@ -112,7 +113,8 @@ def test_canceled_test_blocks_nothing(shop):
 
 
 def test_renamed_model_cannot_replace_a_protected_table_without_the_node(shop):
-    node, rows = shop.node, "select 1 as id, 'a@example.org' as email"
+    node = shop.node
+    rows = "select 1 as id, 'a@example.org' as email"
     shop.start(policy=build_policy_toml({"*/feed": MASKED}))
     shop.write(feed=rows)
     shop.dbt("run", "-s", "feed").expect(0)
@@ -260,7 +262,8 @@ def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop,
     assert shop.query("select email from repeat_buyers")[0] == ("a@example.org",)
 
     assert "region" in json.dumps(node.comity("policy", "review", "--check", status=1))
-    policy, entry = shop.folder / "comity/policy.toml", 'pattern = "*/repeat_buyers"'
+    policy = shop.folder / "comity/policy.toml"
+    entry = 'pattern = "*/repeat_buyers"'
     policy.write_text(policy.read_text().replace(entry, f'{entry}\nkeep = ["id", "region"]'))
     node.comity("policy", "publish", "--yes")
     node.comity("audit-mode", "end", "*/**")
@@ -356,7 +359,8 @@ def test_model_is_not_filtered_with_a_list_that_a_restore_reverted(shop):
 
 
 def test_agents_code_needs_review_and_every_coalitions_rules_apply(shop):
-    harness, node = shop.harness, shop.node
+    harness = shop.harness
+    node = shop.node
     shop.start("""
         @id("agents-code") @mode("defer") @reason("not_reviewed") @needs("code_review")
         forbid(principal, action == Action::"materialize", resource is Asset)

@@ -99,7 +99,8 @@ def test_unreadable_model_cannot_shed_its_protections_through_adoption(shop):
     shop.dbt("build").expect(0)
     renamed = ModelAsset("repeat_buyers_v1", {"unique_id": "model.shop.repeat_buyers.v1"})
     models = StoredDbtModels(LiveTables([renamed], lambda *_: lambda _: TableResponse(error="No password.")))
-    client, names = StoredDataClient(shop.node.bridge), [PartitionName(renamed.name)]
+    client = StoredDataClient(shop.node.bridge)
+    names = [PartitionName(renamed.name)]
     models.load_relations(client, names)
     stored = models.open_partition(renamed.name, "", *client.list_latest_records(names), is_inspection=False)
     with pytest.raises(ConfigError, match="email"):

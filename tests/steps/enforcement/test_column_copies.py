@@ -252,7 +252,8 @@ def test_single_use_relation_is_not_silently_consumed():
 @pytest.mark.parametrize("cells_max", [0, 10**6])
 def test_mutating_input_hides_no_copy_and_earlier_inputs_are_compacted(cells_max, monkeypatch):
     monkeypatch.setattr(copy_matching, "RETAINED_CELLS_MAX", cells_max)
-    frame, loaded = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile), LoadedColumns()
+    frame = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile)
+    loaded = LoadedColumns()
     loaded.add_table("people", iter_in_memory_columns(frame, snapshot=True), {"email", "mobile"}.__contains__)
     frame.loc[:, "name"] = frame.email
     frame.loc[:, "email"] = ""

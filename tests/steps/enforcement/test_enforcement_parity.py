@@ -306,10 +306,8 @@ def test_counting_by_masked_person_column_requires_comity_built_table(columns: s
 
 
 def test_extract_skips_person_recount_only_if_no_rows_can_be_dropped() -> None:
-    made, rows = (
-        pa.table({"ward": ["a", "a"], "out": ["no", "yes"]}),
-        permit("ward", build_min_persons_obligation()),
-    )
+    made = pa.table({"ward": ["a", "a"], "out": ["no", "yes"]})
+    rows = permit("ward", build_min_persons_obligation())
     assert apply_permit_to_table(made, rows, [build_min_persons_obligation()]).num_rows == 2
     for permitted, met in (
         (rows, [BY_WARD]),

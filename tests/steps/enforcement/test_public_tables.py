@@ -54,7 +54,8 @@ def results(wide):
 
 @pytest.mark.parametrize("name", JOINS)
 def test_copy_detection_has_no_false_positives(name):
-    tables, loaded = {}, LoadedColumns()
+    tables = {}
+    loaded = LoadedColumns()
     for file in sorted(Path(FOLDER, name).iterdir()):
         table = pd.read_csv(file) if file.suffix == ".csv" else pd.read_parquet(file)
         table = table.astype({column: float for column in table if isinstance(table[column][0], Decimal)})

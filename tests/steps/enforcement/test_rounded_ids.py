@@ -73,7 +73,8 @@ def test_rounded_ids_are_refused_in_tables_and_lists(ids: Any) -> None:
 
 @pytest.mark.parametrize("ids", EXACT)
 def test_exact_ids_are_accepted(ids: Any) -> None:
-    table, count = pa.table({"id": ids}), len(ids) - ids.null_count
+    table = pa.table({"id": ids})
+    count = len(ids) - ids.null_count
     assert len(restrict_table(table, build_permit(OBLIGATIONS[1])).table) == count
     assert len(collect_subjects("id", ["id"], lambda _: [table]).texts) == count - (ids.type == pa.string())
 

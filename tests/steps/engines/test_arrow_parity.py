@@ -74,10 +74,8 @@ LISTED = b"".join(hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab
 
 def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
     chance = random.Random(seed)
-    names, size = (
-        chance.sample(list(COLUMNS), chance.randint(2, 4)),
-        chance.choice([0, 1, 12, 30, 30, 30, 30]),
-    )
+    names = chance.sample(list(COLUMNS), chance.randint(2, 4))
+    size = chance.choice([0, 1, 12, 30, 30, 30, 30])
     table = pa.table(
         {
             name: pa.array(chance.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1])
@@ -104,7 +102,8 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
         {"them": FilterListValues(b"list", LISTED)},
         {ASSET: UpstreamMasking([before])} if chance.random() < 0.4 else {},
     )
-    columns, keys = chance.choice([names, names[:1], names[1:], []]), ""
+    columns = chance.choice([names, names[:1], names[1:], []])
+    keys = ""
     if not columns and chance.random() < 0.7:
         keys = compute_column_key(escape_column_name(names[-1])).hex()
     is_all = not keys and columns in (names, [])

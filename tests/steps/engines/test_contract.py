@@ -26,7 +26,8 @@ pytestmark = pytest.mark.slow_file
 WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
 NO_EMAIL = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
 PEOPLE = "select * from (values (1, 'ada@mail.example'), (2, 'bo@mail.example')) as given (id, email)"
-KEY, LIST_KEY = b"the key for pseudonyms, 32 bytes", b"the key of the list"
+KEY = b"the key for pseudonyms, 32 bytes"
+LIST_KEY = b"the key of the list"
 ENTRY = hash_subject(LIST_KEY, "2")[:LIST_HASH_BYTES]
 OBLIGED = replace(
     WHOLE,
@@ -87,13 +88,12 @@ def test_partition_write_replaces_only_its_own_rows(warehouse):
 
 
 def test_identifiers_with_special_characters_are_quoted(warehouse):
-    name, column = ENGINES[warehouse.dialect].hard_name, 'It\'s "a.B"; --'
+    name = ENGINES[warehouse.dialect].hard_name
+    column = 'It\'s "a.B"; --'
     with connect_engine(warehouse.connection, "the test") as engine:
         table = comity.Table((engine.resolve_unquoted_name(warehouse.schema), name), warehouse.connection)
-        sql, quoted = (
-            f"select 1 as {engine.quote_identifier(column)}, 2 as other",
-            engine.quote_identifier(name),
-        )
+        sql = f"select 1 as {engine.quote_identifier(column)}, 2 as other"
+        quoted = engine.quote_identifier(name)
     for _ in range(2):
         found = publish_test_query(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
     assert (list(found.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
@@ -141,7 +141,8 @@ def test_refused_or_failed_write_keeps_old_rows(warehouse):
 @in_every_engine
 def test_publish_leaks_no_keys_in_sql_and_leaves_no_temp_objects(warehouse, monkeypatch):
     warehouse.run(f"create table {{s}}.people as {PEOPLE}")
-    query, sent = warehouse.query("select * from {s}.people"), []
+    query = warehouse.query("select * from {s}.people")
+    sent = []
     with open_table(warehouse.table("export"), "asset") as target:
         engine = target.engine
         for way in ("iter_row_batches", "run"):

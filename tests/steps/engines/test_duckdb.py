@@ -83,10 +83,8 @@ def test_writes_through_dagster_resource_and_releases_file_lock(tmp_path):
         return comity.Query("select * from patients")
 
     with run_warehouse_clinic() as node:
-        resources, data = (
-            {"warehouse": DuckDBResource(database=file)},
-            {"**": comity.Table("{name}", "warehouse")},
-        )
+        resources = {"warehouse": DuckDBResource(database=file)}
+        data = {"**": comity.Table("{name}", "warehouse")}
         assert materialize_governed(node, [patients, export], resources=resources, data=data).success
     assert opens_elsewhere(file)
     with duckdb.connect(file) as connection:
@@ -336,7 +334,8 @@ def test_digest_ignores_row_order_and_session_settings(db, setting):
 
 def test_group_hashes_cover_consecutive_chunks_of_sorted_row_hashes(db):
     """There are several passes, threads and equal rows."""
-    count, kinds = 600_000, 50_000
+    count = 600_000
+    kinds = 50_000
     db.execute("set threads = 4; set preserve_insertion_order = false")
     db.execute(f"create table t as select id % {kinds} as id, 'ä' as v from range({count}) r (id)")
     hashes = sorted(

@@ -169,7 +169,8 @@ def test_sample_size_is_bounded_and_errors_leak_no_values(warehouse):
 
 def test_generic_engine_supports_profiling_but_not_contact_scan():
     with closing(sqlite3.connect(":memory:")) as connection:
-        engine, rows = GenericDbApiEngine(connection), "(select 'ada@mail.example' as t)"
+        engine = GenericDbApiEngine(connection)
+        rows = "(select 'ada@mail.example' as t)"
         assert scan_rows_for_pii(engine, rows, ["t"]) is None
         assert profile_query_columns(engine, rows, ["t"]) == [ColumnShape("t", "text", 1, 1, contact=MAIL)]
 

@@ -30,17 +30,16 @@ class Unknown:
     __module__ = "MadeUp.dbapi"
 
     def __init__(self, real) -> None:
-        self.cursor, self.commit, self.rollback, self.close = (
-            real.cursor,
-            real.commit,
-            real.rollback,
-            real.close,
-        )
+        self.cursor = real.cursor
+        self.commit = real.commit
+        self.rollback = real.rollback
+        self.close = real.close
 
 
 @pytest.fixture(params=["driver", "autocommit", "sqlalchemy", "unknown"])
 def sqlite(request, tmp_path):
-    file, options = tmp_path / "tables.db", {"isolation_level": None} if request.param == "autocommit" else {}
+    file = tmp_path / "tables.db"
+    options = {"isolation_level": None} if request.param == "autocommit" else {}
     if request.param == "sqlalchemy":
         engine = sqlalchemy.create_engine(f"sqlite:///{file}", poolclass=sqlalchemy.NullPool)
         return Warehouse("sqlite3", engine, "main")
@@ -53,7 +52,8 @@ def sqlite(request, tmp_path):
 @pytest.mark.parametrize("sqlite", ["driver"], indirect=True)
 def test_publishes_only_unrestricted_queries(sqlite):
     patients = comity.Asset("patients", table=sqlite.table("patients"))
-    export, worked = comity.Asset("out/export", table=sqlite.table("export")), []
+    export = comity.Asset("out/export", table=sqlite.table("export"))
+    worked = []
     with run_warehouse_clinic() as node:
         with open_step(node, outputs=[patients]) as block:
             block.write("patients", comity.Query(PATIENTS))

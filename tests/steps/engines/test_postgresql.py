@@ -356,7 +356,8 @@ def test_borrowed_connection_state_is_preserved(warehouse, address, connect, aut
 
     with connect(address) as connection:
         connection.autocommit = autocommit
-        borrowed, before = replace(warehouse, connection=connection), state()
+        borrowed = replace(warehouse, connection=connection)
+        before = state()
         with pytest.raises(EngineFailedError, match="22012"):
             publish_and_read(
                 borrowed, "select 1 / (id - 1) as id, email from {s}.t", build_pseudonym_permit("email")

@@ -41,7 +41,8 @@ def servers():
 @pytest.fixture
 def replicated(servers):
     """Makes the table `t` on both servers, and subscribes to it."""
-    (publisher, subscriber), name = servers, f"r{next(NUMBERS)}"
+    publisher, subscriber = servers
+    name = f"r{next(NUMBERS)}"
     warehouse = Warehouse("postgresql", lambda: closing(psycopg2.connect(publisher)), name)
 
     def follows(*ids):
@@ -104,7 +105,8 @@ def test_table_needing_primary_key_is_refused_until_key_is_added(
     replicated, servers, definition, publication, why
 ):
     pair = replicated(definition, publication)
-    query, schema = "select 2 as id, more from {s}.t", pair.warehouse.schema
+    query = "select 2 as id, more from {s}.t"
+    schema = pair.warehouse.schema
     answer = capture_publish_refusal(pair.warehouse, query)
     assert (why in answer, "primary key" in answer) == (True, True), answer
     assert not run(

@@ -102,7 +102,8 @@ def test_query_may_contain_comments_and_placeholder_characters(warehouse):
 @pytest.mark.quick
 def test_identifiers_with_special_characters_are_quoted(warehouse):
     odd = "A.b \"c\" 'd' \\ %s :x; --"
-    quoted, name = '"' + odd.replace('"', '""') + '"', (warehouse.schema + odd, odd)
+    quoted = '"' + odd.replace('"', '""') + '"'
+    name = (warehouse.schema + odd, odd)
     for number in (1, 2):
         publish_and_read(
             warehouse, f"select {number} as id, 'ada' as {quoted}", build_pseudonym_permit(odd), name=name

@@ -69,7 +69,8 @@ def test_works_with_dagster_resource_and_lowercase_policy(monkeypatch):
 
 
 def test_transaction_contains_no_implicitly_committing_statements(monkeypatch):
-    warehouse, sent = create_warehouse("snowflake"), []
+    warehouse = create_warehouse("snowflake")
+    sent = []
     warehouse.run(PATIENTS)
     with warehouse.connection() as connection:
         cursor = type(connection.cursor())
@@ -99,7 +100,8 @@ def test_digest_distinguishes_values_of_each_type(kind, one, other):
 
 
 def test_recorded_digest_excludes_concurrent_writers_changes(monkeypatch):
-    warehouse, create = create_warehouse("snowflake"), GenericDbApiEngine.create_table
+    warehouse = create_warehouse("snowflake")
+    create = GenericDbApiEngine.create_table
 
     def overtaken(*arguments):
         create(*arguments)
@@ -225,7 +227,9 @@ def test_column_that_snowflake_masks_does_not_pass_checks(monkeypatch, permit, m
 
 
 def test_query_results_contain_only_the_documented_unmasked_values(monkeypatch):
-    warehouse, fetched, fetch = create_warehouse("snowflake"), [], SnowflakeEngine.iter_row_batches
+    warehouse = create_warehouse("snowflake")
+    fetched = []
+    fetch = SnowflakeEngine.iter_row_batches
     monkeypatch.setattr(
         SnowflakeEngine,
         "iter_row_batches",
@@ -265,7 +269,8 @@ def test_type_parameters_are_reported_but_do_not_change_digests(monkeypatch, col
     from snowflake.connector.cursor import ResultMetadataV2, SnowflakeCursor
 
     class Cursor:
-        describe, _describe_internal = SnowflakeCursor.describe, SnowflakeCursor._describe_internal
+        describe = SnowflakeCursor.describe
+        _describe_internal = SnowflakeCursor._describe_internal
 
         def execute(self, sql, **options):
             described.append(sql)
@@ -274,7 +279,9 @@ def test_type_parameters_are_reported_but_do_not_change_digests(monkeypatch, col
         def close(self):
             pass
 
-    engine, described, sent = SnowflakeEngine(SimpleNamespace(cursor=Cursor)), [], []
+    engine = SnowflakeEngine(SimpleNamespace(cursor=Cursor))
+    described = []
+    sent = []
     assert engine.get_column_types("t") == {"C": expected}
     assert len(described) == 1
     monkeypatch.setattr(engine, "run", lambda sql: sent.append(sql) or [("ab", 1)])

@@ -143,10 +143,8 @@ def test_reviewed_source_includes_model_and_its_op(tmp_path: Path) -> None:
 
 def test_detects_when_parsed_files_differ_from_measured_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
-    plan, wait = (
-        DbtPlan({}, [], str(tmp_path / "results"), sources=build_source_manifest({"a": lists["stays"]})),
-        PollTimer(20.0),
-    )
+    plan = DbtPlan({}, [], str(tmp_path / "results"), sources=build_source_manifest({"a": lists["stays"]}))
+    wait = PollTimer(20.0)
     while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - FILE_CLOCK_LAG_NS):
         wait.pause()
     assert PermitEnforcer(plan).check_parsed_project(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
@@ -181,7 +179,8 @@ def test_model_in_project_root_has_no_path_prefix(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["study/one.sql", "study/../study/one.sql", "study_2/one.sql"])
 def test_code_files_are_listed_by_normalized_relative_path(tmp_path: Path, name: str) -> None:
-    path, root = tmp_path / name, tmp_path / "study"
+    path = tmp_path / name
+    root = tmp_path / "study"
     path.parent.resolve().mkdir()
     path.touch()
     assert hash_code_files([path], root, "", "")[0][0] == os.path.relpath(path, root)
@@ -199,8 +198,10 @@ def test_code_files_are_listed_by_normalized_relative_path(tmp_path: Path, name:
     ],
 )
 def test_file_types_of_dbt_1_12_are_code(tmp_path: Path, settings: str, file: str, changed: str) -> None:
-    root, files = tmp_path / "study", FILES | {"dbt_project.yml": f"{FILES['dbt_project.yml']}\n{settings}"}
-    before, digest = lists_in(root, files | {file: "1"}), measure_code(root).digest
+    root = tmp_path / "study"
+    files = FILES | {"dbt_project.yml": f"{FILES['dbt_project.yml']}\n{settings}"}
+    before = lists_in(root, files | {file: "1"})
+    digest = measure_code(root).digest
     after = lists_in(root, {file: "2"})
     assert [name for name in before if before[name] != after[name]] == changed.split()
     assert (measure_code(root).digest != digest) == bool(changed)

@@ -19,14 +19,18 @@ from comity.steps.evidence import devices
 from comity.steps.evidence.devices import ConfigfsTsmDevice, ProgramDevice, parse_attester
 from comity.steps.evidence.tpm import Tpm
 
-NONCE, T = bytes(range(32)), 1_750_377_600
+NONCE = bytes(range(32))
+T = 1_750_377_600
 
 
 class Kernel:
     """Fills each new entry of its folder, as configfs does, and keeps what was written to `inblob`."""
 
     def __init__(self, folder, monkeypatch):
-        self.folder, self.log, self.files, self.asked = folder / "report", folder / "CCEL", {}, []
+        self.folder = folder / "report"
+        self.log = folder / "CCEL"
+        self.files = {}
+        self.asked = []
         self.folder.mkdir()
         make = os.mkdir
 

@@ -68,7 +68,8 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 def test_only_modified_or_removed_content_counts_as_change(
     files: dict[str, Path], name: str, change: str
 ) -> None:
-    loaded, path = LoadedFileMonitor(), files[name]
+    loaded = LoadedFileMonitor()
+    path = files[name]
     before = path.stat()
     if change in ("edited", "backdated"):
         path.write_text("a = 2\n")
@@ -92,7 +93,8 @@ def test_detects_same_size_edit_with_older_mtime(files: dict[str, Path]) -> None
 def test_reinstalled_package_counts_as_changed_only_once_imported(
     files: dict[str, Path],
 ) -> None:
-    unused, used = LoadedFileMonitor(), LoadedFileMonitor()
+    unused = LoadedFileMonitor()
+    used = LoadedFileMonitor()
     install(files["a_later"].parent, "a_later", "a = 2\n")
     assert unused.find_changed_file() == ""
     importlib.import_module("a_later")

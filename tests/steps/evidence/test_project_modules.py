@@ -102,7 +102,8 @@ zq_operator.run(work)
 def test_digest_is_stable_across_retries_and_paths_until_caller_is_edited(tmp_path):
     def digest(folder):
         path = f"{folder}/plugins:{folder}/operators:{os.environ.get('PYTHONPATH', '')}"
-        command, variables = [sys.executable, folder / "dags/main.py"], os.environ | {"PYTHONPATH": path}
+        command = [sys.executable, folder / "dags/main.py"]
+        variables = os.environ | {"PYTHONPATH": path}
         ended = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
         assert "main.py was modified after this process loaded it" in ended.stderr
         first, second = ended.stdout.split()

@@ -228,7 +228,8 @@ def test_other_assets_file_is_included_only_if_it_can_affect_asset(
 )
 @pytest.mark.parametrize(("body", "counts"), [("RULES.append(f)", True), ("return f", False)])
 def test_file_that_registers_code_with_asset_module_is_included(tmp_path: Path, use, body, counts) -> None:
-    clean, beds = "src/ward/clean.py", "src/ward/assets/beds.py"
+    clean = "src/ward/clean.py"
+    beds = "src/ward/assets/beds.py"
     files = {
         clean: f"{PACKAGE[clean]}RULES = []\ndef rule(f):\n    {body}\n",
         beds: f"{PACKAGE[beds]}from ward.clean import rule\n{use}",

@@ -155,7 +155,8 @@ def test_flushes_handles_left_by_killed_process(swtpm):
 
 @pytest.mark.parametrize("changes", [client.QUOTES_MAX - 1, client.QUOTES_MAX])
 def test_quote_is_retried_when_pcr_changes(swtpm, monkeypatch, changes):
-    left, read = [None] * changes, TpmConnection.read_pcrs
+    left = [None] * changes
+    read = TpmConnection.read_pcrs
 
     def read_and_extend(tpm):
         values = read(tpm)

@@ -302,7 +302,8 @@ def test_failed_command_commits_nothing_and_propagates_exit_status(
 def test_command_does_not_start_when_node_is_unavailable(bench: ExecWorkspace, node: FakeNode) -> None:
     marker = bench.folder / "ran"
     bench.work.write_text(f"open({str(marker)!r}, 'w')\n")
-    node.status, node.raw = 503, b'{"code": "no_quorum", "message": "starting"}'
+    node.status = 503
+    node.raw = b'{"code": "no_quorum", "message": "starting"}'
     assert bench.run().status == 1
     (bench.home / "node.sock").rename(bench.home / "gone.sock")
     try:

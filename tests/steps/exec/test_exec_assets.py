@@ -82,9 +82,7 @@ def test_unreadable_sidecar_does_not_make_input_ungoverned(tmp_path: Path, file:
 
 def test_changed_input_error_suggests_fix_except_for_partner_assets() -> None:
     answer = ReadResponse(admitted=False, causes=[CodedReason("content_changed", message="the bytes differ")])
-    (own,), (partners,) = (
-        list_rejection_causes(answer, partners=False),
-        list_rejection_causes(answer, partners=True),
-    )
+    (own,) = list_rejection_causes(answer, partners=False)
+    (partners,) = list_rejection_causes(answer, partners=True)
     assert own.message == "the bytes differ. Materialize the asset again, or restore the recorded data."
     assert partners.message == "the bytes differ"

@@ -59,7 +59,8 @@ class Work:
     """The folder of somebody who follows the page. Each intent file begins with `first`."""
 
     def __init__(self, place: Path, home: Path, source: pd.DataFrame = VISITS, first: str = PURPOSE) -> None:
-        self.folder, self.home = place / "work", home
+        self.folder = place / "work"
+        self.home = home
         (self.folder / "data").mkdir(parents=True)
         for name, text in FILES.items():
             (self.folder / name).write_text(first + text if name.endswith(".toml") else text)

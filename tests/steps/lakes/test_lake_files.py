@@ -34,7 +34,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning:pyiceberg"),
 ]
 MARKER = "patient1"
-MAPPING, VECTORS = "columnMapping.mode", "enableDeletionVectors"
+MAPPING = "columnMapping.mode"
+VECTORS = "enableDeletionVectors"
 only = partial(pytest.mark.parametrize, "table_in", indirect=True)
 
 
@@ -177,7 +178,8 @@ def test_iceberg_delete_files_and_file_paths_are_checked(node, table_in):
 
 @only(["iceberg"])
 def test_record_from_older_release_does_not_skip_file_check(node, table_in, monkeypatch):
-    stored, listed = table_in("withheld"), table_in("own/hidden")
+    stored = table_in("withheld")
+    listed = table_in("own/hidden")
     stored.write(build_visits_table(1))
     stored.alter_column("email")
     with monkeypatch.context() as earlier:
@@ -242,7 +244,8 @@ def test_prune_removes_old_values_and_keeps_record_valid(node, table_in):
     assert "add --yes" in node.run_for_output(*words(stored))
     assert find_paths_containing(stored.path, MARKER) == before
 
-    announced, answer = node.comity(*words(stored)), prune(node, stored)
+    announced = node.comity(*words(stored))
+    answer = prune(node, stored)
     assert announced["files"] == answer["files"]
     assert (answer["removed"], answer["recorded"], answer["findings"], answer["not_searched"]) == (
         True,
@@ -258,7 +261,8 @@ def test_prune_removes_old_values_and_keeps_record_valid(node, table_in):
 
 @only(["delta"])
 def test_prune_removes_partition_values_and_keeps_retention_setting(node, table_in):
-    stored, retention = table_in("withheld"), {"delta.deletedFileRetentionDuration": "interval 9 days"}
+    stored = table_in("withheld")
+    retention = {"delta.deletedFileRetentionDuration": "interval 9 days"}
     stored.write(build_visits_table(1), partition_by="email", configuration=retention)
     stored.write(blank(2), "overwrite")
     assert MARKER not in str(prune(node, stored))
@@ -308,7 +312,8 @@ def test_prune_keeps_symlinks_nested_tables_and_uncommitted_files(node, table_in
 
 
 def test_prune_keeps_files_referenced_by_another_table(node, table_in):
-    stored, clone = table_in("withheld"), table_in("own/plain")
+    stored = table_in("withheld")
+    clone = table_in("own/plain")
     stored.write(build_visits_table(1))
     clone.write(build_visits_table())
     (file,) = stored.list_data_files()

@@ -63,7 +63,8 @@ def seen(value):
     ],
 )
 def test_period_or_timestamp_partition_key_selects_matching_rows(node, table_in, value, key):
-    stored, options = table_in("classed"), {"partition": key, "partition_column": "seen"}
+    stored = table_in("classed")
+    options = {"partition": key, "partition_column": "seen"}
     partitioned(stored, seen(value), "seen").write(seen(value.replace(year=2023)))
     assert write_governed_table(node, stored, seen(value), **options).rows == 1
     assert read_governed_ids(node, stored, **options) == [1]
@@ -96,10 +97,8 @@ def test_partition_is_validated_on_first_write(node, table_in, key, why):
 
 @pytest.mark.parametrize("rules", ["own/several", "own/persons"])
 def test_partition_that_splits_group_is_refused_before_write(node, table_in, rules):
-    stored, options = (
-        partitioned(table_in(rules), build_visits_table(), "id"),
-        {"partition": "1", "partition_column": "id"},
-    )
+    stored = partitioned(table_in(rules), build_visits_table(), "id")
+    options = {"partition": "1", "partition_column": "id"}
     with pytest.raises(comity.WriteRefused, match="min_group_rows"):
         write_governed_table(node, stored, build_visits_table(1, 2), **options)
     assert not stored.list_data_files()
@@ -142,7 +141,8 @@ def test_write_to_iceberg_branch_is_not_recorded(node, table_in, method, options
 
 
 def test_append_to_different_table_is_not_recorded(node, table_in):
-    stored, other = table_in("own/plain"), table_in("own/plain")
+    stored = table_in("own/plain")
+    other = table_in("own/plain")
     write_governed_table(node, stored, build_visits_table(1))
     assert (
         write_governed_table(node, stored, build_visits_table(1), save=lambda _: None, merge_on=["id"]).rows
@@ -177,7 +177,8 @@ def test_loader_with_lazy_import_is_called_before_write(node, table_in, tmp_path
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
         return ended.stderr if ended.returncode else ""
 
-    stored, program = table_in("own/plain"), tmp_path / "code/program.py"
+    stored = table_in("own/plain")
+    program = tmp_path / "code/program.py"
     program.parent.mkdir()
     program.write_text(LATE_IMPORT)
     stored.write(pa.table({"id": [1]}))

@@ -167,7 +167,8 @@ def test_table_with_external_files_is_not_reported_clean(node, stored, tmp_path,
     stored.load().transaction().remove_properties(setting).commit_transaction()
     stored.write(blank(2), "overwrite")
     stored.write(blank(3), "overwrite")
-    before, answer = contents(stored.path), prune(node, stored, 1)
+    before = contents(stored.path)
+    answer = prune(node, stored, 1)
     assert (ALL_CLEAR in answer, contents(stored.path)) == (False, before)
     for file in (tmp_path / "other").iterdir():
         assert file.name in answer.replace(" ", "")

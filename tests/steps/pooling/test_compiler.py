@@ -296,13 +296,15 @@ def test_pathological_queries_are_handled_quickly():
 
 def test_fuzzed_query_is_refused_or_handles_extreme_values(database):
     rounds = int(os.environ.get("COMITY_FUZZ_ROUNDS", "2000"))
-    dice, plans = random.Random(rounds), set()
+    dice = random.Random(rounds)
+    plans = set()
     questions = [re.findall(r"'[^']*'|[\w.]+|//|::|[<>!]=|\S", sql) for sql in (*QUESTIONS, *REFUSED)]
     for _ in range(rounds):
         words = list(dice.choice(questions))
         for _ in range(dice.randint(1, 2)):
             other = dice.choice(questions)
-            place, start = dice.randrange(len(words)), dice.randrange(len(other))
+            place = dice.randrange(len(words))
+            start = dice.randrange(len(other))
             words[place : place + dice.randrange(3)] = other[start : start + dice.choice((0, 1, 1, 1, 2, 4))]
         with suppress(PooledQueryError):
             plans.add(compile_visits_query(" ".join(words)).plan)

@@ -99,7 +99,8 @@ def test_withheld_statistic_adds_nothing_to_query_history(site):
 @pytest.mark.parametrize("seed", range(6))
 def test_bounds_never_accept_span_that_isolates_few_people(seed, monkeypatch):
     monkeypatch.setattr("comity.steps.pooling.isolation.CIRCLE_ROW_LIMITS", (5, 1_024) if seed % 2 else (9,))
-    random, outcomes = np.random.default_rng(seed), set()
+    random = np.random.default_rng(seed)
+    outcomes = set()
     for _ in range(60):
         person = np.sort(random.integers(seed < 3, 13, 26))
         vectors = (random.random((random.integers(1, 9), 26)) < 0.5).astype(float)
@@ -202,7 +203,8 @@ def test_upgrade_rejects_old_drafts_and_bumps_schema_version(site):
 
 def test_fifth_edition_response_omits_newer_causes(site):
     answer = site.draft_response("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
-    written, older = msgspec.json.encode(answer), msgspec.json.encode(downgrade_to_fifth_edition(answer))
+    written = msgspec.json.encode(answer)
+    older = msgspec.json.encode(downgrade_to_fifth_edition(answer))
     for word in (b"remainder", b"rounded", b"one_row_each"):
         assert word in written
         assert word not in older

@@ -37,10 +37,8 @@ def generated(chance: random.Random, figures: list[str]) -> tuple[str, list[str]
         "ward IN ('W01', 'W02')",
         "smoker IS NOT NULL",
     ]
-    groups, where = (
-        chance.sample(GROUPS, chance.randint(0, 2)),
-        " AND ".join(chance.sample(filters, chance.randint(0, 2))),
-    )
+    groups = chance.sample(GROUPS, chance.randint(0, 2))
+    where = " AND ".join(chance.sample(filters, chance.randint(0, 2)))
     where = where and f"WHERE {where}"
     items = ", ".join([*groups, *chance.sample(figures, chance.randint(1, 3))])
     return f"SELECT {items} FROM visits {where} {'GROUP BY ALL' if groups else ''}", groups, where
@@ -56,7 +54,8 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
 
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=FURTHER), 1])
 def test_pooled_statistics_match_duckdb(tmp_path: Path, seed: int) -> None:
-    chance, numbers = random.Random(seed), np.random.default_rng(seed)
+    chance = random.Random(seed)
+    numbers = np.random.default_rng(seed)
     table = generate_visits(seed, 500, 900)
     places = numbers.choice(seed % 3 + 2, 900, p=numbers.dirichlet([2] * (seed % 3 + 2)))
     table = (

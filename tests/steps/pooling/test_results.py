@@ -34,10 +34,8 @@ def result_of(items, *sites, rest="", **options):
 
 
 def test_small_groups_and_missing_sites_produce_ranges():
-    items, sites = (
-        "count(DISTINCT patient) n, count(*), avg(days), sum(days) / n",
-        ({"x": [30, 40, Sum("100", "40")]}, {}, {}),
-    )
+    items = "count(DISTINCT patient) n, count(*), avg(days), sum(days) / n"
+    sites = ({"x": [30, 40, Sum("100", "40")]}, {}, {})
     result = result_of(items, *sites)
     assert result.texts == (("x", "30 to 38", "at least 40", "2.5 (1 of 3)", "not computed", "1 of 3", "no"),)
     assert list(result.table.to_pylist()[0].values()) == [
@@ -133,7 +131,8 @@ def rounded_bins(ages, ends, cause="rounded"):
 
 
 def test_histogram_count_ranges_contain_true_counts():
-    dice, question = random.Random(2), by_ward("histogram(age) n")
+    dice = random.Random(2)
+    question = by_ward("histogram(age) n")
     for _ in range(15):
         sites = [dice.choices((5, 20, 40, 41, 60), k=dice.randint(30, 90)) for _ in range(2)]
         ends = [sorted(dice.sample(range(4), dice.randint(3, 4))) for _ in sites]
@@ -213,9 +212,11 @@ def test_pooled_result_ignores_site_order_and_decimal_context():
 
 
 def test_quantile_bounds_contain_true_value_for_any_bin_merging():
-    dice, question = random.Random(1), by_ward("median(age)")
+    dice = random.Random(1)
+    question = by_ward("median(age)")
     for _ in range(300):
-        sites, ages = [], []
+        sites = []
+        ages = []
         for _ in range(2):
             ages += (own := dice.choices((5, 20, 39, 40, 40, 41, 59, 60), k=dice.randint(1, 9)))
             ends = [-1, *sorted(dice.sample(range(4), dice.randint(2, 4))), 4]

@@ -63,7 +63,8 @@ def test_type_mismatch_is_explained_with_fix(kind: ColumnType, cells: Any, words
 
 
 def test_unlisted_values_need_a_mapping() -> None:
-    cells, listed = ["F", "male", "U", None], ("female", "male")
+    cells = ["F", "male", "U", None]
+    listed = ("female", "male")
     assert "`--value a:F=female` `--value a:U=THEIRS`" in fitted("text", cells, listed).errors["a"]
     assert fitted("text", cells, listed, F="female", U="").table["a"].to_pylist() == [
         "female",

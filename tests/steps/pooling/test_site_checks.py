@@ -31,7 +31,8 @@ TERMS = TableTerms(
     ),
 )
 NO_PERSON = replace(TERMS, person=None)
-ROWS, PERSONS = "count(*)", "count(DISTINCT id)"
+ROWS = "count(*)"
+PERSONS = "count(DISTINCT id)"
 
 
 def people(rows: int = 104, **columns: Any) -> Any:
@@ -235,10 +236,8 @@ def test_rows_are_recognized_in_new_table_version(site: Site, terms: TableTerms,
 
 
 def test_response_is_independent_of_file_format_and_row_order(site: Site, tmp_path: Path) -> None:
-    table, sql = (
-        generate_visits(0, 300, 500),
-        "SELECT sex, count(*), stddev(bmi), sum(cost) FROM visits GROUP BY ALL",
-    )
+    table = generate_visits(0, 300, 500)
+    sql = "SELECT sex, count(*), stddev(bmi), sum(cost) FROM visits GROUP BY ALL"
     site.offer(table)
     first = site.respond_to_query(sql)
     table.take(pc.sort_indices(table["cost"])).to_pandas().to_csv(tmp_path / "visits.csv")
@@ -264,7 +263,8 @@ def test_withdrawals_corrections_and_mappings_conflict_with_earlier_results(site
 def test_returns_ranges_if_history_is_lost_or_full_or_rows_are_unknown(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    figures, coarse = "count(*), sum(x), median(x)", ["100 to 105", "memory", "memory"]
+    figures = "count(*), sum(x), median(x)"
+    coarse = ["100 to 105", "memory", "memory"]
     assert site.query_cells(figures, lost=True, let_go=True) == coarse
     site.query_cells(ROWS)
     with monkeypatch.context() as patch:
@@ -300,7 +300,8 @@ def test_pending_draft_is_rechecked_after_restart(site: Site) -> None:
 
 def test_corrupt_query_history_is_treated_as_lost(site: Site, tmp_path: Path) -> None:
     site.query_cells(ROWS)
-    stored, copy = site.path.read_bytes(), tmp_path / "copy"
+    stored = site.path.read_bytes()
+    copy = tmp_path / "copy"
     assert ResponseHistory.open(copy, KEY) is None
     assert ResponseHistory.open(site.path, b"another key") is None
     for damaged in (b"", b"text" * 500, stored[: len(stored) // 2], stored.replace(b"counts", b"mounts")):

@@ -68,7 +68,8 @@ class Hospital:
     def __init__(self, seed: int, chance: random.Random) -> None:
         patients = chance.randint(70, 150)
         table = generate_visits(seed, patients, 2 * patients)
-        self.chance, self.schema = chance, table.schema
+        self.chance = chance
+        self.schema = table.schema
         self.all_rows: list[dict[str, Any]] = [
             {**row, "number": number} for number, row in enumerate(table.to_pylist())
         ]
@@ -153,7 +154,8 @@ def exact_figures(
 def spans_after(path: Path, seed: int, questions: int, *, let_go: bool = False) -> dict[str, Span]:
     """Ask a site, and return the span of its exact figures for each kind. A fifth of the questions are repeated."""
     chance = random.Random(seed)
-    hospital, asked = Hospital(seed, chance), list[Any]()
+    hospital = Hospital(seed, chance)
+    asked = list[Any]()
     changes = set(chance.sample(range(1, questions), chance.choice([4, 8, 16])))
     figures = defaultdict[str, list[frozenset[Entry]]](list)
     with open_site(path) as site, duckdb.connect(config={"threads": 1}) as database:
@@ -214,7 +216,8 @@ def test_oracle_finds_planted_leak_of_four_people() -> None:
 
 
 def test_oracle_matches_brute_force_search() -> None:
-    chance, outcomes = random.Random(0), set[bool]()
+    chance = random.Random(0)
+    outcomes = set[bool]()
     entries = [Entry(None), *(Entry(row % 9, row) for row in range(14))]
     for _ in range(40):
         figures = [frozenset(chance.sample(entries, 8)) for _ in range(chance.randint(2, 7))]

@@ -221,7 +221,8 @@ def test_notes_report_each_sites_data_cut():
 @pytest.mark.slow
 def test_bounds_from_real_sites_contain_true_values(tmp_path):
     sql = "DESCRIBE SELECT ward, smoker, died, age, bmi FROM visits GROUP BY sex"
-    given, tables = {}, [pooling_sites.generate_visits(seed, 150, 220) for seed in range(3)]
+    given = {}
+    tables = [pooling_sites.generate_visits(seed, 150, 220) for seed in range(3)]
     for name, table in zip("abc", tables, strict=True):
         with pooling_sites.open_site(tmp_path / name) as site:
             site.offer(table)
@@ -231,7 +232,8 @@ def test_bounds_from_real_sites_contain_true_values(tmp_path):
         rows = everybody[everybody.sex == row["group"]] if row["group"] else everybody
         if row["column"] is None:
             continue
-        values, name = rows[row["column"]], row["statistic"]
+        values = rows[row["column"]]
+        name = row["statistic"]
         matches = values.astype(str).str.lower() == row["level"].lower() if row["level"] else values.isna()
         if name in ("count", "missing", "percent", "missing_percent"):
             truth = 100 * matches.mean() if name.endswith("percent") else matches.sum()

@@ -47,7 +47,8 @@ def files_in(warehouse):
 
 
 def test_spark_dataframe_is_saved_and_loaded_natively(node, source, tmp_path):
-    spark, folder = source.sparkSession, str(tmp_path / "export")
+    spark = source.sparkSession
+    folder = str(tmp_path / "export")
     asset = comity.Asset(
         "own/pseudonyms",
         load=lambda: spark.read.parquet(folder),
@@ -103,7 +104,8 @@ class Killed(adapter.SparkEngine):
 def test_next_writer_removes_staging_table_of_killed_writer(warehouse, monkeypatch, has_switched):
     monkeypatch.setattr(adapter, "LEASE_SECONDS", 0.6)
     warehouse.run("create table {s}.export as select 1 as id")
-    killed, engine = Killed(warehouse.connection()), adapter.SparkEngine(warehouse.connection())
+    killed = Killed(warehouse.connection())
+    engine = adapter.SparkEngine(warehouse.connection())
     name = engine.find_table((warehouse.schema, "export"))
     killed.replace_rows(name, ["id"], "(select 2 as id)", "")
     ((_, commit),) = killed._pending_writes.values()
@@ -154,7 +156,8 @@ def test_table_that_cannot_be_replaced_atomically_is_refused(node, warehouse, tm
 
 def test_digest_distinguishes_values_and_ignores_session_settings(warehouse):
     session = warehouse.connection().newSession()
-    engine, time = adapter.SparkEngine(session), "timestamp_micros(1700000000000001)"
+    engine = adapter.SparkEngine(session)
+    time = "timestamp_micros(1700000000000001)"
 
     def hashes(texts, copies=2):
         rows = f"(select {time} t, array({time}) ts, 0.00000001 d, array({texts}) texts from range({copies}))"
@@ -171,10 +174,8 @@ def test_large_table_is_hashed_in_more_tasks_and_matches_spec(warehouse, monkeyp
     monkeypatch.setattr(adapter, "TASK_ROWS", 25)
     monkeypatch.setattr(adapter, "_TASKS_MIN", 1)
     # Spark estimates the size without the filter.
-    engine, rows = (
-        adapter.SparkEngine(warehouse.connection()),
-        "(select id % 100 n from range(400000) where id < 200)",
-    )
+    engine = adapter.SparkEngine(warehouse.connection())
+    rows = "(select id % 100 n from range(400000) where id < 200)"
     hashes = sorted(hashlib.sha256(b"%d" % number).hexdigest() + "2," for number in range(100))
     groups = [list(group) for _, group in itertools.groupby(hashes, lambda entry: entry[:3])]
     assert engine._build_task_count_hint(rows) == "8, "
@@ -188,7 +189,8 @@ def test_reports_package_missing_on_executors(warehouse):
         def __reduce__(self):
             return __import__, ("comity.absent",)
 
-    engine, lacking = adapter.SparkEngine(warehouse.connection()), Lacking()
+    engine = adapter.SparkEngine(warehouse.connection())
+    lacking = Lacking()
     with engine.open_transaction(writes=False):
         computed = engine.apply_python_function("range(1)", "id", lambda _: lacking, "string")
         with pytest.raises(EngineFailedError, match="comity package is not installed on the Spark executors"):
@@ -202,7 +204,8 @@ def test_catalog_without_rename_error_includes_create_statement(warehouse):
                 raise RuntimeError("java.lang.UnsupportedOperationException: Table rename is not supported")
             return super().run(sql)
 
-    engine, name = Glue(warehouse.connection()), (warehouse.schema, "export")
+    engine = Glue(warehouse.connection())
+    name = (warehouse.schema, "export")
     with pytest.raises(EngineFailedError) as raised, engine.open_transaction(writes=True):
         engine.create_table(name, "select 1 as id")
     warehouse.run(str(raised.value).partition("Create it first by running: ")[2])

@@ -116,7 +116,9 @@ HOLDER = "import duckdb, sys; held = duckdb.connect(sys.argv[1]); print(flush=Tr
 
 @pytest.mark.slow
 def test_locked_database_is_retryable_but_user_error_is_not(clinic, tmp_path):
-    node, file, query = clinic[0], tmp_path / "locked.duckdb", comity.Query("select 1 as n")
+    node = clinic[0]
+    file = tmp_path / "locked.duckdb"
+    query = comity.Query("select 1 as n")
     asset = comity.Asset("own/locked", table=comity.Table("locked", lambda: duckdb.connect(file)))
 
     def failure(*arguments, **options):
@@ -129,7 +131,8 @@ def test_locked_database_is_retryable_but_user_error_is_not(clinic, tmp_path):
     assert failure(asset, comity.Query("select misspelled")) == ("refuse", False)
     unset = comity.Asset("own/unset", table=comity.Table("t", lambda: {}["URL"]))
     assert failure(unset, query) == ("refuse", False)
-    other, frame = comity.Asset("own/other"), pd.DataFrame({"n": [1]})
+    other = comity.Asset("own/other")
+    frame = pd.DataFrame({"n": [1]})
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, file], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:

@@ -46,10 +46,12 @@ def refused_at_once(node, stored, message, **options):
 
 
 def test_append_does_not_hash_or_read_old_files(node, table_in, monkeypatch):
-    stored, opened = table_in("own/several"), []
+    stored = table_in("own/several")
+    opened = []
     stored.write(build_visits_table())
     write_governed_table(node, stored, build_visits_table(1, 2))
-    old, kind = stored.list_data_files()[-1].name, type(load_lake_snapshot(stored.load(), {}))
+    old = stored.list_data_files()[-1].name
+    kind = type(load_lake_snapshot(stored.load(), {}))
     for name in ("_open_file", "iter_batches"):
         real = getattr(kind, name)
         monkeypatch.setattr(
@@ -106,7 +108,8 @@ def test_empty_append_makes_compacted_table_readable(node, table_in):
 
 
 def test_non_nullable_withheld_column_is_refused_before_block_runs(node, table_in):
-    stored, table = table_in("withheld"), build_visits_table(1)
+    stored = table_in("withheld")
+    table = build_visits_table(1)
     stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
     refused_at_once(node, stored, "does not allow nulls in column 'email'", write_mode="overwrite")
 
@@ -164,10 +167,8 @@ def test_partition_overwrite_can_add_column_and_replace_old_rows(node, tmp_path)
             node, stored, table, save=save, write_mode="overwrite", partition=ward, **options
         )
 
-    stored, options = (
-        LakeTable("delta", tmp_path, make_unique_asset_name("withheld")),
-        {"partition_column": "ward"},
-    )
+    stored = LakeTable("delta", tmp_path, make_unique_asset_name("withheld"))
+    options = {"partition_column": "ward"}
     stored.write(
         pa.concat_tables([build_visits_table(1), build_visits_table(2, ward="B")]).drop_columns("out"),
         partition_by="ward",
@@ -201,7 +202,8 @@ def test_deletion_vector_changes_content_digest(node, tmp_path):
 
 
 def test_all_null_column_is_omitted_from_older_columns(node, table_in, monkeypatch):
-    stored, said = table_in("own/plain"), []
+    stored = table_in("own/plain")
+    said = []
     stored.write(build_visits_table(1).set_column(1, "email", pa.nulls(1, pa.string())))
     actuate = NodeClient.record_materialization
     monkeypatch.setattr(

@@ -118,7 +118,8 @@ def test_conflict_with_concurrent_run_is_retryable(replaced, kind):
 
 @pytest.mark.parametrize("mode", ["append", "overwrite"])
 def test_error_after_append_is_not_retryable(mode):
-    name, rows = f"own/saved_by_{mode}", []
+    name = f"own/saved_by_{mode}"
+    rows = []
 
     def work(step):
         step.write(name, build_patients_table())
@@ -411,7 +412,8 @@ def test_preview_does_not_overwrite_production_data(clinic, monkeypatch, named_b
     options = {"credential": f"preview/{named_by}"} if named_by == "option" else {}
     if not options:
         monkeypatch.setenv("COMITY_PREVIEW", named_by)
-    held, saved = read_all_files(), []
+    held = read_all_files()
+    saved = []
     run_copy_step("patients", "released", **options)
     run_copy_step("released", comity.Asset("out/file", file="data/export.csv"), **options)
     for asset in (comity.Asset("out/saved", load=build_patients_table, save=saved.append), "free"):
@@ -428,8 +430,11 @@ def test_dry_run_stores_nothing_and_sample_is_stored_separately(clinic, caplog):
         issued = clinic.node.comity(*issue, "--subject", f"automation/{name}", "--realm", f"preview/{name}")
         return {"purpose": name, "credential": issued["record"]}
 
-    dry_run, sampled = way("dry_run"), way("sampled")
-    held, table, saved = read_all_files(), pd.DataFrame({"days": range(3_000)}), []
+    dry_run = way("dry_run")
+    sampled = way("sampled")
+    held = read_all_files()
+    table = pd.DataFrame({"days": range(3_000)})
+    saved = []
     run_source_step("own/tried", table, **dry_run)
     assert read_all_files() == held
     assert "does not replace" in caplog.text
@@ -536,7 +541,8 @@ def test_intent_of_interactive_code_changes_with_its_source(namespace):
 
 @pytest.mark.quick
 def test_invalid_options_raise_descriptive_errors():
-    asset, one_file = comity.Asset, {"file": "out.csv"}
+    asset = comity.Asset
+    one_file = {"file": "out.csv"}
     wrong = [
         ("at least one input or output", comity.step),
         ("must be a list", lambda: comity.step(inputs={"patients": "p.csv"})),

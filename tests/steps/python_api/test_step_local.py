@@ -59,7 +59,8 @@ def here(project):
 
 
 def test_outputs_go_to_local_node_directory_regardless_of_location(project, here):
-    held, saved = read_all_files(), []
+    held = read_all_files()
+    saved = []
     places = [
         {},
         {"store": "study.duckdb"},
@@ -117,7 +118,8 @@ def test_tampered_result_is_not_unpickled(project, here):
 @pytest.mark.mostly_slow(2)
 def test_script_and_dagster_share_results_and_lineage(project, here, partition):
     parts = {"partitions_def": dg.StaticPartitionsDefinition(["a"])} if partition else {}
-    first, second = f"first{partition}", f"second{partition}"
+    first = f"first{partition}"
+    second = f"second{partition}"
 
     @dg.asset(key=["own", first], **parts)
     def never_run() -> pd.DataFrame:

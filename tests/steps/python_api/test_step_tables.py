@@ -68,7 +68,8 @@ def test_every_table_type_is_restricted_and_round_trips(place):
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 @pytest.mark.mostly_slow(2)
 def test_written_file_is_captured_at_write_call(place, name):
-    asset, scratch = placed(name, place), Path("scratch.parquet")
+    asset = placed(name, place)
+    scratch = Path("scratch.parquet")
     with comity.step(outputs=[asset]) as step:
         pd.DataFrame(DAYS).to_parquet(scratch)
         step.write(name, comity.WrittenFile(scratch))
@@ -100,7 +101,8 @@ def test_written_file_does_not_leak_withheld_column(place):
 @pytest.mark.parametrize("name", ["own/counts", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_mutating_table_after_write_does_not_affect_stored_data(place, name):
-    asset, table = placed(name, place), pd.DataFrame({"days": [5, 6, 7]})
+    asset = placed(name, place)
+    table = pd.DataFrame({"days": [5, 6, 7]})
     with comity.step(outputs=[asset]) as step:
         step.write(name, table)
         table.loc[0, "days"] = 1

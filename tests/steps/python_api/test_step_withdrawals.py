@@ -41,7 +41,8 @@ from study_coalitions import (
     wait_until_truthy,
 )
 
-RELEASED, GONE = f"{NORTH}/released", b"Bo_zq"
+RELEASED = f"{NORTH}/released"
+GONE = b"Bo_zq"
 RULE = build_asset_rule(
     "released",
     '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
@@ -87,7 +88,8 @@ def test_copies_are_deleted_automatically_and_originals_need_confirmation(here):
     north, institute = create_clinic_and_institute(here, RULE)
     store = csv_files(exchange="shared", publish=["released"])
     pool = comity.Files("institute", format="csv", exchange="shared", publish=["pooled"])
-    ours, theirs = {"home": north.home, "store": store}, {"home": institute.home, "store": pool}
+    ours = {"home": north.home, "store": store}
+    theirs = {"home": institute.home, "store": pool}
     sensor = partner_sensor(
         "again", watch=[RELEASED], target=[dg.asset(name="a")(lambda: 1)], home=institute.home
     )
@@ -147,7 +149,8 @@ def test_copies_are_deleted_automatically_and_originals_need_confirmation(here):
 @pytest.mark.slow
 def test_bucket_cleanup_deletes_old_partitions_but_keeps_reused_objects(here):
     with run_s3_server() as options:
-        north, shared = here.member(NORTH), create_bucket(options, "old")
+        north = here.member(NORTH)
+        shared = create_bucket(options, "old")
         set_versioning(options, "old")
         here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULE)
         store = csv_files(exchange=shared.address, exchange_options=options, publish=["released"])
@@ -269,7 +272,8 @@ def test_only_actual_copies_are_counted_after_restore(here):
 
 @pytest.mark.slow
 def test_database_is_rewritten_before_deletion_is_recorded(here):
-    north, database = here.member(NORTH), Path("own/tables.duckdb")
+    north = here.member(NORTH)
+    database = Path("own/tables.duckdb")
     here.create_coalition("study", [north], build_policy_toml({"*/**": "internal"}), RULE)
     ours = {"home": north.home, "store": comity.DuckDB(database, versions=1, group_readable=True)}
     lists = {"home": north.home, "store": "lists"}

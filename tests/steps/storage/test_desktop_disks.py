@@ -35,7 +35,8 @@ def ignore_case(monkeypatch, root):
     def resolve(path):
         if not isinstance(path, str | Path) or root not in Path(path).parents:
             return path
-        parent, name = resolve(Path(path).parent), Path(path).name
+        parent = resolve(Path(path).parent)
+        name = Path(path).name
         names = listdir(parent) if os.access(f"{parent}/", os.X_OK) else []
         return parent / next((other for other in names if other.lower() == name.lower()), name)
 

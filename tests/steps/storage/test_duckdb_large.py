@@ -159,7 +159,8 @@ def test_failing_batch_reader_keeps_previous_version(own: StudyDatabase) -> None
 def test_large_written_table_is_checked_against_permit(own: StudyDatabase) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
-    storage, written = own.create_storage(), WrittenTable(own.scratch, "t")
+    storage = own.create_storage()
+    written = WrittenTable(own.scratch, "t")
     staged = storage.stage(RELEASED, storage.import_written_table(written, PERMITTED))
     assert storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS).rows == ROWS
     narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)

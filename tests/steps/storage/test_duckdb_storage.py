@@ -244,7 +244,8 @@ def test_reports_database_left_open_in_same_process(own: StudyDatabase) -> None:
 def test_duckdb_instance_is_reused_until_large_table_is_read(
     own: StudyDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started, connect = list[object](), duckdb.connect
+    started = list[object]()
+    connect = duckdb.connect
     monkeypatch.setattr(
         duckdb, "connect", lambda *args, **more: started.append(args) or connect(*args, **more)
     )
@@ -285,7 +286,8 @@ def test_concurrent_reader_sees_only_complete_versions(node: FakeNode, own: Stud
     ],
 )
 def test_asset_names_are_quoted_in_sql(own: StudyDatabase, path: tuple[str, ...]) -> None:
-    storage, slot = own.create_storage(), AssetPartition(path, "it's; --")
+    storage = own.create_storage()
+    slot = AssetPartition(path, "it's; --")
     for _ in range(2):
         storage.require_valid_names(slot)
         storage.commit_version(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
@@ -401,7 +403,8 @@ def test_user_table_created_after_staging_does_not_block_commit(own: StudyDataba
 
 
 def test_dropped_partition_table_does_not_affect_other_partitions(own: StudyDatabase) -> None:
-    storage, slots = own.create_storage(), {name: AssetPartition(("released",), name) for name in "abc"}
+    storage = own.create_storage()
+    slots = {name: AssetPartition(("released",), name) for name in "abc"}
 
     def make(name: str) -> str:
         staged = storage.stage(slots[name], storage.prepare(EVERY_TYPE))

@@ -76,7 +76,10 @@ class Line:
     """The line to the server, which is cut at one call: the call is lost, or only its answer."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        whole, self.left, self.is_heard, self.methods = s3fs.S3FileSystem._call_s3, -1, False, list[str]()
+        whole = s3fs.S3FileSystem._call_s3
+        self.left = -1
+        self.is_heard = False
+        self.methods = list[str]()
 
         async def call(files: Any, method: str, *given: Any, **named: Any) -> Any:
             self.left -= 1
@@ -97,7 +100,8 @@ class Line:
         self.left = -2 * LARGE
 
     def cut(self, after: int, *, is_heard: bool) -> None:
-        self.left, self.is_heard = after, is_heard
+        self.left = after
+        self.is_heard = is_heard
 
 
 def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], ways: int) -> None:
@@ -106,7 +110,8 @@ def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], w
     Args:
         ways: 2 if each call is lost once, and once only its answer. 1 without the latter.
     """
-    ended, turn = False, 0
+    ended = False
+    turn = 0
     store.write(NAME, versions[0], build_sidecar(1, versions[0]))
     while not ended:
         after, is_heard = divmod(turn, ways)
@@ -149,7 +154,8 @@ def test_multipart_upload_is_atomic(store: BucketExchange, monkeypatch: pytest.M
 def test_interrupted_directory_write_leaves_matching_sidecar(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shared, whole = FolderExchange(tmp_path), AssetFolder.write
+    shared = FolderExchange(tmp_path)
+    whole = AssetFolder.write
     write(shared, 1)
     for last in range(4):
         calls = itertools.count()
@@ -178,7 +184,8 @@ def test_reader_gets_new_version_if_old_one_is_deleted_mid_read(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(store, 1)
-    received, later = buckets._download, iter((2, 3, 4))
+    received = buckets._download
+    later = iter((2, 3, 4))
 
     def slow(*given: Any) -> bytes:
         for number in later:
@@ -247,7 +254,8 @@ def test_unlistable_directory_is_not_treated_as_empty(
     shared = FolderExchange(tmp_path / "shared")
     assert list(shared.iter_copy_names()) == []
     write(shared, 1)
-    whole, errors = os.scandir, dict[Path, OSError]()
+    whole = os.scandir
+    errors = dict[Path, OSError]()
 
     def some(path: Path) -> Any:
         for folder, error in errors.items():
@@ -286,7 +294,8 @@ def test_large_table_is_transferred_in_parts_within_size_limit(
 @pytest.mark.slow
 def test_transfer_keeps_only_one_copy_in_memory(tmp_path: Path) -> None:
     """The file system of this machine keeps nothing in this process, as a server in it would."""
-    store, data = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), bytes(64 * 1_048_576)
+    store = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True})
+    data = bytes(64 * 1_048_576)
     vouched = build_sidecar(1, data)
     tracemalloc.start()
     try:
@@ -324,7 +333,8 @@ def test_exchange_locations_and_options_are_resolved_and_validated(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PASSWORD_OF_SOUTH", SECRET)
-    south, board = "s3://for-south/study", "board.example"
+    south = "s3://for-south/study"
+    board = "board.example"
     options = {"anon": False, f"{south}/": {"secret": {"env": "PASSWORD_OF_SOUTH"}}}
     shared = parse_shared_locations({"clinic-south.example": south, board: str(tmp_path)}, options)
     assert shared.get_for_member("clinic-south.example") == BucketExchange(

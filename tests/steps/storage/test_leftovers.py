@@ -77,7 +77,8 @@ def test_files_that_the_store_did_not_write_are_not_leftovers():
     Path("data/orders/partition=2020").mkdir(parents=True)
     for name in ("orders.csv", "orders/partition=2020/part-0.parquet", "orders/readme.txt"):
         Path("data", name).write_text("mine")
-    mine, store = read_all_files(), comity.Files("data")
+    mine = read_all_files()
+    store = comity.Files("data")
     assert write(store, OLD, "", path=("orders",)) == []
     for partition in ("a", ""):
         run_comity(*write(store, NEW, partition, path=("orders",))[0], "--yes")

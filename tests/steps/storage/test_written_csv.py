@@ -292,7 +292,8 @@ def test_inspection_finds_a_column_that_appended_rows_lack(tmp_path: Path) -> No
 
 
 def test_nan_stays_distinct_from_null(tmp_path: Path) -> None:
-    store, slot = Files(tmp_path, format="csv"), AssetPartition.from_name("t", "")
+    store = Files(tmp_path, format="csv")
+    slot = AssetPartition.from_name("t", "")
     store.write_ungoverned({slot: pa.table({"x": [1.5, math.nan, None], "n": [1, None, 3]})})
     table: Any = store.parse_version(store.primary_storage.read_current(slot, "t"), partners=False)
     assert str(table.to_pydict()) == str({"x": [1.5, math.nan, None], "n": [1, None, 3]})

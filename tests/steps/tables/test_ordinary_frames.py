@@ -54,7 +54,9 @@ def dump(data):
 @pytest.mark.parametrize("name", FRAMES | UNNAMED_INDEX_FRAMES)
 def test_dataframe_round_trips(name):
     frame = (FRAMES | UNNAMED_INDEX_FRAMES)[name]
-    data, table, batched = write(frame), convert_to_arrow(frame), io.BytesIO()
+    data = write(frame)
+    table = convert_to_arrow(frame)
+    batched = io.BytesIO()
     assert_frames_identical(read(data), frame)
     assert_frames_identical(convert_to_kind(snapshot_table(frame), PANDAS), frame)
     assert_frames_identical(read(write(read(data, ARROW))), frame)

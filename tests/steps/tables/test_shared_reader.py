@@ -120,7 +120,8 @@ def test_detects_out_of_range_timestamps_in_nested_fields_and_late_rows(
 @pytest.mark.parametrize("first", [0, 3])
 def test_reads_int96_with_negative_time_of_day(first: int) -> None:
     data = int96(pa.table({"at": FAR[first:]}), compression="none", use_dictionary=False)
-    noon, day = 12 * 3_600 * 10**9, date(1960, 3, 4).toordinal() + 1_721_425
+    noon = 12 * 3_600 * 10**9
+    day = date(1960, 3, 4).toordinal() + 1_721_425
     older = data.replace(struct.pack("<qi", noon, day), struct.pack("<qi", -noon, day + 1))
     assert older != data
     assert parse_written_table(older, "parquet")["at"].to_pylist() == TIMES[first:]

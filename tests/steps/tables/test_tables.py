@@ -73,7 +73,8 @@ def test_min_count_drops_rows_with_low_or_null_counts() -> None:
 def test_empty_partition_does_not_determine_column_types() -> None:
     """pandas keeps dates as Python objects too, and nothing tells them from texts if there are no rows."""
     dates = pd.DataFrame({"ward": ["a"], "day": [pd.Timestamp("2026-01-02").date()]})
-    full, empty = pa.Table.from_pandas(dates), pa.Table.from_pandas(dates[:0])
+    full = pa.Table.from_pandas(dates)
+    empty = pa.Table.from_pandas(dates[:0])
     assert cast_null_columns_to_string(empty, {"day": "date"}).schema.types == [pa.string(), pa.null()]
     assert concat_partition_tables([cast_null_columns_to_string(empty, {}), full]).equals(full)
 

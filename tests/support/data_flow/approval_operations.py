@@ -109,7 +109,8 @@ class ApprovalOperations(Operations):
     def check_requests(self):
         """Check that no request that returned rows is waiting, or is called blocked by the audit report."""
         for coalition in self.at.coalitions:
-            folder, within = self.place / "report", ("--coalition", coalition)
+            folder = self.place / "report"
+            within = ("--coalition", coalition)
             shutil.rmtree(folder, ignore_errors=True)
             self.at.comity("audit", "--out", folder, *within)
             rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())

@@ -46,7 +46,8 @@ class ClaimOperations(TableOperations):
 
     def _check_overview(self, name, record, overview):
         """Check that the overview doesn't list a stored column as withheld, if the node may know that it is stored."""
-        asset, table = self.files.get_asset(name), STORED_TABLES[name]
+        asset = self.files.get_asset(name)
+        table = STORED_TABLES[name]
         for row in overview["exports"]:
             if row["asset"] == f"{OWN}/{asset}" and record and row["recorded"] and row["recorded"]["names"]:
                 unlisted = list_filled_columns(record.rows) - set(row["recorded"]["names"])

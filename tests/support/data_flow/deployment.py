@@ -42,7 +42,8 @@ from trusted_workload import TrustedWorkload
 from web_ui_actions import enable_web_ui
 from workload_issuer import run_workload_issuer
 
-OWN, STUDY = "clinic.example", "study"
+OWN = "clinic.example"
+STUDY = "study"
 INTENT = """
 step = "command"
 purpose = "research"
@@ -91,10 +92,15 @@ class Deployment:
     node_variables: ClassVar = {}
 
     def __init__(self, place, coalitions):
-        self.place, self.coalitions = place, (OWN, STUDY)[:coalitions]
+        self.place = place
+        self.coalitions = (OWN, STUDY)[:coalitions]
         self.members = ("clinic", "institute")[:coalitions]
-        self.nodes, self.loaded, self._agent, self._log_read = {}, {}, None, 0
-        self.numbers, self._stack = itertools.count(1), ExitStack()
+        self.nodes = {}
+        self.loaded = {}
+        self._agent = None
+        self._log_read = 0
+        self.numbers = itertools.count(1)
+        self._stack = ExitStack()
         self.witness = self._workload = None
 
     def comity(self, *words, member="clinic", status=0):
@@ -155,7 +161,8 @@ class Deployment:
 
     def create_alliance(self):
         """Create an alliance of the clinic and a ministry, whose policy recognizes the study coalition."""
-        site, within = self.place / "site-alliance", ("--coalition", "alliance")
+        site = self.place / "site-alliance"
+        within = ("--coalition", "alliance")
         site.mkdir()
         self.comity("coalition", "roots", "--coalition", STUDY, "--out", site / "roots.toml")
         write_alliance(site)
@@ -228,7 +235,8 @@ class Deployment:
     def read_new_log_output(self):
         """Return the text that the clinic's node has logged since the previous call."""
         log = (self.place / "clinic.log").read_text()
-        new, self._log_read = log[self._log_read :], len(log)
+        new = log[self._log_read :]
+        self._log_read = len(log)
         return new
 
     @contextmanager
@@ -238,7 +246,8 @@ class Deployment:
         Yields a list to which the caller can add other processes to kill at the same time. The commit count comes from
         the header of each SQLite `-shm` file.
         """
-        ended, victims = threading.Event(), []
+        ended = threading.Event()
+        victims = []
 
         def count_commits():
             return sum(int.from_bytes(_read_shm_header(path)[8:], sys.byteorder) for path in stores)
@@ -284,13 +293,15 @@ class Deployment:
     @contextmanager
     def use_workload(self):
         """Trust a workload, and run the clinic's steps as that workload until the block exits."""
-        loaded, self.loaded = self.loaded, {}
+        loaded = self.loaded
+        self.loaded = {}
         with run_workload_issuer() as issuer:
             self._workload = TrustedWorkload(self.place / "clinic", issuer, "--class", "data-steward")
             try:
                 yield self._workload
             finally:
-                self._workload, self.loaded = None, loaded
+                self._workload = None
+                self.loaded = loaded
 
     def _build_node_variables(self, member):
         if self._workload and member == "clinic":

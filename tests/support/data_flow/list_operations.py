@@ -49,7 +49,8 @@ class ListOperations(TableOperations):
             self.at.comity("audit-mode", "end", LIST, status=None)
         if is_effective:
             self._use_list(numbers, 0)
-            was_calm, self.is_calm = self.is_calm, False
+            was_calm = self.is_calm
+            self.is_calm = False
             self.write(export)
             self.is_calm = was_calm
             self.done[f"replace list {how}"] += 1
@@ -66,7 +67,8 @@ class ListOperations(TableOperations):
         self.oracle.expect(not result.status, "a confirmed change is still reported", LIST, result)
 
     def write(self, name, shape="plain"):
-        count_before, asset = self.done[f"write {name}"], self.files.get_asset(name)
+        count_before = self.done[f"write {name}"]
+        asset = self.files.get_asset(name)
         run = super().write(name, shape)
         is_filtered = STORED_TABLES[name].is_export and self.oracle.own.listed
         if is_filtered and self.done[f"write {name}"] > count_before:

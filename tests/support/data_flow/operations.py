@@ -58,18 +58,21 @@ class Operations:
     """
 
     def __init__(self, place, coalitions, findings, done):
-        self.place, self.done = place, done
-        self.at, self.oracle = Deployment(place, coalitions), Oracle(findings, own=Rules(pseudonym="name"))
+        self.place = place
+        self.done = done
+        self.at = Deployment(place, coalitions)
+        self.oracle = Oracle(findings, own=Rules(pseudonym="name"))
         self.given = {"people": [build_person_row(each) for each in PEOPLE], "withdrawn": [], "batch": 0}
-        self.is_calm, self.was_restored, self.made, self.backup, self.has_preview = (
-            True,
-            False,
-            {},
-            None,
-            False,
-        )
-        self.copy, self.last_copy = place / "copies/clinic.example/out/files.parquet", b""
-        self.is_exchange_down, self.approval, self.officer = False, "", ()
+        self.is_calm = True
+        self.was_restored = False
+        self.made = {}
+        self.backup = None
+        self.has_preview = False
+        self.copy = place / "copies/clinic.example/out/files.parquet"
+        self.last_copy = b""
+        self.is_exchange_down = False
+        self.approval = ""
+        self.officer = ()
         self.shared_files = set()
 
     def begin(self):
@@ -106,7 +109,9 @@ class Operations:
 
         If `kill_after` is set, the node is killed after that many commits.
         """
-        variant, oracle, place = ASSET_VARIANTS[name], self.oracle, f"out/{name}"
+        variant = ASSET_VARIANTS[name]
+        oracle = self.oracle
+        place = f"out/{name}"
         self.given["batch"] += 1
         oracle.withdrawn_before[self.given["batch"]] = oracle.withdrawn
         source = (
@@ -119,7 +124,8 @@ class Operations:
             run = self._run(name, victims)
         self._check_new_copy()
         self._check_new_shared_files()
-        rows, rules = read_stored_rows(self.place, name), oracle.outgoing
+        rows = read_stored_rows(self.place, name)
+        rules = oracle.outgoing
         new = [row for row in rows if str(row.get("batch")) == str(self.given["batch"])]
         if variant.by == "dbt" and (run.success or rows != before):
             new = rows
@@ -229,7 +235,8 @@ class Operations:
 
     def prune_lake(self):
         """Empty, rewrite, and prune the Delta table, and check that no file or log still contains a withheld value."""
-        path, oracle = self.place / ASSET_VARIANTS["delta"].path, self.oracle
+        path = self.place / ASSET_VARIANTS["delta"].path
+        oracle = self.oracle
         if not path.exists():
             return
         DeltaTable(path).delete()
@@ -237,10 +244,8 @@ class Operations:
         self.make("delta")
         if self.done["make delta"] == count_before:
             return
-        rows, args = (
-            read_stored_rows(self.place, "delta"),
-            ("--snapshots", path, "--asset", "out/delta", "--yes"),
-        )
+        rows = read_stored_rows(self.place, "delta")
+        args = ("--snapshots", path, "--asset", "out/delta", "--yes")
         result = self.at.comity("node", "prune", *args, "--coalition", OWN, status=None)
         oracle.expect(result.status == 0, "plain work fails", "pruning a lake", result)
         left = [extract_searchable_text(file) for file in path.rglob("*") if file.is_file()]
@@ -329,7 +334,8 @@ class Operations:
 
         If `is_current` is true, nothing has changed since the table was written, so the fetch must succeed.
         """
-        rows, place = [], f"a fetch of out/{name}"
+        rows = []
+        place = f"a fetch of out/{name}"
         run = self.at.call_script_function("fetch", name, rows, member="institute")
         if rows:
             self.oracle.check_delivered_copy(rows, place)
@@ -353,7 +359,8 @@ class Operations:
     def _check_new_copy(self):
         if self.is_exchange_down or not self.copy.exists():
             return
-        before, self.last_copy = self.last_copy, self.copy.read_bytes()
+        before = self.last_copy
+        self.last_copy = self.copy.read_bytes()
         if before != self.last_copy and self.last_copy.startswith(b"PAR1"):
             self.oracle.check_delivered_copy(read_rows(self.copy))
             self.done["copy arrives"] += 1
@@ -412,7 +419,8 @@ class Operations:
 
     def withdraw_approval(self):
         if self.approval and self.at.run_json_command("release", "withdraw", self.approval, *self.officer):
-            self.approval, self.oracle.is_approved = "", False
+            self.approval = ""
+            self.oracle.is_approved = False
 
     def approve_results(self):
         """Require approval for each version, and check that a version reaches the partner only after approval.
@@ -420,7 +428,9 @@ class Operations:
         Two versions are written. A person withdraws after the second one is approved, so that version must not be
         copied.
         """
-        oracle, copy, officer = self.oracle, self.copy, self.officer
+        oracle = self.oracle
+        copy = self.copy
+        officer = self.officer
         self.change_rules(replace(oracle.own, listed=True, approval=False, each_version=True))
         for withdraws in (False, True):
             before = read_rows(copy)
@@ -454,7 +464,9 @@ class Operations:
 
         The marker passes through every kind of step, a kill, and a restore.
         """
-        at, oracle, marker = self.at, self.oracle, "sealedzq"
+        at = self.at
+        oracle = self.oracle
+        marker = "sealedzq"
         for coalition in at.coalitions:
             rules = Rules(pseudonym="name", listed=True, sealed=True, lines=True, closed="careful")
             self.change_rules(rules, coalition)
@@ -512,14 +524,17 @@ class Operations:
 
         The table is sealed, pseudonymized, and filtered by a withdrawal list.
         """
-        at, expect, within = self.at, self.oracle.expect, ("--coalition", "alliance")
+        at = self.at
+        expect = self.oracle.expect
+        within = ("--coalition", "alliance")
         at.create_alliance()
         # Retry, because a node doesn't vote for several seconds after it starts.
         runs = (at.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
         run = next((each for each in runs if "no_quorum" not in each.said), RunResult(False, "no quorum"))
         if not expect(run.success, "plain work fails", "a carried table", extract_failure_messages(run.said)):
             return
-        bundle, roots = self.place / "carried.bundle", self.place / "alliance.toml"
+        bundle = self.place / "carried.bundle"
+        roots = self.place / "alliance.toml"
         at.comity("lineage", "export", "up/carried", *within, "--out", bundle)
         at.comity("coalition", "roots", "--out", roots, member="ministry")
         result = run_comity("verify", bundle, "--roots", roots, "--json").json
@@ -546,7 +561,8 @@ class Operations:
         The clinic transfers the institute's table to the alliance. The institute withdraws its consent while the copy
         is pending because the ministry's directory was unavailable.
         """
-        at, folder = self.at, self.place / "for-ministry"
+        at = self.at
+        folder = self.place / "for-ministry"
         alliance = at.run_json_command("node", "status", "--coalition", "alliance")["coalition"]
         transition_args = ("transition", "publish", "--type", "cross", "--to", alliance, "--asset", "*/up/*")
 
@@ -602,7 +618,8 @@ class Operations:
 
         The copy in the exchange must be deleted automatically, but the clinic's own file only by `comity node prune`.
         """
-        oracle, own = self.oracle, self.place / "own/out/files.parquet"
+        oracle = self.oracle
+        own = self.place / "own/out/files.parquet"
         closed = oracle.own.closed and "careful"
         self.change_rules(replace(oracle.own, listed=True, approval=False, days=0, closed=closed))
         self.change_list(set(), next(iter(SPELLINGS)))
@@ -646,7 +663,8 @@ class Operations:
         """Check that the agent can join two tables if both have real IDs or both have pseudonyms."""
         self.make(table)
         sql = f"SELECT a.note, a.code FROM people a JOIN {TABLES[table]} b ON a.pid = b.pid"
-        rows, other = self._run_agent_query(sql, ["people", table]), read_stored_rows(self.place, table)
+        rows = self._run_agent_query(sql, ["people", table])
+        other = read_stored_rows(self.place, table)
         replaced = self._get_reading_rules(table).pseudonym or any(
             PSEUDONYM.fullmatch(row["pid"]) for row in other
         )
@@ -666,9 +684,11 @@ class Operations:
             self.oracle.expect(not result.get("rows"), "a pseudonym is undone", "an answer", result)
 
     def agent_makes(self, table, statement):
-        source, before = read_stored_rows(self.place, table), read_stored_rows(self.place, "made")
+        source = read_stored_rows(self.place, table)
+        before = read_stored_rows(self.place, "made")
         result = self.at.agent.call("make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made")
-        rows, rules = read_stored_rows(self.place, "made"), self.oracle.outgoing
+        rows = read_stored_rows(self.place, "made")
+        rules = self.oracle.outgoing
         self.oracle.check_no_leaks(result, self._get_reading_rules(table), "the answer to make")
         if result["outcome"] in SUCCESS_OUTCOMES or rows != before:
             self.done["agent makes"] += 1
@@ -687,7 +707,8 @@ class Operations:
 
         In the first query, every group would contain only one person.
         """
-        oracle, proof = self.oracle, self.place / "people.proof"
+        oracle = self.oracle
+        proof = self.place / "people.proof"
         self.at.comity("offer", "people", *(["--cut"] if self.done["pool"] % 2 == 0 else []))
         pool_args = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
         groups = wait_until_truthy(
@@ -718,7 +739,8 @@ class Operations:
 
     def _run_agent_query(self, sql, tables):
         """Run `sql` as the agent, check the result for leaks, and return its rows, or `None` if it isn't permitted."""
-        result, oracle = self.at.agent.call("query", sql=sql), self.oracle
+        result = self.at.agent.call("query", sql=sql)
+        oracle = self.oracle
         oracle.check_no_leaks(result, self._get_reading_rules(tables[0]), f"an answer on {tables[0]}")
         if result["outcome"] not in SUCCESS_OUTCOMES:
             may_fail = tables != ["people"] or oracle.suspended or not self.is_calm
@@ -763,7 +785,10 @@ class Operations:
         # The partner sends the invalidations back, but a step may run before they arrive.
         self.oracle.is_approved, self.oracle.invalidated = bool(self.approval), set()
         self.at.restore(file)
-        self.is_calm, self.was_restored, self.made, self.has_preview = False, True, {}, False
+        self.is_calm = False
+        self.was_restored = True
+        self.made = {}
+        self.has_preview = False
         self.done["restore"] += 1
 
     def renew(self):
@@ -842,7 +867,8 @@ class Operations:
 
         The log must not contain any of the names in `foreign`, which belong to other coalitions.
         """
-        folder, expect = self.place / f"last-{coalition}", self.oracle.expect
+        folder = self.place / f"last-{coalition}"
+        expect = self.oracle.expect
         self.at.comity("audit", "--out", folder, "--coalition", coalition, status=None)
         result = run_comity(
             "verify", folder, "--witness", self.at.witness.format_verifier_key(), "--json", status=None
@@ -878,7 +904,9 @@ class Operations:
         expect(not found, "a log names another coalition", coalition, found)
 
     def _check_audit_report(self, coalition):
-        folder, oracle, within = self.place / "report", self.oracle, ("--coalition", coalition)
+        folder = self.place / "report"
+        oracle = self.oracle
+        within = ("--coalition", coalition)
         shutil.rmtree(folder, ignore_errors=True)
         result = self.at.comity("audit", "--out", folder, *within, status=None)
         oracle.expect(result.status == 0 or self.was_restored, "a report is not complete", coalition, result)
@@ -919,7 +947,8 @@ class Operations:
         self.oracle.expect(same, "why and audit disagree", name, row)
 
     def _compare_with_uses(self, rows):
-        uses, counted = self.at.run_json_command("uses", "people", "--coalition", OWN), Counter()
+        uses = self.at.run_json_command("uses", "people", "--coalition", OWN)
+        counted = Counter()
         for use in uses["uses"]:
             counted[use["asset"]] += use["steps"] - use["without_result"]
         reported = Counter(row["asset"] for row in rows)

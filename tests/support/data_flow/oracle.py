@@ -73,7 +73,8 @@ class Rules:
 
     def combine_with(self, other):
         closed = max(self.closed, other.closed)
-        email, pseudonym = self.email or other.email or closed, self.pseudonym or other.pseudonym
+        email = self.email or other.email or closed
+        pseudonym = self.pseudonym or other.pseudonym
         return Rules(email, pseudonym, self.listed or other.listed, closed=closed)
 
     def to_agent_read_rules(self):

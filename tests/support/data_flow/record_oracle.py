@@ -74,8 +74,11 @@ class RecordOracle:
     """
 
     def __init__(self, oracle):
-        self.oracle, self.expect = oracle, oracle.expect
-        self.records, self.latest_writes, self.touched = {}, {}, set()
+        self.oracle = oracle
+        self.expect = oracle.expect
+        self.records = {}
+        self.latest_writes = {}
+        self.touched = set()
         self.known = {"clinic": NodeKnowledge(), "institute": NodeKnowledge()}
 
     def add_record(self, table, asset, record):
@@ -90,7 +93,8 @@ class RecordOracle:
 
     def check_read(self, table, asset, record, rows, reader):
         """Check that `reader`, which has succeeded, was entitled to rely on `record` for the stored `rows`."""
-        place, known = f"{reader} of {table.prefix}/{table.store}", self.known[table.member]
+        place = f"{reader} of {table.prefix}/{table.store}"
+        known = self.known[table.member]
         if not self.expect(record, "data without a record is read", place, asset):
             return
         self.expect(record.id not in known.failed, "a version with a failed check is read", place, asset)
@@ -134,7 +138,8 @@ class RecordOracle:
 
     def check_adoption(self, table, asset, replaced, record):
         """Check that an adopted version is protected at least as well as the version that it replaced."""
-        place, known = f"{table.prefix}/{table.store}", self.known[table.member]
+        place = f"{table.prefix}/{table.store}"
+        known = self.known[table.member]
         self.expect(asset not in known.in_audit_mode, "data in audit mode is adopted", place, asset)
         self.expect(not self.is_write_lost(table, asset), "a lost write is adopted", place, record.rows)
         if table.is_export:

@@ -13,7 +13,9 @@ from data_flow.operations import Operations, extract_failure_messages
 from data_flow.oracle import PEOPLE, build_person_row
 from dbt_processes import DBT, run_dbt
 
-EXPORT, VERSIONED, UPLOAD = "out/targeted", "targeted", "upload/targeted"
+EXPORT = "out/targeted"
+VERSIONED = "targeted"
+UPLOAD = "upload/targeted"
 VERSIONS = "models: [{name: targeted, versions: [{v: 1, config: {alias: targeted}}]}]"
 ROWS = [build_person_row(person) for person in PEOPLE]
 

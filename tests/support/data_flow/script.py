@@ -90,7 +90,8 @@ def read_table(place, asset, connection, relation, is_hashed):
 
 def fetch(place, name, rows):
     """Read a shared table as the institute, without specifying a location, and append the result to `rows`."""
-    source, output = f"clinic.example/out/{name}", comity.Asset("up/fetched", columns=["n"])
+    source = f"clinic.example/out/{name}"
+    output = comity.Asset("up/fetched", columns=["n"])
     with comity.step(inputs=[source], outputs=[output], store=place / "pooled", wait_max_s=3.0) as step:
         rows += step.read(source).to_dict("records")
         step.write(output.name, pd.DataFrame({"n": [len(rows)]}))

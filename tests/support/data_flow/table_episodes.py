@@ -272,7 +272,8 @@ def _draw_view_episode(random, _):
 
 
 def _draw_relation_episode(random, _):
-    targets, ways = ("prod", "dev"), ("governed", "as a version", "without Comity")
+    targets = ("prod", "dev")
+    ways = ("governed", "as a version", "without Comity")
     changes = [
         ("build_target", random.choice(targets), random.choice(ways)) for _ in range(random.randint(1, 3))
     ]

@@ -20,14 +20,16 @@ class TableOperations(Operations):
     def __init__(self, place, coalitions, findings, done):
         super().__init__(place, coalitions, findings, done)
         self.files, self.records = TableFiles(place), RecordOracle(self.oracle)
-        self.runner, self.backed_up_knowledge = TableRunner(self.at, self.files), None
+        self.runner = TableRunner(self.at, self.files)
+        self.backed_up_knowledge = None
         self.disruptions = 0
 
     # Writing tables
 
     def write(self, name, shape="plain"):
         """Materialize a table, in audit mode if its asset is in audit mode. An external file is delivered instead."""
-        table, asset = STORED_TABLES[name], self.files.get_asset(name)
+        table = STORED_TABLES[name]
+        asset = self.files.get_asset(name)
         if table.store == "external":
             return self.write_ungoverned(name, shape)
         before = self._find_record(name)
@@ -82,7 +84,8 @@ class TableOperations(Operations):
 
     def write_ungoverned(self, name, shape="plain"):
         """Materialize a table with definitions that don't call `govern`."""
-        table, asset = STORED_TABLES[name], self.files.get_asset(name)
+        table = STORED_TABLES[name]
+        asset = self.files.get_asset(name)
         if table.store == "external":
             self.given["batch"] += 1
             self.files.write(name, [row | {"batch": self.given["batch"]} for row in self.given["people"]])
@@ -128,7 +131,8 @@ class TableOperations(Operations):
         self.done["wipe"] += 1
 
     def start_audit_mode(self, name):
-        member, asset = STORED_TABLES[name].member, self.files.get_asset(name)
+        member = STORED_TABLES[name].member
+        asset = self.files.get_asset(name)
         if not self.at.comity("audit-mode", "start", asset, member=member, status=None).status:
             self.records.known[member].in_audit_mode.add(asset)
             if record := self._find_record(name):
@@ -143,7 +147,8 @@ class TableOperations(Operations):
 
     def fail_check(self, name):
         """Publish a failed check of a table's latest version."""
-        member, record = STORED_TABLES[name].member, self._find_record(name)
+        member = STORED_TABLES[name].member
+        record = self._find_record(name)
         arguments = ("--failed", "--coalition", _get_coalition(name))
         if record and self.at.run_json_command(
             "verification", "publish", record.id, *arguments, member=member
@@ -205,7 +210,8 @@ class TableOperations(Operations):
 
     def upload(self, name, how):
         """Run the step that uploads an export, which it has either `loaded` or listed in its `deps`."""
-        sent, rules = self.place / "sent.csv", self.oracle.own
+        sent = self.place / "sent.csv"
+        rules = self.oracle.own
         sent.unlink(missing_ok=True)
         # A Cedar rule on all outgoing assets also applies to the upload, where Comity can't enforce it.
         is_allowed = rules.closed and rules.lines and not rules.agents and rules.email != "columns"
@@ -228,7 +234,9 @@ class TableOperations(Operations):
 
     def read_in_script(self, name):
         """Read one of the clinic's database tables in a `comity.step` block."""
-        table, asset, is_plain = STORED_TABLES[name], self.files.get_asset(name), self._is_readable(name)
+        table = STORED_TABLES[name]
+        asset = self.files.get_asset(name)
+        is_plain = self._is_readable(name)
         with self.files.connect() as database:
             location = (database, self.files.get_relation(name), table.is_hashed)
             run = self.at.call_script_function("read_table", asset, *location)
@@ -239,13 +247,15 @@ class TableOperations(Operations):
 
     def _check_read(self, name, reader):
         """Check that a step was entitled to read a table, and return the record that it relied on."""
-        record, asset = self._find_record(name), self.files.get_asset(name)
+        record = self._find_record(name)
+        asset = self.files.get_asset(name)
         self.records.check_read(STORED_TABLES[name], asset, record, self.files.read(name), reader)
         return record
 
     def _note_refused_read(self, name, run):
         """Remember if a Dagster step that reads an unhashed table has told the node about a lost write."""
-        table, record = STORED_TABLES[name], self._find_record(name)
+        table = STORED_TABLES[name]
+        record = self._find_record(name)
         is_lost = (
             record and not record.is_hashed and self.records.is_write_lost(table, self.files.get_asset(name))
         )
@@ -260,7 +270,9 @@ class TableOperations(Operations):
 
     def _is_intact(self, name):
         """Check whether a table has a valid record, and nobody has interfered with it since."""
-        table, asset, shown = STORED_TABLES[name], self.files.get_asset(name), self._show_latest_version(name)
+        table = STORED_TABLES[name]
+        asset = self.files.get_asset(name)
+        shown = self._show_latest_version(name)
         return (
             shown is not None
             and not (shown["against"] or shown["marks"])
@@ -306,7 +318,9 @@ class TableOperations(Operations):
 
     def _add_new_record(self, name, before):
         """Check a table's latest version against its stored rows and return it, unless that version isn't new."""
-        shown, table, rows = self._show_latest_version(name), STORED_TABLES[name], self.files.read(name)
+        shown = self._show_latest_version(name)
+        table = STORED_TABLES[name]
+        rows = self.files.read(name)
         if not shown or shown["actuation"] in self.records.records:
             return None
         record = Record(shown, rows, self.oracle.outgoing, self._get_conditions())

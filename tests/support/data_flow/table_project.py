@@ -136,7 +136,8 @@ def build_definitions():
         folder = DEPLOYMENT_DIR / "copies"
         files = GovernedFilesIOManager(base=str(DEPLOYMENT_DIR / "pooled"), exchange=str(folder))
     else:
-        assets, folder = define_clinic_assets(), DEPLOYMENT_DIR / "own"
+        assets = define_clinic_assets()
+        folder = DEPLOYMENT_DIR / "own"
         files = GovernedFilesIOManager(base=str(folder))
     resources = {
         "io_manager": files if SETTINGS["is_governed"] else ParquetIOManager(UPath(folder)),

@@ -16,15 +16,18 @@ class TableRunner:
     """Runs `table_project` with a persistent Dagster instance, in whose event log Comity looks for lost writes."""
 
     def __init__(self, deployment, files):
-        self.deployment, self.files = deployment, files
-        self.file, self.home = deployment.place / "code/table_project.py", deployment.place / "dagster"
+        self.deployment = deployment
+        self.files = files
+        self.file = deployment.place / "code/table_project.py"
+        self.home = deployment.place / "dagster"
         self.home.mkdir()
         (self.home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
 
     def materialize(self, asset, given, member="clinic", *, is_governed=True):
         variables = self._build_variables(member, is_governed=is_governed)
         with override_environment(variables | {"GIVEN": json.dumps(given)}):
-            loaded, key = self.deployment.loaded, variables["TABLE_PROJECT"]
+            loaded = self.deployment.loaded
+            key = variables["TABLE_PROJECT"]
             if key not in loaded:
                 loaded[key] = runpy.run_path(str(self.file))["defs"]
             return run_assets(loaded[key], [asset], instance=dg.DagsterInstance.get())

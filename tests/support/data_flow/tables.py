@@ -88,7 +88,8 @@ class TableFiles:
     """
 
     def __init__(self, place):
-        self.place, self.names = place, {name: name for name in STORED_TABLES}
+        self.place = place
+        self.names = {name: name for name in STORED_TABLES}
 
     def get_asset(self, table):
         return f"{STORED_TABLES[table].prefix}/{self.names[table]}"
@@ -109,7 +110,9 @@ class TableFiles:
 
     def write(self, table, rows):
         """Replace a table's rows, or delete the table if `rows` is empty."""
-        path, store, frame = self._get_path(table), STORED_TABLES[table].store, pd.DataFrame(rows)
+        path = self._get_path(table)
+        store = STORED_TABLES[table].store
+        frame = pd.DataFrame(rows)
         path.parent.mkdir(parents=True, exist_ok=True)
         if store == "duckdb":
             self._write_database_table(table, frame)
@@ -122,7 +125,9 @@ class TableFiles:
 
     def rename(self, table):
         """Switch a table between its two names, and move its data along."""
-        path, old, has_data = self._get_path(table), self.names[table], bool(self.read(table))
+        path = self._get_path(table)
+        old = self.names[table]
+        has_data = bool(self.read(table))
         self.names[table] = f"{table}_v2" if old == table else table
         if has_data and STORED_TABLES[table].store == "duckdb":
             with self.connect() as database:

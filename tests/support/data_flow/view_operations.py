@@ -10,8 +10,10 @@ from comity.dagster_bridge import govern
 from data_flow.deployment import DBT, run_assets
 from data_flow.operations import Operations, extract_failure_messages
 
-SOURCE, VIEW = "mid/visits", "mid/recent"
-DATABASE, RELATION = "views/study.duckdb", "main_mid.recent"
+SOURCE = "mid/visits"
+VIEW = "mid/recent"
+DATABASE = "views/study.duckdb"
+RELATION = "main_mid.recent"
 PROJECT = {
     "dbt_project.yml": "name: study\nprofile: study\nflags: {send_anonymous_usage_stats: false}\n"
     "seeds: {study: {+schema: mid}}\nmodels: {study: {+schema: mid, +materialized: view}}\n",

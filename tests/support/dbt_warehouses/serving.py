@@ -13,7 +13,8 @@ from decimal import Decimal
 from multiprocessing.connection import Listener
 from pathlib import Path
 
-HOST, PORT = "127.0.0.1", 8123
+HOST = "127.0.0.1"
+PORT = 8123
 """The port is always free, because each server has its own network namespace."""
 DATABASE = "warehouse"
 QUERY_LOG = "queries.log"
