@@ -269,8 +269,7 @@ async def get_compared_columns(at: NodeContextParam, intent: RecordId) -> Respon
 @routes.post("/contact-columns", ContactColumns)
 async def report_contact_columns(at: NodeContextParam, body: ContactColumns) -> Response:
     """Report which columns of an output in audit mode appear to contain personal data."""
-    # A worker's token must cover the asset, just as it must when reporting a refusal.
-    await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
+    await at.authorize_assets(body.asset)
     return await at.call_and_respond(record_likely_personal_columns, at.core, body)
 
 
@@ -284,14 +283,14 @@ async def report_predicted_refusal(at: NodeContextParam, body: RefusalRequest) -
 @routes.post("/returned-columns", ReturnedColumns)
 async def report_returned_columns(at: NodeContextParam, body: ReturnedColumns) -> Response:
     """Report the columns that a step returned for an export."""
-    await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
+    await at.authorize_assets(body.asset)
     return await at.call_and_respond(record_returned_columns, at.core, body)
 
 
 @routes.post("/column-classes", ColumnClassesResponse)
 async def look_up_column_classes(at: NodeContextParam, body: ColumnClassesRequest) -> Response:
     """Look up the classes of an asset's columns."""
-    await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
+    await at.authorize_assets(body.asset)
     return await at.call_and_respond(find_column_classes, at.core, body)
 
 

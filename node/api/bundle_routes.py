@@ -12,8 +12,8 @@ from comity.node.api.context import (
     fetch_lineage,
     parse_record_id,
 )
+from comity.node.api.scope_targets import VersionAccess
 from comity.node.client.bundle_schemas import VersionBundle
-from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.versions import get_version_record, list_records_across_coalitions
@@ -25,7 +25,7 @@ routes = create_role_routes("bridge")
 @routes.get("/version-bundles/{record}", VersionBundle)
 async def get_version_bundle(at: NodeContextParam, record: RecordId) -> Response:
     """Get the bundle for one of your organization's versions, from the coalition with the fewest partners."""
-    await at.authorize_request(ReleaseRequest(record, ""))
+    await at.authorize_request(VersionAccess(record))
     core, target = await at.service.call(_select_record, at.core, parse_record_id(record))
     await fetch_lineage(at.with_core(core).service, target.hex())
     return await at.call_and_respond(_build_version_bundle, core, target)

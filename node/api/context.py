@@ -24,6 +24,7 @@ from comity.node.agents.unreadable_tables import UnreadableTables
 from comity.node.api.leases import LeaseQueue
 from comity.node.api.operations import FromRequest, OperationGroup
 from comity.node.api.request_coalition import select_core_by_name, select_core_by_subject
+from comity.node.api.scope_targets import AssetAccess
 from comity.node.api.share_service import ShareService
 from comity.node.api.unavailable_coalitions import require_coalitions_available
 from comity.node.api.unpublished_rules import ProjectPolicyChecker
@@ -161,6 +162,17 @@ class RequestContext:
                 `governance_missing` if a coalition is unavailable.
         """
         await self.service.call(self.require_authorized, target)
+
+    async def authorize_assets(self, *assets: str) -> None:
+        """Refuse an API request unless the caller may access all of `assets`.
+
+        Without assets, this checks only that a calling workload still has valid credentials.
+        """
+        await self.authorize_request(AssetAccess(assets))
+
+    def is_asset_in_scope(self, asset: str, environment: str = "") -> bool:
+        """Check whether the caller may access an asset, by default in its own environment, on the worker thread."""
+        return self.is_in_scope(AssetAccess([asset], environment))
 
     def require_authorized(self, target: object) -> None:
         """Make the checks of `authorize_request` in a call that is already on the worker thread."""

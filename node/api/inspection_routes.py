@@ -14,7 +14,6 @@ from comity.node.api.context import (
     run_generator_incrementally,
 )
 from comity.node.client.adoption_schemas import InspectionsRequest, InspectionsResponse
-from comity.node.client.step_schemas import ReadRequest
 from comity.node.client.stored_data_responses import StoredDataStatus
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.inspected_relations import save_hook_writes
@@ -46,7 +45,7 @@ async def report_inspections(at: NodeContextParam, body: InspectionsRequest) -> 
     environment = realm or await at.service.call(get_default_environment, at.core)
 
     def is_in_scope(asset: str) -> bool:
-        return at.is_in_scope(ReadRequest("", asset, "", 0, realm=environment))
+        return at.is_asset_in_scope(asset, environment)
 
     for first in range(0, len(body.hook_writes), RESULTS_PER_CALL):
         writes = body.hook_writes[first : first + RESULTS_PER_CALL]

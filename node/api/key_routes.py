@@ -11,7 +11,7 @@ from typing import Final
 from starlette.responses import Response
 
 from comity.node.api.context import NodeContextParam, build_json_response, create_role_routes
-from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.api.scope_targets import VersionAccess
 from comity.node.client.key_transport import KeysRequest, KeysResponse, SealedVersions
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.service import CoalitionService
@@ -44,7 +44,7 @@ async def get_input_keys(at: NodeContextParam, body: KeysRequest) -> Response:
     """Get the keys for sealed inputs from the members that wrote them."""
     # A worker can get keys only under its own intents, and can check only versions that it could copy.
     await at.authorize_request(
-        ReleaseRequest(body.to_check, "") if body.to_check else parse_hex_id(body.intent, "intent")
+        VersionAccess(body.to_check) if body.to_check else parse_hex_id(body.intent, "intent")
     )
     home = at.dependencies.home
     if body.to_check:

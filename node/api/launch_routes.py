@@ -13,6 +13,7 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api.context import NodeContextParam, RequestContext, build_json_response, create_role_routes
+from comity.node.api.scope_targets import RunAccess
 from comity.node.api.step_requests import get_step_defaults, prefetch_step_inputs, wait_for_decision
 from comity.node.client.launch_schemas import (
     RUNS_PER_REQUEST_MAX,
@@ -162,7 +163,7 @@ def _get_run_status(at: RequestContext, run: str, without_quorum: Collection[str
 
     The status is `unknown` if the caller may not access the run.
     """
-    if not at.is_in_scope(AbandonRunRequest(run)):
+    if not at.is_in_scope(RunAccess(run)):
         return HeldRunStatus(run, "unknown")
     return launches.get_run_status(at.core, run, without_quorum)
 

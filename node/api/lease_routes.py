@@ -9,7 +9,7 @@ from starlette.responses import Response
 from comity.node.api.context import NodeContextParam, RequestContext, create_role_routes
 from comity.node.api.leases import Lease
 from comity.node.client.lease_schemas import LeaseConflict, LeaseEndRequest, LeaseRequest, LeaseResponse
-from comity.node.client.step_schemas import InputSpec, OutputSpec, ReadRequest, StepRequest
+from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
@@ -80,7 +80,7 @@ def _build_lease(at: RequestContext, request: LeaseRequest) -> Lease | None:
     realm = predict_environment(at.core, request.credential, request.ticket)
     inputs = _group_partitions(at, request.inputs)
     # A worker can delay only the jobs that write the assets and the environment that its token covers.
-    outside = [asset for asset in inputs if not at.is_in_scope(ReadRequest("", asset, "", 0, realm=realm))]
+    outside = [asset for asset in inputs if not at.is_asset_in_scope(asset, realm)]
     unreserved = {asset: inputs.pop(asset) for asset in outside}
     return Lease(
         caller=_get_caller(at),

@@ -22,9 +22,9 @@ from comity.node.api.context import (
     parse_record_id,
     run_generator_incrementally,
 )
+from comity.node.api.scope_targets import VersionAccess
 from comity.node.api.step_requests import get_step_defaults
 from comity.node.client.coalition_choice import AMBIGUOUS_COALITION_CODE, COALITION_HEADER
-from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.pool_schemas import (
     CollectRequest,
     CollectResponse,
@@ -135,7 +135,7 @@ async def request_site_response(at: NodeContextParam, body: CollectRequest) -> R
 @routes.post("/pooled", PooledResultResponse)
 async def store_pooled_result(at: NodeContextParam, body: PooledResultRequest) -> Response:
     """Store the result of a pooled query, and get the records for its proof."""
-    await at.authorize_request(ReleaseRequest(body.version, ""))
+    await at.authorize_request(VersionAccess(body.version))
     core, version = await at.service.call(requester.save_pooled_result, at.core, at.dependencies.home, body)
     if not body.with_bundle:
         return build_json_response(PooledResultResponse())

@@ -7,6 +7,8 @@ so that a new route can't bypass either check.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from comity.node.client.adoption_schemas import InspectionsRequest
@@ -26,14 +28,39 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.derived_state.held_run_lookup import HeldRun
 
+
+@dataclass(frozen=True, slots=True)
+class AssetAccess:
+    """Access to the assets `names`. If `environment` is set, a worker's token must also be for that environment."""
+
+    names: Sequence[str]
+    environment: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class VersionAccess:
+    """Access to an existing version, identified by the hexadecimal ID of its materialization record."""
+
+    record: str
+
+
+@dataclass(frozen=True, slots=True)
+class RunAccess:
+    """Access to the status of a held run."""
+
+    run: str
+
+
 IntentTarget: TypeAlias = (
     StartRequest | MaterializationRequest | DiscardRequest | FailureRequest | ReadRequest
 )
 """A request that acts under the existing intent in its `intent` field."""
-RunTarget: TypeAlias = LaunchRequest | AbandonRunRequest | HeldRun
+RunTarget: TypeAlias = RunAccess | LaunchRequest | AbandonRunRequest | HeldRun
 """A held run, or a request that refers to one in its `run` field."""
 AssetTarget: TypeAlias = (
-    StepRequest
+    AssetAccess
+    | VersionAccess
+    | StepRequest
     | RefusalRequest
     | CheckRequest
     | PublicationRequest

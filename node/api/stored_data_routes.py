@@ -25,7 +25,6 @@ from comity.node.client.descriptions import AssetDescription
 from comity.node.client.model_lineage import ModelLineage, ModelLineageRequest
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
-from comity.node.client.step_schemas import ReadRequest, RefusalRequest
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
@@ -69,12 +68,12 @@ def _map_incrementally(function: Callable[[T], R], items: Sequence[T]) -> Iterat
 @routes.post("/latest-records", LatestRecordsResponse)
 async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) -> Response:
     """Describe the latest records of some partitions. Workers see only their own assets."""
-    await at.authorize_request(RefusalRequest("", "", [], ""))
+    await at.authorize_assets()
     await at.service.call(sync_audit_mode, at.core)
     realm = await at.service.call(predict_environment, at.core, body.credential, "")
 
     def is_in_scope(asset: str) -> bool:
-        return at.is_in_scope(ReadRequest("", asset, "", 0, realm=realm))
+        return at.is_asset_in_scope(asset, realm)
 
     def describe(name: PartitionName) -> LatestRecord:
         if not is_in_scope(name.asset):
@@ -99,7 +98,7 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
 @routes.post("/relations", RelationsResponse)
 async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Response:
     """Look up where dbt models were built. Every worker sees the names and protections of all relations."""
-    await at.authorize_request(RefusalRequest("", "", [], ""))
+    await at.authorize_assets()
     realm = body.realm or await at.service.call(get_default_environment, at.core)
     permitted = set[str]()
     if at.worker is not None and body.intent and body.inputs:
@@ -110,7 +109,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
 
     def describe(name: PartitionName) -> InputRelation | None:
         is_input = not body.realm and resolve_asset_id(at.core, name.asset) in permitted
-        if not (is_input or at.is_in_scope(ReadRequest("", name.asset, "", 0, realm=realm))):
+        if not (is_input or at.is_asset_in_scope(name.asset, realm)):
             return None
         return index.describe_input(name, with_permits=body.with_permits, with_gaps=body.with_gaps)
 
@@ -130,7 +129,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
 @routes.post("/model-lineage", list[ModelLineage])
 async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest) -> Response:
     """Save and look up dbt models' column lineage, and save assets' descriptions. A preview can save nothing."""
-    await at.authorize_request(RefusalRequest("", "", [], ""))
+    await at.authorize_assets()
     _require_request_size(body.assets)
     _require_request_size(body.traced)
     _require_request_size(body.descriptions)
@@ -138,14 +137,14 @@ async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest
 
     def save(entry: ModelLineage | AssetDescription) -> None:
         is_valid = entry.asset.isprintable() and len(entry.asset) <= NAME_BYTES_MAX
-        if is_valid and at.is_in_scope(ReadRequest("", entry.asset, "", 0, realm=realm)):
+        if is_valid and at.is_asset_in_scope(entry.asset, realm):
             if isinstance(entry, ModelLineage):
                 save_model_lineage(at.core, entry)
             else:
                 save_description(at.core, entry)
 
     def find(asset: str) -> ModelLineage | None:
-        is_in_scope = asset.isprintable() and at.is_in_scope(ReadRequest("", asset, "", 0))
+        is_in_scope = asset.isprintable() and at.is_asset_in_scope(asset)
         return find_model_lineage(at.core, asset) if is_in_scope else None
 
     entries: list[ModelLineage | AssetDescription] = [*body.traced, *body.descriptions]

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import msgspec
 
+from comity.node.api.scope_targets import VersionAccess
 from comity.node.client import PartnerAsset
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import parse_hex_id
@@ -34,6 +35,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.encoding import CanonicalStruct
 
 
 def require_coalitions_available(core: CoalitionCore, target: object) -> None:
@@ -56,15 +58,25 @@ def require_coalitions_available(core: CoalitionCore, target: object) -> None:
                 core.coalitions.require_coalitions_available([asset])
         case StartRequest() | MaterializationRequest() | DiscardRequest() | ReadRequest():
             _require_intent_coalitions_available(core, parse_hex_id(target.intent, "intent"))
-        case CheckRequest() | PublicationRequest() | ReleaseRequest():
-            version = parse_hex_id(target.actuation, "actuation")
-            record = core.coalitions.find_core_with_record(version, core).record_set.get(version)
-            if record is None:
-                raise core.coalitions.unavailable[0].build_unavailable_error()
-            if isinstance(record.body, MaterializationRecord) and not isinstance(target, ReleaseRequest):
-                core.coalitions.require_coalitions_available([record.body.asset])
+        case VersionAccess():
+            _require_record_available(core, target.record)
+        case ReleaseRequest():
+            _require_record_available(core, target.actuation)
+        case CheckRequest() | PublicationRequest():
+            body = _require_record_available(core, target.actuation)
+            if isinstance(body, MaterializationRecord):
+                core.coalitions.require_coalitions_available([body.asset])
         case _:
             pass
+
+
+def _require_record_available(core: CoalitionCore, record_id: str) -> CanonicalStruct:
+    """Return a record's body, or refuse the request because an unavailable coalition may have the record."""
+    version = parse_hex_id(record_id, "actuation")
+    record = core.coalitions.find_core_with_record(version, core).record_set.get(version)
+    if record is None:
+        raise core.coalitions.unavailable[0].build_unavailable_error()
+    return record.body
 
 
 def list_partner_assets_with_cache(core: CoalitionCore, home: NodeDirectory) -> list[PartnerAsset]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from comity.node.api.scope_targets import AssetAccess, RunAccess, VersionAccess
 from comity.node.client.adoption_schemas import InspectionsRequest
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.launch_schemas import AbandonRunRequest, LaunchRequest
@@ -43,7 +44,9 @@ from comity.protocol.pooling.records import POOLED
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
-def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:  # noqa: PLR0912  # one case per request type
+def require_within_token_scope(
+    core: CoalitionCore, worker: WorkerToken, target: object
+) -> None:  # one case per request type
     """Refuse a worker's request unless the worker's token covers the request's assets and environment.
 
     The refusal has the code `outside_of_token`. `target` is a request body or an intent ID. The check passes if the
@@ -52,6 +55,11 @@ def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target:
     match target:
         case bytes():
             _require_intent_in_scope(core, worker, target)
+        case AssetAccess():
+            _require_assets_in_scope(core, worker, target.names)
+            _require_environment_in_scope(worker, target.environment or worker.realm)
+        case VersionAccess():
+            _require_version_in_scope(core, worker, parse_hex_id(target.record, "actuation"))
         case StepRequest():
             _require_step_in_scope(core, worker, target)
         case LaunchRequest():
@@ -75,7 +83,7 @@ def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target:
             _require_environment_in_scope(worker, PRODUCTION)
         case RefusalRequest():
             _require_refusal_in_scope(core, worker, target)
-        case AbandonRunRequest() | HeldRun():
+        case RunAccess() | AbandonRunRequest() | HeldRun():
             _require_held_run_in_scope(
                 core, worker, target if isinstance(target, HeldRun) else find_held_run(core, target.run)
             )
