@@ -79,7 +79,7 @@ def prune_stopped_node(home: NodeDirectory, store: StorePruner, plan: PruningPla
         `ConfigError`, `StoreError`: if the node cannot sign in that coalition. Nothing is removed.
     """
     if not plan.rows:
-        return execute_pruning_plan(store, plan, bool)
+        return execute_pruning_plan(store, plan, sign=lambda _: None)
     with open_stopped_node(home, store.locked_store) as cores:
         core = cores.get(home)
         if core is None or core.is_disk_reverted:
@@ -88,8 +88,10 @@ def prune_stopped_node(home: NodeDirectory, store: StorePruner, plan: PruningPla
                 "Nothing was removed, because the node cannot sign a record of the pruning:"
                 f" {problem.removesuffix('.')}. Run `comity node doctor`."
             )
+        if not core.log.origin:
+            # A key without a log has never had a certificate in this coalition, so it signs no reports there either.
+            return execute_pruning_plan(store, plan, sign=lambda _: None)
         sign = partial(
             write_control_record, core.store, core.identity.signing_identity, core.clock.now(), "pruned"
         )
-        # A key without a log has never had a certificate in this coalition, so it signs no reports there either.
-        return execute_pruning_plan(store, plan, sign if core.log.origin else bool)
+        return execute_pruning_plan(store, plan, sign)

@@ -179,7 +179,8 @@ def _parse_public_key(info: bytes) -> EvidenceKey:
 def _parse_certificate_or_crl(der: bytes) -> Certificate | RevocationList:
     parts = split_der_values(split_der_values(unwrap_der_value(der), SEQUENCE, SEQUENCE, BITS)[0].body)
     if parts[0].tag != _VERSION:
-        _, issuer, start, end, *rest = parts[parts[0].tag == INTEGER :]
+        has_version = parts[0].tag == INTEGER
+        _, issuer, start, end, *rest = parts[1:] if has_version else parts
         entries = split_der_values(rest[0].body) if rest and rest[0].tag == SEQUENCE else []
         serials = frozenset(int.from_bytes(read_der_value(entry.body).body) for entry in entries)
         return RevocationList(der, issuer.encoded, _parse_der_time(start), _parse_der_time(end), serials)

@@ -93,9 +93,12 @@ def _split_scope_and_condition_tokens(
     start = statement.tokens.index(statement.effect)
     depth = 0
     for index, token in enumerate(statement.tokens[start:], start=start):
-        depth += (token.text == "(") - (token.text == ")")
-        if token.text == ")" and depth == 0:
-            return statement.tokens[start : index + 1], statement.tokens[index + 1 :]
+        if token.text == "(":
+            depth += 1
+        elif token.text == ")":
+            depth -= 1
+            if depth == 0:
+                return statement.tokens[start : index + 1], statement.tokens[index + 1 :]
     return statement.tokens[start:], ()
 
 

@@ -44,9 +44,7 @@ from comity.protocol.pooling.records import POOLED
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
-def require_within_token_scope(
-    core: CoalitionCore, worker: WorkerToken, target: object
-) -> None:  # one case per request type
+def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:  # noqa: PLR0912  # one case per request type
     """Refuse a worker's request unless the worker's token covers the request's assets and environment.
 
     The refusal has the code `outside_of_token`. `target` is a request body or an intent ID. The check passes if the

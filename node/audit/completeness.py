@@ -337,4 +337,5 @@ def add_late_records(
             late = msgspec.json.decode(encoded, type=LateRecord)
             verdict.late_count += 1
             verdict.own_late_count += late.own
-            verdict.late += [late][: LISTED_FINDINGS_MAX - len(verdict.late)]
+            if len(verdict.late) < LISTED_FINDINGS_MAX:
+                verdict.late.append(late)

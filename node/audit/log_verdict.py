@@ -158,11 +158,8 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         # record gives more detail, and witnesses show whether a copy was complete.
         is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
         restore_notes = [] if is_known else self.coverage.get_restore_notes()
-        return [
-            *self.doubts,
-            *[HeadlineCaveat(late, ("whole",))][: self.own_late_count],
-            *map(HeadlineCaveat, restore_notes),
-        ]
+        late_caveats = [HeadlineCaveat(late, ("whole",))] if self.own_late_count else []
+        return [*self.doubts, *late_caveats, *map(HeadlineCaveat, restore_notes)]
 
     @property
     def has_losses(self) -> bool:

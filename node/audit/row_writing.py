@@ -71,8 +71,9 @@ class ReportWriter:
         query = self.audit.question
         store = self.store
         total = store.count("intent", query.since, query.before)
-        for name in ("policies", "bundles")[: 1 + with_bundles]:
-            (self.folder / name).mkdir()
+        (self.folder / "policies").mkdir()
+        if with_bundles:
+            (self.folder / "bundles").mkdir()
         with (
             (self.folder / CSV_FILE).open("wb") as csv_file,
             (self.folder / JSONL_FILE).open("wb") as jsonl_file,

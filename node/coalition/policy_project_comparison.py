@@ -205,9 +205,14 @@ class ProjectComparison:
             return 0
         if allowlist and table.all_columns and not filter_listed_columns(allowlist, table.all_columns):
             return 0
-        return (
-            SequenceMatcher(None, old, name).ratio() + (old_leaf == new_leaf) + has_columns + is_suspect / 2
-        )
+        score = SequenceMatcher(None, old, name).ratio()
+        if old_leaf == new_leaf:
+            score += 1
+        if has_columns:
+            score += 1
+        if is_suspect:
+            score += 0.5
+        return score
 
     # Unclassified assets
 

@@ -46,7 +46,7 @@ def upload_subject_index(
     """
     response = client._post("/v1/subject-keys", IndexKeyRequest(start, partition), IndexKeyResponse)
     index = build_subject_index(
-        subjects, response.salt, bytes.fromhex(response.key), secrets.token_hex(16) * salted
+        subjects, response.salt, bytes.fromhex(response.key), secrets.token_hex(16) if salted else ""
     )
     digest = hashlib.sha256(index).hexdigest()
     for offset in range(0, len(index), CHUNK_BYTES):

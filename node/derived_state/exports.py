@@ -240,7 +240,7 @@ def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutp
             decided={review: list(map(unescape_column_name, allowlists[asset] or ()))}
             if export.has_allowlist
             else {},
-            shared_in=shared_in * export.is_scanned_for_pii,
+            shared_in=list(shared_in) if export.is_scanned_for_pii else [],
             handled={"".join(shared_in): [*export.unsearched, *_list_replaced_columns(governance, asset)]}
             if export.is_scanned_for_pii
             else {},

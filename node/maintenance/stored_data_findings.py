@@ -49,11 +49,9 @@ def check_stored_data(context: DoctorContext) -> Iterator[DoctorFinding]:
                 yield build_ok_finding("inspection", text)
             yield from (DoctorFinding(**problem) for problem in status["problems"])
             if not status["problems"]:
-                limit = f" Assets whose newer partitions were not checked: {status['partly_checked']}."
-                yield build_ok_finding(
-                    "stored_data",
-                    "No enforced asset has a gap from audit mode, a changed view, or a restore."
-                    + limit * bool(status["partly_checked"]),
-                )
+                text = "No enforced asset has a gap from audit mode, a changed view, or a restore."
+                if status["partly_checked"]:
+                    text += f" Assets whose newer partitions were not checked: {status['partly_checked']}."
+                yield build_ok_finding("stored_data", text)
             return
     yield from (build_skipped_finding(check, reason) for check in ("inspection", "stored_data"))

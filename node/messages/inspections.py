@@ -16,7 +16,7 @@ def format_age(at: int, now: int) -> str:
     """Format how long ago something happened, such as `3 hours ago`."""
     for unit, seconds in _UNITS_S.items():
         if (count := (now - at) // seconds) > 0:
-            return f"{count} {unit}{'s' * (count > 1)} ago"
+            return f"1 {unit} ago" if count == 1 else f"{count} {unit}s ago"
     return "less than a minute ago"
 
 

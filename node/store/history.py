@@ -167,7 +167,7 @@ class HistoryReader:
 
     def find_by_subject(self, subject: bytes) -> list[StoredRecord]:
         """Return the records that are about the ID `subject`, according to their header's `subject` field."""
-        tables = ("subjects", "unfiled")[: 1 + self.has_index_mismatch]
+        tables = ("subjects", "unfiled") if self.has_index_mismatch else ("subjects",)
         records = (
             e
             for t in tables

@@ -232,7 +232,10 @@ def _describe_violating_input(core: CoalitionCore, asset: str, partitions: Seque
         if inspection is None or inspection["worst"]["status"] != "violates":
             continue
         worst = inspection["worst"]["partition"]
-        for partition in [worst] * (worst in partitions) + list(partitions[:STEP_INPUTS_MAX]):
+        candidates = list(partitions[:STEP_INPUTS_MAX])
+        if worst in partitions:
+            candidates.insert(0, worst)
+        for partition in candidates:
             result = find_inspection(coalition, asset, partition, realm)
             if result is not None and result["status"] == "violates":
                 return (

@@ -170,12 +170,12 @@ def find_limit_violation(body: CanonicalStruct, edition: Edition, size: int = 0)
 
 def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[LimitViolation]:
     limits = EDITION_LIMITS[edition]
-    has_second_edition = int(edition >= Edition.SECOND)
-    has_third_edition = int(edition >= Edition.THIRD)
+    has_second_edition = edition >= Edition.SECOND
+    has_third_edition = edition >= Edition.THIRD
     match body:
         case Intent():
             yield LimitViolation("classes", len(body.classes), limits.classes)
-            parents = len(body.classes) * has_second_edition
+            parents = len(body.classes) if has_second_edition else 0
             sources = sum(group.source is not None for group in body.classes)
             yield LimitViolation("source", sources, PARTITION_GROUPS_MAX if edition >= Edition.FOURTH else 0)
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
@@ -184,9 +184,11 @@ def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> It
                 "closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH
             )
             for group in body.classes:
-                yield from _iter_group_limit_checks(group, parents, limits, has_third_edition)
+                yield from _iter_group_limit_checks(
+                    group, parents, limits, has_third_edition=has_third_edition
+                )
         case VoteRequest():
-            yield LimitViolation("lineage", body.lineage, has_second_edition)
+            yield LimitViolation("lineage", body.lineage, 1 if has_second_edition else 0)
         case Vote():
             yield LimitViolation("classes", len(body.judgements), limits.classes)
             extents = (evaluation.outcome.extent for evaluation in body.judgements)
@@ -198,15 +200,19 @@ def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> It
                 LimitViolation("ranges", len(claim.extent.columns), limits.ranges) for claim in body.claims
             )
         case Start():
-            yield LimitViolation("last", bool(body.last), has_second_edition)
+            yield LimitViolation("last", bool(body.last), 1 if has_second_edition else 0)
         case MaterializationRecord():
             yield from _iter_column_limit_checks(body.content.columns, limits)
             yield LimitViolation(
                 "inputs", len(body.inputs), limits.inputs if has_second_edition else DEPENDENCY_RECORDS_MAX
             )
-            yield LimitViolation("bound_by", body.content.bound_by is not None, has_second_edition)
+            yield LimitViolation(
+                "bound_by", body.content.bound_by is not None, 1 if has_second_edition else 0
+            )
         case Transition():
-            yield LimitViolation("to", body.type == "cross" or body.to is not None, has_third_edition)
+            yield LimitViolation(
+                "to", body.type == "cross" or body.to is not None, 1 if has_third_edition else 0
+            )
         case Policy():
             yield from _iter_policy_limit_checks(body, edition)
         case Voucher() | RecognizedEpoch():
@@ -239,12 +245,12 @@ def _iter_policy_limit_checks(body: Policy, edition: Edition) -> Iterator[LimitV
 
 
 def _iter_group_limit_checks(
-    group: PartitionGroup, parents: int, limits: EditionLimits, has_third_edition: int
+    group: PartitionGroup, parents: int, limits: EditionLimits, *, has_third_edition: bool
 ) -> Iterator[LimitViolation]:
     yield from _iter_column_limit_checks(group.columns, limits)
     yield LimitViolation("parents", len(group.parents), parents)
-    yield LimitViolation("column_notes", len(group.column_notes), COLUMNS_MAX * has_third_edition)
-    yield LimitViolation("crossings", len(group.crossings), CROSSINGS_MAX * has_third_edition)
+    yield LimitViolation("column_notes", len(group.column_notes), COLUMNS_MAX if has_third_edition else 0)
+    yield LimitViolation("crossings", len(group.crossings), CROSSINGS_MAX if has_third_edition else 0)
     most_inputs = max((len(item.inputs) for item in group.items), default=0)
     yield LimitViolation("inputs", max(len(group.inputs), most_inputs), limits.inputs)
 

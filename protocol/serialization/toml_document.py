@@ -62,6 +62,7 @@ _AT_LINE: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|(end of documen
 _KEY: Final = re.compile(r"\s*(?:\[\[?\s*)?([A-Za-z0-9_.\"-]{1,80})\s*(?:=|\])")
 _DUPLICATE_KEY_ERRORS: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
 """The prefixes of the `tomllib` error messages for a key or table that is defined twice."""
+_DEPTH_CHANGES: Final = {"[": 1, "{": 1, "]": -1, "}": -1}
 _TOKEN: Final = re.compile(
     r'''"""(?:[^"\\]+|\\.|"(?!""))*"{3,5}|\'\'\'(?:[^']+|'(?!''))*'{3,5}'''
     r"""|"(?:[^"\\]+|\\.)*"|'[^']*'|\#[^\n]*|[][{}=\n]""",
@@ -319,7 +320,7 @@ def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> st
     rest = "\n".join(lines[line - 1 :])
     depth = 0
     for token in _TOKEN.finditer(rest + "\n"):
-        depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+        depth += _DEPTH_CHANGES.get(token[0], 0)
         if token[0][0] in "#\n" and not depth:
             rest = ("" if token[0] == "\n" else " ") + rest[token.start() :]
             break
@@ -347,7 +348,7 @@ def append_toml_items(document: TomlDocument, key: KeyPath, items: Sequence[str]
         )
     code = rest
     for token in _TOKEN.finditer(rest + "\n"):
-        depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+        depth += _DEPTH_CHANGES.get(token[0], 0)
         if token[0][0] == "#":
             code = code[: token.start()] + " " * len(token[0]) + code[token.end() :]
         if token[0] in ("]", "}") and not depth:

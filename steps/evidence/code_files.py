@@ -111,9 +111,8 @@ def _collect_code_files(
     except OSError:
         return 1
     in_dbt = in_dbt or _DBT_PROJECT in names
-    code = (
-        name for name in names if name.endswith(suffixes + _DBT_SUFFIXES * in_dbt) and name != _DBT_USER_FILE
-    )
+    code_suffixes = suffixes + _DBT_SUFFIXES if in_dbt else suffixes
+    code = (name for name in names if name.endswith(code_suffixes) and name != _DBT_USER_FILE)
     files |= {prefix + name: file for name in code if (file := folder / name).is_file()}
     in_use_by_folder: dict[str, list[str]] = {}
     for path in in_use:

@@ -81,7 +81,8 @@ def compute_count_ranges(
         # An additional row doesn't necessarily belong to an additional person.
         step = int(count == new.sizes[cell])
         is_near = abs(count - known_count) <= width
-        low = max(min_group_size, (known_count - width) * is_near if removed else known_count + step)
+        low_after_removal = known_count - width if is_near else 0
+        low = max(min_group_size, low_after_removal if removed else known_count + step)
         high = (known_count + width if is_near else None) if added else known_count - step
         if low <= count <= (high or count):
             ranges[cell] = low, high and max(high, low + 1), causes[cell]

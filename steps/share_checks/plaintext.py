@@ -32,7 +32,8 @@ def open_plaintext(job: FileCheckJob) -> OpenView:
     file = OpenFile(path)
     sealed = parse_sealed_file(path, file) if job.key else None
     if sealed is None:
-        return partial(FileView, file, max(0, file.size - CONTENT_SALT_BYTES * job.is_salted))
+        salt_bytes = CONTENT_SALT_BYTES if job.is_salted else 0
+        return partial(FileView, file, max(0, file.size - salt_bytes))
     key = secrets.token_bytes(32)
     # The system's temporary directory may be in memory.
     with tempfile.TemporaryFile(dir=path.parent) as copy:

@@ -319,7 +319,8 @@ class CsvLayout:
         last = self.used_columns[-1]
         uses_all_columns = len(self.used_columns) == len(self.names)
         above = max(above, self.lines_above_header)
-        rows_to_skip = 1 + self.has_units_row if above == self.lines_above_header else 0
+        header_rows = 2 if self.has_units_row else 1
+        rows_to_skip = header_rows if above == self.lines_above_header else 0
         is_below_gap = False
         empty_rows: list[tuple[int, Row]] = []
         for line, row in self.file.iter_rows(above, lines, keeps_empty_cells=self.keeps_empty_rows):

@@ -142,8 +142,8 @@ class AuditModeCounter:
                     is_new &= before.newest_run != run_digest
                     counted = msgspec.structs.replace(
                         finding,
-                        runs=before.runs + is_new,
-                        partitions=before.partitions + is_new * partitions[asset],
+                        runs=before.runs + (1 if is_new else 0),
+                        partitions=before.partitions + (partitions[asset] if is_new else 0),
                         since=before.since or now,
                         noted=recorded_at,
                         beside=same_run_inputs,
@@ -212,10 +212,11 @@ def _save_refusal(core: CoalitionCore, asset: str, run_digest: bytes, refusal: A
         for finding in _add_refusals(latest, [refusal]):
             before = known.get(finding.reason_key, refusal)
             is_new = before.newest_run != run_digest
+            partitions_per_run = finding.partitions // max(finding.runs, 1)
             counted = msgspec.structs.replace(
                 finding,
-                runs=before.runs + is_new,
-                partitions=before.partitions + is_new * finding.partitions // max(finding.runs, 1),
+                runs=before.runs + (1 if is_new else 0),
+                partitions=before.partitions + (partitions_per_run if is_new else 0),
                 since=before.since or now,
                 # An outcome of `execute` keeps the earlier time, so that the report no longer shows it as current.
                 noted=math.nextafter(noted, math.inf),

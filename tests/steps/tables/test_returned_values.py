@@ -155,7 +155,7 @@ def test_restricted_table_keeps_dtypes_and_leaks_no_withheld_data() -> None:
         assert b"site" not in data
 
 
-DAY = dt.date(2026, 5, 4)  # people's times have no zone
+DAY = dt.date(2026, 5, 4)
 TIME = dt.datetime(2026, 5, 5, 14, 30)  # noqa: DTZ001  # people's times have no zone
 ZONED = TIME.replace(tzinfo=dt.UTC)
 
