@@ -421,7 +421,10 @@ def _index_organization_keys(members: tuple[Member, ...]) -> dict[bytes, PublicK
 def _require_author_signature(record: SignedRecord, members: tuple[Member, ...]) -> None:
     """Require that the epoch's author is a member and has signed with the organization key given in the header."""
     header = record.header
-    keys = {compute_key_id(key) for member in members if member.id == header.member for key in member.keys}
+    keys: set[bytes] = set()
+    for member in members:
+        if member.id == header.member:
+            keys.update(compute_key_id(key) for key in member.keys)
     if header.authority is not None or header.key not in keys & {s.key for s in record.signatures}:
         raise VerificationError(
             "author_wrong", f"the author, {header.member}, has not signed the epoch", record.id
@@ -455,7 +458,7 @@ def _find_redundant_signing_key(
 ) -> bytes | None:
     """Return the key ID of a signature that can be removed without changing which members have signed, or `None`."""
     signed = {signature.key for signature in record.signatures}
-    key_sets = [{compute_key_id(key) for key in member.keys} for members in (old, new) for member in members]
+    key_sets = [set(map(compute_key_id, member.keys)) for member in (*old, *new)]
     return min((key for key in signed if not any(signed & keys == {key} for keys in key_sets)), default=None)
 
 

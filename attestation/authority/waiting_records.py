@@ -72,9 +72,9 @@ class WaitingRecords:
             dict.fromkeys(authority_id for _, authority_id in queue.values())
             for queue in self._sources.values()
         ]
-        ordered = (
-            authority_id for turn in zip_longest(*turns) for authority_id in turn if authority_id is not None
-        )
+        ordered: list[bytes] = []
+        for turn in zip_longest(*turns):
+            ordered.extend(authority_id for authority_id in turn if authority_id is not None)
         return tuple(dict.fromkeys(ordered))
 
 

@@ -290,13 +290,11 @@ def _find_withdrawn_reports(
     for record_id, record in all_records.items():
         if record_id in dependency_records or not is_report(record):
             continue
-        authority_chain = trace_report_credentials(record, links)
-        if any(
-            is_effective_revocation(revocation, link, links, t)
-            for link in authority_chain
-            for revocation in revocations_by_subject.get(link.id, ())
-        ):
-            withdrawn.add(record_id)
+        for link in trace_report_credentials(record, links):
+            revocations = revocations_by_subject.get(link.id, ())
+            if any(is_effective_revocation(revocation, link, links, t) for revocation in revocations):
+                withdrawn.add(record_id)
+                break
     return frozenset(withdrawn)
 
 
@@ -464,15 +462,13 @@ def _taint_affected_intents(
     - A key higher up in the issuer's credential chain.
     """
     subjects = frozenset(record.header.subject)
-    newly_tainted = {
-        intent
-        for intent, authorities in input_authorities.items()
-        if intent not in effects.tainted
-        and any(
-            is_effective_revocation(record, authorities[i], records_by_id, t)
-            for i in subjects & authorities.keys()
-        )
-    }
+    newly_tainted: set[bytes] = set()
+    for intent, authorities in input_authorities.items():
+        if intent in effects.tainted:
+            continue
+        targets = [authorities[i] for i in subjects & authorities.keys()]
+        if any(is_effective_revocation(record, target, records_by_id, t) for target in targets):
+            newly_tainted.add(intent)
     effects.tainted |= newly_tainted
     return bool(newly_tainted)
 

@@ -142,10 +142,10 @@ class PermittedGroup:
             return list_columns_outside_extent(self.claim.extent, self.group.columns)
         bodies = (record.body for record in map(find, self.get_input_ids()) if record is not None)
         versions = (body for body in bodies if isinstance(body, MaterializationRecord))
-        copies = (note.name for note in self.group.column_notes if note.copy_of)
-        return self.find_disallowed_columns(
-            [*copies, *(name for version in versions for name in version.content.columns)]
-        )
+        candidates = [note.name for note in self.group.column_notes if note.copy_of]
+        for version in versions:
+            candidates.extend(version.content.columns)
+        return self.find_disallowed_columns(candidates)
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,9 +78,11 @@ class CompiledPolicy:
 
     def get_purpose_columns(self, purpose: str) -> frozenset[str]:
         """Return the columns that the policy lists as needed for `purpose`."""
-        return frozenset(
-            column for entry in self.policy.purposes if entry.name == purpose for column in entry.columns
-        )
+        columns: set[str] = set()
+        for entry in self.policy.purposes:
+            if entry.name == purpose:
+                columns.update(entry.columns)
+        return frozenset(columns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +139,11 @@ class Governance:
 
         If several policy entries refer to the same coalition, only the first applies.
         """
-        policies = (compiled.policy for compiled in self.policies if self.edition >= Edition.FOURTH)
         first: dict[bytes, Recognition] = {}
-        for recognition in (entry for policy in policies for entry in policy.recognises):
-            first.setdefault(recognition.coalition, recognition)
+        if self.edition >= Edition.FOURTH:
+            for compiled in self.policies:
+                for recognition in compiled.policy.recognises:
+                    first.setdefault(recognition.coalition, recognition)
         return {i: entry for i, entry in first.items() if not 0 < entry.not_after <= t}
 
 
@@ -167,9 +170,13 @@ class AssumedNeeds:
         An assumed review may omit the reviewing organization. It then counts as a review by the asset's writer and by
         each owner of the data.
         """
-        members = {
-            name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
-        }
+        members: set[str] = set()
+        for _, reviewing_member in self.reviews:
+            if reviewing_member:
+                members.add(reviewing_member)
+            else:
+                members.add(writer)
+                members.update(owners)
         return CodeFacts(
             reviewers=tuple(f"spiffe://{member}/reviewer" for member in members),
             reviewer_members=tuple(members),

@@ -315,13 +315,11 @@ def _add_device_checks(
             f"The platform {shorten_record_id(platform)} does not match any published reference values.",
         )
     )
-    publisher_checks = (
-        [
-            *check_firmware_requirements(verdict, values.firmware),
-            *_check_container_image(evidence.context, verdict, values.images),
-        ]
-        for values in (record.body for record in matching)
-    )
+    publisher_checks: list[list[CheckLine]] = []
+    for reference in matching:
+        firmware_checks = check_firmware_requirements(verdict, reference.body.firmware)
+        image_checks = _check_container_image(evidence.context, verdict, reference.body.images)
+        publisher_checks.append([*firmware_checks, *image_checks])
     lines += max(
         publisher_checks,
         key=lambda checks: min((line.tier for line in checks), default=TIER_MAX),

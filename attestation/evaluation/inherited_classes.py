@@ -98,13 +98,15 @@ class InheritedClasses:
         purpose_keys = (
             {compute_column_key(name) for name in purpose_columns} if self.keys_by_label else set[bytes]()
         )
-        return tuple(
-            ColumnFacts("", named=is_purpose_column, inherited_classes=(label,))
-            for label, keys in sorted(self.keys_by_label.items())
-            for is_purpose_column in (
-                (False, True) if ALL_COLUMNS_KEY in keys else sorted({key in purpose_keys for key in keys})
+        placeholders: list[ColumnFacts] = []
+        for label, keys in sorted(self.keys_by_label.items()):
+            named_values = (
+                [False, True] if ALL_COLUMNS_KEY in keys else sorted({key in purpose_keys for key in keys})
             )
-        )
+            placeholders.extend(
+                ColumnFacts("", named=named, inherited_classes=(label,)) for named in named_values
+            )
+        return tuple(placeholders)
 
 
 def propagate_column_classes(
@@ -158,7 +160,7 @@ def propagate_column_classes(
         )
     labels = _group_labels_by_key(input_labels)
     for key, origin_keys in source_keys.items():
-        for label in {label for origin in (ALL_COLUMNS_KEY, *origin_keys) for label in labels[origin]}:
+        for label in _collect_labels_for_keys(labels, (ALL_COLUMNS_KEY, *origin_keys)):
             input_labels[label].add(key)
     # A governance state may merge the labels of one class, so a column is exempt only if nothing else gives it that
     # class.
@@ -231,14 +233,13 @@ def _compute_declared_column_labels(
     rules = [bundle.find_asset_rule(group.asset) for bundle in governance.policies]
     listed = [{column.name for column in rule.columns} if rule is not None else set[str]() for rule in rules]
     # One policy must not remove a class that another policy assigned.
-    assigning_listings = {
-        label: [
+    assigning_listings: dict[Label, list[set[str]]] = {}
+    for input_label in input_labels:
+        assigning_listings[input_label] = [
             names
-            for names, b in zip(listed, governance.policies, strict=True)
-            if may_have_assigned_class(b, label)
+            for names, bundle in zip(listed, governance.policies, strict=True)
+            if may_have_assigned_class(bundle, input_label)
         ]
-        for label in input_labels
-    }
     inherited = _group_labels_by_key(input_labels)
     added = _group_labels_by_key(noted_labels)
     case_insensitive_labels = _group_labels_by_key(own_listing)
@@ -248,11 +249,8 @@ def _compute_declared_column_labels(
     for name in group.columns:
         key = compute_column_key(name)
         inheritance_keys = _get_inheritance_keys(governance, name)
-        labels = {
-            label
-            for origin in (ALL_COLUMNS_KEY, *inheritance_keys, *source_keys.get(key, ()))
-            for label in inherited[origin]
-        }
+        origin_keys = (ALL_COLUMNS_KEY, *inheritance_keys, *source_keys.get(key, ()))
+        labels = _collect_labels_for_keys(inherited, origin_keys)
         if key in exempt:
             labels.difference_update(pattern_labels)
         if any(name in names for names in listed):
@@ -264,6 +262,12 @@ def _compute_declared_column_labels(
         if labels := labels.union(added[key]):
             by_column[name] = tuple(sorted(labels))
     return by_column
+
+
+def _collect_labels_for_keys(
+    labels_by_key: defaultdict[bytes, list[Label]], keys: Iterable[bytes]
+) -> set[Label]:
+    return {label for key in keys for label in labels_by_key[key]}
 
 
 def _group_labels_by_key(keys_by_label: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
@@ -413,25 +417,24 @@ def _match_column_patterns(
         asset: the asset that has these columns, if its exemptions should apply. A column is exempt if all policies with
             patterns for this asset list the column by exact name, or if they all declare it `plain` (unclassified).
     """
-    pattern_policies = (
-        b for b in governance.policies if pattern_labels and asset and _group_pattern_keys_by_class(b, asset)
-    )
-    listed = [
-        {entry.name for entry in rule.columns} for b in pattern_policies if (rule := b.find_asset_rule(asset))
-    ]
+    listed: list[set[str]] = []
+    exempt: set[bytes] = set()
+    if pattern_labels and asset:
+        for bundle in governance.policies:
+            if not _group_pattern_keys_by_class(bundle, asset):
+                continue
+            rule = bundle.find_asset_rule(asset)
+            if rule:
+                listed.append({entry.name for entry in rule.columns})
+        exempt = set(map(compute_column_key, list_exempt_columns(governance, asset)))
     listed_by_all = listed[0].intersection(*listed) if listed else set[str]()
-    exempt = set(
-        map(compute_column_key, list_exempt_columns(governance, asset) if pattern_labels and asset else ())
-    )
-    return {
-        label: {
-            compute_column_key(name)
-            for name in names
-            if name not in listed_by_all and keys & compute_matching_keys(name)
-        }
-        - exempt
-        for label, keys in pattern_labels.items()
-    }
+    matches: dict[Label, set[bytes]] = {}
+    for label, keys in pattern_labels.items():
+        matching = [
+            name for name in names if name not in listed_by_all and keys & compute_matching_keys(name)
+        ]
+        matches[label] = set(map(compute_column_key, matching)) - exempt
+    return matches
 
 
 def _get_permitted_columns(
@@ -549,7 +552,7 @@ def get_column_labels(
 
     def collect_labels(name: str) -> set[Label]:
         keys = (ALL_COLUMNS_KEY, *list_name_and_wildcard_keys(name))
-        column_labels = {label for key in keys for label in state_labels[key]}.difference(
+        column_labels = _collect_labels_for_keys(state_labels, keys).difference(
             state_labels[compute_exemption_key(asset or state_asset, name)]
         )
         return (

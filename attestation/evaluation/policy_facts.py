@@ -66,9 +66,13 @@ class PartitionGroupFacts:
         assigned_classes = {
             rule.data_class for rule in self.context.governance.list_asset_rules(self.group.asset)
         }
-        return tuple(
-            sorted(assigned_classes or {c for source in self.inputs for c in source.state.data_classes})
-        )
+        return tuple(sorted(assigned_classes or self.collect_input_classes()))
+
+    def collect_input_classes(self) -> set[str]:
+        return {name for source in self.inputs for name in source.state.data_classes}
+
+    def collect_input_owners(self) -> set[str]:
+        return {owner for source in self.inputs for owner in source.state.owners}
 
 
 def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
@@ -87,7 +91,7 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
     classifying_bundle = next(
         (b for b in bundles if b.find_asset_rule(request.group.asset) is not None), bundles[0]
     )
-    for owner in sorted({o for source in request.inputs for o in source.state.owners}):
+    for owner in sorted(request.collect_input_owners()):
         policy = request.policies.get(owner)
         if policy is None or not policy.body.rules:
             continue
@@ -128,7 +132,7 @@ def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -
     chain = request.chain
     intent = context.intent
     rule = bundle.find_asset_rule(group.asset)
-    input_classes = {c for source in request.inputs for c in source.state.data_classes}
+    input_classes = request.collect_input_classes()
     taxonomy = {entry.name: entry.within for entry in context.governance.taxonomy.classes}
     purpose_columns = bundle.get_purpose_columns(intent.body.purpose)
     inherited_classes = request.inherited_classes
@@ -166,7 +170,7 @@ def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -
             input_checks=tuple(sorted(request.input_checks)),
             input_classes=tuple(sorted(input_classes)),
             input_marked=any(source.marked for source in request.inputs),
-            input_owners=tuple(sorted({o for source in request.inputs for o in source.state.owners})),
+            input_owners=tuple(sorted(request.collect_input_owners())),
             input_purposes=tuple(sorted({source.state.purpose for source in request.inputs})),
             input_tier_min=min((source.state.tier for source in request.inputs), default=3),
             input_vouched=request.vouched,

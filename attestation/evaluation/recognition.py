@@ -80,10 +80,13 @@ def index_valid_vouchers(
         filter_by_body_type(Voucher, records.values()),
         key=lambda voucher: (voucher.body.not_after, voucher.id),
     )
-    vouchers = (accept_voucher(record, governance, records.get, t) for record in candidates)
-    return {
-        key: voucher for voucher in vouchers if voucher is not None for key in voucher.iter_covered_keys()
-    }
+    vouchers: dict[VoucherKey, AcceptedVoucher] = {}
+    for record in candidates:
+        accepted = accept_voucher(record, governance, records.get, t)
+        if accepted is not None:
+            for key in accepted.iter_covered_keys():
+                vouchers[key] = accepted
+    return vouchers
 
 
 def compute_voucher_key(
@@ -101,12 +104,13 @@ def compute_voucher_key(
 
 def collect_voucher_keys(intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]) -> set[VoucherKey]:
     """Return the voucher keys that the cross-coalition inputs of `groups` require."""
-    return {
-        key
-        for group in groups
-        for source in group.crossings
-        if (key := compute_voucher_key(intent, group, source))
-    }
+    keys: set[VoucherKey] = set()
+    for group in groups:
+        for source in group.crossings:
+            key = compute_voucher_key(intent, group, source)
+            if key:
+                keys.add(key)
+    return keys
 
 
 def list_groups_with_ancestors(intent: Intent, asset: str) -> list[PartitionGroup]:

@@ -146,26 +146,26 @@ def select_code_statements(
         for statement in signed_statements
         if group.source in statement.record.header.subject
         and covers_asset(statement.record.body, group.asset)
-        and any(
-            matches_pattern(pattern, name)
-            for pattern in statement.chain.subject_credential.assets
-            for name in names
-        )
+        and _has_matching_asset_pattern(statement.chain, names)
     ]
-    reviews = (
-        statement
-        for statement in relevant_statements
-        if not statement.is_authorship
-        and find_reviewer_problem(statement.chain, relevant_statements, requester) is None
-        and any(
-            check_credential_scope(statement.chain, "approve", name, realm, purpose) is None for name in names
-        )
-    )
-    return ValidCodeStatements(
-        intent.member,
-        tuple(statement for statement in relevant_statements if statement.is_authorship),
-        tuple(reviews),
-    )
+    authorships: list[SignedStatement] = []
+    reviews: list[SignedStatement] = []
+    for statement in relevant_statements:
+        if statement.is_authorship:
+            authorships.append(statement)
+            continue
+        chain = statement.chain
+        if find_reviewer_problem(chain, relevant_statements, requester) is not None:
+            continue
+        if any(check_credential_scope(chain, "approve", name, realm, purpose) is None for name in names):
+            reviews.append(statement)
+    return ValidCodeStatements(intent.member, tuple(authorships), tuple(reviews))
+
+
+def _has_matching_asset_pattern(chain: CredentialChain, names: Sequence[str]) -> bool:
+    """Check whether an asset pattern in the subject's credential matches one of `names`."""
+    patterns = chain.subject_credential.assets
+    return any(matches_pattern(pattern, name) for pattern in patterns for name in names)
 
 
 def find_reviewer_problem(

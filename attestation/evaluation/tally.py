@@ -196,12 +196,12 @@ def _refuses_all_groups(vote: VoteRecord) -> bool:
 
 def find_refused_groups(votes: Iterable[VoteRecord]) -> frozenset[int]:
     """Return the indices of the intent's output groups that at least one of `votes` refuses."""
-    return frozenset(
-        index
-        for vote in votes
-        for index, evaluation in enumerate(vote.body.judgements)
-        if evaluation.outcome.mode is OutcomeKind.REFUSE
-    )
+    refused: list[int] = []
+    for vote in votes:
+        for index, evaluation in enumerate(vote.body.judgements):
+            if evaluation.outcome.mode is OutcomeKind.REFUSE:
+                refused.append(index)
+    return frozenset(refused)
 
 
 def find_pending_needs(
@@ -449,10 +449,10 @@ def _collect_causes_and_needs(
 def _has_too_many_joint_obligations(votes: tuple[VoteRecord, ...]) -> bool:
     """Check whether the votes for some group of outputs together require more obligations than a record can store."""
     for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
+        evaluations = [vote.body.judgements[index] for vote in votes if index < len(vote.body.judgements)]
         permitting = [
             evaluation
-            for vote in votes
-            for evaluation in vote.body.judgements[index : index + 1]
+            for evaluation in evaluations
             if evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
         ]
         obligations = merge_reasons(*(evaluation.outcome.obligations for evaluation in permitting))

@@ -234,11 +234,11 @@ class CertificatePool:
     """The distinct certificates and revocation lists in a set of files, sorted independently of file order."""
 
     def __init__(self, files: Iterable[bytes], extra_documents: Iterable[SignedX509] = ()) -> None:
-        unique = {
-            document.der: document
-            for documents in (*map(parse_x509_file, files), extra_documents)
-            for document in documents
-        }
+        documents: list[SignedX509] = []
+        for file in files:
+            documents.extend(parse_x509_file(file))
+        documents.extend(extra_documents)
+        unique = {document.der: document for document in documents}
         ordered = [unique[der] for der in sorted(unique)]
         self.certificates = [document for document in ordered if isinstance(document, Certificate)]
         self.revocation_lists = [document for document in ordered if isinstance(document, RevocationList)]

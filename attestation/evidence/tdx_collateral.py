@@ -129,10 +129,13 @@ def _parse_endorsement(data: bytes) -> tuple[list[bytes], list[CollateralStateme
 
 
 def unpack_collateral(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[CollateralStatement]]:
-    parsed = [_parse_endorsement(data) for data in set(endorsements)]
-    return [file for files, _ in parsed for file in files], [
-        statement for _, part in parsed for statement in part
-    ]
+    files: list[bytes] = []
+    statements: list[CollateralStatement] = []
+    for data in set(endorsements):
+        parsed_files, parsed_statements = _parse_endorsement(data)
+        files.extend(parsed_files)
+        statements.extend(parsed_statements)
+    return files, statements
 
 
 def evaluate_tdx_firmware(

@@ -176,6 +176,21 @@ def lint_unchecked_count(
     return "rows_counted", message, hint
 
 
+def _list_person_columns(table_obligations: Sequence[Obligation], columns: Mapping[str, str]) -> list[str]:
+    """Return the columns that appear to identify people, in order of preference. A column can appear repeatedly."""
+    names = [name for name, kind in columns.items() if kind == _PERSON_CLASSES[0]]
+    for obligation in table_obligations:
+        if obligation.code in LIST_FILTERS:
+            names.extend(resolve_obligation_columns(obligation.parameters))
+    for name in columns:
+        words = split_column_name(unescape_column_name(name))
+        if _PERSON_ID.fullmatch(" ".join(words)):
+            names.append(name)
+    for person_class in _PERSON_CLASSES:
+        names.extend(name for name, kind in columns.items() if kind == person_class)
+    return names
+
+
 def lint_uncounted_persons(
     obligation: Obligation, table_obligations: Sequence[Obligation], columns: Mapping[str, str]
 ) -> LintMessage | None:
@@ -195,21 +210,7 @@ def lint_uncounted_persons(
     )
     if obligation.code != MIN_GROUP_ROWS or not group or group in distinct_groupings:
         return None
-    names = [
-        *(name for name, kind in columns.items() if kind == _PERSON_CLASSES[0]),
-        *(
-            name
-            for other in table_obligations
-            if other.code in LIST_FILTERS
-            for name in resolve_obligation_columns(other.parameters)
-        ),
-        *(
-            name
-            for name in columns
-            if _PERSON_ID.fullmatch(" ".join(split_column_name(unescape_column_name(name))))
-        ),
-        *(name for person_class in _PERSON_CLASSES for name, kind in columns.items() if kind == person_class),
-    ]
+    names = _list_person_columns(table_obligations, columns)
     name = next(
         (name for name in map(unescape_column_name, names) if escape_column_name(name) not in group), None
     )

@@ -665,13 +665,15 @@ class _RuleEvaluator:
         """
         declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
         names = _truncate_name_list(declared, CAUSE_COLUMNS_CHARS_MAX)
-        labels = [
-            label
-            for column in (self._columns[index] for index in indices)
-            for label in column.inherited_classes
-            if rule in self._blocking_rules[label[0], column.named]
-            and not (column.name and rule in self._blocking_rules[column.column_class, column.named])
-        ]
+        labels: list[tuple[str, str]] = []
+        for index in indices:
+            column = self._columns[index]
+            for inherited_class, assigned_in in column.inherited_classes:
+                if rule not in self._blocking_rules[inherited_class, column.named]:
+                    continue
+                if column.name and rule in self._blocking_rules[column.column_class, column.named]:
+                    continue
+                labels.append((inherited_class, assigned_in))
         parameters: dict[str, Parameter] = {
             "columns": ",".join(names),
             "columns_more": len(declared) - len(names),

@@ -88,12 +88,13 @@ def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
     """
     parsed_rules = parse_rules(text)
     assumptions = _LintAssumptions(PolicyNames())
-    references = (
-        reference
-        for rule in parsed_rules.rules
-        for reference in _RuleLinter(rule, parsed_rules.positions, assumptions).iter_name_references()
-    )
-    return frozenset(reference.text for reference in references if kind in reference.kinds)
+    names: set[str] = set()
+    for rule in parsed_rules.rules:
+        linter = _RuleLinter(rule, parsed_rules.positions, assumptions)
+        for reference in linter.iter_name_references():
+            if kind in reference.kinds:
+                names.add(reference.text)
+    return frozenset(names)
 
 
 class _LintAssumptions:
@@ -380,12 +381,10 @@ class _RuleLinter:
         approvals only from other classes.
         """
         bodies = [condition["body"] for condition in self._parsed_rule.policy["conditions"]]
-        references = [
-            reference
-            for body in bodies
-            for atom in _iter_atomic_conditions(body)
-            for reference in self._iter_expression_references(atom)
-        ]
+        references: list[_NameReference] = []
+        for body in bodies:
+            for atom in _iter_atomic_conditions(body):
+                references.extend(self._iter_expression_references(atom))
         checked_classes = {reference.text for reference in references if reference.where == "approvals"}
         approved = set(expand_class_ancestors([name], self._names.authority_within))
         if self._names.authority_classes is None or not checked_classes or checked_classes & approved:

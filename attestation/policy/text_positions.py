@@ -51,9 +51,8 @@ class ExpressionTokens:
         scope, conditions = _split_scope_and_condition_tokens(parsed_rule.statement)
         self._scope = [token for token in scope if token.text.startswith('"')]
         bodies = [condition["body"] for condition in parsed_rule.policy["conditions"]]
-        parts_with_tokens = [
-            part for body in bodies for part in iter_subexpressions(body) if _has_own_token(part)
-        ]
+        parts = [part for body in bodies for part in iter_subexpressions(body)]
+        parts_with_tokens = [part for part in parts if _has_own_token(part)]
         padded = ["", *(token.text for token in conditions), ""]
         leaves = [
             token for i, token in enumerate(conditions) if _is_literal_or_attribute_token(*padded[i : i + 3])

@@ -368,8 +368,12 @@ class RecordSet:
         state = self.epochs.get(epoch)
         if state is None:
             return {}
-        policies = (self._find_body(Policy, digest) for digest in state.body.policies)
-        return {rule: text for policy in filter(None, policies) for rule, text in policy.sentences.items()}
+        descriptions: dict[str, str] = {}
+        for digest in state.body.policies:
+            policy = self._find_body(Policy, digest)
+            if policy:
+                descriptions.update(policy.sentences)
+        return descriptions
 
     def list_governing_records(self, epoch: Epoch) -> list[SignedRecord]:
         """Return the records of an epoch's taxonomy and policies, omitting any that haven't arrived."""
@@ -641,16 +645,16 @@ class RecordSet:
             return ()
         pairs = self._contradictions
         self._contradictions = {}
-        unproved = (
-            pair
-            for member in sorted(pairs)
-            for pair in pairs[member]
-            if not self._has_contradiction_proof(pair)
-        )
-        record_pairs = [(self.get(first), self.get(other)) for first, other in unproved]
-        return tuple(
-            (first, other) for first, other in record_pairs if first is not None and other is not None
-        )
+        unproved: list[tuple[AnyRecord, AnyRecord]] = []
+        for member in sorted(pairs):
+            for pair in pairs[member]:
+                if self._has_contradiction_proof(pair):
+                    continue
+                first = self.get(pair[0])
+                other = self.get(pair[1])
+                if first is not None and other is not None:
+                    unproved.append((first, other))
+        return tuple(unproved)
 
     def _has_contradiction_proof(self, pair: tuple[bytes, bytes]) -> bool:
         proofs = filter_by_body_type(MisbehaviorProof, self.state.find_adverse_records(pair))

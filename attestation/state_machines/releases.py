@@ -406,15 +406,14 @@ def find_release_needs(
         if _is_release_to_member(record, member)
     ]
     people = (record.authority for record in asset_approvals if record.role == "subject")
-    approved = {
-        name
-        for person in people
-        for name in _get_approver_classes(record_set, governance, person, version, t)
-    }
+    approved: set[str] = set()
+    for person in people:
+        approved.update(_get_approver_classes(record_set, governance, person, version, t))
     approved -= set(each_version)
     if each_version:
         for record, names in iter_copy_decisions(record_set, governance, version, member, t):
-            approved.update(names if record.body.claim == RELEASED_TO else ())
+            if record.body.claim == RELEASED_TO:
+                approved.update(names)
     agreed = find_consenting_owners(record_set, version, member, t)
     not_agreed = (owner for owner in state.owners if owner not in {*agreed, version.member, member})
     return ReleaseNeeds(

@@ -135,26 +135,16 @@ def find_added_restrictions(
         earlier_outcomes, version
     )
     columns |= _find_unlisted_columns(governance, earlier, version, intent)
-    applied_obligations = [
-        obligation
-        for outcome in earlier_outcomes
-        for obligation in _split_obligations_by_column(outcome, version)
+    applied_obligations = list(_iter_split_obligations(earlier_outcomes, version))
+    added_obligations = [
+        new
+        for new in _iter_split_obligations(current_outcomes, version)
+        if not any(satisfies_obligation(old, new) for old in applied_obligations)
     ]
-    required = (
-        obligation
-        for outcome in current_outcomes
-        for obligation in _split_obligations_by_column(outcome, version)
-    )
     return AddedRestrictions(
         _has_refusal(current_outcomes) and not _has_refusal(earlier_outcomes),
         tuple(name for name in version.body.content.columns if name in columns),
-        merge_reasons(
-            tuple(
-                new
-                for new in required
-                if not any(satisfies_obligation(old, new) for old in applied_obligations)
-            )
-        ),
+        merge_reasons(tuple(added_obligations)),
     )
 
 
@@ -195,9 +185,7 @@ def _find_all_restrictions(
     return AddedRestrictions(
         _has_refusal(outcomes),
         tuple(name for name in version.body.content.columns if name in withheld),
-        merge_reasons(
-            tuple(each for outcome in outcomes for each in _split_obligations_by_column(outcome, version))
-        ),
+        merge_reasons(tuple(_iter_split_obligations(outcomes, version))),
     )
 
 
@@ -236,6 +224,11 @@ def get_policy_columns(governance: Governance, asset: str) -> tuple[str, ...]:
 
 def _has_refusal(outcomes: Iterable[Outcome]) -> bool:
     return any(outcome.mode is OutcomeKind.REFUSE for outcome in outcomes)
+
+
+def _iter_split_obligations(outcomes: Iterable[Outcome], version: VersionRecord) -> Iterator[Obligation]:
+    for outcome in outcomes:
+        yield from _split_obligations_by_column(outcome, version)
 
 
 def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
@@ -278,12 +271,10 @@ def _list_current_owner_policies(
     inputs = record_set.get_all(
         intent.body.collect_input_ids() if current_policies else (), MaterializationRecord
     )
-    owners = {
-        owner
-        for input_version in inputs
-        if input_version.header.governance
-        for owner in input_version.header.governance.owners
-    }
+    owners: set[str] = set()
+    for input_version in inputs:
+        if input_version.header.governance:
+            owners.update(input_version.header.governance.owners)
     return [
         rules
         for owner, rules in find_latest_owner_policies(current_policies, record_set.epoch).items()
@@ -294,11 +285,9 @@ def _list_current_owner_policies(
 def _list_permit_owner_policies(
     record_set: RecordSet, permit: VerifiedRecord[Permit]
 ) -> list[VerifiedRecord[OwnerPolicy]]:
-    dependency_ids = {
-        record
-        for vote_request in record_set.get_all([permit.body.ask], VoteRequest)
-        for record in vote_request.body.relied
-    }
+    dependency_ids: set[bytes] = set()
+    for vote_request in record_set.get_all([permit.body.ask], VoteRequest):
+        dependency_ids.update(vote_request.body.relied)
     return [rules for rules in record_set.list_by_type(OwnerPolicy) if rules.id in dependency_ids]
 
 
@@ -335,29 +324,19 @@ def _evaluate_version(
     classifying_bundle = next(
         (bundle for bundle in bundles if bundle.find_asset_rule(asset) is not None), bundles[0]
     )
-    notes = tuple(
-        note for group in intent.body.classes if group.asset == asset for note in group.column_notes
-    )
+    groups = [group for group in intent.body.classes if group.asset == asset]
+    notes = tuple(note for group in groups for note in group.column_notes)
     to_evaluate = [(bundle.rules, bundle, bundle.find_export(asset)) for bundle in bundles]
     to_evaluate += [
         (compile_rules(rules.body.rules), classifying_bundle, None) for rules in owners if rules.body.rules
     ]
-    outcomes = (
-        evaluate_rules(
-            rules,
-            replace(
-                _build_policy_request(record_set, governance, bundle, version, intent, state),
-                export=export,
-                notes=notes,
-            ),
-        )
-        for rules, bundle, export in to_evaluate
-    )
-    return [
-        extend_to_copied_columns(outcome, notes)
-        for outcome in outcomes
-        if not isinstance(outcome, PolicyFault)
-    ]
+    outcomes: list[Outcome] = []
+    for compiled_rules, policy, export in to_evaluate:
+        request = _build_policy_request(record_set, governance, policy, version, intent, state)
+        outcome = evaluate_rules(compiled_rules, replace(request, export=export, notes=notes))
+        if not isinstance(outcome, PolicyFault):
+            outcomes.append(extend_to_copied_columns(outcome, notes))
+    return outcomes
 
 
 def _build_policy_request(

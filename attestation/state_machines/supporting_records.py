@@ -31,11 +31,10 @@ def collect_version_evidence(materialization_id: bytes, record_set: RecordSet) -
 
 def list_workload_observations(record_set: RecordSet, version_ids: Iterable[bytes]) -> list[AnyRecord]:
     """Return the writers' observations of which workloads committed the given versions, in the versions' order."""
-    observations = {
-        record.id: record
-        for version in record_set.get_all(version_ids, MaterializationRecord)
-        for record in select_workload_observations(version, record_set.list_by_subject(version.id))
-    }
+    observations: dict[bytes, AnyRecord] = {}
+    for version in record_set.get_all(version_ids, MaterializationRecord):
+        for record in select_workload_observations(version, record_set.list_by_subject(version.id)):
+            observations[record.id] = record
     return list(observations.values())
 
 

@@ -152,8 +152,7 @@ def gather_supporting_records(
             for record in collect_version_evidence(materialization_id, record_set):
                 include_record(record)
         lineage = {}
-    states = (version.header.governance for version in record_set.get_all(inputs, MaterializationRecord))
-    owners = {owner for state in states if state is not None for owner in state.owners}
+    owners = _collect_input_owners(inputs, record_set)
     for record in record_set.list_by_type(OwnerPolicy):
         if record.member in owners and not record_set.state.find_successors(record):
             include_record(record)
@@ -174,11 +173,8 @@ def gather_supporting_records(
         _order_by_fair_share(within_budget, len(chosen), record_set), key=has_workload_claim
     ):
         include_record(record)
-    watched.update(
-        missing,
-        owners,
-        (key for body in _list_attestations(chosen) for key in (body.context.code, body.type)),
-    )
+    attestation_keys = (key for body in _list_attestations(chosen) for key in (body.context.code, body.type))
+    watched.update(missing, owners, attestation_keys)
     watched.update(group.source for group in intent.body.classes if group.source is not None)
     return VoteRequestRecords(chosen, lineage, frozenset(watched), epochs)
 
@@ -406,20 +402,29 @@ def list_intent_transitions(record_set: RecordSet, intent: Intent) -> list[Verif
     ]
 
 
+def _collect_input_owners(input_ids: Iterable[bytes], record_set: RecordSet) -> set[str]:
+    owners: set[str] = set()
+    for version in record_set.get_all(input_ids, MaterializationRecord):
+        if version.header.governance is not None:
+            owners.update(version.header.governance.owners)
+    return owners
+
+
 def _list_favorable_reports(input_ids: Iterable[bytes], record_set: RecordSet) -> list[AnyRecord]:
     """Return the passed checks and other favorable reports about an intent's inputs, except revoked ones.
 
     Including a revoked report would force each vote to list its revocation, and a vote can list only a limited number
     of those.
     """
+    about_inputs = (record for input_id in input_ids for record in record_set.list_by_subject(input_id))
     reports: list[AnyRecord] = [
         record
-        for subject in input_ids
-        for record in record_set.list_by_subject(subject)
+        for record in about_inputs
         if isinstance(record.body, Observation | Verification) and not record.is_adverse()
     ]
     adverse = record_set.list_adverse_records({record.id for record in reports})
-    revoked_ids = {subject for r in adverse if r.header.kind == "revocation" for subject in r.header.subject}
+    revocations = [record for record in adverse if record.header.kind == "revocation"]
+    revoked_ids = {subject for revocation in revocations for subject in revocation.header.subject}
     return [record for record in reports if record.id not in revoked_ids]
 
 

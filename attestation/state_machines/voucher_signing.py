@@ -300,12 +300,12 @@ def find_reason_to_decline(
     checker = VoucherChecker(record_set, governance, statement.carrier, now)
     findings = (checker.find_objection(crossing, statement.to) for crossing in crossings)
     objections = [finding.cause.code for finding in findings if finding]
-    objections += (
-        "owner_not_agreed"
-        for crossing in crossings
-        for onward in statement.onward
-        if checker.list_nonconsenting_owners(crossing.versions, crossing.state.owners, onward)
-    )
+    for crossing in crossings:
+        objections.extend(
+            "owner_not_agreed"
+            for onward in statement.onward
+            if checker.list_nonconsenting_owners(crossing.versions, crossing.state.owners, onward)
+        )
     if objections and checker.missing:
         return DeclineFrame("records_missing", missing=tuple(sorted(checker.missing))[:MISSING_IDS_MAX])
     return DeclineFrame("not_vouched", objections[0]) if objections else None

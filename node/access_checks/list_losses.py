@@ -175,11 +175,13 @@ def find_opt_out_lists(core: CoalitionCore) -> set[str]:
     """Return the IDs of the lists that a current policy, or an owner's rules, use with `without_listed`."""
     cores = core.coalitions.list_active_cores()
     texts = {bundle.policy.rules for coalition in cores for bundle in coalition.policies}
-    texts |= {
-        policy.body.rules for coalition in cores for policy in coalition.record_set.list_by_type(OwnerPolicy)
-    }
-    names = (name for text in texts if WITHOUT_LISTED in text for name in _parse_opt_out_lists(text))
-    return {resolve_asset_id(core, name) for name in names}
+    for coalition in cores:
+        texts.update(policy.body.rules for policy in coalition.record_set.list_by_type(OwnerPolicy))
+    list_ids: set[str] = set()
+    for text in texts:
+        if WITHOUT_LISTED in text:
+            list_ids.update(resolve_asset_id(core, name) for name in _parse_opt_out_lists(text))
+    return list_ids
 
 
 @lru_cache(maxsize=64)

@@ -118,12 +118,11 @@ class AccessRequest(Generic[U_co]):
     @cached_property
     def records(self) -> list[CoalitionVersion]:
         """The records of the requested versions, from every coalition that has a record of them."""
-        counterparts = (
-            counterpart
-            for version in self.versions
-            for counterpart in list_records_across_coalitions(*version)
-        )
-        return list({record.id: (core, record) for core, record in counterparts}.values())
+        by_id: dict[bytes, CoalitionVersion] = {}
+        for version in self.versions:
+            for core, record in list_records_across_coalitions(*version):
+                by_id[record.id] = (core, record)
+        return list(by_id.values())
 
     @cached_property
     def findings(self) -> list[tuple[CoalitionVersion, Finding]]:

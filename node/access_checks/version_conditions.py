@@ -136,6 +136,18 @@ def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, versio
     return reason if would_withhold(other.record_set, require_governance(other), version, intent) else ""
 
 
+def _build_comparison_key(
+    core: CoalitionCore, version: VersionRecord
+) -> tuple[tuple[str, ...], tuple[bytes, ...]]:
+    """Return a version's shared columns, and its encoded governance state in each coalition."""
+    columns = list_shared_columns(core, version)
+    states: list[bytes] = []
+    for _, record in list_records_across_coalitions(core, version):
+        if record.header.governance:
+            states.append(encode(record.header.governance))
+    return columns, tuple(states)
+
+
 def check_no_protection_lost_by_rename(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Yield an unmet condition for each share that exposes what the own policy protects under another name."""
     for asset in dict.fromkeys(version.body.asset for _, version in request.versions):
@@ -146,14 +158,7 @@ def check_no_protection_lost_by_rename(request: AccessRequest[AccessKind]) -> It
             continue
         # A request can have thousands of partitions, and evaluating them all would delay votes.
         distinct = {
-            (
-                list_shared_columns(core, version),
-                *(
-                    encode(state)
-                    for _, record in list_records_across_coalitions(core, version)
-                    if (state := record.header.governance)
-                ),
-            ): (core, version)
+            _build_comparison_key(core, version): (core, version)
             for core, version in request.versions
             if version.body.asset == asset
         }

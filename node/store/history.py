@@ -168,12 +168,13 @@ class HistoryReader:
     def find_by_subject(self, subject: bytes) -> list[StoredRecord]:
         """Return the records that are about the ID `subject`, according to their header's `subject` field."""
         tables = ("subjects", "unfiled") if self.has_index_mismatch else ("subjects",)
-        records = (
-            e
-            for t in tables
-            for e in self._select_records(f"{t} JOIN records USING (row) WHERE subject = ?", subject)
-        )
-        return list({record.id: record for record in records if subject in record.header.subject}.values())
+        by_id: dict[bytes, StoredRecord] = {}
+        for table in tables:
+            source = f"{table} JOIN records USING (row) WHERE subject = ?"
+            for record in self._select_records(source, subject):
+                if subject in record.header.subject:
+                    by_id[record.id] = record
+        return list(by_id.values())
 
     def list_governance_records(self, *kinds: str) -> list[StoredRecord]:
         """Return the records of the given kinds from the governance log (the records that every member needs)."""

@@ -423,11 +423,11 @@ class Store(Database):
 
     def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
         """Return the row numbers of the intents and materialization records that read any of the given versions."""
-        return {
-            row[0]
-            for version in versions
-            for row in self._fetch_rows(sql_statements.READERS, version=version)
-        }
+        row_numbers: set[int] = set()
+        for version in versions:
+            rows = self._fetch_rows(sql_statements.READERS, version=version)
+            row_numbers.update(row[0] for row in rows)
+        return row_numbers
 
     def get_by_row_numbers(self, row_numbers: Iterable[int]) -> list[RecordRow]:
         """Return the records with the given row numbers, in the same order. Missing rows are skipped."""
@@ -797,11 +797,10 @@ def find_subject_records_per_member(
     records = store.find_by_subject(subject, kind, execution=True)
     if len(records) < QUERY_ROWS_MAX:
         return records
-    return [
-        record
-        for name in members
-        for record in store.find_by_subject(subject, kind, member=name, execution=True)
-    ]
+    member_records: list[SignedRecord] = []
+    for name in members:
+        member_records.extend(store.find_by_subject(subject, kind, member=name, execution=True))
+    return member_records
 
 
 def iter_domain_assets(store: Store, domain: str, coalition: bytes) -> Iterator[str]:

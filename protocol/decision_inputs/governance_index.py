@@ -65,7 +65,11 @@ def _select_round_robin(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]
     then those by node keys, and then those by people and agents. Within each of these groups, the keys take turns, so
     that no key can crowd out another.
     """
-    turns = sorted((rank, turn, i) for (rank, _), ids in by_key.items() for turn, i in enumerate(ids))
+    turns: list[tuple[int, int, bytes]] = []
+    for (rank, _), ids in by_key.items():
+        for turn, record_id in enumerate(ids):
+            turns.append((rank, turn, record_id))
+    turns.sort()
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
 
 

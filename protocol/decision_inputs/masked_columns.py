@@ -121,12 +121,12 @@ def find_common_list_filters(
         tables: one pair for each extract. The first item is the extract's column names in lowercase. The second is the
             filter lists that were applied to the extract, as `(list, column)` pairs.
     """
-    return {
-        list_filter
-        for _, applied in tables
-        for list_filter, column in applied
-        if all(column not in columns or (list_filter, column) in others for columns, others in tables)
-    }
+    common: set[str] = set()
+    for _, applied in tables:
+        for list_filter, column in applied:
+            if all(column not in columns or (list_filter, column) in others for columns, others in tables):
+                common.add(list_filter)
+    return common
 
 
 def _group_pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[list[MaskedColumn]]:

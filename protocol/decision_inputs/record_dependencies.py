@@ -66,12 +66,11 @@ def collect_request_dependencies(
     listed = {i: find(i) for i in vote_request.relied}
     found = {i: record for i, record in listed.items() if record is not None}
     missing = listed.keys() - found.keys()
-    epoch_records = {
-        i: find(i)
-        for record in found.values()
-        if isinstance(record.body, Voucher)
-        for i in record.body.epochs
-    }
+    epoch_records: dict[bytes, R | None] = {}
+    for record in found.values():
+        if isinstance(record.body, Voucher):
+            for epoch_id in record.body.epochs:
+                epoch_records[epoch_id] = find(epoch_id)
     found |= {i: record for i, record in epoch_records.items() if record is not None}
     missing |= epoch_records.keys() - found.keys()
     if vote_request.lineage and intent is not None and isinstance(intent.body, Intent):

@@ -116,9 +116,8 @@ def collect_taxonomy_and_policy_digests(
 
     Each taxonomy or policy is returned as a `(record kind, body digest)` pair.
     """
-    return frozenset(
-        body
-        for epoch in used_epoch_ids
-        if epoch in epochs
-        for body in epochs[epoch].list_taxonomy_and_policies()
-    )
+    digests: set[tuple[str, bytes]] = set()
+    for epoch_id in used_epoch_ids:
+        if epoch_id in epochs:
+            digests.update(epochs[epoch_id].list_taxonomy_and_policies())
+    return frozenset(digests)

@@ -126,11 +126,9 @@ def build_display_table(terms: TableTerms, pooled: PooledResult, *, detailed: bo
         key.name if key else group.sql
         for key, group in zip(find_group_key_columns(terms, plan), plan.groups, strict=True)
     ]
-    headings += (
-        template.format(aggregate.column)
-        for aggregate in plan.figures
-        for template in _get_heading_templates(aggregate, detailed)
-    )
+    for aggregate in plan.figures:
+        templates = _get_heading_templates(aggregate, detailed)
+        headings += [template.format(aggregate.column) for template in templates]
     rows: list[tuple[DisplayCell, ...]] = []
     for part in (pooled, *pooled.parts):
         if part.plan.where != plan.where:
@@ -180,15 +178,22 @@ def format_table_one(
         names[1:] = (
             _format_level_label(escape_column_name(key.name) if key else "group", name) for name in names[1:]
         )
-    headings = (_CHARACTERISTIC, *(heading for name in names for heading in (name, f"{name}_sites")))
+    headings = [_CHARACTERISTIC]
+    for name in names:
+        headings += [name, f"{name}_sites"]
+    if detailed:
+        headings.append("exact")
     rows: list[tuple[DisplayCell, ...]] = []
-    for label, cells, is_exact in (
-        *_iter_table_one_rows(table),
-        *(_iter_detail_rows(table) if detailed else ()),
-    ):
-        pairs = ((cell, DisplayCell(sites)) for cell, sites in cells)
-        row = (DisplayCell(escape_column_name(label)), *(cell for pair in pairs for cell in pair))
-        rows.append((*row, DisplayCell("yes" if is_exact else "no")) if detailed else row)
+    table_rows = list(_iter_table_one_rows(table))
+    if detailed:
+        table_rows += _iter_detail_rows(table)
+    for label, cells, is_exact in table_rows:
+        row = [DisplayCell(escape_column_name(label))]
+        for cell, sites in cells:
+            row += [cell, DisplayCell(sites)]
+        if detailed:
+            row.append(DisplayCell("yes" if is_exact else "no"))
+        rows.append(tuple(row))
     notes = [
         (
             "n is the number of rows. Percentages are relative to the n of their column, including missing"
@@ -206,9 +211,7 @@ def format_table_one(
         )
     if any(line.kind == "median" for line in table.lines):
         notes.append(QUANTILES_NOTE)
-    return DisplayTable(
-        (*headings, "exact") if detailed else headings, tuple(rows), (*notes, *iter_result_notes(pooled))
-    )
+    return DisplayTable(tuple(headings), tuple(rows), (*notes, *iter_result_notes(pooled)))
 
 
 def _iter_table_one_rows(table: TableOne) -> Iterator[_TableOneRow]:
@@ -425,10 +428,8 @@ def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
             " people at that site."
         )
         yield "Any group that is not listed is empty." if pooled.no_others and pooled.plan.groups else small
-    cells = [cell for part in (pooled, *pooled.parts) for row in part.rows for cell in row.cells]
-    causes = sorted(
-        {pair for cell in cells for pair in cell.causes if not _has_bins_from_site(cell, pair[0])}
-    )
+    cells = _list_all_cells(pooled)
+    causes = _list_site_causes(cells)
     for cause_code, message in _CAUSE_MESSAGES.items():
         if sites := [pooled.sites[site] for site, cause in causes if cause == cause_code]:
             yield (
@@ -453,6 +454,25 @@ def _has_bins_from_site(cell: PooledCell, site: int) -> bool:
 def format_data_cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
     """Return the UTC date of each site's data cut, or `None` for a site without one (timestamp 0)."""
     return {site: format_utc_timestamp(time)[:10] if time else None for site, time in sorted(cuts.items())}
+
+
+def _list_all_cells(pooled: PooledResult) -> list[PooledCell]:
+    """Return the cells of a pooled result, followed by the cells of its subtotals."""
+    cells: list[PooledCell] = []
+    for part in (pooled, *pooled.parts):
+        for row in part.rows:
+            cells.extend(row.cells)
+    return cells
+
+
+def _list_site_causes(cells: Sequence[PooledCell]) -> list[tuple[int, str]]:
+    """Return the distinct `(site, cause)` pairs in sorted order, ignoring cells that have bins from that site."""
+    causes: set[tuple[int, str]] = set()
+    for cell in cells:
+        for site, cause in cell.causes:
+            if not _has_bins_from_site(cell, site):
+                causes.add((site, cause))
+    return sorted(causes)
 
 
 def iter_data_cut_notes(cuts: Mapping[str, int]) -> Iterator[str]:

@@ -239,9 +239,9 @@ class _ResponseMerger:
         self, cells: Sequence[Cell]
     ) -> tuple[tuple[int, ...], tuple[tuple[int, InexactCause], ...], bool]:
         sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, WithheldCell))
-        causes: list[tuple[int, InexactCause]] = [
-            (site, cause) for site, cell in enumerate(cells) for cause in _list_inexact_causes(cell)
-        ]
+        causes: list[tuple[int, InexactCause]] = []
+        for site, cell in enumerate(cells):
+            causes.extend((site, cause) for cause in _list_inexact_causes(cell))
         return sites, tuple(causes), self._has_all_sites and not causes
 
     def _merge_sums_of_squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:

@@ -177,11 +177,13 @@ def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
         step = timedelta(
             seconds=math.gcd(_WEEK_S, *(int((moment - moments[0]).total_seconds()) for moment in moments))
         )
-        return [
-            (moment + offset).isoformat(value[10:11] or " ")[: len(value)] + value[19:]
-            for moment, value in zip(moments, values, strict=True)
-            for offset in (step, -step)
-        ]
+        neighbors: list[str] = []
+        for moment, value in zip(moments, values, strict=True):
+            separator = value[10:11] or " "
+            for offset in (step, -step):
+                shifted = (moment + offset).isoformat(separator)
+                neighbors.append(shifted[: len(value)] + value[19:])
+        return neighbors
     except (ValueError, OverflowError):
         return []
 

@@ -122,12 +122,11 @@ def find_matching_columns(names: Iterable[str], column: str) -> list[str]:
 
 def resolve_column_obligations(names: Collection[str], permitted: PermittedOutput) -> list[ColumnObligation]:
     """Return the row filters and then the value replacements that apply to a table, using its own column names."""
-    column_obligations = parse_column_obligations(permitted.obligations, names)
-    return [
-        replace(column_obligation, column=name)
-        for column_obligation in column_obligations
-        for name in find_matching_columns(names, column_obligation.column)
-    ]
+    resolved: list[ColumnObligation] = []
+    for obligation in parse_column_obligations(permitted.obligations, names):
+        matching = find_matching_columns(names, obligation.column)
+        resolved.extend(replace(obligation, column=name) for name in matching)
+    return resolved
 
 
 def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) -> set[str]:
@@ -141,13 +140,12 @@ def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) ->
 
 def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> list[str]:
     """Return the columns in `names` that the permit uses to filter out rows."""
-    obligations = (obligation for obligation in permitted.obligations if obligation.code not in REPLACEMENTS)
-    filter_columns = (
-        column
-        for obligation in obligations
-        for column in resolve_obligation_columns(obligation.parameters, names)
-    )
-    return [name for column in filter_columns for name in find_matching_columns(names, column)]
+    filter_columns: list[str] = []
+    for obligation in permitted.obligations:
+        if obligation.code not in REPLACEMENTS:
+            for column in resolve_obligation_columns(obligation.parameters, names):
+                filter_columns.extend(find_matching_columns(names, column))
+    return filter_columns
 
 
 def require_class_filter_columns(

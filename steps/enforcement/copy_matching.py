@@ -168,11 +168,11 @@ class InputColumn:
         """
         if self.partition_hashes or sum(column.rows for column in self.unhashed) <= RETAINED_HASHES_MAX:
             return True
-        return any(
-            may_contain_any(leaf, texts)
-            for column in self.unhashed
-            for leaf in iter_leaf_arrays(column.read(), parse_json=True)
-        )
+        for column in self.unhashed:
+            for leaf in iter_leaf_arrays(column.read(), parse_json=True):
+                if may_contain_any(leaf, texts):
+                    return True
+        return False
 
 
 class LoadedColumns:

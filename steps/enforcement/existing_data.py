@@ -93,9 +93,8 @@ def list_values_outside_rows(value: Any, table: InspectedTable, permitted: Permi
             else [part.schema for part in table.read_columns(table.names)]
         )
         has_attrs = any(b"PANDAS_ATTRS" in (schema.metadata or ()) for schema in schemas)
-        names = sorted(
-            {field.name for schema in schemas for field in schema if pa.types.is_dictionary(field.type)}
-        )
+        fields = (field for schema in schemas for field in schema)
+        names = sorted({field.name for field in fields if pa.types.is_dictionary(field.type)})
     found = ["the data frame's `attrs`"] if has_attrs else []
     if isinstance(value, pa.Table) and needs_pii_scan(permitted) and list_free_form_metadata(value.schema):
         found.append("the Arrow schema's metadata")

@@ -59,6 +59,21 @@ def require_no_unrestrictable_columns(nested_columns: Iterable[str], permitted: 
         )
 
 
+def _join_nested_name(path: str, column: str) -> str:
+    if path and column:
+        return f"{path}{NESTED_SEPARATOR}{column}"
+    return path or column
+
+
+def _list_field_paths(fields: list[str]) -> list[str]:
+    """Return the name of every run of consecutive fields, ordered by first field and then from longest to shortest."""
+    paths: list[str] = []
+    for start in range(len(fields)):
+        ends = range(len(fields), start, -1)
+        paths.extend(NESTED_SEPARATOR.join(fields[start:end]) for end in ends)
+    return paths
+
+
 def find_allowed_flattened_columns(
     names: Iterable[str], path: str, permitted: PermittedOutput, fold_name: FoldName
 ) -> dict[str, str]:
@@ -75,16 +90,14 @@ def find_allowed_flattened_columns(
         path: if the table stores the items of another table's nested list, the name of that list. Otherwise, an empty
             string.
     """
-    full_names = {column: NESTED_SEPARATOR.join(filter(None, (path, column))) for column in names}
+    full_names = {column: _join_nested_name(path, column) for column in names}
     allowed = find_allowed_columns(list(full_names.values()), permitted, fold_name)
     ended_names = set(map(fold_case, permitted.ended))
     recorded = dict[str, str]()
     for column, name in full_names.items():
         # A name matches at any depth. For example, `user__email` matches `comments__user__email__v_text`.
         fields = name.split(NESTED_SEPARATOR)
-        paths = [
-            NESTED_SEPARATOR.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)
-        ]
+        paths = _list_field_paths(fields)
         is_loader_column = _LOADER_COLUMN.fullmatch(column) is not None
         if not permitted.columns:
             if name in allowed and permitted.filter_allowed_columns(paths) == paths:

@@ -181,9 +181,8 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
         changes = resolve_column_obligations(names, permitted)
         needed_columns = {change.column for change in changes if change.code in ROW_FILTERS}
         needed_columns.update(permitted.filter_allowed_columns(names))
-        needed_columns.update(
-            name for obligation in resolve_count_obligations(names, permitted) for name in obligation.columns
-        )
+        for obligation in resolve_count_obligations(names, permitted):
+            needed_columns.update(obligation.columns)
         dropped = [name for name in names if name not in needed_columns]
         value = frame.drop(columns=dropped)
     table = with_layout(convert_to_arrow(value), layout)
@@ -464,13 +463,8 @@ class GroupSizeFilter:
 
     @property
     def _grouping_columns(self) -> list[str]:
-        return sorted(
-            {
-                name
-                for obligation in self._list_obligations_by_code(MIN_GROUP_ROWS)
-                for name in obligation.group_columns
-            }
-        )
+        obligations = self._list_obligations_by_code(MIN_GROUP_ROWS)
+        return sorted({name for obligation in obligations for name in obligation.group_columns})
 
     def _list_obligations_by_code(self, code: str) -> list[CountObligation]:
         return [obligation for obligation in self.obligations if obligation.code == code]
