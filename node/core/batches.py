@@ -109,9 +109,9 @@ def admit_records_safely(record_set: RecordSet, offered: list[SignedRecord], sou
     already_admitted = (
         verified for record in offered if (verified := record_set.peek(record.id)) is not None
     )
-    admitted = {
-        r.id: r for r in (*already_admitted, *(a for admission in admissions for a in admission.admitted))
-    }
+    admitted = {r.id: r for r in already_admitted}
+    for admission in admissions:
+        admitted.update((r.id, r) for r in admission.admitted)
     return AdmissionResult(
         tuple(admitted.values()),
         tuple(r for admission in admissions for r in admission.parked),

@@ -307,12 +307,13 @@ class CoreRegistry(Generic[C]):
         `slot` identifies the version by writer, asset, partition, and version number. Each record is paired with the
         core (per-coalition state) that contains it.
         """
-        candidates = (
-            (core, core.record_set.get(i, MaterializationRecord))
-            for core in self._cores
-            for i in sorted(core.record_set.get_committed_version_ids(slot))
-        )
-        return [(core, version) for core, version in candidates if version is not None]
+        versions: list[tuple[C, VerifiedRecord[MaterializationRecord]]] = []
+        for core in self._cores:
+            for version_id in sorted(core.record_set.get_committed_version_ids(slot)):
+                version = core.record_set.get(version_id, MaterializationRecord)
+                if version is not None:
+                    versions.append((core, version))
+        return versions
 
     def find_counterpart_records(
         self, core: C, version: VerifiedRecord[MaterializationRecord]

@@ -121,11 +121,9 @@ def _iter_origin_validity(
     ):
         yield VersionValidity.OUT_OF_DATE, before
     for origin, slot in iter_cross_coalition_inputs(core, version):
-        yield from (
-            (get_version_validity(c.record_set, i, now), origin)
-            for c in others
-            for i in c.record_set.get_committed_version_ids(slot)
-        )
+        for source_core in others:
+            for version_id in source_core.record_set.get_committed_version_ids(slot):
+                yield get_version_validity(source_core.record_set, version_id, now), origin
     if (lost := find_lost_origin(core, version)) is not None:
         # The version's records in the other coalitions still list these versions as their inputs.
         for other, counterpart in core.coalitions.find_counterpart_records(core, version):

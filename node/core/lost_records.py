@@ -141,10 +141,9 @@ def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) ->
     For each permit or refusal in the page, the other members' votes are included too.
     """
     member = get_member_id(peer)
-    records = [
-        record
-        for kind in _KINDS
-        for record in core.store.find_by_kind(
+    records: list[SignedRecord] = []
+    for kind in _KINDS:
+        records += core.store.find_by_kind(
             kind,
             coalition=core.coalition,
             member=member,
@@ -152,7 +151,6 @@ def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) ->
             before=(lost.at, lost.before or b""),
             limit=LOST_RECORDS_MAX,
         )
-    ]
     records.sort(key=lambda record: (record.header.at, record.id), reverse=True)
     chosen: list[SignedRecord] = []
     votes: dict[bytes, None] = {}

@@ -85,10 +85,8 @@ class PendingApprovals:
         return self._record_set.get_all(self._intents_by_member[self._member], Intent)
 
     def __iter__(self) -> Iterator[AnyRecord]:
-        ids = [
-            intent
-            for member, intent_ids in self._intents_by_member.items()
-            if member != self._member
-            for intent in intent_ids
-        ]
+        ids: list[bytes] = []
+        for member, intent_ids in self._intents_by_member.items():
+            if member != self._member:
+                ids.extend(intent_ids)
         return iter([record for intent in ids if (record := self._record_set.get(intent)) is not None])

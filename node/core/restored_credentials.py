@@ -269,11 +269,10 @@ class RestoreState:
         )
 
     def _count_credential_records(self) -> list[int]:
-        return [
-            core.record_set.state.count(kind)
-            for core in self._core.coalitions
-            for kind in _CREDENTIAL_RECORD_KINDS
-        ]
+        counts: list[int] = []
+        for core in self._core.coalitions:
+            counts.extend(core.record_set.state.count(kind) for kind in _CREDENTIAL_RECORD_KINDS)
+        return counts
 
     def _is_suspended_by_restore(self, credential: bytes) -> bool:
         return bool(self.read_restores()) and (

@@ -148,11 +148,10 @@ def iter_inputs_to_vouch(
     for group in groups:
         for crossing in group.crossings:
             if crossing.vouched is not None and crossing.vouched.coalition == source_core.coalition:
-                versions = sorted(
-                    i
-                    for slot in slots_by_origin.get(crossing.origin, ())
-                    for i in source_core.record_set.get_committed_version_ids(slot)
-                )
+                versions: list[bytes] = []
+                for slot in slots_by_origin.get(crossing.origin, ()):
+                    versions.extend(source_core.record_set.get_committed_version_ids(slot))
+                versions.sort()
                 if compute_origin_digest(core.coalition, versions) == crossing.origin:
                     yield VoucherCandidate(
                         tuple(versions), crossing.vouched.state, group.asset, intent.body.purpose

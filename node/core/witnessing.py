@@ -161,24 +161,18 @@ class WitnessTask:
         """List the names of all witnesses, whether or not they are reachable. This runs in the worker thread."""
         now = self._core.clock.now()
         own = self._core.identity.member
-        valid_certificates = (
-            record
-            for s in self._list_witness_services()
-            for record in list_valid_certificates(s.core.record_set, now)
-        )
-        nodes = {
-            record.body.node.removeprefix("spiffe://")
-            for record in valid_certificates
-            if record.member != own
-        }
+        nodes = set[str]()
+        for service in self._list_witness_services():
+            for record in list_valid_certificates(service.core.record_set, now):
+                if record.member != own:
+                    nodes.add(record.body.node.removeprefix("spiffe://"))
         return [*sorted(nodes), *(witness.name for witness in self._outside)]
 
     def _list_reachable_witnesses(self) -> list[Witness]:
-        peers = {
-            node: _PeerWitness(service, node)
-            for service in reversed(self._list_witness_services())
-            for node in sorted(service.get_connected_nodes())
-        }
+        peers: dict[str, _PeerWitness] = {}
+        for service in reversed(self._list_witness_services()):
+            for node in sorted(service.get_connected_nodes()):
+                peers[node] = _PeerWitness(service, node)
         return [*peers.values(), *self._outside] if self._log.origin else []
 
     def _sign_checkpoint_if_due(self, *, at_once: bool = False) -> None:

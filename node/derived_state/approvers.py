@@ -311,12 +311,9 @@ def list_intent_approvals(
     core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
     """List the approvals of an intent that this node has, newest first."""
-    approvals = (
-        statement
-        for person_statements in group_statements_by_person(core, intent)
-        for statement in person_statements
-        if statement.body.claim == "approval"
-    )
+    approvals: list[VerifiedRecord[Observation]] = []
+    for person_statements in group_statements_by_person(core, intent):
+        approvals.extend(statement for statement in person_statements if statement.body.claim == "approval")
     return sorted(approvals, key=lambda r: (r.header.at, r.id), reverse=True)
 
 

@@ -240,11 +240,10 @@ class CodeReviewState:
         return CredentialChain(tuple(links)) if links else None
 
     def _covers_asset(self, chain: CredentialChain) -> bool:
-        return any(
-            matches_pattern(glob, name)
-            for glob in chain.subject_credential.assets
-            for name in list_matchable_names(self.asset)
-        )
+        for glob in chain.subject_credential.assets:
+            if any(matches_pattern(glob, name) for name in list_matchable_names(self.asset)):
+                return True
+        return False
 
     def explain_invalid_statement(self, chain: CredentialChain, claim: str = REVIEWED) -> str:
         """Explain why a review or declaration of authorship would be invalid for this code, given who signs it.

@@ -64,13 +64,11 @@ def collect_columns_to_compare(core: CoalitionCore, intent: bytes) -> ComparedCo
     is_in_inputs = any(
         _may_have_class_column(*table, compared) for table in tables for compared in chain(*classes.values())
     )
-    assets = classes if is_in_inputs else ()
-    earlier = [
-        copy
-        for asset in assets
-        for coalition, _ in linked
-        for copy in _find_latest_column_copies(coalition, asset)
-    ]
+    earlier: list[ColumnCopy] = []
+    if is_in_inputs:
+        for asset in classes:
+            for linked_core, _ in linked:
+                earlier.extend(_find_latest_column_copies(linked_core, asset))
     return ComparedColumns(dict(classes), is_in_inputs, earlier)
 
 
@@ -107,12 +105,11 @@ def _iter_classes_to_compare(
         if ALL_COLUMNS_KEY not in settled:
             by_input = {name: _to_sorted_hex(keys) for name, keys in keys_read.items()}
             yield ComparedClass(label[0], by_input, _to_sorted_hex(settled), upgrade)
-    replacements = (obligation for obligation in output.claim.obligations if obligation.code in REPLACEMENTS)
-    replaced = {
-        compute_column_key(escape_column_name(name))
-        for obligation in replacements
-        for name in resolve_obligation_columns(obligation.parameters)
-    }
+    replaced = set[bytes]()
+    for obligation in output.claim.obligations:
+        if obligation.code in REPLACEMENTS:
+            columns = resolve_obligation_columns(obligation.parameters)
+            replaced.update(compute_column_key(escape_column_name(column)) for column in columns)
     if replaced:
         plain = _to_sorted_hex(find_plain_column_keys(governance, asset, (REPLACED, asset)))
         yield ComparedClass(
@@ -154,12 +151,10 @@ def _find_waiving_owners(
 
     The output inherits no column classes from data that belongs only to these owners.
     """
-    dependency_ids = (
-        record
-        for vote_request in core.record_set.get_all([permit.ask], VoteRequest)
-        for record in vote_request.body.relied
-    )
-    transitions = {record.id: record for record in core.record_set.get_all(list(dependency_ids), Transition)}
+    dependency_ids: list[bytes] = []
+    for vote_request in core.record_set.get_all([permit.ask], VoteRequest):
+        dependency_ids.extend(vote_request.body.relied)
+    transitions = {record.id: record for record in core.record_set.get_all(dependency_ids, Transition)}
     active_transitions = find_applicable_transitions(
         asset, intent.purpose, transitions, governance.epoch, permit.t
     )

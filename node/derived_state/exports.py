@@ -162,14 +162,16 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
     if governance is None:
         return ExportTerms(kind)
     all_settings = [get_export_settings(export) for export in governance.list_exports(group.asset)]
-    unscanned = [
-        name
-        for settings in all_settings
-        for name in (*settings.export.plain, *settings.export.personal)
-        if all(other.is_exempt_from_scan(name) for other in all_settings)
-        # Keep scanning flags: the review proposes `plain` for a boolean flag, but the column's type could change later.
-        and not (name in settings.export.plain and is_contact_flag_name(unescape_column_name(name)))
-    ]
+    unscanned: list[str] = []
+    for settings in all_settings:
+        for name in (*settings.export.plain, *settings.export.personal):
+            if not all(other.is_exempt_from_scan(name) for other in all_settings):
+                continue
+            # Keep scanning flags: the review proposes `plain` for a boolean flag, but the column's type could change
+            # later.
+            if name in settings.export.plain and is_contact_flag_name(unescape_column_name(name)):
+                continue
+            unscanned.append(name)
     return ExportTerms(
         kind,
         _find_withheld_personal_columns(permitted, governance) if group.listed else {},
@@ -189,28 +191,25 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
     export's own policy entry assigns the class.
     """
     classified = unpack_column_classes(governance, permitted.claim.state.column_classes)
-    origins = {
-        key: label[1] for label, keys in sorted(classified.items()) if label[0] == PERSONAL for key in keys
-    }
+    origins: dict[bytes, str] = {}
+    for (column_class, origin), keys in sorted(classified.items()):
+        if column_class == PERSONAL:
+            origins.update(dict.fromkeys(keys, origin))
     own_keys = classified[PERSONAL, permitted.group.asset]
     group = permitted.group
     all_settings = list(map(get_export_settings, governance.list_exports(permitted.group.asset)))
-    # Another coalition may withhold a column that this policy's entry allows to be exported.
-    withheld = [
-        name
-        for name in list_columns_outside_extent(permitted.claim.extent, group.columns)
-        if not all(
+    withheld: dict[str, str] = {}
+    for name in list_columns_outside_extent(permitted.claim.extent, group.columns):
+        # Another coalition may withhold a column that this policy's entry allows to be exported.
+        if all(
             settings.allows_classified_column(name, [PERSONAL], group.column_notes)
             for settings in all_settings
-        )
-    ]
-    return {
-        unescape_column_name(name): ""
-        if compute_column_key(name) in own_keys
-        else origins[compute_column_key(name)]
-        for name in withheld
-        if compute_column_key(name) in origins
-    }
+        ):
+            continue
+        key = compute_column_key(name)
+        if key in origins:
+            withheld[unescape_column_name(name)] = "" if key in own_keys else origins[key]
+    return withheld
 
 
 def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutput]) -> list[PermittedOutput]:

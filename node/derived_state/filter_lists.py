@@ -17,10 +17,10 @@ from comity.node.client.problems import RequestRefusedError, format_truncated_li
 from comity.node.client.step_schemas import CodedReason
 from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
+from comity.node.derived_state.versions import find_latest_version_records
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
@@ -43,13 +43,12 @@ def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyReco
 
     Versions that contain none of this organization's data are skipped.
     """
-    states = (state for version in versions if (state := version.header.governance) is not None)
-    return [
-        obligation
-        for state in states
-        if core.identity.member in state.owners
-        for obligation in state.restrictions
-    ]
+    restrictions: list[Obligation] = []
+    for version in versions:
+        state = version.header.governance
+        if state is not None and core.identity.member in state.owners:
+            restrictions.extend(state.restrictions)
+    return restrictions
 
 
 def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | CodedReason]) -> set[str]:
@@ -78,12 +77,7 @@ def find_latest_list_records(
 
     Each item is a pair of the coalition's core (the object that manages its records) and the record.
     """
-    heads = find_latest_heads(core.coalitions, resolve_asset_id(core, name), "", realm)
-    return [
-        (list_core, version)
-        for list_core, head in heads.items()
-        for version in list_core.record_set.get_all([head], MaterializationRecord)
-    ]
+    return find_latest_version_records(core, resolve_asset_id(core, name), "", realm)
 
 
 def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:

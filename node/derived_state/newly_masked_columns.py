@@ -33,11 +33,8 @@ def find_newly_masked_columns(
     The result is empty unless a policy that covers the asset has a `mask`, `pseudonymize`, or `generalize` setting.
     """
     policies = (bundle.policy for bundle in governance.policies if bundle.find_asset_rule(version.body.asset))
-    if not any(
-        _REPLACEMENT_RULE_PATTERN.search(sentence)
-        for policy in policies
-        for sentence in policy.sentences.values()
-    ):
+    sentences = (sentence for policy in policies for sentence in policy.sentences.values())
+    if not any(_REPLACEMENT_RULE_PATTERN.search(sentence) for sentence in sentences):
         return ()
     permit = record_set.get(version.body.permit, Permit)
     intent = record_set.get(version.body.intent, Intent)

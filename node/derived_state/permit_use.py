@@ -33,6 +33,7 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
+from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.column_classes import list_name_and_wildcard_keys
 from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
@@ -219,11 +220,9 @@ def _compute_adverse_effects(context: EvaluationContext) -> tuple[tuple[object, 
         context.known,
         context.build_reporting_rights(),
     )
-    against = {
-        (subject, finding.mode, finding.cause.code)
-        for subject, findings in adverse.findings_by_id.items()
-        for finding in findings
-    }
+    against = set[tuple[bytes, OutcomeKind, str]]()
+    for subject, findings in adverse.findings_by_id.items():
+        against.update((subject, finding.mode, finding.cause.code) for finding in findings)
     # Two mutually exclusive records invalidate each other. Only the one that the evaluation depended on matters.
     unused_candidates = {record.id for record in context.candidates} - context.dependency_records.keys()
     statements = {

@@ -34,12 +34,13 @@ def list_all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     See `list_coalition_partner_assets` for details.
     """
     active = core.coalitions.list_active_cores()
-    rows = [
-        replace(row, problem=f"your organization is no longer a member of {coalition.name}")
-        for coalition in core.coalitions
-        if coalition not in active
-        for row in list_coalition_partner_assets(coalition)
-    ]
+    rows: list[PartnerAsset] = []
+    for coalition in core.coalitions:
+        if coalition not in active:
+            rows.extend(
+                replace(row, problem=f"your organization is no longer a member of {coalition.name}")
+                for row in list_coalition_partner_assets(coalition)
+            )
     current = (row for coalition in active for row in list_coalition_partner_assets(coalition))
     rows += sorted(current, key=lambda row: (row.generation, not row.problem))
     newest = {(row.asset, row.partition): row for row in rows}

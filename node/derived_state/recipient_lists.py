@@ -18,6 +18,7 @@ from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
+from comity.protocol.exchange.frames import ShareTerms
 from comity.protocol.serialization.identifiers import get_member_id
 
 ANY_ASSET: Final = ""
@@ -83,20 +84,15 @@ def find_recipients_awaiting_consent(core: CoalitionCore, owner: str) -> dict[st
         version = _find_latest_version(core, asset) if share.is_restricted and owner not in share.to else None
         if version is None:
             continue
-        receivers = tuple(
-            name
-            for name in share.to
-            if name in core.record_set.epoch.members
-            and _is_consent_missing(
-                core,
-                version,
-                name,
-                owner,
-                is_excluded=any(entry.owner == owner for entry in find_exclusions(core, version, name)),
-            )
-        )
+        receivers: list[str] = []
+        for name in share.to:
+            if name not in core.record_set.epoch.members:
+                continue
+            is_excluded = any(entry.owner == owner for entry in find_exclusions(core, version, name))
+            if _is_consent_missing(core, version, name, owner, is_excluded=is_excluded):
+                receivers.append(name)
         if receivers:
-            awaiting[asset] = receivers
+            awaiting[asset] = tuple(receivers)
     return awaiting
 
 
@@ -170,13 +166,7 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
 
     This includes shares in coalitions that this node has left.
     """
-    restricted = [
-        (coalition, get_member_id(node), terms)
-        for coalition in core.coalitions
-        for node, listing in coalition.partner_shares.by_node.items()
-        for terms in listing.terms
-        if terms.is_restricted
-    ]
+    restricted = _list_restricted_shares(core)
     allowed = {terms.asset for _, _, terms in restricted if terms.is_shared and receiver in terms.recipients}
     for coalition, owner, terms in restricted:
         if terms.asset not in allowed:
@@ -184,6 +174,17 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
     for coalition in core.coalitions.list_active_cores():
         for owner in _find_unknown_owners(coalition):
             yield Exclusion(coalition, owner, ANY_ASSET)
+
+
+def _list_restricted_shares(core: CoalitionCore) -> list[tuple[CoalitionCore, str, ShareTerms]]:
+    """List the coalition, owner, and terms of each partner's share that is restricted to some members."""
+    restricted: list[tuple[CoalitionCore, str, ShareTerms]] = []
+    for coalition in core.coalitions:
+        for node, listing in coalition.partner_shares.by_node.items():
+            restricted.extend(
+                (coalition, get_member_id(node), terms) for terms in listing.terms if terms.is_restricted
+            )
+    return restricted
 
 
 def _find_unknown_owners(core: CoalitionCore) -> set[str]:

@@ -315,11 +315,9 @@ def _compare_source(
     if recorded and view.body.partition:
         partitions = {source.body.partition for source in recorded}
     else:
-        partitions = {
-            head.partition
-            for coalition in core.coalitions
-            for head in list_effective_heads(coalition, asset, None, realm)
-        }
+        partitions = set[str]()
+        for coalition in core.coalitions:
+            partitions.update(head.partition for head in list_effective_heads(coalition, asset, None, realm))
     latest = [pair for key in sorted(partitions) for pair in list_latest_versions(core, asset, key, realm)]
     if not latest:
         is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())

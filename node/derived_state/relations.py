@@ -77,19 +77,15 @@ class RelationIndex:
     def describe_outputs(self, names: Sequence[str]) -> RelationsResponse:
         """Return what dbt needs in order to decide whether these assets may be built into their relations."""
         core = self._core
-        audit_mode = self._core.read_audit_mode()
-        writes = [
-            RelationWrite(AssetName.from_id(asset).path, build)
-            for asset, builds in self._builds.items()
-            for build in builds.values()
-            if (build.protections or build.definition) and not audit_mode.covers(asset)
-        ]
+        writes = self._list_writes()
         active = core.coalitions.list_active_cores()
         is_active_preview = (
             self._realm != PRODUCTION and find_preview_credential(core, self._realm) is not None
         )
         response = RelationsResponse(writes=writes, is_active_preview=is_active_preview)
-        for name in names if writes else ():
+        if not writes:
+            return response
+        for name in names:
             asset = resolve_asset_id(core, name)
             if any(has_exact_entry(coalition, asset) for coalition in active):
                 response.with_exact_entry.append(name)
@@ -118,18 +114,21 @@ class RelationIndex:
         current = next(
             (build for build in builds.values() if relation and build.relation.is_same(relation)), None
         )
-        earlier = [
-            EarlierBuild(
-                build.relation,
-                _get_digest(version) if row.is_measured else "",
+        earlier: list[EarlierBuild] = []
+        for row, build in builds.items():
+            if build is current:
+                continue
+            version = self._find_version(row.version)
+            if not version:
+                continue
+            digest = _get_digest(version) if row.is_measured else ""
+            is_equivalent = (
                 current is not None
                 and _has_protections_of(build, current)
-                and _is_equivalent(version, latest),
-                _find_partition_generation(version, latest),
+                and _is_equivalent(version, latest)
             )
-            for row, build in builds.items()
-            if build is not current and (version := self._find_version(row.version))
-        ]
+            generation = _find_partition_generation(version, latest)
+            earlier.append(EarlierBuild(build.relation, digest, is_equivalent, generation))
         previous = self._find_version(latest.body.previous) if with_permits and latest.body.previous else None
         return InputRelation(
             name.asset,
@@ -146,6 +145,18 @@ class RelationIndex:
             gaps=[gap.kind for gap in find_record_gaps(*latest.records[0])] if with_gaps else [],
             is_valid=with_permits and current is not None and _is_equivalent(latest, latest),
         )
+
+    def _list_writes(self) -> list[RelationWrite]:
+        """List the builds that have protections or a definition, except those of assets in audit mode."""
+        audit_mode = self._core.read_audit_mode()
+        writes: list[RelationWrite] = []
+        for asset, builds in self._builds.items():
+            writes.extend(
+                RelationWrite(AssetName.from_id(asset).path, build)
+                for build in builds.values()
+                if (build.protections or build.definition) and not audit_mode.covers(asset)
+            )
+        return writes
 
     def _get_generation(self, row: RelationRow) -> int:
         version = self._find_version(row.version)
@@ -202,16 +213,17 @@ def _is_equivalent(earlier: ReplacedVersion, latest: ReplacedVersion) -> bool:
 
 def _list_column_classes(version: ReplacedVersion, columns: Sequence[str]) -> set[tuple[str, str]]:
     """Return the pairs of a column and a class that a version's readers would inherit for these column names."""
-    return {
-        (column, label[0])
-        for core, record in version.records
-        if (state := record.header.governance)
-        for column, labels in get_column_labels(
+    pairs = set[tuple[str, str]]()
+    for core, record in version.records:
+        state = record.header.governance
+        if not state:
+            continue
+        labels_by_column = get_column_labels(
             require_governance(core), state.column_classes, columns, record.body.asset
-        ).items()
-        for label in labels
-        if label[0] != PLAIN
-    }
+        )
+        for column, labels in labels_by_column.items():
+            pairs.update((column, label[0]) for label in labels if label[0] != PLAIN)
+    return pairs
 
 
 def _iter_permits(version: ReplacedVersion) -> Iterator[PermittedOutput]:

@@ -32,6 +32,7 @@ from comity.node.derived_state.versions import Version, list_records_across_coal
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord, Permit
+from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
@@ -66,13 +67,17 @@ def list_shares_to_compare(core: CoalitionCore, asset: str) -> list[OtherShare]:
     """List the shares that a shared asset could have been renamed from, unless it has its own policy entry."""
     if not list_sharing_coalitions(core, asset) or is_extract_or_pooling_asset(asset):
         return []
-    return [
-        other
-        for own, governance in _iter_own_policies(core)
-        if not _has_explicit_entry(governance, asset)
-        for other in (_load_share(own, governance, name) for name in _list_shares(core) if name != asset)
-        if _may_have_other_rules(other, governance, asset)
-    ]
+    others: list[OtherShare] = []
+    for own, governance in _iter_own_policies(core):
+        if _has_explicit_entry(governance, asset):
+            continue
+        for name in _list_shares(core):
+            if name == asset:
+                continue
+            other = _load_share(own, governance, name)
+            if _may_have_other_rules(other, governance, asset):
+                others.append(other)
+    return others
 
 
 def explain_lost_protections(core: CoalitionCore, version: Version, other: OtherShare) -> str:
@@ -110,13 +115,12 @@ def _iter_lost_protections(core: CoalitionCore, version: Version, other: OtherSh
     if not required.obligations:
         return
     # Another access condition ensures that the version meets the current rules for its own name.
-    applied = [
-        obligation
-        for each, record in records.items()
-        for obligation in find_restrictions_under_name(
-            each.record_set, require_governance(each), record, record.body.asset, columns
-        ).obligations
-    ]
+    applied: list[Obligation] = []
+    for coalition, record in records.items():
+        restrictions = find_restrictions_under_name(
+            coalition.record_set, require_governance(coalition), record, record.body.asset, columns
+        )
+        applied.extend(restrictions.obligations)
     names = list(map(unescape_column_name, columns))
     for obligation in required.obligations:
         is_relevant = is_similar or filter_listed_columns(

@@ -47,15 +47,15 @@ class ReplacedVersion:
         core: CoalitionCore, asset: str, partition: str, realm: str
     ) -> ReplacedVersion | None:
         """Return the partition's newest version if it was rolled back. Its data may still be in the store."""
-        records = [
-            (coalition, version)
-            for coalition in core.coalitions
-            for head in coalition.store.list_heads(
+        records: list[tuple[CoalitionCore, Version]] = []
+        for coalition in core.coalitions:
+            heads = coalition.store.list_heads(
                 build_head_name(asset, realm), partition, coalition=coalition.coalition
             )
-            if resolve_head_version(coalition.record_set, head.actuation) != head.actuation
-            for version in coalition.record_set.get_all([head.actuation], MaterializationRecord)
-        ]
+            for head in heads:
+                if resolve_head_version(coalition.record_set, head.actuation) != head.actuation:
+                    versions = coalition.record_set.get_all([head.actuation], MaterializationRecord)
+                    records.extend((coalition, version) for version in versions)
         return ReplacedVersion(records) if records else None
 
     @property
@@ -90,13 +90,16 @@ class ReplacedVersion:
     @cached_property
     def restrictions(self) -> list[CodedReason]:
         """The masks, row filters, and group sizes that were applied to the data or to its inputs."""
-        return [
-            convert_obligation_for_step(obligation)
-            for _, version in self.records
-            if (state := version.header.governance) is not None
-            for obligation in state.restrictions
-            if obligation.code != WITHOUT_CLASS
-        ]
+        restrictions: list[CodedReason] = []
+        for _, version in self.records:
+            state = version.header.governance
+            if state is not None:
+                restrictions.extend(
+                    convert_obligation_for_step(obligation)
+                    for obligation in state.restrictions
+                    if obligation.code != WITHOUT_CLASS
+                )
+        return restrictions
 
     @cached_property
     def objections(self) -> list[CodedReason]:

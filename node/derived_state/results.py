@@ -85,11 +85,8 @@ def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
                 for bundle in core.policies
                 if (rule := bundle.find_asset_rule(version.body.asset))
             )
-            if any(
-                is_class_within(name, outer)
-                for name in (*recorded_classes, *current_classes)
-                for outer in classes
-            ):
+            version_classes = (*recorded_classes, *current_classes)
+            if any(is_class_within(name, outer) for name in version_classes for outer in classes):
                 yield from heads
 
 
@@ -205,14 +202,14 @@ def list_version_approvals(
     core: CoalitionCore, version: VersionRecord, to: str
 ) -> list[VerifiedRecord[Observation]]:
     """Return the per-version approvals that count toward releasing a version to recipient `to`."""
-    approvals = {
-        approval.id: approval
-        for member, blockers in find_release_blockers(core, version, to).items()
-        for approval, classes in iter_copy_decisions(
+    approvals: dict[bytes, VerifiedRecord[Observation]] = {}
+    for member, blockers in find_release_blockers(core, version, to).items():
+        decisions = iter_copy_decisions(
             core.record_set, require_governance(core), version, member, core.clock.now()
         )
-        if approval.body.claim != COPY_DECLINED and set(classes) & set(blockers.each_version)
-    }
+        for approval, classes in decisions:
+            if approval.body.claim != COPY_DECLINED and set(classes) & set(blockers.each_version):
+                approvals[approval.id] = approval
     return list(approvals.values())
 
 
@@ -234,16 +231,12 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
             blockers.withheld for blockers in find_release_blockers(coalition_core, counterpart, to).values()
         ):
             return "no release in the policy covers all of its recipients"
+    applied_lists = set[str]()
+    for _, version_record in records:
+        applied_lists |= _get_applied_filter_lists(version_record) | extract_lists
     # These filter lists came from another coalition, so no record here identifies the version that was applied. Compare
     # timestamps instead.
-    for name in sorted(
-        {
-            name
-            for _, counterpart in records
-            for name in _get_applied_filter_lists(counterpart) | extract_lists
-        }
-        - lists_seen
-    ):
+    for name in sorted(applied_lists - lists_seen):
         permit = core.record_set.get(version.body.permit, Permit)
         newest = _find_latest_version(core, resolve_asset_id(core, name), version.header.realm)
         if any(permit is None or list_version.header.at >= permit.body.t for _, list_version in newest):
@@ -275,7 +268,7 @@ def find_release_blockers(core: CoalitionCore, version: VersionRecord, to: str) 
 def merge_release_blockers(blockers: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
     """Merge the unmet conditions of several releases, such as missing approvals, and remove duplicates."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, blockers), strict=True)
-    return ReleaseNeeds(*(tuple(dict.fromkeys(name for names in field for name in names)) for field in lists))
+    return ReleaseNeeds(*(tuple(dict.fromkeys(chain.from_iterable(field))) for field in lists))
 
 
 def explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
@@ -384,11 +377,9 @@ def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> se
         if is_site_response_asset(version.body.asset)
         else None
     )
-    obligations = (
-        obligation
-        for claim in (permit.body.claims if permit is not None else ())
-        for obligation in claim.obligations
-    )
+    if permit is None:
+        return set()
+    obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
     return {
         str(obligation.parameters.get("list"))
         for obligation in obligations
@@ -399,12 +390,12 @@ def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> se
 def _find_latest_version(
     core: CoalitionCore, asset: str, realm: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
-    versions = [
-        (coalition_core, version)
-        for coalition_core in core.coalitions.list_active_cores()
-        for head in list_effective_heads(coalition_core, asset, "", realm)
-        if (version := coalition_core.record_set.get(head.actuation, MaterializationRecord))
-    ]
+    versions: list[tuple[CoalitionCore, VersionRecord]] = []
+    for coalition_core in core.coalitions.list_active_cores():
+        for head in list_effective_heads(coalition_core, asset, "", realm):
+            version = coalition_core.record_set.get(head.actuation, MaterializationRecord)
+            if version:
+                versions.append((coalition_core, version))
     return sorted(versions, key=lambda pair: pair[1].body.generation)[-1:]
 
 

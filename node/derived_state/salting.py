@@ -60,13 +60,11 @@ def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) ->
     """
     if asset in find_outputs_to_salt(step):
         return True
-    return any(
-        version.body.content.salted
-        for core, intent, permit in step
-        for _, version in iter_permitted_inputs(
-            core, intent, list_permitted_groups(intent.body, permit.body.claims)
-        )
-    )
+    for core, intent, permit in step:
+        outputs = list_permitted_groups(intent.body, permit.body.claims)
+        if any(version.body.content.salted for _, version in iter_permitted_inputs(core, intent, outputs)):
+            return True
+    return False
 
 
 def _iter_permitted_outputs(
@@ -97,16 +95,14 @@ def _is_sealed(core: CoalitionCore, output: PermittedGroup) -> bool:
 def _has_version_approval_class(core: CoalitionCore, output: PermittedGroup) -> bool:
     releases = (release for bundle in core.policies for release in bundle.policy.releases)
     approval_classes = [release.data_class for release in releases if release.each_version]
-    return any(
-        is_class_within(inner, outer)
-        for outer in approval_classes
-        for inner in output.claim.state.data_classes
-    )
+    output_classes = output.claim.state.data_classes
+    return any(is_class_within(inner, outer) for outer in approval_classes for inner in output_classes)
 
 
 def _needs_release_approval(core: CoalitionCore, output: PermittedGroup) -> bool:
     policies = [bundle.policy for bundle in core.policies]
-    recipients = {name for policy in policies for release in policy.releases for name in release.recipients}
+    releases = (release for policy in policies for release in policy.releases)
+    recipients = {name for release in releases for name in release.recipients}
     return any(
         requires_per_version_approval(policies, output.claim.state, name)
         for name in recipients - {core.identity.member}

@@ -72,14 +72,13 @@ def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) 
     body = version.body
     slot = (version.member, version.body.asset, version.body.partition)
     generations = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
-    ids = (
-        other
-        for number in generations
-        for other in sorted(core.record_set.get_committed_version_ids((*slot, number)))
-    )
+    candidates: list[VersionRecord] = []
+    for number in generations:
+        ids = sorted(core.record_set.get_committed_version_ids((*slot, number)))
+        candidates.extend(core.record_set.get_all(ids, MaterializationRecord))
     return [
         other
-        for other in core.record_set.get_all(ids, MaterializationRecord)
+        for other in candidates
         if (other.header.realm, other.body.content.digest) == (version.header.realm, body.content.digest)
         and other.id != version.id
     ]
@@ -135,12 +134,9 @@ def iter_permitted_inputs(
     yield from ((core, version) for version in core.record_set.get_all(sorted(ids), MaterializationRecord))
     if origins:
         for origin, slots in get_crossing_slots(core, intent.id).items():
-            yield from (
-                crossed_version
-                for slot in slots
-                if origin in origins
-                for crossed_version in core.coalitions.find_versions_in_slot(slot)
-            )
+            if origin in origins:
+                for slot in slots:
+                    yield from core.coalitions.find_versions_in_slot(slot)
 
 
 def require_attested_recipient(classes: Iterable[PermittedGroup], recipient: Recipient) -> None:

@@ -350,8 +350,8 @@ def build_outputs_from_claims(
         # The scan of values can block any export with an allowlist (`keep`), so its step takes the same precautions as
         # a restricted step.
         is_closed = export is not None and export.kind != "open"
-        outputs.extend(
-            PermittedOutput(
+        for index in sorted(convert_ranges_to_indices(claim.extent.items)):
+            output = PermittedOutput(
                 asset=group.asset,
                 partition=group.items[index].partition,
                 mode="execute" if claim.mode is OutcomeKind.EXECUTE else "restrict",
@@ -365,8 +365,7 @@ def build_outputs_from_claims(
                 copied=copied,
                 unbound=True in unbound and False not in unbound,
             )
-            for index in sorted(convert_ranges_to_indices(claim.extent.items))
-        )
+            outputs.append(output)
     return outputs
 
 

@@ -17,11 +17,11 @@ def has_started(core: CoalitionCore, intent: bytes, member: str) -> bool:
 
     A partner doesn't send every such record, so its step may have run even if the result is false.
     """
-    return any(
-        core.store.find_by_subject(permit.id, kind, member=member, limit=1)
-        for permit in core.store.find_by_subject(intent, "permit", member=member)
-        for kind in ("start", "actuation")
-    )
+    for permit in core.store.find_by_subject(intent, "permit", member=member):
+        for kind in ("start", "actuation"):
+            if core.store.find_by_subject(permit.id, kind, member=member, limit=1):
+                return True
+    return False
 
 
 def find_output_start(core: CoalitionCore, intent: bytes, asset: str) -> tuple[int, Start] | None:

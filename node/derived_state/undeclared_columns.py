@@ -97,12 +97,9 @@ def annotate_omitted_columns(
         return outputs
 
     def iter_cross_coalition_inputs(group: PartitionGroup) -> _Versions:
-        slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
-        return (
-            crossed_version
-            for slot in slots
-            for crossed_version in core.coalitions.find_versions_in_slot(slot)
-        )
+        for crossing in group.crossings:
+            for slot in crossed.get(crossing.origin, ()):
+                yield from core.coalitions.find_versions_in_slot(slot)
 
     classified, names = _collect_classified_columns(core, partition_groups, iter_cross_coalition_inputs)
     classified_by_asset: dict[str, dict[bytes, str]] = {}
@@ -241,19 +238,7 @@ def _collect_classified_columns(
             (core, version)
             for version in core.record_set.get_all(sorted(group.collect_input_ids()), MaterializationRecord)
         ]
-        kinds = {
-            (
-                coalition_core.coalition,
-                version.body.asset,
-                version.body.content.columns,
-                state.column_classes,
-            ): (
-                coalition_core,
-                version,
-            )
-            for coalition_core, version in (*inputs, *extra_inputs(group))
-            if (state := version.header.governance) is not None
-        }
+        kinds = _index_versions_by_columns((*inputs, *extra_inputs(group)))
         for kind, (coalition_core, source) in kinds.items():
             if kind not in cache:
                 cache[kind] = _collect_version_classified_columns(coalition_core, source, names)
@@ -271,6 +256,22 @@ def _collect_classified_columns(
             compute_column_key(column.name): column.name for rule_columns in listed for column in rule_columns
         } | names_by_key
     return by_output, names_by_key
+
+
+def _index_versions_by_columns(
+    versions: _Versions,
+) -> dict[object, tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
+    """Map each combination of coalition, asset, columns, and column classes to the last version that has it.
+
+    Versions without a governance state are omitted.
+    """
+    kinds: dict[object, tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = {}
+    for core, version in versions:
+        state = version.header.governance
+        if state is not None:
+            kind = (core.coalition, version.body.asset, version.body.content.columns, state.column_classes)
+            kinds[kind] = (core, version)
+    return kinds
 
 
 def _collect_version_classified_columns(
@@ -311,9 +312,12 @@ def _index_classes_by_column_key(classified: ColumnsByLabel) -> dict[bytes, str]
     A class that applies to a whole table, rather than to specific columns, is omitted. Such a class can't get lost,
     because all declared columns of a downstream output inherit it.
     """
-    return {
-        key: label[0] for label in sorted(classified) for key in classified[label] if key != ALL_COLUMNS_KEY
-    }
+    classes: dict[bytes, str] = {}
+    for label in sorted(classified):
+        for key in classified[label]:
+            if key != ALL_COLUMNS_KEY:
+                classes[key] = label[0]
+    return classes
 
 
 def build_classified_keys(

@@ -42,13 +42,19 @@ def list_latest_versions(
     core: CoalitionCore, asset: str, partition: str, realm: str
 ) -> list[tuple[CoalitionCore, Version]]:
     """Return the record of a partition's latest version in each coalition that has one, starting with shared ones."""
-    heads = find_latest_heads(core.coalitions, asset, partition, realm)
-    versions = [
-        (coalition, version)
-        for coalition, head in heads.items()
-        for version in coalition.record_set.get_all([head], MaterializationRecord)
-    ]
+    versions = find_latest_version_records(core, asset, partition, realm)
     return sorted(versions, key=lambda pair: pair[0].is_sole_member)
+
+
+def find_latest_version_records(
+    core: CoalitionCore, asset: str, partition: str, realm: str
+) -> list[tuple[CoalitionCore, Version]]:
+    """Return the record of a partition's latest version in each coalition that has one, in the coalitions' order."""
+    versions: list[tuple[CoalitionCore, Version]] = []
+    for coalition, head in find_latest_heads(core.coalitions, asset, partition, realm).items():
+        records = coalition.record_set.get_all([head], MaterializationRecord)
+        versions.extend((coalition, version) for version in records)
+    return versions
 
 
 def list_intent_execution_records(
