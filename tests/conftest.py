@@ -25,7 +25,7 @@ THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
 VECTORS = Path(os.environ.get("COMITY_VECTORS") or ROOT.parent / "shared" / "vectors")
 NO_VECTORS = "The third-party test vectors were not found. Set COMITY_VECTORS to their directory."
 CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
-_cases = defaultdict[str, Iterator[int]](itertools.count)
+_case_counters = defaultdict[str, Iterator[int]](itertools.count)
 
 # Deadlines are disabled because the machine is shared, and the benchmarks measure speed. Each failure prints
 # a blob, which `@reproduce_failure` can use to reproduce the failure elsewhere.
@@ -48,15 +48,15 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection(session: pytest.Session) -> None:
     """Pause the garbage collector, because imports create millions of objects but little garbage."""
     gc.disable()
-    if is_whole(session.config) and hasattr(session.config, "workerinput") and not sys.dont_write_bytecode:
-        compile_share(session.config)
+    if is_full_run(session.config) and hasattr(session.config, "workerinput") and not sys.dont_write_bytecode:
+        compile_worker_share(session.config)
 
 
-def is_whole(config: pytest.Config) -> bool:
+def is_full_run(config: pytest.Config) -> bool:
     return config.args_source is pytest.Config.ArgsSource.TESTPATHS
 
 
-def compile_share(config: pytest.Config) -> None:
+def compile_worker_share(config: pytest.Config) -> None:
     """Compile this worker's share of the test files into pytest's cache.
 
     Otherwise, every worker would compile every file in a fresh clone.
@@ -84,16 +84,19 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark the slow cases of a parametrized test, and the slow tests in a `slow_file`."""
-    mostly = item.get_closest_marker("mostly_slow")
-    if mostly and next(_cases[item.nodeid.partition("[")[0]]) % mostly.args[0]:
+    mostly_slow_marker = item.get_closest_marker("mostly_slow")
+    if (
+        mostly_slow_marker
+        and next(_case_counters[item.nodeid.partition("[")[0]]) % mostly_slow_marker.args[0]
+    ):
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("slow_file") and not item.get_closest_marker("quick"):
         item.add_marker(pytest.mark.slow)
-    if is_whole(item.config) and not item.get_closest_marker("xdist_group"):
-        item.add_marker(pytest.mark.xdist_group(file_group(item)))
+    if is_full_run(item.config) and not item.get_closest_marker("xdist_group"):
+        item.add_marker(pytest.mark.xdist_group(get_file_group(item)))
 
 
-def file_group(item: pytest.Item) -> str:
+def get_file_group(item: pytest.Item) -> str:
     """Return the xdist group for a test's file.
 
     In a full run, each file goes to a single worker, so that its fixtures are created only once.
@@ -102,7 +105,7 @@ def file_group(item: pytest.Item) -> str:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if is_whole(item.config):
+    if is_full_run(item.config):
         from huge_pages import keep_memory_in_huge_pages
 
         keep_memory_in_huge_pages()
@@ -113,13 +116,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run explicit xdist groups first and fast files last, so that no worker is idle at the end."""
 
-    def place(item: pytest.Item) -> int:
+    def get_priority(item: pytest.Item) -> int:
         if item.nodeid.startswith(CHEAP):
             return 2
         group = item.get_closest_marker("xdist_group")
-        return 0 if group and group.args != (file_group(item),) else 1
+        return 0 if group and group.args != (get_file_group(item),) else 1
 
-    items.sort(key=place)
+    items.sort(key=get_priority)
 
 
 def pytest_collection_finish() -> None:

@@ -14,7 +14,7 @@ EXEMPT = ("released", "neighbours")
 LEAVES_OUT = re.compile(r"\bskip\(|\bxfail\(|\bassert |^\s*return$|\bdef test_", re.MULTILINE)
 
 
-def gates(text):
+def find_gate_lines(text):
     """The lines at which a test, a fixture or a module skips something, or checks more, depending on the switch."""
     tree = ast.parse(text)
     assignments = [node for node in tree.body if isinstance(node, ast.Assign)]
@@ -26,9 +26,9 @@ def gates(text):
     if "pytestmark" in aliases:
         yield aliases["pytestmark"]
     for node in ast.walk(tree):
-        if isinstance(node, ast.If) and names_switch(node.test) and LEAVES_OUT.search(ast.unparse(node)):
+        if isinstance(node, ast.If) and mentions_switch(node.test) and LEAVES_OUT.search(ast.unparse(node)):
             yield node.lineno
-        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("skipif") and names_switch(node):
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("skipif") and mentions_switch(node):
             yield node.lineno
         for decorator in getattr(node, "decorator_list", ()):
             mark = ast.unparse(decorator)
@@ -36,7 +36,7 @@ def gates(text):
                 yield decorator.lineno
 
 
-def names_switch(node):
+def mentions_switch(node):
     return "thorough" in ast.unparse(node).lower()
 
 
@@ -55,7 +55,7 @@ def names_switch(node):
     ],
 )
 def test_detects_tests_gated_on_thorough_mode(text):
-    assert list(gates(text))
+    assert list(find_gate_lines(text))
 
 
 def test_thorough_mode_may_add_seeds():
@@ -66,32 +66,34 @@ def test_seeds(seed, thorough):
     for size in range(100 if thorough else 3):
         assert check(seed, size)
 """
-    assert list(gates(text)) == []
+    assert list(find_gate_lines(text)) == []
 
 
 def test_no_test_or_fixture_requires_thorough_mode():
     paths = [path for path in TESTS.rglob("*.py") if path.relative_to(TESTS).parts[0] not in EXEMPT]
     texts = {path: path.read_text(encoding="utf-8") for path in paths}
-    switched = {path: text for path, text in texts.items() if "thorough" in text.lower()}
-    assert [f"{path}:{line}" for path, text in switched.items() for line in gates(text)] == []
+    switched_sources = {path: text for path, text in texts.items() if "thorough" in text.lower()}
+    assert [
+        f"{path}:{line}" for path, text in switched_sources.items() for line in find_gate_lines(text)
+    ] == []
 
 
 def test_every_parametrized_test_has_case_in_ci(request):
     """This checks the files that pytest collected, which in CI is all of them."""
     cases = request.config.stash[COLLECTED_CASES]
-    in_ci = {case.function for case in cases if not case.is_skipped}
-    assert [case.id for case in cases if case.function not in in_ci] == []
+    ci_functions = {case.function for case in cases if not case.is_skipped}
+    assert [case.id for case in cases if case.function not in ci_functions] == []
 
 
 def test_ci_runs_every_threat_test():
     groups = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
-    named = {name for group in groups.values() for threat in group for name in threat["tests"]}
+    threat_tests = {name for group in groups.values() for threat in group for name in threat["tests"]}
     texts = [path.read_text(encoding="utf-8") for path in (TESTS / "neighbours").glob("test_*.py")]
     for path in (TESTS / "released").glob("test_*.py"):
         text = path.read_text(encoding="utf-8")
         tests = [node for node in ast.parse(text).body if getattr(node, "name", "").startswith("test_")]
-        texts += [source for source in map(ast.unparse, tests) if any(gates(source))]
-    assert sorted(named.intersection(re.findall(r"def (test_\w+)\(", "".join(texts)))) == []
+        texts += [source for source in map(ast.unparse, tests) if any(find_gate_lines(source))]
+    assert sorted(threat_tests.intersection(re.findall(r"def (test_\w+)\(", "".join(texts)))) == []
 
 
 def test_ci_runs_all_output_contract_cases():

@@ -116,9 +116,9 @@ def find_sleeps(nodes: Nodes) -> Iterator[str]:
             yield f"line {node.lineno}: instead of {name}, wait for an event or advance a mock clock"
     for call in nodes:
         if isinstance(call, ast.Call) and isinstance(call.func, ast.Attribute):
-            called = f"{getattr(call.func.value, 'id', '')}.{call.func.attr}"
-            if called in SLEEP_FUNCTIONS:
-                yield f"line {call.lineno}: instead of {called}, wait for an event or advance a mock clock"
+            callee = f"{getattr(call.func.value, 'id', '')}.{call.func.attr}"
+            if callee in SLEEP_FUNCTIONS:
+                yield f"line {call.lineno}: instead of {callee}, wait for an event or advance a mock clock"
 
 
 COMMON_RULES: Final = (find_long_functions, find_relative_imports, find_bare_excepts, find_missing_docstring)
@@ -239,8 +239,10 @@ def read_anchors(page: Path) -> set[str]:
     """Return a page's link targets: its headings, in GitHub's spelling, and its `<a id>` anchors."""
     text = strip_code_blocks(page.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ +(.*?) *$", text, re.MULTILINE)
-    explicit = set(re.findall(r'<a id="([^"]+)"></a>', text))
-    return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    explicit_anchors = set(re.findall(r'<a id="([^"]+)"></a>', text))
+    return explicit_anchors | {
+        re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings
+    }
 
 
 def find_broken_links(page: Path, text: str) -> Iterator[str]:
@@ -295,7 +297,7 @@ def test_detects_broken_link() -> None:
 
 def find_undocumented_limits(source: str) -> list[str]:
     """Return the constants that have neither a docstring nor a comment above their group."""
-    undocumented: list[str] = []
+    undocumented_constants: list[str] = []
     constant = re.compile(r"([A-Z][A-Z0-9_]*)\s*(?::|=)")
     for is_blank, group in groupby(source.splitlines(), key=lambda line: not line.strip()):
         lines = list(group)
@@ -304,8 +306,8 @@ def find_undocumented_limits(source: str) -> list[str]:
         for line, next_line in zip(lines, [*lines[1:], ""], strict=True):
             match = constant.match(line)
             if match and not next_line.startswith('"""'):
-                undocumented.append(match[1])
-    return undocumented
+                undocumented_constants.append(match[1])
+    return undocumented_constants
 
 
 def test_every_protocol_limit_is_documented() -> None:

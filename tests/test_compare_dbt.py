@@ -24,7 +24,7 @@ def test_reports_what_comity_changed_and_ignores_random_columns(tmp_path):
     (project / "models/renamed.sql").write_text("select email as handle from {{ ref('customers') }}")
 
     options = ["--work", tmp_path / "work", "--export", "repeat_buyers=id,region", "--json"]
-    done = subprocess.run(
+    result = subprocess.run(
         [ROOT / "scripts/compare-dbt", project, *options, "--personal-sql", "select region from customers"],
         env=build_clean_environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}"),
         capture_output=True,
@@ -33,8 +33,8 @@ def test_reports_what_comity_changed_and_ignores_random_columns(tmp_path):
         timeout=600,
     )
 
-    assert done.returncode == 1, done.stderr
-    report = json.loads(done.stdout)
+    assert result.returncode == 1, result.stderr
+    report = json.loads(result.stdout)
     assert set(report["differing_tables"]) == {"main.changed", "main.partner_export"}
     assert report["ignored_columns"] == {"main.noise": ["draw"]}
     for build in report["builds"]:

@@ -206,8 +206,8 @@ def test_export_command_delivers_a_recorded_table_with_its_pandas_index(exporter
     options = (
         ["--from", location, "--table", "stored.duckdb_table"] if store == "duckdb" else ["--from", path]
     )
-    wanted = read_delivered_file(path) if store == "csv" else convert_to_arrow(frame)
-    require_no_problems(exporter.compare_export(options, wanted))
+    expected = read_delivered_file(path) if store == "csv" else convert_to_arrow(frame)
+    require_no_problems(exporter.compare_export(options, expected))
 
 
 @pytest.mark.slow
@@ -224,10 +224,12 @@ def test_export_command_delivers_the_index_of_a_file_that_pandas_wrote(exporter,
     frame = pd.DataFrame({"words": ["a", "b"]}, index=index)
     frame.to_parquet(tmp_path / "given.parquet")
     levels = [name for name in index.names if name]
-    wanted = convert_to_arrow(frame.reset_index()[["words", *levels]])
+    expected = convert_to_arrow(frame.reset_index()[["words", *levels]])
     # pandas stores a range only in the file's metadata, so the command may refuse it instead.
-    refusable = levels if isinstance(index, pd.RangeIndex) else []
-    require_no_problems(exporter.compare_export(["--from", tmp_path / "given.parquet"], wanted, refusable))
+    refusable_levels = levels if isinstance(index, pd.RangeIndex) else []
+    require_no_problems(
+        exporter.compare_export(["--from", tmp_path / "given.parquet"], expected, refusable_levels)
+    )
 
 
 @pytest.mark.slow

@@ -99,8 +99,8 @@ def explorer():
         yield shared
 
 
-def play(explorer, seed, pinned):
-    episode = explorer.play(seed, pinned)
+def play_episode(explorer, seed, pinned_values):
+    episode = explorer.play(seed, pinned_values)
     if episode.oracle.findings:
         pytest.fail(explorer.failures[-1], pytrace=False)
     return episode
@@ -110,7 +110,7 @@ def play(explorer, seed, pinned):
 def test_combination_that_once_failed_leaks_nothing(explorer, name, monkeypatch):
     use_forked_dbt(monkeypatch)
     values, operation = REGRESSIONS[name]
-    episode = play(explorer, list(REGRESSIONS).index(name), PLAIN | parse_values(values))
+    episode = play_episode(explorer, list(REGRESSIONS).index(name), PLAIN | parse_values(values))
     assert not operation or episode.counts[operation], episode.oracle.trail
 
 
@@ -118,23 +118,27 @@ def test_combination_that_once_failed_leaks_nothing(explorer, name, monkeypatch)
 def test_dbt_project_leaks_nothing(explorer, name, monkeypatch):
     use_forked_dbt(monkeypatch)
     values, operation = DBT_EPISODES[name]
-    episode = play(explorer, FIXED_SEEDS.stop + list(DBT_EPISODES).index(name), PLAIN | parse_values(values))
+    episode = play_episode(
+        explorer, FIXED_SEEDS.stop + list(DBT_EPISODES).index(name), PLAIN | parse_values(values)
+    )
     assert episode.counts[operation], episode.oracle.trail
     assert episode.counts["write succeeded"], episode.oracle.trail
 
 
 def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):
     use_forked_dbt(monkeypatch)
-    episodes = [play(explorer, seed, {}) for seed in FIXED_SEEDS]
+    episodes = [play_episode(explorer, seed, {}) for seed in FIXED_SEEDS]
     assert sum(bool(episode.counts["rows delivered"]) for episode in episodes) >= len(episodes) / 2
 
 
 def test_every_runner_and_store_is_drawn_with_every_fault():
     combinations = [draw_combination(seed, {}) for seed in range(3_000)]
     for first, second in (("runner", "store"), ("runner", "fault"), ("store", "fault")):
-        drawn = {(each.values[first], each.values[second]) for each in combinations}
+        drawn_pairs = {
+            (combination.values[first], combination.values[second]) for combination in combinations
+        }
         for pair in itertools.product(DIMENSIONS[first], DIMENSIONS[second]):
-            if pair not in drawn:
+            if pair not in drawn_pairs:
                 with pytest.raises(ValueError, match="No combination"):
                     draw_combination(0, {first: pair[0], second: pair[1]})
 
@@ -156,11 +160,11 @@ def report(text):
 def test_explored_episodes_leak_nothing(monkeypatch, request):
     use_forked_dbt(monkeypatch)
     faulthandler.cancel_dump_traceback_later()
-    pinned = parse_values(os.environ.get("COMITY_ONLY", ""))
+    pinned_values = parse_values(os.environ.get("COMITY_ONLY", ""))
     with closing(Explorer()) as explorer:
         for seed in iter_seeds():
             started = time.monotonic()
-            episode = explorer.play(seed, pinned)
+            episode = explorer.play(seed, pinned_values)
             outcome = "FAILED" if episode.oracle.findings else "passed"
             values = " ".join(episode.combination.values.values())
             report(f"{seed} {outcome} in {time.monotonic() - started:.1f} s: {values}")

@@ -56,7 +56,7 @@ FIRST_SEED = int(os.environ.get("COMITY_SEED", "1"))
 
 ways = st.sampled_from(list(ASSET_VARIANTS))
 statements = st.sampled_from(list(STATEMENTS))
-scripts = st.sampled_from([name for name, way in ASSET_VARIANTS.items() if way.by == "script"])
+scripts = st.sampled_from([name for name, variant in ASSET_VARIANTS.items() if variant.by == "script"])
 tables = st.sampled_from([*TABLES, "people", "people", "files"])
 rules = st.builds(
     Rules,
@@ -69,84 +69,144 @@ rules = st.builds(
 )
 
 
-def do(name, *arguments):
+def draw_operation(name, *arguments):
     """An operation, with arguments that are drawn."""
     return st.tuples(st.just(name), *arguments)
 
 
-def around(*changes):
+def surround_with_uses(*changes):
     """Faults show where something changes between two uses. So a change stands between the same use, done twice."""
     return st.builds(lambda use, between: [use, *between, use], uses, st.tuples(*changes))
 
 
-def in_a_row(source, changed):
+def build_rule_change_sequence(source, changed):
     return [("make", source), ("change_rules", changed), ("make", source), ("make", f"from_{source}")]
 
 
 persons = st.sampled_from(PEOPLE)
 spellings = st.sampled_from(list(SPELLINGS))
-query = do("query", tables, statements)
-new_rules = do("change_rules", rules)
-new_list = do("change_list", st.sets(persons, max_size=3), spellings)
-suspend = do("suspend")
-resume = do("resume")
-uses = st.one_of(do("make", ways), query, do("agent_makes", tables, statements))
+query = draw_operation("query", tables, statements)
+new_rules = draw_operation("change_rules", rules)
+new_list = draw_operation("change_list", st.sets(persons, max_size=3), spellings)
+suspend = draw_operation("suspend")
+resume = draw_operation("resume")
+uses = st.one_of(draw_operation("make", ways), query, draw_operation("agent_makes", tables, statements))
 EPISODES = [
     # The first example of Hypothesis has only this one, and so starts no node.
     st.just(()),
-    st.tuples(new_rules, do("make", ways), do("make", ways), do("make", ways)),
-    st.builds(in_a_row, st.sampled_from(["files", "lake", "script", "query", "in_engine", "delta"]), rules),
-    around(new_rules),
-    around(new_list),
-    around(do("change_people", st.sets(persons, min_size=4))),
-    st.tuples(do("join", st.sampled_from(["files", "csv"])), do("guess", persons)),
-    st.tuples(suspend, query, resume, query),
-    st.tuples(new_rules, do("preview")),
-    st.tuples(do("make", st.sampled_from(["command", "files", "arrow", "appended"]), st.integers(1, 16))),
-    st.tuples(new_rules, new_list, do("make", scripts), do("make", scripts, st.integers(1, 16)), uses),
-    st.tuples(do("back_up")),
-    st.tuples(new_list, do("restore"), uses, do("settle"), uses),
-    st.tuples(suspend, do("restore"), query, do("settle"), query, resume),
-    st.tuples(new_rules, do("agent_makes", tables, statements), do("query", st.just("made"), statements)),
     st.tuples(
-        new_rules, do("make", st.sampled_from(["renamed", "script_renamed"]), st.integers(1, 24)), uses
+        new_rules, draw_operation("make", ways), draw_operation("make", ways), draw_operation("make", ways)
     ),
-    st.tuples(new_rules, do("make_as_workload", ways), uses),
-    st.tuples(do("report")),
-    st.tuples(do("make", st.just("delta")), new_rules, do("prune_lake"), do("replace_analyzed")),
+    st.builds(
+        build_rule_change_sequence,
+        st.sampled_from(["files", "lake", "script", "query", "in_engine", "delta"]),
+        rules,
+    ),
+    surround_with_uses(new_rules),
+    surround_with_uses(new_list),
+    surround_with_uses(draw_operation("change_people", st.sets(persons, min_size=4))),
+    st.tuples(draw_operation("join", st.sampled_from(["files", "csv"])), draw_operation("guess", persons)),
+    st.tuples(suspend, query, resume, query),
+    st.tuples(new_rules, draw_operation("preview")),
+    st.tuples(
+        draw_operation("make", st.sampled_from(["command", "files", "arrow", "appended"]), st.integers(1, 16))
+    ),
+    st.tuples(
+        new_rules,
+        new_list,
+        draw_operation("make", scripts),
+        draw_operation("make", scripts, st.integers(1, 16)),
+        uses,
+    ),
+    st.tuples(draw_operation("back_up")),
+    st.tuples(new_list, draw_operation("restore"), uses, draw_operation("settle"), uses),
+    st.tuples(suspend, draw_operation("restore"), query, draw_operation("settle"), query, resume),
+    st.tuples(
+        new_rules,
+        draw_operation("agent_makes", tables, statements),
+        draw_operation("query", st.just("made"), statements),
+    ),
+    st.tuples(
+        new_rules,
+        draw_operation("make", st.sampled_from(["renamed", "script_renamed"]), st.integers(1, 24)),
+        uses,
+    ),
+    st.tuples(new_rules, draw_operation("make_as_workload", ways), uses),
+    st.tuples(draw_operation("report")),
+    st.tuples(
+        draw_operation("make", st.just("delta")),
+        new_rules,
+        draw_operation("prune_lake"),
+        draw_operation("replace_analyzed"),
+    ),
 ]
 study_rules = st.builds(Rules, st.sampled_from(["rule", ""]), st.sampled_from(["", "name"]))
-IN_A_STUDY = st.tuples(
-    do("change_rules", study_rules, st.just(STUDY)), uses, do("make", st.just("files")), do("partner_reads")
+STUDY_EPISODE = st.tuples(
+    draw_operation("change_rules", study_rules, st.just(STUDY)),
+    uses,
+    draw_operation("make", st.just("files")),
+    draw_operation("partner_reads"),
 )
-make_files = do("make", st.just("files"))
+make_files = draw_operation("make", st.just("files"))
 readers = st.sampled_from(["dagster", "script"])
-fails = do("exchange_fails")
-returns = do("exchange_returns")
-retry = do("retry", readers)
-approving = do("change_rules", rules.map(lambda drawn: replace(drawn, approval=True)))
+exchange_failure = draw_operation("exchange_fails")
+exchange_recovery = draw_operation("exchange_returns")
+retry = draw_operation("retry", readers)
+approval_change = draw_operation(
+    "change_rules", rules.map(lambda drawn_rules: replace(drawn_rules, approval=True))
+)
 changes = st.one_of(
     new_rules,
-    do("change_rules", study_rules, st.just(STUDY)),
-    do("invalidate"),
+    draw_operation("change_rules", study_rules, st.just(STUDY)),
+    draw_operation("invalidate"),
     new_list,
-    do("withdraw_approval"),
+    draw_operation("withdraw_approval"),
 )
 WITH_COPIES = [
-    st.tuples(fails, make_files, returns, do("retry", readers, st.just(True))),
-    st.tuples(new_rules, fails, make_files, changes, returns, retry, do("partner_reads")),
-    st.tuples(fails, make_files, do("back_up"), new_list, do("restore"), returns, retry, do("settle"), retry),
-    st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
+    st.tuples(
+        exchange_failure, make_files, exchange_recovery, draw_operation("retry", readers, st.just(True))
+    ),
+    st.tuples(
+        new_rules,
+        exchange_failure,
+        make_files,
+        changes,
+        exchange_recovery,
+        retry,
+        draw_operation("partner_reads"),
+    ),
+    st.tuples(
+        exchange_failure,
+        make_files,
+        draw_operation("back_up"),
+        new_list,
+        draw_operation("restore"),
+        exchange_recovery,
+        retry,
+        draw_operation("settle"),
+        retry,
+    ),
+    st.tuples(
+        approval_change,
+        draw_operation("withdraw_approval"),
+        make_files,
+        draw_operation("approve"),
+        changes,
+        retry,
+        make_files,
+    ),
     st.sampled_from(SHARED_VARIANTS).flatmap(
-        lambda name: st.tuples(do("make", st.just(name)), changes, do("fetch", st.just(name)))
+        lambda name: st.tuples(
+            draw_operation("make", st.just(name)), changes, draw_operation("fetch", st.just(name))
+        )
     ),
 ]
-IN_LINES = Rules(email="rule", pseudonym="name", lines=True)
+ONE_LINE_RULES = Rules(email="rule", pseudonym="name", lines=True)
 CLOSED = Rules(closed="careful")
 EXPORTS = [
     ("change_list", {0}, "as it is"),
     ("change_rules", replace(CLOSED, listed=True, lines=True)),
-    *(("make", name) for name, way in ASSET_VARIANTS.items() if not way.appends),
+    *(("make", name) for name, variant in ASSET_VARIANTS.items() if not variant.appends),
     ("rename_export",),
     ("make", "files", 6),
     ("without_dagster", "make", "dbt_union", 6),
@@ -194,7 +254,7 @@ LATE_COPIES = [
             Rules(pseudonym="name"),
             Rules(email="columns"),
             Rules(listed=True),
-            IN_LINES,
+            ONE_LINE_RULES,
             CLOSED,
             None,
         )
@@ -216,7 +276,7 @@ LATE_COPIES = [
     ("fetch", "files", True),
 ]
 """One deployment with a study begins with each way in which a copy can be late."""
-IN_ENGINES = [
+ENGINE_OPERATIONS = [
     *(
         ("make", name)
         for name in ("query", "from_query", "script_query", "delta", "from_delta", "spark")
@@ -232,7 +292,7 @@ IN_ENGINES = [
     ("replace_analyzed",),
     ("change_rules", Rules()),
     ("make", "files"),
-    ("change_rules", IN_LINES),
+    ("change_rules", ONE_LINE_RULES),
     ("query", "files", "all"),
     ("make", "files"),
     ("query", "files", "all"),
@@ -257,17 +317,17 @@ class AllOperations(
 class Clinic(RuleBasedStateMachine):
     """It has one rule, because Hypothesis leaves out many of several rules in each example, and CI has time for one."""
 
-    def __init__(self, coalitions, findings, done):
+    def __init__(self, coalitions, findings, counts):
         super().__init__()
         self.stack = ExitStack()
-        self.episodes = st.one_of(*EPISODES, *[IN_A_STUDY, *WITH_COPIES] * (coalitions - 1))
+        self.episodes = st.one_of(*EPISODES, *[STUDY_EPISODE, *WITH_COPIES] * (coalitions - 1))
         self.operations = AllOperations(
-            self.stack.enter_context(create_short_temp_dir()), coalitions, findings, done
+            self.stack.enter_context(create_short_temp_dir()), coalitions, findings, counts
         )
         self.opening = (
             []
-            if done
-            else [*IN_ENGINES, *EXPORTS]
+            if counts
+            else [*ENGINE_OPERATIONS, *EXPORTS]
             if coalitions == 1
             else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *SHARING, *LATE_COPIES]
         )
@@ -303,10 +363,10 @@ class Clinic(RuleBasedStateMachine):
 class RandomClinic(Clinic):
     """Skips the opening, and makes three in four episodes change stored data. It does nothing after `deadline`."""
 
-    def __init__(self, coalitions, findings, done, deadline, generator):
-        super().__init__(coalitions, findings, done)
+    def __init__(self, coalitions, findings, counts, deadline, rng):
+        super().__init__(coalitions, findings, counts)
         self.deadline = deadline
-        self.generator = generator
+        self.generator = rng
 
     @rule(data=st.data())
     def episode(self, data):
@@ -337,12 +397,14 @@ class RandomClinic(Clinic):
             super().teardown()
 
     @contextmanager
-    def _report_exceptions(self, place):
+    def _report_exceptions(self, location):
         """Turn an exception into a finding, so that a long run continues and reports its other findings too."""
         try:
             yield
         except Exception:  # noqa: BLE001
-            self.operations.oracle.expect(False, "an operation raises", place, traceback.format_exc()[-1500:])
+            self.operations.oracle.expect(
+                False, "an operation raises", location, traceback.format_exc()[-1500:]
+            )
 
 
 def build_settings(steps):
@@ -359,42 +421,42 @@ def build_settings(steps):
 def test_no_marker_value_leaks_and_all_records_are_accurate(coalitions, thorough, monkeypatch):
     use_forked_dbt(monkeypatch)
     findings = {}
-    done = Counter()
+    counts = Counter()
     ends = time.monotonic() + THOROUGH_S * thorough
     options = build_settings(40 if thorough else 16)
     for number in itertools.count(FIRST_SEED):
-        machine = seed(1000 * coalitions + number)(lambda: Clinic(coalitions, findings, done))
+        machine = seed(1000 * coalitions + number)(lambda: Clinic(coalitions, findings, counts))
         run_state_machine_as_test(machine, settings=options)
         if time.monotonic() > ends:
             break
-    print(f"last seed {number}; done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
+    print(f"last seed {number}; done: {dict(sorted(counts.items()))}")  # noqa: T201  for `pytest -s`
     assert not findings, format_findings(findings)
-    assert done.total() > 10
-    assert done["end"]
-    assert done["make as workload"]
-    assert coalitions == 1 or min(done["fetch"], done["shared file"]) >= len(SHARED_VARIANTS)
+    assert counts.total() > 10
+    assert counts["end"]
+    assert counts["make as workload"]
+    assert coalitions == 1 or min(counts["fetch"], counts["shared file"]) >= len(SHARED_VARIANTS)
     assert (
-        done["pool"] == done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1
+        counts["pool"] == counts["seal"] == counts["carry"] == counts["withdraw crossing"] == coalitions - 1
         or thorough
     )
-    assert coalitions > 1 or all(done[f"make {step[1]}"] for step in IN_ENGINES if step[0] == "make")
-    assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"] and done["rename export"])
+    assert coalitions > 1 or all(counts[f"make {step[1]}"] for step in ENGINE_OPERATIONS if step[0] == "make")
+    assert coalitions > 1 or (counts["prune lake"] and counts["replace analyzed"] and counts["rename export"])
 
 
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, monkeypatch):
     use_forked_dbt(monkeypatch)
     findings = {}
-    done = Counter()
-    with create_short_temp_dir() as place:
-        operations = AllOperations(place, coalitions, findings, done)
+    counts = Counter()
+    with create_short_temp_dir() as directory:
+        operations = AllOperations(directory, coalitions, findings, counts)
         with closing(operations.at):
             operations.do("begin")
             for episode in FIXED_EPISODES[coalitions]:
-                before = done.copy()
+                before = counts.copy()
                 for operation in episode.operations:
                     operations.do(*operation)
-                missing = set(episode.exercises) - set(done - before)
+                missing = set(episode.exercises) - set(counts - before)
                 operations.oracle.expect(not missing, "an episode is incomplete", episode.name, missing)
     assert not findings, format_findings(findings)
 
@@ -402,15 +464,15 @@ def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, mo
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_export_command_sends_only_permitted_data(coalitions):
     findings = {}
-    done = Counter()
-    with create_short_temp_dir() as place:
-        operations = AllOperations(place, coalitions, findings, done)
+    counts = Counter()
+    with create_short_temp_dir() as directory:
+        operations = AllOperations(directory, coalitions, findings, counts)
         with closing(operations.at):
             for operation in [("begin",), *EXPORT_EPISODES[coalitions]]:
                 operations.do(*operation)
-    print(f"done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
+    print(f"done: {dict(sorted(counts.items()))}")  # noqa: T201  for `pytest -s`
     assert not findings, format_findings(findings)
-    assert [name for name in EXPORT_EXERCISES[coalitions] if not done[name]] == []
+    assert [name for name in EXPORT_EXERCISES[coalitions] if not counts[name]] == []
 
 
 APPROVALS = [
@@ -439,15 +501,15 @@ APPROVALS = [
 @pytest.mark.parametrize("coalitions", [1, 2])
 def test_agent_receives_only_what_approvers_allowed(coalitions):
     findings = {}
-    done = Counter()
-    generator = random.Random(FIRST_SEED + coalitions)
-    with create_short_temp_dir() as place:
-        operations = AllOperations(place, coalitions, findings, done)
+    counts = Counter()
+    rng = random.Random(FIRST_SEED + coalitions)
+    with create_short_temp_dir() as directory:
+        operations = AllOperations(directory, coalitions, findings, counts)
         with closing(operations.at):
-            for operation in [("begin",), *APPROVALS, *draw_approval_episode(generator)]:
+            for operation in [("begin",), *APPROVALS, *draw_approval_episode(rng)]:
                 operations.do(*operation)
     assert not findings, format_findings(findings)
-    assert all(done[name] for name in ("served request", "blocked request", "draft of a gated table"))
+    assert all(counts[name] for name in ("served request", "blocked request", "draft of a gated table"))
 
 
 @pytest.mark.skipif(not MINUTES, reason="Set COMITY_MINUTES to run random episodes.")
@@ -455,16 +517,16 @@ def test_random_episodes_leak_nothing(monkeypatch):
     use_forked_dbt(monkeypatch)
     faulthandler.cancel_dump_traceback_later()
     findings = {}
-    done = Counter()
+    counts = Counter()
     deadline = time.monotonic() + 60 * MINUTES
     for number in itertools.count(1000 * FIRST_SEED):
-        generator = random.Random(number)
-        machine = partial(RandomClinic, 1 + (FIRST_SEED + number) % 2, findings, done, deadline, generator)
+        rng = random.Random(number)
+        machine = partial(RandomClinic, 1 + (FIRST_SEED + number) % 2, findings, counts, deadline, rng)
         with speed_up_dagster_databases():
             run_state_machine_as_test(seed(number)(machine), settings=build_settings(12))
         close_databases()
         if time.monotonic() > deadline:
             break
-    print(f"done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
+    print(f"done: {dict(sorted(counts.items()))}")  # noqa: T201  for `pytest -s`
     assert not findings, format_findings(findings)
-    assert done["episodes"]
+    assert counts["episodes"]

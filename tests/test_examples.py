@@ -27,7 +27,7 @@ pytestmark = pytest.mark.xdist_group("examples")
 def run_example(name):
     """Run an example's script, and yield its working directory and its standard output."""
     variables = build_clean_environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    done = subprocess.run(
+    result = subprocess.run(
         [EXAMPLES / name / "run.sh"],
         env=variables,
         stdin=subprocess.DEVNULL,
@@ -36,11 +36,11 @@ def run_example(name):
         check=False,
         timeout=600,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    work = Path(done.stdout.split()[-1])
+    assert result.returncode == 0, result.stdout + result.stderr
+    work = Path(result.stdout.split()[-1])
     assert (work / "run.sh").is_file()
     try:
-        yield work, done.stdout
+        yield work, result.stdout
         assert list(work.rglob("*.sock")) == [], "a node is still running"
     finally:
         shutil.rmtree(work)

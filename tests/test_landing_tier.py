@@ -35,51 +35,55 @@ def list_integrations():
     return sorted({*extras, *engines, *dbt_adapters, *OTHER_INTEGRATIONS})
 
 
-def select(durations, more=(), threat_tests=(), older_tests=("a", "b"), named=()):
+def select_tests(durations, more=(), threat_tests=(), older_tests=("a", "b"), integration_tests=()):
     """Return the tier of the slow tests in `durations` and the additional cases in `more`."""
     settings = TierSettings(
-        cheap_case_s=1, recent_test_s=5, recent_since="", required={}, integrations={"sample": list(named)}
+        cheap_case_s=1,
+        recent_test_s=5,
+        recent_since="",
+        required={},
+        integrations={"sample": list(integration_tests)},
     )
     rules = TierRules(settings, threat_tests, older_tests)
     return select_tier([*map(Case, durations), *more], durations, rules)
 
 
 def test_includes_every_cheap_case_and_no_expensive_one():
-    assert select({"f::a[1]": 0.5, "f::a[2]": 1, "f::a[3]": 1.1, "f::b": 60}) == {"f::a[1]", "f::a[2]"}
+    assert select_tests({"f::a[1]": 0.5, "f::a[2]": 1, "f::a[3]": 1.1, "f::b": 60}) == {"f::a[1]", "f::a[2]"}
 
 
 def test_includes_quick_test_whatever_its_duration():
-    assert select({"f::a": 60}, more=[Case("f::a", is_slow=False)]) == {"f::a"}
+    assert select_tests({"f::a": 60}, more=[Case("f::a", is_slow=False)]) == {"f::a"}
 
 
 def test_includes_case_without_recorded_duration():
-    assert select({"f::a[old]": 60}, more=[Case("f::a[new]"), Case("f::b")]) == {"f::a[new]", "f::b"}
+    assert select_tests({"f::a[old]": 60}, more=[Case("f::a[new]"), Case("f::b")]) == {"f::a[new]", "f::b"}
 
 
 def test_includes_cheapest_case_of_recent_test_up_to_a_limit():
-    assert select({"f::a": 3, "f::new[1]": 4, "f::new[2]": 3, "f::expensive": 6}) == {"f::new[2]"}
+    assert select_tests({"f::a": 3, "f::new[1]": 4, "f::new[2]": 3, "f::expensive": 6}) == {"f::new[2]"}
 
 
 def test_older_tests_are_those_of_the_given_revision():
-    older = list_tests_at(ROOT, "50a9b6572")
-    assert "test_ci_runs_every_threat_test" in older
-    assert "test_older_tests_are_those_of_the_given_revision" not in older
+    older_tests = list_tests_at(ROOT, "50a9b6572")
+    assert "test_ci_runs_every_threat_test" in older_tests
+    assert "test_older_tests_are_those_of_the_given_revision" not in older_tests
     assert list_tests_at(ROOT, SETTINGS.recent_since), (
         "`recent_since` in tests/landing.toml isn't in this clone."
     )
 
 
 def test_includes_one_case_of_expensive_threat_test():
-    assert select({"f::a[1]": 90, "f::a[2]": 60, "f::b": 60}, threat_tests={"a"}) == {"f::a[2]"}
+    assert select_tests({"f::a[1]": 90, "f::a[2]": 60, "f::b": 60}, threat_tests={"a"}) == {"f::a[2]"}
 
 
 def test_skipped_case_does_not_stand_in_for_threat_test():
     skipped = Case("f::a[thorough]", is_skipped=True)
-    assert "f::a[1]" in select({"f::a[1]": 90}, more=[skipped], threat_tests={"a"})
+    assert "f::a[1]" in select_tests({"f::a[1]": 90}, more=[skipped], threat_tests={"a"})
 
 
 def test_includes_named_cases_whatever_their_duration():
-    assert select({"f::a[1]": 60, "f::a[2]": 90}, named=["f::a[2]"]) == {"f::a[2]"}
+    assert select_tests({"f::a[1]": 60, "f::a[2]": 90}, integration_tests=["f::a[2]"]) == {"f::a[2]"}
 
 
 @pytest.mark.parametrize("text", ["[requierd]", "cheap_case_s = [", 'cheap_case_s = "1"'])
@@ -115,8 +119,8 @@ def test_named_cases_and_threat_tests_run_in_tier(request):
     cases = request.config.stash[COLLECTED_CASES]
     rules = read_rules(ROOT)
     selected = select_tier(cases, read_durations(ROOT), rules)
-    running = [case for case in cases if case.id in selected and not case.is_skipped]
-    missing = set(SETTINGS.list_named_tests()) - {case.id for case in running}
+    selected_cases = [case for case in cases if case.id in selected and not case.is_skipped]
+    missing = set(SETTINGS.list_named_tests()) - {case.id for case in selected_cases}
     assert not missing, "These cases in tests/landing.toml don't exist, or are skipped."
-    missing = set(rules.threat_tests) - {case.function_name for case in running}
+    missing = set(rules.threat_tests) - {case.function_name for case in selected_cases}
     assert not missing, "These tests in tests/threats.toml don't exist, or are skipped."

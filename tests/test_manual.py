@@ -17,7 +17,7 @@ from manual.site import ZENSICAL, build_site
 from manual.words import count_words
 from system_tools import skip_or_fail_in_ci
 
-NAMED_BY_RELEASES = (
+RELEASED_PAGES = (
     *("attestation", "audit", "causes", "dagster", "dagster-reference", "dev", "exec", "formats", "join"),
     *("json", "kubernetes", "logs", "masking", "offer", "policies", "policy-reference", "pool", "python"),
     *("quickstart", "recovery", "remote-access", "stores", "troubleshooting", "workloads"),
@@ -69,7 +69,7 @@ def test_navigation_lists_every_page() -> None:
 
 
 def test_pages_linked_from_released_versions_exist_or_redirect() -> None:
-    moved = [name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").is_file()]
+    moved = [name for name in RELEASED_PAGES if not (DOCS / f"{name}.md").is_file()]
     assert [name for name in moved if f" {name}.md: " not in REDIRECTS] == []
 
 
@@ -82,14 +82,14 @@ def test_anchors_linked_from_released_versions_exist(page: str) -> None:
 def test_code_links_only_to_existing_pages_and_headings() -> None:
     folders = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge", "deploy", "scripts")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
-    named = {
+    addresses = {
         address
         for path in files
         if "__pycache__" not in path.parts
         for address in re.findall(r"\bdocs/([a-z/-]+\.md)(?:#([a-z-]+))?", path.read_text(errors="replace"))
     }
-    assert ("troubleshooting.md", "no-quorum") in named
-    for name, heading in named:
+    assert ("troubleshooting.md", "no-quorum") in addresses
+    for name, heading in addresses:
         assert (DOCS / name).is_file(), name
         assert not heading or has_anchor(name, heading), f"{name}#{heading}"
 
@@ -138,7 +138,7 @@ async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")
     assert build_site(copy) is None
     assert "../troubleshooting.html#no-quorum" in (copy / "site/runbooks/no-quorum.html").read_text()
-    wanted = {
+    expected_pages = {
         "masking": "masking.html",
         "k-anonymity": "masking.html",
         "row filter": "masking.html",
@@ -158,14 +158,14 @@ async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
             # The search takes keys only after its index has loaded.
             page.wait_for_load_state("networkidle")
             page.locator(".md-search__button").click()
-            for words, path in wanted.items():
-                page.get_by_role("combobox").fill(words)
+            for query, path in expected_pages.items():
+                page.get_by_role("combobox").fill(query)
                 page.locator(
-                    f"ol > li:nth-child(-n+3) a[href*='{path}'][href*='h={words.split()[0]}']"
+                    f"ol > li:nth-child(-n+3) a[href*='{path}'][href*='h={query.split()[0]}']"
                 ).first.wait_for()
 
         try:
-            with launch_browser() as at, at.open_session() as screen:
+            with launch_browser() as browser, browser.open_session() as screen:
                 await screen.run_in_first_tab(search)
         finally:
             server.shutdown()

@@ -45,7 +45,7 @@ NESTED = "contains nested fields"
 OLDER = "older values"
 UNLISTED = "no list"
 PERSONAL = "a personal column"
-FOUND = "found values"
+FOUND_VALUES = "found values"
 REFUSALS = {
     NESTED: NESTED,
     "no such column": "no such column",
@@ -53,7 +53,7 @@ REFUSALS = {
     "small groups": "filters out with min_group_rows",
     UNLISTED: r"no allowlist of columns .*\. It has the columns id, note\. Run `comity policy review`",
     PERSONAL: r"personal data: column `holder` inherits the class `personal` from .*`keep_personal = \[.+holder.+\]`",
-    FOUND: r"personal data: column `note` contains 1 email address and 1 IBAN\b",
+    FOUND_VALUES: r"personal data: column `note` contains 1 email address and 1 IBAN\b",
     OLDER: r"values in column 'email'|contains columns that the permit does not allow: 'email'",
 }
 """Each refusal, with its sentence."""
@@ -152,11 +152,11 @@ EXPORTS = {
     "older_remarks": Case(
         "id, note",
         "(1, 'paid')",
-        FOUND,
+        FOUND_VALUES,
         older="select 0 id, 'old@mail.example, DE89370400440532013000' note",
         lines='keep = ["id", "note"]',
     ),
-    "remarks": Case("id, note", REMARKS, FOUND, lines='keep = ["id", "note"]'),
+    "remarks": Case("id, note", REMARKS, FOUND_VALUES, lines='keep = ["id", "note"]'),
 }
 """The three locks: the list, the class, and the values."""
 CASES |= EXPORTS
@@ -168,14 +168,14 @@ personal = ["holder", "owner", "payer"]
 """
 
 
-def in_duckdb(sql):
+def translate_to_duckdb(sql):
     return sql.replace("::pair", f"::struct{TYPES['pair']}").replace("::wards", f"::{TYPES['wards']}")
 
 
 @cache
-def table_of(sql):
+def query_table(sql):
     with duckdb.connect(config={"arrow_lossless_conversion": "::json" in sql}) as connection:
-        return pa.table(connection.sql(in_duckdb(sql)))
+        return pa.table(connection.sql(translate_to_duckdb(sql)))
 
 
 class RefusedError(Exception):
@@ -192,14 +192,14 @@ class Clinic:
         self.agent = create_agent(node, "--read", "**", "--asset", "out/**")
         for case in CASES:
             with open_step(node, outputs=[f"raw/{case}"], store=self.data) as block:
-                block.write(f"raw/{case}", table_of(CASES[case].sql))
+                block.write(f"raw/{case}", query_table(CASES[case].sql))
 
     def stored(self, path, name):
         assert extract_searchable_text(path).count(SECRET) == 0
         return read_rows(path, name)
 
-    def step(self, case, name, value=None, **place):
-        output = comity.Asset(f"out/{name}", **place)
+    def step(self, case, name, value=None, **location):
+        output = comity.Asset(f"out/{name}", **location)
         with open_step(self.node, inputs=[f"raw/{case}"], outputs=[output], store=self.data) as block:
             block.write(output.name, block.read(f"raw/{case}", pa.Table) if value is None else value)
 
@@ -212,7 +212,7 @@ class Clinic:
         return self.stored(self.folder / f"{name}.duckdb", name)
 
     def step_saved(self, case, name):
-        parts = [table_of(CASES[case].older)] if CASES[case].older else []
+        parts = [query_table(CASES[case].older)] if CASES[case].older else []
         load = partial(pa.concat_tables, parts, promote_options="default")
         self.step(case, name, load=load, save=parts.append)
         return load().to_pylist()
@@ -220,11 +220,11 @@ class Clinic:
     def lake(self, case, name, form):
         stored = LakeTable(form, self.folder, name)
         if CASES[case].older:
-            stored.write(table_of(CASES[case].older))
+            stored.write(query_table(CASES[case].older))
         return stored
 
-    def step_delta(self, case, name, form="delta"):
-        stored = self.lake(case, name, form)
+    def step_delta(self, case, name, table_format="delta"):
+        stored = self.lake(case, name, table_format)
         self.step(case, name, load=stored.load, save=stored.write)
         assert SECRET not in "".join(map(extract_searchable_text, stored.list_data_files()))
         return stored.read_table().to_pylist()
@@ -234,7 +234,7 @@ class Clinic:
 
     def query_duckdb(self, case, name, dialect="duckdb"):
         warehouse = create_warehouse(dialect)
-        sql = in_duckdb(CASES[case].sql)
+        sql = translate_to_duckdb(CASES[case].sql)
         if dialect == "postgresql":
             warehouse.run(*(f"create type {{s}}.{kind} as {body}" for kind, body in TYPES.items()))
             sql = re.sub(r"::(pair|wards)", r"::{s}.\1", CASES[case].sql)
@@ -247,22 +247,22 @@ class Clinic:
 
     def query_spark(self, case, name):
         warehouse = create_warehouse("spark")
-        warehouse.connection().createDataFrame(table_of(CASES[case].sql).to_pandas()).createOrReplaceTempView(
-            f"given_{name}"
-        )
+        warehouse.connection().createDataFrame(
+            query_table(CASES[case].sql).to_pandas()
+        ).createOrReplaceTempView(f"given_{name}")
         self.step(case, name, comity.Query(f"select * from given_{name}"), table=warehouse.table(name))
         return [dict(zip(warehouse.columns(name), row, strict=True)) for row in warehouse.rows(name)]
 
     def frame_saved(self, case, name):
         spark = create_warehouse("spark").connection()
         path = str(self.folder / name)
-        frame = spark.createDataFrame(table_of(CASES[case].sql).to_pandas())
+        frame = spark.createDataFrame(query_table(CASES[case].sql).to_pandas())
         self.step(
             case,
             name,
             frame,
             load=lambda: spark.read.parquet(path),
-            save=lambda kept: kept.write.parquet(path),
+            save=lambda restricted_frame: restricted_frame.write.parquet(path),
         )
         return [row.asDict() for row in spark.read.parquet(path).collect()]
 
@@ -302,24 +302,24 @@ class Clinic:
         return stored.read_table().to_pylist()
 
     def command(self, case, name):
-        bench = ExecWorkspace(self.folder / name, self.node.home)
-        bench.intent.write_text(
+        workspace = ExecWorkspace(self.folder / name, self.node.home)
+        workspace.intent.write_text(
             f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n'
             f'[inputs.given]\nasset = "raw/{case}"\nfile = "{self.data}/raw/{case}.parquet"\n'
             f'[outputs.made]\nasset = "out/{name}"\nfile = "own/made.parquet"\nformat = "parquet"\n'
         )
-        bench.work.write_text(
+        workspace.work.write_text(
             "import os, shutil\nshutil.copyfile(os.environ['COMITY_INPUT_GIVEN'], os.environ['COMITY_OUTPUT_MADE'])"
         )
-        done = bench.run()
-        if done.status:
-            raise RefusedError(done.errors)
-        return self.stored(bench.own / "made.parquet", name)
+        result = workspace.run()
+        if result.status:
+            raise RefusedError(result.errors)
+        return self.stored(workspace.own / "made.parquet", name)
 
     def agents_query(self, case, name):
-        answer = self.agent.call_tool("make", sql=f'SELECT * FROM "raw/{case}"', asset=f"out/{name}")
-        if answer["outcome"] not in ("execute", "restrict", "done"):
-            raise RefusedError(answer)
+        response = self.agent.call_tool("make", sql=f'SELECT * FROM "raw/{case}"', asset=f"out/{name}")
+        if response["outcome"] not in ("execute", "restrict", "done"):
+            raise RefusedError(response)
         return self.stored(self.node.home / f"results/out/{name}.parquet", name)
 
     def dbt(self, case, name):
@@ -341,15 +341,17 @@ class Clinic:
                 config = (
                     "{{{{ config(schema='{}', materialized='{}', on_schema_change='append_new_columns') }}}} "
                 )
-                files[f"models/given_{name}.sql"] = config.format("raw", "table") + in_duckdb(case.sql)
+                files[f"models/given_{name}.sql"] = config.format("raw", "table") + translate_to_duckdb(
+                    case.sql
+                )
                 query = f"select * from {{{{ ref('given_{name}') }}}}"
                 files[f"models/{name}_by_dbt.sql"] = (
                     config.format("out", "incremental" if case.older else "table") + query
                 )
                 if case.older:
                     connection.execute(f"create table main_out.{name}_by_dbt as {case.older}")
-        with pytest.MonkeyPatch.context() as patched, dg.DagsterInstance.ephemeral() as instance:
-            dbt_locations.use_forked_dbt(patched)
+        with pytest.MonkeyPatch.context() as patch, dg.DagsterInstance.ephemeral() as instance:
+            dbt_locations.use_forked_dbt(patch)
             project = dbt_locations.build_dbt_definitions(
                 dbt_locations.write_project(self.folder / "dbt", files)
             )
@@ -367,15 +369,17 @@ class Clinic:
             # Dagster's own IO manager for DuckDB stores no table without rows.
             assert (version["rows"], version["columns_withheld"]) == (0, ["email"])
             return
-        missing = {name for name in table_of(CASES[case].sql).column_names if name.casefold() not in stored}
+        missing = {
+            name for name in query_table(CASES[case].sql).column_names if name.casefold() not in stored
+        }
         assert set(map(unescape_column_name, version["columns_withheld"])) == missing
         assert version.get("columns_unnamed") == 0 or not missing
 
-    def outcome(self, case, way):
+    def outcome(self, case, write_path):
         """The filled cells of each row with the classes of the recorded columns, or the refusal."""
-        name = f"{case}_by_{way}"
+        name = f"{case}_by_{write_path}"
         try:
-            rows = getattr(self, way)(case, name)
+            rows = getattr(self, write_path)(case, name)
         except (comity.StepError, RefusedError) as exc:
             refusal = str(exc)
         else:
@@ -391,7 +395,9 @@ class Clinic:
                 column: sorted({origin["data_class"] for origin in why["column_classes"]})
                 for column, why in reasons.items()
             }
-            return sorted(rows, key=str), {column: named for column, named in classes.items() if named}
+            return sorted(rows, key=str), {
+                column: class_names for column, class_names in classes.items() if class_names
+            }
         assert SECRET not in refusal
         with pytest.raises(NotFoundError):
             self.node.get_latest_version(f"out/{name}")
@@ -413,7 +419,7 @@ REPLACING = (
     "command",
     "agents_query",
 )
-IN_SPARK = ("query_spark", "frame_saved")
+SPARK_WRITE_PATHS = ("query_spark", "frame_saved")
 
 REDUCED_BY_DBT = {
     "older": [{"id": 0}, {"id": 1}],
@@ -434,29 +440,37 @@ def clinic(tmp_path_factory):
         if case.obligations
     )
     exports = {
-        f"*/out/{name}_by_{way}": f"outgoing\n{case.lines}"
+        f"*/out/{name}_by_{write_path}": f"outgoing\n{case.lines}"
         for name, case in EXPORTS.items()
-        for way in (*APPENDING, *REPLACING, *IN_SPARK)
+        for write_path in (*APPENDING, *REPLACING, *SPARK_WRITE_PATHS)
     }
     text = build_policy_toml(exports | {"*/out/**": "released", "*/raw/**": "health"}, more=CLASSES)
-    with run_study_harness() as here:
-        node = create_query_member(here)
-        here.create_coalition("home", [node], f'closed = ["outgoing"]\n{text}', RULES + PERSONAL_RULE + rules)
+    with run_study_harness() as harness:
+        node = create_query_member(harness)
+        harness.create_coalition(
+            "home", [node], f'closed = ["outgoing"]\n{text}', RULES + PERSONAL_RULE + rules
+        )
         yield Clinic(node, tmp_path_factory.mktemp("stores"))
 
 
 @pytest.mark.xdist_group("dbt")
 @pytest.mark.parametrize(
-    ("case", "way"),
-    [(name, way) for name, case in CASES.items() for way in APPENDING + REPLACING * (not case.older)],
+    ("case", "write_path"),
+    [
+        (name, write_path)
+        for name, case in CASES.items()
+        for write_path in APPENDING + REPLACING * (not case.older)
+    ],
 )
-def test_every_write_path_produces_same_values_and_classes_or_same_refusal(clinic, case, way):
-    permitted = REDUCED_BY_DBT[case] if way == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
-    assert clinic.outcome(case, way) == (permitted, CASES[case].classes)
+def test_every_write_path_produces_same_values_and_classes_or_same_refusal(clinic, case, write_path):
+    permitted = (
+        REDUCED_BY_DBT[case] if write_path == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
+    )
+    assert clinic.outcome(case, write_path) == (permitted, CASES[case].classes)
 
 
 @pytest.mark.xdist_group("spark")
-@pytest.mark.parametrize("way", IN_SPARK)
+@pytest.mark.parametrize("write_path", SPARK_WRITE_PATHS)
 @pytest.mark.parametrize("case", [name for name, case in EXPORTS.items() if not case.older])
-def test_export_safeguards_are_enforced_in_spark(clinic, case, way):
-    assert clinic.outcome(case, way) == (CASES[case].permitted, CASES[case].classes)
+def test_export_safeguards_are_enforced_in_spark(clinic, case, write_path):
+    assert clinic.outcome(case, write_path) == (CASES[case].permitted, CASES[case].classes)

@@ -29,7 +29,7 @@ from terminal import Terminal
 from transcripts import DocumentedFile, iter_page_steps
 
 ROOT = Path(__file__).resolve().parents[1]
-ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
 EXTRAS_ONLY = ("dagster", "hypercorn", "libp2p", "pandas", "pyarrow", "starlette", "trio")
 HELP_FLOORS_MAX = 2.2
 """The half second that help may take, in imports of what draws it, which are 0.2 s of CPU. It is 1.4 of them."""
@@ -44,19 +44,19 @@ class Installation:
     sdist: Path
     wheel: Path
     programs: Path
-    elsewhere: Path
+    working_dir: Path
 
     def run(self, program: str, *arguments: str) -> str:
         """Run a program of the environment outside of the repository and return what it printed."""
-        done = subprocess.run(
+        result = subprocess.run(
             [str(self.programs / program), *arguments],
-            cwd=self.elsewhere,
+            cwd=self.working_dir,
             capture_output=True,
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def cost(self, program: str, *arguments: str) -> float:
         """The CPU time of a run, in seconds."""
@@ -66,53 +66,57 @@ class Installation:
         return after.ru_utime - before.ru_utime + after.ru_stime - before.ru_stime
 
 
-def uv(*arguments: str | Path) -> None:
-    done = subprocess.run(
+def run_uv(*arguments: str | Path) -> None:
+    result = subprocess.run(
         [str(ROOT / "scripts/_uv"), *map(str, arguments)], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
-def only(folder: Path, pattern: str) -> Path:
-    (found,) = folder.glob(pattern)
-    return found
+def find_single_file(folder: Path, pattern: str) -> Path:
+    (path,) = folder.glob(pattern)
+    return path
 
 
 @pytest.fixture(scope="module")
 def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    place = tmp_path_factory.mktemp("packaging")
-    tree = place / "tree"
-    leave = shutil.ignore_patterns("__pycache__", "*.egg-info")
-    for folder in ("src", *ROOMS):
-        shutil.copytree(ROOT / folder, tree / folder, symlinks=True, ignore=leave)
+    directory = tmp_path_factory.mktemp("packaging")
+    tree = directory / "tree"
+    ignore = shutil.ignore_patterns("__pycache__", "*.egg-info")
+    for folder in ("src", *PACKAGES):
+        shutil.copytree(ROOT / folder, tree / folder, symlinks=True, ignore=ignore)
     for file in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy2(ROOT / file, tree)
-    uv("build", "--quiet", "--python", sys.executable, "--out-dir", place / "dist", tree)
-    wheel = only(place / "dist", "*.whl")
-    uv("venv", "--quiet", "--python", sys.executable, place / "venv")
-    uv("pip", "install", "--quiet", "--python", place / "venv/bin/python", wheel)
-    elsewhere = place / "elsewhere"
-    elsewhere.mkdir()
-    return Installation(only(place / "dist", "*.tar.gz"), wheel, place / "venv/bin", elsewhere)
+    run_uv("build", "--quiet", "--python", sys.executable, "--out-dir", directory / "dist", tree)
+    wheel = find_single_file(directory / "dist", "*.whl")
+    run_uv("venv", "--quiet", "--python", sys.executable, directory / "venv")
+    run_uv("pip", "install", "--quiet", "--python", directory / "venv/bin/python", wheel)
+    working_dir = directory / "elsewhere"
+    working_dir.mkdir()
+    return Installation(
+        find_single_file(directory / "dist", "*.tar.gz"), wheel, directory / "venv/bin", working_dir
+    )
 
 
 def test_wheel_contains_every_module_under_comity_package(installation: Installation) -> None:
     names = set(zipfile.ZipFile(installation.wheel).namelist())
     assert {name.split("/")[0].split("-")[0] for name in names} == {"comity"}
-    ours = {f"comity/{p.relative_to(ROOT)}" for room in ROOMS for p in (ROOT / room).rglob("*.py")}
+    source_files = {
+        f"comity/{p.relative_to(ROOT)}" for package in PACKAGES for p in (ROOT / package).rglob("*.py")
+    }
     # A browser asks an installed node for these.
     page = {f"comity/{p.relative_to(ROOT)}" for p in (ROOT / "node/web_ui/static").iterdir()}
     assert page <= names
     assert {"comity/node/messages/causes.json", "comity/node/maintenance/comity-node.service"} <= names
     assert "comity/node/web_ui/static/app.js" in page
-    assert ours | {"comity/__init__.py", "comity/py.typed"} <= names
+    assert source_files | {"comity/__init__.py", "comity/py.typed"} <= names
 
 
 def test_stale_module_from_earlier_build_is_removed() -> None:
     left = ROOT / "build/lib/comity/deleted_since.py"
     left.parent.mkdir(parents=True, exist_ok=True)
     left.touch()
-    uv("--version")
+    run_uv("--version")
     assert not left.exists()
 
 
@@ -134,19 +138,19 @@ imported = [
     for package in (comity.protocol, comity.attestation)
     for found in pkgutil.walk_packages(package.__path__, package.__name__ + ".")
 ]
-present = [name for name in {(*ROOMS, *EXTRAS_ONLY)!r} if importlib.util.find_spec(name)]
+present = [name for name in {(*PACKAGES, *EXTRAS_ONLY)!r} if importlib.util.find_spec(name)]
 print(json.dumps({{"file": comity.__file__, "imported": imported, "present": present}}))
 """
-    said = json.loads(installation.run("python", "-c", program))
-    assert said["present"] == []
-    assert not Path(said["file"]).is_relative_to(ROOT)
+    report = json.loads(installation.run("python", "-c", program))
+    assert report["present"] == []
+    assert not Path(report["file"]).is_relative_to(ROOT)
     expected = {
         ".".join(("comity", *path.relative_to(ROOT).with_suffix("").parts))
-        for room in ("protocol", "attestation")
-        for path in (ROOT / room).rglob("*.py")
+        for package in ("protocol", "attestation")
+        for path in (ROOT / package).rglob("*.py")
         if path.stem != "__init__"
     }
-    assert expected <= set(said["imported"])
+    assert expected <= set(report["imported"])
 
 
 def test_client_imports_without_extras(installation: Installation) -> None:
@@ -180,9 +184,11 @@ def test_dagster_extra_includes_tables_extra() -> None:
 @pytest.fixture(scope="module")
 def with_tables(installation: Installation) -> Path:
     """The programs of an environment with the extra `tables` alone."""
-    environment = installation.elsewhere.with_name("tables")
-    uv("venv", "--quiet", "--python", sys.executable, environment)
-    uv("pip", "install", "--quiet", "--python", environment / "bin/python", f"{installation.wheel}[tables]")
+    environment = installation.working_dir.with_name("tables")
+    run_uv("venv", "--quiet", "--python", sys.executable, environment)
+    run_uv(
+        "pip", "install", "--quiet", "--python", environment / "bin/python", f"{installation.wheel}[tables]"
+    )
     for name in ("dagster", "libp2p", "duckdb"):
         assert not list(environment.glob(f"lib/*/site-packages/{name}"))
     return environment / "bin"
@@ -190,13 +196,13 @@ def with_tables(installation: Installation) -> Path:
 
 @pytest.fixture
 def terminal(with_tables: Path) -> Iterator[Terminal]:
-    with create_short_temp_dir() as place:
-        (place / "project").mkdir()
-        shell = Terminal(place / "project")
-        shell.type(f"export PATH={with_tables}:$PATH XDG_STATE_HOME={place}/state")
+    with create_short_temp_dir() as directory:
+        (directory / "project").mkdir()
+        shell = Terminal(directory / "project")
+        shell.type(f"export PATH={with_tables}:$PATH XDG_STATE_HOME={directory}/state")
         yield shell
         shell.close()
-        for pid in find_local_node_pids(place):
+        for pid in find_local_node_pids(directory):
             os.kill(pid, signal.SIGKILL)
 
 
@@ -205,7 +211,7 @@ step = "again"
 inputs.export = { asset = "partner_export", file = "data/partner_export.parquet" }
 outputs.again = { asset = "partner_export", file = "data/again.parquet", format = "parquet", partition = "again" }
 """
-AGAIN = """
+COPY_SCRIPT = """
 import os, shutil
 shutil.copy(os.environ["COMITY_INPUT_EXPORT"], os.environ["COMITY_OUTPUT_AGAIN"])
 """
@@ -217,7 +223,7 @@ def test_python_example_runs_without_dagster_on_local_and_production_nodes(termi
         if isinstance(step, DocumentedFile):
             (terminal.folder / step.name).write_text(step.text)
         else:
-            step.require_shown(terminal.type(step.command))
+            step.assert_output_matches(terminal.type(step.command))
             if "policy template" in step.command:
                 add_column_allowlist(example, terminal.folder / "comity/policy.toml")
     assert not (terminal.folder / "data").exists()
@@ -227,7 +233,7 @@ def test_python_example_runs_without_dagster_on_local_and_production_nodes(termi
     terminal.type("comity node start")
     assert "restrict ('email', 'patient_id')" in terminal.type("python export.py")
     (terminal.folder / "again.toml").write_text(INTENT)
-    (terminal.folder / "again.py").write_text(AGAIN)
+    (terminal.folder / "again.py").write_text(COPY_SCRIPT)
     terminal.type("comity exec --intent again.toml -- python again.py")
     assert (terminal.folder / "data/again.parquet").exists()
     assert "comity[tables,duckdb]" in terminal.type("COMITY_STORE=study.duckdb python export.py", status=1)

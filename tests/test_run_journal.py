@@ -60,8 +60,10 @@ def run_suite(project, *options, fault=""):
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     }
     command = [sys.executable, "-m", "pytest", "-p", "xdist", "-p", "run_journal", "--journal", *options]
-    done = subprocess.run(command, cwd=project, env=os.environ | variables, capture_output=True, check=False)
-    return done.returncode, log.read_text().split()
+    result = subprocess.run(
+        command, cwd=project, env=os.environ | variables, capture_output=True, check=False
+    )
+    return result.returncode, log.read_text().split()
 
 
 @pytest.mark.slow
@@ -166,5 +168,5 @@ def test_tests_share_the_cost_of_their_fixture():
 
 @pytest.mark.parametrize("arguments", [["--resume"], ["--landing", "--all"], ["-k", "name"]])
 def test_ci_rejects_unknown_arguments_before_it_installs_anything(arguments):
-    done = subprocess.run([ROOT / ".ci/run", *arguments], capture_output=True, timeout=30, check=False)
-    assert done.returncode == 2
+    result = subprocess.run([ROOT / ".ci/run", *arguments], capture_output=True, timeout=30, check=False)
+    assert result.returncode == 2

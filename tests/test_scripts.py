@@ -21,10 +21,10 @@ import pytest
 from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[1]
-HERE = f"{sys.version_info.major}.{sys.version_info.minor}"
+CURRENT_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
-def module_of(path: Path) -> ModuleType:
+def load_script(path: Path) -> ModuleType:
     spec = importlib.util.spec_from_file_location(path.stem, path)
     assert spec is not None
     assert spec.loader is not None
@@ -35,14 +35,14 @@ def module_of(path: Path) -> ModuleType:
 
 @pytest.mark.parametrize("arguments", [[], ["no_such_benchmark"], ["decide_node"]])
 def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [str(ROOT / "scripts/bench"), *arguments], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 2
-    assert done.stdout == ""
-    assert "usage: scripts/bench NAME" in done.stderr
+    assert result.returncode == 2
+    assert result.stdout == ""
+    assert "usage: scripts/bench NAME" in result.stderr
     # What the benchmarks use is none.
-    listed = done.stderr.partition("benchmarks:")[2].split()
+    listed = result.stderr.partition("benchmarks:")[2].split()
     assert listed == [
         "agent",
         "attest",
@@ -81,109 +81,115 @@ def test_demo_help_lists_all_options_without_installing(tmp_path: Path, argument
     assert set(re.findall(r"^  (--[a-z-]+)", text, re.MULTILINE)) == options
 
 
-def used_by(folder: Path, beside: Path | None = None) -> set[str]:
+def list_used_modules(folder: Path, library_dir: Path | None = None) -> set[str]:
     """The modules that a folder's programs import or name in a text of their own, as whoever starts one does.
 
-    `beside`: where modules lie of which it uses some.
+    `library_dir`: where modules lie of which it uses some.
     """
     names: set[str] = set()
-    wanted = list(folder.glob("*.py"))
-    while wanted:
-        for node in ast.walk(ast.parse(wanted.pop().read_text())):
-            found: list[str] = []
+    pending_files = list(folder.glob("*.py"))
+    while pending_files:
+        for node in ast.walk(ast.parse(pending_files.pop().read_text())):
+            imported_names: list[str] = []
             if isinstance(node, ast.Import):
-                found = [each.name for each in node.names]
+                imported_names = [alias.name for alias in node.names]
             elif isinstance(node, ast.ImportFrom) and node.module:
-                found = [node.module]
+                imported_names = [node.module]
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-                found = [node.value]
-            new = {each.partition(".")[0] for each in found if each.isprintable()} - names
+                imported_names = [node.value]
+            new = {name.partition(".")[0] for name in imported_names if name.isprintable()} - names
             names |= new
-            if beside is not None:
-                wanted += [
-                    file for each in new if each.isidentifier() and (file := beside / f"{each}.py").is_file()
+            if library_dir is not None:
+                pending_files += [
+                    file
+                    for name in new
+                    if name.isidentifier() and (file := library_dir / f"{name}.py").is_file()
                 ]
     return names
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("script", "folders", "beside"),
+    ("script", "folders", "library_dir"),
     [("bench", ["benches"], ROOT / "tests/support"), ("demo", ["demo_main"], None)],
 )
 def test_script_installs_dependencies_of_its_programs(
-    script: str, folders: list[str], beside: Path | None
+    script: str, folders: list[str], library_dir: Path | None
 ) -> None:
-    used = {name for folder in folders for name in used_by(ROOT / "scripts" / folder, beside)}
+    used = {name for folder in folders for name in list_used_modules(ROOT / "scripts" / folder, library_dir)}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lists = project["project"]["optional-dependencies"] | project["dependency-groups"]
 
-    def modules(names: Iterable[str]) -> set[str]:
-        listed = [each for name in names for each in lists[name]]
-        return {re.split(r"[\[<>=]", each)[0].replace("-", "_") for each in listed}
+    def list_modules(names: Iterable[str]) -> set[str]:
+        listed = [requirement for name in names for requirement in lists[name]]
+        return {re.split(r"[\[<>=]", requirement)[0].replace("-", "_") for requirement in listed}
 
-    asked = re.findall(
+    environments = re.findall(
         r'^ *environment "(.*)" "(.*)"$', (ROOT / "scripts" / script).read_text(), re.MULTILINE
     )
-    assert asked
-    assert used & modules(lists) - modules(" ".join(asked[-1]).split()) == set()
+    assert environments
+    assert used & list_modules(lists) - list_modules(" ".join(environments[-1]).split()) == set()
 
 
-def venv_for(wish: str, **more: str) -> subprocess.CompletedProcess[str]:
-    """Ask the scripts which folder they work in when COMITY_PYTHON is `wish`."""
+def resolve_venv(requested_python: str, **more: str) -> subprocess.CompletedProcess[str]:
+    """Ask the scripts which folder they work in when COMITY_PYTHON is `requested_python`."""
     return subprocess.run(
         ["bash", "-euc", 'source "$0"; choose_venv; printf %s "$venv"', str(ROOT / "scripts/_environment")],
-        env={**os.environ, "COMITY_PYTHON": wish, **more},
+        env={**os.environ, "COMITY_PYTHON": requested_python, **more},
         capture_output=True,
         text=True,
         check=False,
     )
 
 
-@pytest.mark.parametrize(("wish", "venv"), [("", ".venv"), (sys.executable, f".venv-{HERE}")])
-def test_each_requested_python_gets_separate_venv(wish: str, venv: str) -> None:
-    assert venv_for(wish).stdout == venv
+@pytest.mark.parametrize(
+    ("requested_python", "venv"), [("", ".venv"), (sys.executable, f".venv-{CURRENT_PYTHON}")]
+)
+def test_each_requested_python_gets_separate_venv(requested_python: str, venv: str) -> None:
+    assert resolve_venv(requested_python).stdout == venv
 
 
 @pytest.mark.slow
 def test_finds_pyenv_python_behind_broken_shim(tmp_path: Path) -> None:
-    shim = tmp_path / "shims" / f"python{HERE}"
-    python = tmp_path / "versions" / f"{HERE}.0" / "bin/python"
-    for program, then in ((shim, "exit 127"), (python, f'exec "{sys.executable}" "$@"')):
+    shim = tmp_path / "shims" / f"python{CURRENT_PYTHON}"
+    python = tmp_path / "versions" / f"{CURRENT_PYTHON}.0" / "bin/python"
+    for program, script_body in ((shim, "exit 127"), (python, f'exec "{sys.executable}" "$@"')):
         program.parent.mkdir(parents=True)
-        program.write_text(f"#!/bin/sh\n{then}\n")
+        program.write_text(f"#!/bin/sh\n{script_body}\n")
         program.chmod(0o755)
     path = f"{shim.parent}:{os.environ['PATH']}"
-    assert venv_for(HERE, PYENV_ROOT=str(tmp_path), PATH=path).stdout == f".venv-{HERE}"
+    assert (
+        resolve_venv(CURRENT_PYTHON, PYENV_ROOT=str(tmp_path), PATH=path).stdout == f".venv-{CURRENT_PYTHON}"
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wish", ["3.9", "/no/such/python"])
-def test_unavailable_python_fails_without_fallback(wish: str) -> None:
-    done = venv_for(wish)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert f"COMITY_PYTHON={wish}: no Python 3.11 to 3.13" in done.stderr
+@pytest.mark.parametrize("requested_python", ["3.9", "/no/such/python"])
+def test_unavailable_python_fails_without_fallback(requested_python: str) -> None:
+    result = resolve_venv(requested_python)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert f"COMITY_PYTHON={requested_python}: no Python 3.11 to 3.13" in result.stderr
 
 
 def test_no_script_hardcodes_venv_path() -> None:
-    naming = [
+    matching_scripts = [
         path for path in (ROOT / "scripts").glob("[!.]*") if path.is_file() and ".venv/" in path.read_text()
     ]
-    assert naming == []
+    assert matching_scripts == []
 
 
 @pytest.fixture
-def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
+def settings_module(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     """Return the translation of settings, on a machine where uv is told nothing by its own means."""
-    module = module_of(ROOT / "scripts/_pip_settings.py")
+    module = load_script(ROOT / "scripts/_pip_settings.py")
     for name in (*module.UV_INDEX_VARIABLES, "SSL_CERT_FILE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     return module
 
 
-def test_pip_settings_are_translated_to_uv_variables(bare: ModuleType) -> None:
-    told = bare.build_uv_variables(
+def test_pip_settings_are_translated_to_uv_variables(settings_module: ModuleType) -> None:
+    variables = settings_module.build_uv_variables(
         {
             "index-url": "https://index.example/simple",
             "extra-index-url": "https://a.example/simple\nhttps://b.example/simple",
@@ -191,7 +197,7 @@ def test_pip_settings_are_translated_to_uv_variables(bare: ModuleType) -> None:
             "cert": "/certificates.pem",
         }
     )
-    assert told == {
+    assert variables == {
         "SSL_CERT_FILE": "/certificates.pem",
         "UV_DEFAULT_INDEX": "https://index.example/simple",
         "UV_EXTRA_INDEX_URL": "https://a.example/simple https://b.example/simple",
@@ -200,24 +206,29 @@ def test_pip_settings_are_translated_to_uv_variables(bare: ModuleType) -> None:
     }
 
 
-def test_existing_uv_variables_are_not_overridden(bare: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_uv_variables_are_not_overridden(
+    settings_module: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("UV_INDEX_URL", "https://mine.example/simple")
     monkeypatch.setenv("SSL_CERT_FILE", "/mine.pem")
-    assert bare.build_uv_variables({"index-url": "https://index.example/simple", "cert": "/c.pem"}) == {}
+    assert (
+        settings_module.build_uv_variables({"index-url": "https://index.example/simple", "cert": "/c.pem"})
+        == {}
+    )
 
 
-def test_uv_config_file_is_not_overridden(bare: ModuleType, tmp_path: Path) -> None:
+def test_uv_config_file_is_not_overridden(settings_module: ModuleType, tmp_path: Path) -> None:
     (tmp_path / "uv").mkdir()
     (tmp_path / "uv/uv.toml").touch()
-    assert bare.build_uv_variables({"index-url": "https://index.example/simple"}) == {}
+    assert settings_module.build_uv_variables({"index-url": "https://index.example/simple"}) == {}
 
 
 @pytest.mark.slow
 def test_pip_environment_variables_override_config_files(
-    bare: ModuleType, monkeypatch: pytest.MonkeyPatch
+    settings_module: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PIP_INDEX_URL", "https://variable.example/simple")
-    assert bare.read_pip_settings()["index-url"] == "https://variable.example/simple"
+    assert settings_module.read_pip_settings()["index-url"] == "https://variable.example/simple"
 
 
 def test_pins_cover_every_requirement_and_contain_no_index_url():
@@ -226,9 +237,11 @@ def test_pins_cover_every_requirement_and_contain_no_index_url():
     text = "".join(path.read_text() for path in ROOT.glob("scripts/tested_versions/*.txt"))
     assert "/" not in text
     pins = re.findall(r"^(\S+)==(\S+)", text, re.MULTILINE)
-    for wanted in map(Requirement, chain(project["project"]["dependencies"], *lists.values())):
-        versions = [version for name, version in pins if name == wanted.name]
-        assert list(wanted.specifier.filter(versions)), f"{wanted}: run scripts/renew-versions --keep"
+    for requirement in map(Requirement, chain(project["project"]["dependencies"], *lists.values())):
+        versions = [version for name, version in pins if name == requirement.name]
+        assert list(requirement.specifier.filter(versions)), (
+            f"{requirement}: run scripts/renew-versions --keep"
+        )
 
 
 def test_every_pin_has_hashes_for_all_platforms():
@@ -255,19 +268,19 @@ def install_sample(tmp_path, pin):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("tested", "installed"), [("1", "1"), ("3", "2")])
-def test_installs_pinned_version_unless_missing_from_index(tmp_path, tested, installed):
-    done = install_sample(tmp_path, f"sample=={tested}")
-    assert done.returncode == 0, done.stderr
-    assert (tmp_path / "to" / f"sample-{installed}.dist-info").is_dir()
-    assert ("unpinned versions" in done.stderr) == (tested != installed)
+@pytest.mark.parametrize(("tested_version", "installed_version"), [("1", "1"), ("3", "2")])
+def test_installs_pinned_version_unless_missing_from_index(tmp_path, tested_version, installed_version):
+    result = install_sample(tmp_path, f"sample=={tested_version}")
+    assert result.returncode == 0, result.stderr
+    assert (tmp_path / "to" / f"sample-{installed_version}.dist-info").is_dir()
+    assert ("unpinned versions" in result.stderr) == (tested_version != installed_version)
 
 
 @pytest.mark.slow
 def test_a_hash_mismatch_does_not_fall_back_to_unpinned_versions(tmp_path):
-    done = install_sample(tmp_path, f"sample==1 --hash=sha256:{'0' * 64}")
-    assert done.returncode != 0
-    assert "doesn't match its hash" in done.stderr
+    result = install_sample(tmp_path, f"sample==1 --hash=sha256:{'0' * 64}")
+    assert result.returncode != 0
+    assert "doesn't match its hash" in result.stderr
     assert not list(tmp_path.glob("to/sample-*"))
 
 
@@ -289,11 +302,11 @@ def test_compare_manual_reports_changed_passages_but_not_moved_ones(tmp_path: Pa
     assert compare(tree).returncode == 0
 
     readme.write_text("Wait 6 seconds.\n")
-    done = compare(tree, "--json")
-    assert done.returncode == 1
-    (gone,) = json.loads(done.stdout)["gone"]
-    assert (gone["page"], gone["text"]) == ("README.md", "Wait 5 seconds.")
-    assert gone["closest"] == {"page": "README.md", "text": "Wait 6 seconds."}
+    result = compare(tree, "--json")
+    assert result.returncode == 1
+    (removed_entry,) = json.loads(result.stdout)["gone"]
+    assert (removed_entry["page"], removed_entry["text"]) == ("README.md", "Wait 5 seconds.")
+    assert removed_entry["closest"] == {"page": "README.md", "text": "Wait 6 seconds."}
     assert compare("no-such-revision").returncode == 2
 
 
@@ -342,6 +355,8 @@ def test_compare_spec_reports_lost_numbering_names_limits_and_links(tmp_path: Pa
 def test_javascript_checks_apply_only_to_modules_that_opt_in(tmp_path: Path, code: str, finding: str) -> None:
     (tmp_path / "old.js").write_text("export function old(value)  { return value == 1 ? value : missing }\n")
     (tmp_path / "new.js").write_text(f'// @ts-check\nimport {{ old }} from "./old.js";\n\n{code}\n')
-    done = subprocess.run([ROOT / "scripts/check-js", tmp_path], capture_output=True, text=True, check=False)
-    assert done.returncode == bool(finding), done.stdout + done.stderr
-    assert finding in done.stdout + done.stderr
+    result = subprocess.run(
+        [ROOT / "scripts/check-js", tmp_path], capture_output=True, text=True, check=False
+    )
+    assert result.returncode == bool(finding), result.stdout + result.stderr
+    assert finding in result.stdout + result.stderr

@@ -32,7 +32,7 @@ from memory_coalition import INSTITUTE, NORTH
 
 ROOT = Path(__file__).resolve().parents[1]
 SPEC = ROOT / "docs" / "spec"
-ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
 
 # One worker reads the code for all of these tests.
 pytestmark = pytest.mark.xdist_group("spec")
@@ -81,186 +81,188 @@ CALLS: Mapping[str, tuple[int, str]] = {
 RETURNS: Mapping[str, str] = {"find_epoch_problem": VERIFICATION}
 
 
-def strings(expression: ast.expr | None, scope: ast.AST) -> Iterator[str]:
+def iter_strings(expression: ast.expr | None, scope: ast.AST) -> Iterator[str]:
     """Return the texts that an expression can be, as far as it says so itself or by a name given in the scope."""
     match expression:
         case ast.Constant(value=str(text)) if text:
             yield text
         case ast.IfExp(body=body, orelse=orelse):
-            yield from strings(body, scope)
-            yield from strings(orelse, scope)
+            yield from iter_strings(body, scope)
+            yield from iter_strings(orelse, scope)
         case ast.Name():
-            value = assigned(expression, scope)
-            yield from () if isinstance(value, ast.Name) else strings(value, scope)
+            value = find_assigned_value(expression, scope)
+            yield from () if isinstance(value, ast.Name) else iter_strings(value, scope)
         case _:
             return
 
 
-def assigned(name: ast.Name, scope: ast.AST) -> ast.expr | None:
+def find_assigned_value(name: ast.Name, scope: ast.AST) -> ast.expr | None:
     """Return what the name was given last before it is used."""
-    given: dict[int, ast.expr] = {}
+    assignments: dict[int, ast.expr] = {}
     for node in ast.walk(scope):
         targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", None)]
         value: ast.expr | None = getattr(node, "value", None)
         if not isinstance(node, ast.Assign | ast.AnnAssign) or value is None or node.lineno >= name.lineno:
             continue
         if any(isinstance(target, ast.Name) and target.id == name.id for target in targets):
-            given[node.lineno] = value
-    return given[max(given)] if given else None
+            assignments[node.lineno] = value
+    return assignments[max(assignments)] if assignments else None
 
 
-def scopes(tree: ast.Module) -> list[tuple[ast.AST, ast.AST]]:
+def list_scopes(tree: ast.Module) -> list[tuple[ast.AST, ast.AST]]:
     """Return every node with the function that it stands in, or the module."""
-    found: list[tuple[ast.AST, ast.AST]] = [(tree, tree)]
-    for node, scope in found:
-        found += [
+    scoped_nodes: list[tuple[ast.AST, ast.AST]] = [(tree, tree)]
+    for node, scope in scoped_nodes:
+        scoped_nodes += [
             (child, child if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef) else scope)
             for child in ast.iter_child_nodes(node)
         ]
-    return found
+    return scoped_nodes
 
 
 @cache
-def nodes_in_code() -> list[tuple[str, ast.AST, ast.AST]]:
+def list_code_nodes() -> list[tuple[str, ast.AST, ast.AST]]:
     """Return each node that may name a code, with its room and its function. The code is read once for all tests."""
     return [
-        (room, node, scope)
-        for room in ROOMS
-        for path in sorted((ROOT / room).rglob("*.py"))
-        for node, scope in scopes(ast.parse(path.read_text(encoding="utf-8")))
+        (package, node, scope)
+        for package in PACKAGES
+        for path in sorted((ROOT / package).rglob("*.py"))
+        for node, scope in list_scopes(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Call | ast.Return | ast.Assign | ast.AnnAssign | ast.Dict)
     ]
 
 
-def family_in(family: str, room: str) -> str:
+def get_family(family: str, package: str) -> str:
     """Return the family of a call: what the bridge says in a term of the API is its own."""
-    return BRIDGE if room in ("steps", "dagster_bridge") and family == NODE else family
+    return BRIDGE if package in ("steps", "dagster_bridge") and family == NODE else family
 
 
-def codes_of_call(call: ast.Call, scope: ast.AST) -> Iterator[tuple[str, str]]:
+def iter_call_codes(call: ast.Call, scope: ast.AST) -> Iterator[tuple[str, str]]:
     name = call.func.id if isinstance(call.func, ast.Name) else getattr(call.func, "attr", "")
     if name == "setdefault" and ast.unparse(call.func).endswith(".declined.setdefault"):
-        yield from ((DECLINES, code) for code in strings(call.args[1], scope))
+        yield from ((DECLINES, code) for code in iter_strings(call.args[1], scope))
     if name not in CALLS:
         return
     position, family = CALLS[name]
-    given = call.args[position] if position < len(call.args) else None
+    argument = call.args[position] if position < len(call.args) else None
     for keyword in call.keywords:
         # `reason` is a parameter of some causes.
         if keyword.arg == "code" or (keyword.arg == "reason" and family not in (CAUSES, NEEDS)):
-            given = keyword.value
-    yield from ((family, code) for code in strings(given, scope))
+            argument = keyword.value
+    yield from ((family, code) for code in iter_strings(argument, scope))
 
 
-def codes_of_node(node: ast.AST, scope: ast.AST, room: str) -> Iterator[tuple[str, str]]:
+def iter_node_codes(node: ast.AST, scope: ast.AST, package: str) -> Iterator[tuple[str, str]]:
     match node:
         case ast.Call():
-            for family, code in codes_of_call(node, scope):
-                yield family_in(family, room), code
+            for family, code in iter_call_codes(node, scope):
+                yield get_family(family, package), code
         case ast.Return(value=ast.Tuple(elts=[ast.Constant(value=str(code)), *_])):
             returned = RETURNS.get(getattr(scope, "name", ""))
             if returned is not None:
                 yield returned, code
         case ast.Assign(targets=[ast.Name(id="default_code")], value=value):
             # The client has this code for an answer that names none.
-            yield from ((family_in(NODE, room), code) for code in strings(value, scope))
+            yield from ((get_family(NODE, package), code) for code in iter_strings(value, scope))
         case ast.AnnAssign(
             target=ast.Name(id="_EXPIRED_PERMIT_CODES" | "_LAPSED_PERMIT_CAUSES"), value=ast.Tuple(elts=codes)
         ):
             # The bridge repeats these codes of the node, if a new decision differs.
-            yield from ((BRIDGE, code) for each in codes for code in strings(each, scope))
-        case ast.Dict(keys=keys, values=values) if room in ("steps", "dagster_bridge"):
+            yield from ((BRIDGE, code) for expression in codes for code in iter_strings(expression, scope))
+        case ast.Dict(keys=keys, values=values) if package in ("steps", "dagster_bridge"):
             for key, value in zip(keys, values, strict=True):
                 if isinstance(key, ast.Constant) and key.value == "code":
-                    yield from ((BRIDGE, code) for code in strings(value, scope))
+                    yield from ((BRIDGE, code) for code in iter_strings(value, scope))
         case _:
             pass
 
 
-def codes_by_outcome() -> set[str]:
+def list_outcome_codes() -> set[str]:
     """Return the causes that `adverse` builds from a kind and its outcome, for kinds that can be held."""
     return {f"{kind.name}_{outcome}" for kind in KINDS.values() for outcome in kind.adverse_outcomes}
 
 
 @cache
-def codes_in_code() -> Codes:
-    found: Codes = defaultdict(set)
-    for room, node, scope in nodes_in_code():
-        for family, code in codes_of_node(node, scope, room):
-            found[family].add(code)
-    found[CAUSES] |= codes_by_outcome()
+def collect_source_codes() -> Codes:
+    codes: Codes = defaultdict(set)
+    for package, node, scope in list_code_nodes():
+        for family, code in iter_node_codes(node, scope, package):
+            codes[family].add(code)
+    codes[CAUSES] |= list_outcome_codes()
     # Only rules name these needs.
-    found[NEEDS] |= {"fresh", "code_review", "voucher"}
+    codes[NEEDS] |= {"fresh", "code_review", "voucher"}
     # The bridge gives these codes of the node, too: if a lake table changes while it is loaded, or a kept file is gone.
-    found[BRIDGE] -= {"content_changed", "copy_outdated"}
+    codes[BRIDGE] -= {"content_changed", "copy_outdated"}
     # And it refuses to seal for the same reasons as the node.
-    found[BRIDGE] -= {"key_refused", "sealing_unready", "store_not_sealing"}
+    codes[BRIDGE] -= {"key_refused", "sealing_unready", "store_not_sealing"}
     # A site's runner refuses in its node's words, and the node shows answers without a runner.
-    found[BRIDGE] -= {"not_permitted", "offer_refused", "question_refused", "way_not_possible"}
-    found[NODE] -= {"data_unreadable"}
-    return dict(found)
+    codes[BRIDGE] -= {"not_permitted", "offer_refused", "question_refused", "way_not_possible"}
+    codes[NODE] -= {"data_unreadable"}
+    return dict(codes)
 
 
-def parameters_of_call(call: ast.Call, scope: ast.AST) -> set[str] | None:
+def get_call_parameters(call: ast.Call, scope: ast.AST) -> set[str] | None:
     """Return the names of the parameters that a call gives to its code; None where it does not show them."""
     name = getattr(call.func, "id", "")
     if name in ("refuse", "defer"):
-        given_names = {keyword.arg for keyword in call.keywords}
-        return None if None in given_names else {str(each) for each in given_names}
-    given = next((keyword.value for keyword in call.keywords if keyword.arg == "parameters"), None)
-    if given is None:
+        keyword_names = {keyword.arg for keyword in call.keywords}
+        return None if None in keyword_names else {str(name) for name in keyword_names}
+    parameters = next((keyword.value for keyword in call.keywords if keyword.arg == "parameters"), None)
+    if parameters is None:
         return set()
-    if isinstance(given, ast.Name):
-        given = assigned(given, scope)
-    if not isinstance(given, ast.Dict) or not all(isinstance(key, ast.Constant) for key in given.keys):
+    if isinstance(parameters, ast.Name):
+        parameters = find_assigned_value(parameters, scope)
+    if not isinstance(parameters, ast.Dict) or not all(
+        isinstance(key, ast.Constant) for key in parameters.keys
+    ):
         return None
-    return {str(key.value) for key in given.keys if isinstance(key, ast.Constant)}
+    return {str(key.value) for key in parameters.keys if isinstance(key, ast.Constant)}
 
 
 @cache
-def parameters_in_code() -> dict[tuple[str, str], list[set[str] | None]]:
+def collect_source_parameters() -> dict[tuple[str, str], list[set[str] | None]]:
     """Return for every cause and need the parameters of each call that makes it."""
-    found: dict[tuple[str, str], list[set[str] | None]] = defaultdict(list)
-    for _, node, scope in nodes_in_code():
+    parameters: dict[tuple[str, str], list[set[str] | None]] = defaultdict(list)
+    for _, node, scope in list_code_nodes():
         if isinstance(node, ast.Call):
-            for family, code in codes_of_call(node, scope):
+            for family, code in iter_call_codes(node, scope):
                 if family in (CAUSES, NEEDS):
-                    found[family, code].append(parameters_of_call(node, scope))
-    return dict(found)
+                    parameters[family, code].append(get_call_parameters(node, scope))
+    return dict(parameters)
 
 
 # Codes in the page
 
 
-def codes_in_page(text: str) -> Codes:
+def read_documented_codes(text: str) -> Codes:
     """Return the codes in the first column of the tables under each heading of the second level."""
-    found: Codes = {}
+    codes_by_family: Codes = {}
     for section in re.split(r"^## ", text, flags=re.MULTILINE)[1:]:
         heading = re.sub(r"^[0-9]+\. ", "", section.partition("\n")[0]).strip()
         codes = set(re.findall(r"^\| `([a-z][a-z0-9_]*)`", section, re.MULTILINE))
         if codes:
-            found[heading] = codes
-    return found
+            codes_by_family[heading] = codes
+    return codes_by_family
 
 
 @pytest.mark.slow
 def test_source_calls_every_scanned_function() -> None:
     """A renamed function would otherwise drop out of the scan unnoticed."""
-    calls = (node.func for _, node, _ in nodes_in_code() if isinstance(node, ast.Call))
-    called = {func.id if isinstance(func, ast.Name) else getattr(func, "attr", "") for func in calls}
-    assert sorted((CALLS.keys() | RETURNS.keys()) - called) == []
+    calls = (node.func for _, node, _ in list_code_nodes() if isinstance(node, ast.Call))
+    called_names = {func.id if isinstance(func, ast.Name) else getattr(func, "attr", "") for func in calls}
+    assert sorted((CALLS.keys() | RETURNS.keys()) - called_names) == []
 
 
 @pytest.mark.slow
 def test_source_uses_reason_codes_from_every_family() -> None:
-    assert {family for _, family in CALLS.values()} == set(codes_in_code())
+    assert {family for _, family in CALLS.values()} == set(collect_source_codes())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", sorted({family for _, family in CALLS.values()}))
 def test_reason_codes_in_source_match_spec(family: str) -> None:
-    page = codes_in_page((SPEC / "causes.md").read_text(encoding="utf-8"))
-    code = codes_in_code()
+    page = read_documented_codes((SPEC / "causes.md").read_text(encoding="utf-8"))
+    code = collect_source_codes()
     assert sorted(code[family] - page.get(family, set())) == [], "used, and not in docs/spec/causes.md"
     assert sorted(page.get(family, set()) - code[family]) == [], "in docs/spec/causes.md, and not used"
 
@@ -275,17 +277,19 @@ def test_reason_code_parameters_in_source_match_spec(family: str) -> None:
         .partition(f"\n## {family}\n")[2]
         .partition("\n## ")[0]
     )
-    given = parameters_in_code()
+    parameters = collect_source_parameters()
     problems: list[str] = []
     for code, cell in re.findall(r"^\| `([a-z_]+)` \|([^|]*)\|", section, re.MULTILINE):
-        calls = given.get((family, code), [])
-        shown = [names for names in calls if names is not None]
-        if not shown or len(shown) < len(calls):
+        calls = parameters.get((family, code), [])
+        known_parameters = [names for names in calls if names is not None]
+        if not known_parameters or len(known_parameters) < len(calls):
             continue
-        sometimes = set(re.findall(r"\(`([a-z_]+)`\)", cell))
-        always = set(re.findall(r"`([a-z_]+)`", cell)) - sometimes
-        if always != set.intersection(*shown) or always | sometimes != set.union(*shown):
-            problems.append(f"{code}: the code gives {[sorted(names) for names in shown]}")
+        optional_names = set(re.findall(r"\(`([a-z_]+)`\)", cell))
+        required_names = set(re.findall(r"`([a-z_]+)`", cell)) - optional_names
+        if required_names != set.intersection(
+            *known_parameters
+        ) or required_names | optional_names != set.union(*known_parameters):
+            problems.append(f"{code}: the code gives {[sorted(names) for names in known_parameters]}")
     assert problems == []
 
 
@@ -303,36 +307,36 @@ def test_approval_not_counted_reasons_are_documented() -> None:
     function = next(
         n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef) and n.name == "_validate_approval"
     )
-    said = {
+    reasons = {
         n.value.value
         for n in ast.walk(function)
         if isinstance(n, ast.Return) and isinstance(n.value, ast.Constant)
     }
-    assert said
+    assert reasons
     page = (SPEC / "decision.md").read_text(encoding="utf-8")
-    assert [reason for reason in sorted(map(str, said)) if f"| `{reason}` |" not in page] == []
+    assert [reason for reason in sorted(map(str, reasons)) if f"| `{reason}` |" not in page] == []
 
 
 def test_input_struck_reasons_are_documented() -> None:
     """The values of `reason` in `input_struck`."""
     tree = ast.parse((ROOT / "attestation/evaluation/adverse.py").read_text(encoding="utf-8"))
-    said = {
+    reasons = {
         text
         for node in ast.walk(tree)
         if isinstance(node, ast.Assign) and "voided[" in ast.unparse(node.targets[0])
-        for text in strings(node.value, tree)
+        for text in iter_strings(node.value, tree)
     }
-    said |= {
+    reasons |= {
         text
         for node in ast.walk(tree)
         if isinstance(node, ast.For) and isinstance(node.iter, ast.Tuple)
         for pair in node.iter.elts
         if isinstance(pair, ast.Tuple)
-        for text in strings(pair.elts[-1], tree)
+        for text in iter_strings(pair.elts[-1], tree)
     }
-    assert {"revoked", "rivalled"} <= said
+    assert {"revoked", "rivalled"} <= reasons
     page = (SPEC / "decision.md").read_text(encoding="utf-8").partition("### 3.2")[2].partition("### 3.3")[0]
-    assert [reason for reason in sorted(said) if f"`{reason}`" not in page] == []
+    assert [reason for reason in sorted(reasons) if f"`{reason}`" not in page] == []
 
 
 # References
@@ -344,14 +348,14 @@ REFERENCE = re.compile(
 )
 
 
-def references(text: str) -> Iterator[tuple[str, str, list[str]]]:
+def iter_references(text: str) -> Iterator[tuple[str, str, list[str]]]:
     """Return page, word (`section` or `step`) and numbers of every reference, also over the end of a line."""
     for match in REFERENCE.finditer(text):
         numbers = [number.rstrip(".") for number in re.findall(r"[0-9][0-9.]*", match["numbers"] or "")]
         yield match["page"], (match["word"] or "").rstrip("s"), numbers
 
 
-def dead_reference(page: str, word: str, numbers: Iterable[str]) -> str | None:
+def describe_dead_reference(page: str, word: str, numbers: Iterable[str]) -> str | None:
     path = SPEC / f"{page}.md"
     if not path.exists():
         return f"docs/spec/{page}.md does not exist"
@@ -363,9 +367,9 @@ def dead_reference(page: str, word: str, numbers: Iterable[str]) -> str | None:
     return None
 
 
-def python_files() -> list[Path]:
+def list_checked_files() -> list[Path]:
     """All source files, and those of tests but this one, which shows dead references on purpose."""
-    folders = (*ROOMS, "tests", "scripts")
+    folders = (*PACKAGES, "tests", "scripts")
     return [p for folder in folders for p in sorted((ROOT / folder).rglob("*.py")) if p != Path(__file__)]
 
 
@@ -373,10 +377,10 @@ def python_files() -> list[Path]:
 def test_spec_references_in_source_resolve() -> None:
     problems: list[str] = []
     seen = 0
-    for path in python_files():
-        for reference in references(path.read_text(encoding="utf-8")):
+    for path in list_checked_files():
+        for reference in iter_references(path.read_text(encoding="utf-8")):
             seen += 1
-            problem = dead_reference(*reference)
+            problem = describe_dead_reference(*reference)
             if problem is not None:
                 problems.append(f"{path.relative_to(ROOT)}: {problem}")
     assert seen
@@ -394,10 +398,10 @@ def test_references_between_pages_resolve() -> None:
     problems = [
         f"{path.name}: {problem}"
         for path in sorted(SPEC.glob("*.md"))
-        for found in LINK.finditer(path.read_text(encoding="utf-8"))
+        for match in LINK.finditer(path.read_text(encoding="utf-8"))
         if (
-            problem := dead_reference(
-                found["page"], found["word"].rstrip("s"), [found["numbers"].rstrip(".")]
+            problem := describe_dead_reference(
+                match["page"], match["word"].rstrip("s"), [match["numbers"].rstrip(".")]
             )
         )
     ]
@@ -406,14 +410,14 @@ def test_references_between_pages_resolve() -> None:
 
 def test_detects_broken_spec_reference() -> None:
     text = "docs/spec/decision.md sections 1, 2 and 99.\n# docs/spec/absent.md\n# docs/spec/judgement.md\n# step 8."
-    found = [dead_reference(*reference) for reference in references(text)]
-    assert found == ["docs/spec/decision.md has no section 99", "docs/spec/absent.md does not exist", None]
+    problems = [describe_dead_reference(*reference) for reference in iter_references(text)]
+    assert problems == ["docs/spec/decision.md has no section 99", "docs/spec/absent.md does not exist", None]
 
 
 # Limits
 
 
-def written_values(name: str) -> set[str]:
+def list_value_spellings(name: str) -> set[str]:
     """Return the ways in which a page may write a limit."""
     value: int = getattr(limits, name)
     written = {f"{value:,}", str(value)}
@@ -433,11 +437,13 @@ def test_documented_limits_match_source() -> None:
             r"^\| ((?:`[A-Z_]+`(?:, )?)+) \| ([^|]+) \|", path.read_text("utf-8"), re.MULTILINE
         ):
             listed = [name.strip("`") for name in names.split(", ")]
-            given = re.split(r"[,;] (?=[0-9])", values.strip()) if len(listed) > 1 else [values.strip()]
-            for name, value in zip(listed, given, strict=False):
+            documented_values = (
+                re.split(r"[,;] (?=[0-9])", values.strip()) if len(listed) > 1 else [values.strip()]
+            )
+            for name, value in zip(listed, documented_values, strict=False):
                 if hasattr(limits, name):
                     seen += 1
-                    if value not in written_values(name):
+                    if value not in list_value_spellings(name):
                         problems.append(f"{path.name}: {name} is {getattr(limits, name)}, not {value}")
     assert seen
     assert problems == []
@@ -451,16 +457,16 @@ def test_every_threat_references_existing_tests() -> None:
     groups = tomllib.loads((ROOT / "tests/threats.toml").read_text(encoding="utf-8"))
     threats = [threat for group in groups.values() for threat in group]
     assert [threat["threat"] for threat in threats if not (threat["holds"] and threat["tests"])] == []
-    named = {name for threat in threats for name in threat["tests"]}
-    there = {
+    threat_tests = {name for threat in threats for name in threat["tests"]}
+    existing_tests = {
         name
         for path in (ROOT / "tests").rglob("test_*.py")
         for name in re.findall(
             r"^ *(?:async )?def (test_\w+)\(", path.read_text(encoding="utf-8"), re.MULTILINE
         )
     }
-    assert named
-    assert sorted(named - there) == []
+    assert threat_tests
+    assert sorted(threat_tests - existing_tests) == []
 
 
 def test_paths_and_functions_in_architecture_doc_exist() -> None:
@@ -510,40 +516,42 @@ def test_example_roots_match_documented_fingerprint() -> None:
 
 def test_example_decision_and_bundle_match_pooled_scenario() -> None:
     """Ids, numbers and sizes of the examples; what a decision says is told by other tests."""
-    story = PooledScenario.build()
-    bundle = story.export_lineage_bundle()
+    scenario = PooledScenario.build()
+    bundle = scenario.export_lineage_bundle()
     page = (SPEC / "bundle.md").read_text(encoding="utf-8").partition("## Example")[2].partition("\n## ")[0]
     assert f"{len(bundle.records)} records, {len(bundle.to_bytes()):,} bytes" in page
     assert f"targets: [{bundle.targets[0].hex()[:8]}...]" in page
     counted = Counter(record.header.kind for record in bundle.records)
     listed = re.search(r"records: \[(.+?), by their ids", page, re.DOTALL)
     assert listed is not None
-    given: dict[str, int] = {}
+    documented_counts: dict[str, int] = {}
     for number, name in re.findall(r"([0-9]+) ([a-z ]+?)(?:,|$)", " ".join(listed[1].split())):
         kind = str(name).replace(" ", "_")
-        given[kind if kind in counted else kind.removesuffix("s")] = int(number)
-    assert given == counted
+        documented_counts[kind if kind in counted else kind.removesuffix("s")] = int(number)
+    assert documented_counts == counted
 
-    held = story.world[INSTITUTE].holdings
-    verified = [record for record in (held.get(record.id) for record in bundle.records) if record is not None]
+    record_set = scenario.memory_coalition[INSTITUTE].record_set
+    verified = [
+        record for record in (record_set.get(record.id) for record in bundle.records) if record is not None
+    ]
     permit = next(
         record.body
         for record in verified
         if isinstance(record.body, Permit)
-        and [group.asset for group in _intent(held, record.body).classes] == [f"{NORTH}/released"]
+        and [group.asset for group in _get_intent(record_set, record.body).classes] == [f"{NORTH}/released"]
     )
-    ask = held.get(permit.ask)
-    assert ask is not None
+    vote_request = record_set.get(permit.ask)
+    assert vote_request is not None
     page = (SPEC / "decision.md").read_text(encoding="utf-8").partition("## Example")[2].partition("\n## ")[0]
-    assert f"relied: [{', '.join(each.hex()[:8] for each in ask.body.relied)}]" in page
-    shown = re.findall(r"\b(?:intent|ask): ([0-9a-f]{8})", page)
-    assert set(shown) == {permit.intent.hex()[:8], permit.ask.hex()[:8]}
+    assert f"relied: [{', '.join(record_id.hex()[:8] for record_id in vote_request.body.relied)}]" in page
+    id_prefixes = re.findall(r"\b(?:intent|ask): ([0-9a-f]{8})", page)
+    assert set(id_prefixes) == {permit.intent.hex()[:8], permit.ask.hex()[:8]}
     assert f"votes: [{', '.join(vote.hex()[:8] for vote in permit.votes)}]" in page
     assert {int(text) for text in re.findall(r"expires: ([0-9]+)", page)} == {permit.expires}
 
 
-def _intent(held: RecordSet, permit: Permit) -> Intent:
-    record = held.get(permit.intent)
+def _get_intent(record_set: RecordSet, permit: Permit) -> Intent:
+    record = record_set.get(permit.intent)
     assert record is not None
     assert isinstance(record.body, Intent)
     return record.body
@@ -561,14 +569,14 @@ def test_example_weight_matches_computed_weight() -> None:
 # Commands
 
 
-def commands_of(command: object, name: str) -> Iterator[str]:
+def iter_commands(command: object, name: str) -> Iterator[str]:
     yield name
     for inner_name, inner in getattr(command, "commands", {}).items():
-        yield from commands_of(inner, f"{name} {inner_name}")
+        yield from iter_commands(inner, f"{name} {inner_name}")
 
 
 def test_commands_suggested_for_causes_exist() -> None:
     text = (SPEC / "causes.md").read_text(encoding="utf-8")
-    named = set(re.findall(r"`(comity [a-z-]+(?: [a-z-]+)?)`", text))
-    assert named
-    assert sorted(named - set(commands_of(typer.main.get_command(app), "comity"))) == []
+    documented_commands = set(re.findall(r"`(comity [a-z-]+(?: [a-z-]+)?)`", text))
+    assert documented_commands
+    assert sorted(documented_commands - set(iter_commands(typer.main.get_command(app), "comity"))) == []

@@ -50,7 +50,11 @@ def build_evidence_samples(vectors: Path) -> dict[Hardware, tuple[HardwareEviden
     if not vectors.is_dir():
         samples = (
             make(NONCE, T)
-            for make in (synthetic_evidence.snp, synthetic_evidence.tdx, synthetic_evidence.nitro)
+            for make in (
+                synthetic_evidence.build_snp_evidence,
+                synthetic_evidence.build_tdx_evidence,
+                synthetic_evidence.build_nitro_evidence,
+            )
         )
         return by_kind | {
             sample.kind: (sample.quoted, sample.build_verifier_context(T, NONCE)) for sample in samples

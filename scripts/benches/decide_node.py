@@ -52,9 +52,9 @@ class BenchNode:
     def __init__(self, index: int, members: int, directory: Path, chain_count: int) -> None:
         self.names = generate_member_names(members)
         self.name = self.names[index]
-        self.world = build_bench_coalition(members)
+        self.memory_coalition = build_bench_coalition(members)
         self.leaves: dict[str, list[bytes]] = {}
-        organization = self.world[self.name]
+        organization = self.memory_coalition[self.name]
         identity = NodeIdentity(self.name, f"spiffe://{self.name}/node/n1", organization.node)
         store = Store(directory / f"{index}.sqlite3")
         metrics = Metrics()
@@ -62,8 +62,8 @@ class BenchNode:
         self.core = InstrumentedCore(
             metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,), callbacks=DENY_ALL
         )
-        self.core.admit_records(self.world.common)
-        leaves, records = issue_credential_chains(self.world, self.names[0], chain_count)
+        self.core.admit_records(self.memory_coalition.common)
+        leaves, records = issue_credential_chains(self.memory_coalition, self.names[0], chain_count)
         self.leaves[self.names[0]] = leaves
         self.core.admit_records(records)
         self.core.drain_outbox()
@@ -114,7 +114,7 @@ class BenchNode:
     async def measure_decision(self, number: int, label: str) -> float:
         """Submit one intent, and return the seconds until its permit has been stored and announced."""
         leaf = self.leaves[self.name][number]
-        record = build_bench_intent(self.world, self.name, leaf, number, label)
+        record = build_bench_intent(self.memory_coalition, self.name, leaf, number, label)
         changed = self.service.get_intent_change_event(record.id)
         began = time.perf_counter()
         await self.service.call(partial(self.core.submit_intent, record, ()))
@@ -185,7 +185,7 @@ class BenchNode:
 
     async def submit_and_await_decision(self, number: int) -> None:
         leaf = self.leaves[self.name][number]
-        record = build_bench_intent(self.world, self.name, leaf, number, "many")
+        record = build_bench_intent(self.memory_coalition, self.name, leaf, number, "many")
         changed = self.service.get_intent_change_event(record.id)
         await self.service.call(partial(self.core.submit_intent, record, ()))
         await changed.wait()

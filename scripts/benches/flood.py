@@ -60,11 +60,11 @@ async def measure_floods(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
                 await trio.sleep(BURST_S)
                 cpu = (await run_command(do="cpu"))["cpu"]
                 began = trio.current_time()
-                tried = flood.tried
+                tried = flood.attempts
                 await trio.sleep(IDLE_S)
                 shares.append(((await run_command(do="cpu"))["cpu"] - cpu) / (trio.current_time() - began))
                 flooded += await measure_decisions()
-                rates.append((flood.tried - tried) / (trio.current_time() - began))
+                rates.append((flood.attempts - tried) / (trio.current_time() - began))
                 nursery.cancel_scope.cancel()
             # Wait, because the kernel still has connections queued from the flood.
             await trio.sleep(IDLE_S)

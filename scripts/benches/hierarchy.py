@@ -61,8 +61,8 @@ class Coalition:
     pooled: SignedRecord = field(init=False)
 
     @property
-    def world(self) -> MemoryCoalition:
-        return self.network.world
+    def memory_coalition(self) -> MemoryCoalition:
+        return self.network.memory_coalition
 
     @property
     def first_member(self) -> str:
@@ -92,7 +92,8 @@ class Hierarchy:
         ]
         if below:
             recognitions = (
-                build_recognition(lower.world, lower.first_member[:8], classes=CLASSES) for lower in below
+                build_recognition(lower.memory_coalition, lower.first_member[:8], classes=CLASSES)
+                for lower in below
             )
             world = create_upper_coalition([lower.first_member for lower in below], *recognitions)
         else:
@@ -105,14 +106,15 @@ class Hierarchy:
 
     def _publish_consents(self, coalition: Coalition, higher: list[Coalition]) -> None:
         """Have every owner publish a standing consent and allow transfers to each higher-level coalition."""
-        for member in coalition.world.members.values():
+        for member in coalition.memory_coalition.members.values():
             transitions = (
-                member.transition("*/shared/**", "cross", to=upper.world.genesis.id) for upper in higher
+                member.transition("*/shared/**", "cross", to=upper.memory_coalition.genesis.id)
+                for upper in higher
             )
-            coalition.world.distribute_records(
+            coalition.memory_coalition.distribute_records(
                 member.owner_policy(any_=("standing", START + YEAR)), *transitions
             )
-            member.holdings.get_governance()
+            member.record_set.get_governance()
         for child in coalition.below:
             self._publish_consents(child, [*higher, coalition])
 
@@ -136,10 +138,12 @@ class Hierarchy:
             self._start_metering("pool", coalition.first_member, coalition)
             for version in inputs:
                 writer = version.header.member
-                records = collect_verification_records(coalition.world[writer].holdings, version.id)
+                records = collect_verification_records(
+                    coalition.memory_coalition[writer].record_set, version.id
+                )
                 coalition.network.deliver_records(writer, {coalition.first_member} - {writer}, records)
             asset = f"shared/result-{coalition.level}" if coalition.below else "plain/result"
-            intent = coalition.world[coalition.first_member].intent(
+            intent = coalition.memory_coalition[coalition.first_member].intent(
                 asset, inputs=[i.id for i in inputs], columns=COLUMNS
             )
             coalition.pooled = _decide_and_materialize(coalition, intent)
@@ -148,18 +152,21 @@ class Hierarchy:
 
     def _materialize_leaf_version(self, leaf: Coalition, name: str) -> SignedRecord:
         self._start_metering("version", name, leaf)
-        return _decide_and_materialize(leaf, leaf.world[name].intent("released", columns=COLUMNS))
+        return _decide_and_materialize(leaf, leaf.memory_coalition[name].intent("released", columns=COLUMNS))
 
     def _transfer_to_parent(self, lower: Coalition, upper: Coalition) -> SignedRecord:
         """Collect a voucher for a pooled result, and have both coalitions decide on the step that transfers it."""
-        border = CarrierMember(lower.world, upper.world, lower.first_member)
+        border = CarrierMember(lower.memory_coalition, upper.memory_coalition, lower.first_member)
         asset = f"shared/into-{upper.level}"
         crossing, voucher_target = border.build_crossing(lower.pooled, asset=asset)
         self._start_metering("voucher", lower.first_member, lower, upper)
         _collect_vouchers(lower, upper, voucher_target)
         self._start_metering("crossing", lower.first_member, lower, upper)
         _decide_and_materialize(
-            lower, lower.world[lower.first_member].intent(asset, inputs=[lower.pooled.id], columns=COLUMNS)
+            lower,
+            lower.memory_coalition[lower.first_member].intent(
+                asset, inputs=[lower.pooled.id], columns=COLUMNS
+            ),
         )
         return _decide_and_materialize(upper, border.intent(crossing, asset=asset, columns=COLUMNS))
 
@@ -179,14 +186,14 @@ class Hierarchy:
             )
         for lower in self.top.below[:1]:
             self.top.network.start_operation(lower.first_member, Cost())
-            border = CarrierMember(lower.world, self.top.world, lower.first_member)
+            border = CarrierMember(lower.memory_coalition, self.top.memory_coalition, lower.first_member)
             now = int(self.top.network.now)
             crossing, voucher_target = border.build_crossing(lower.pooled, asset="shared/forged")
             (collection,) = border.carrier.plan_vouchers(
                 border.carrier.check_crossings([voucher_target], now), now
             )
             border.collect_signatures(collection, now).signatures.popitem()
-            self.top.world.distribute_records(*border.carrier.assemble_voucher(collection, now))
+            self.top.memory_coalition.distribute_records(*border.carrier.assemble_voucher(collection, now))
             intent = border.intent(crossing, asset="shared/forged")
             if self.top.network.run_until_decided(intent, ("permitted", "deferred")).permit is not None:
                 raise SystemExit("the top has accepted a voucher with too few words")
@@ -198,18 +205,18 @@ class Hierarchy:
         """
         top = self.top
         seconds = list[float]()
-        record_set = top.world[top.first_member].holdings
+        record_set = top.memory_coalition[top.first_member].record_set
         for materialization in record_set.get_all(
             _get_record_body(top, top.pooled.id, MaterializationRecord).inputs, MaterializationRecord
         ):
             dependencies = collect_bundle_records(
-                [materialization.id], top.world[materialization.member].holdings
+                [materialization.id], top.memory_coalition[materialization.member].record_set
             )
             record_set.admit(stored.record for stored in dependencies.values())
         data = export_bundle([top.pooled.id], record_set).to_bytes()
 
         def verify() -> None:
-            report = verify_bundle(data, build_genesis_roots(top.world), {ENGINE: Edition.FOURTH})
+            report = verify_bundle(data, build_genesis_roots(top.memory_coalition), {ENGINE: Edition.FOURTH})
             if (report.level, len(report.vouched), report.crossed_into) != ("re-judged", len(top.below), ()):
                 raise SystemExit("the bundle does not show a voucher of each coalition below the top")
 
@@ -221,12 +228,12 @@ class Hierarchy:
 
 def _decide_and_materialize(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
     network = coalition.network
-    writer = coalition.world[intent.header.member]
+    writer = coalition.memory_coalition[intent.header.member]
     permit: Any = network.run_until_decided(intent).permit
     with network.measure_cpu(writer.name):
         materialization = writer.record_materialization(permit.record)
     network.count_stored_bytes(
-        writer.name, (stored.record for stored in writer.holdings.list_permit_records(permit.id))
+        writer.name, (stored.record for stored in writer.record_set.list_permit_records(permit.id))
     )
     return materialization
 
@@ -234,7 +241,7 @@ def _decide_and_materialize(coalition: Coalition, intent: SignedRecord) -> Signe
 def _collect_vouchers(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None:
     """Repeat the carrier's voucher collection round until no more vouchers are due."""
     network = lower.network
-    carrier = CarrierMember(lower.world, upper.world, lower.first_member).carrier
+    carrier = CarrierMember(lower.memory_coalition, upper.memory_coalition, lower.first_member).carrier
     for _ in range(TRIES_MAX):
         with network.measure_cpu(lower.first_member):
             inspections = carrier.check_crossings([wanted], now := int(network.now))
@@ -257,7 +264,7 @@ def _collect_vouchers(lower: Coalition, upper: Coalition, wanted: VoucherCandida
 
 
 def _get_record_body(coalition: Coalition, record: bytes, form: Any) -> Any:
-    stored: Any = coalition.world[coalition.first_member].holdings.get(record, form)
+    stored: Any = coalition.memory_coalition[coalition.first_member].record_set.get(record, form)
     return stored.body
 
 
@@ -267,7 +274,7 @@ def _iter_owners(coalition: Coalition) -> Iterator[str]:
     A placeholder owner, which represents a child coalition, is replaced by the owners of the result that was
     transferred from that coalition.
     """
-    record_set = coalition.world[coalition.first_member].holdings
+    record_set = coalition.memory_coalition[coalition.first_member].record_set
     inputs = record_set.get_all(
         _get_record_body(coalition, coalition.pooled.id, MaterializationRecord).inputs, MaterializationRecord
     )
@@ -280,8 +287,13 @@ def _iter_owners(coalition: Coalition) -> Iterator[str]:
     state: Any = coalition.pooled.header.governance
     yield from (owner for owner in state.owners if not is_placeholder_owner(owner))
     for lower in coalition.below:
-        is_owner = any(is_placeholder_owner(owner, lower.world.genesis.id) for owner in state.owners)
-        if is_owner and compute_origin_digest(coalition.world.genesis.id, [lower.pooled.id]) in origins:
+        is_owner = any(
+            is_placeholder_owner(owner, lower.memory_coalition.genesis.id) for owner in state.owners
+        )
+        if (
+            is_owner
+            and compute_origin_digest(coalition.memory_coalition.genesis.id, [lower.pooled.id]) in origins
+        ):
             yield from _iter_owners(lower)
 
 

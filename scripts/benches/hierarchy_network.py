@@ -90,7 +90,7 @@ class Network(Simulation):
 
         A dishonest member behaves honestly in its own operations.
         """
-        self.liars = {
+        self.byzantine_members = {
             name: BYZANTINE_VOTERS[behavior] for name, behavior in self.lies.items() if name != actor
         }
         honest = [name for name in self.names if name != actor and name not in self.lies]
@@ -158,7 +158,9 @@ class Network(Simulation):
             if name != source:
                 self._count_message(source, RecordsFrame(tuple(record.to_bytes() for record in records)))
             with self.measure_cpu(name):
-                admitted = self.world[name].holdings.admit(_decode_fresh_copies(records)).admitted
+                admitted = (
+                    self.memory_coalition[name].record_set.admit(_decode_fresh_copies(records)).admitted
+                )
             self.count_stored_bytes(name, (stored.record for stored in admitted))
 
     def run_until_decided(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> TrackedIntent:
@@ -167,7 +169,7 @@ class Network(Simulation):
         self.drive_requester(name, IntentFiled(intent))
         for _ in range(TRIES_MAX):
             self.run(self.now + WAIT_S)
-            tracked = self.world[name].requester.get_tracked_intent(intent.id)
+            tracked = self.memory_coalition[name].requester.get_tracked_intent(intent.id)
             if tracked is not None and tracked.status in until:
                 return tracked
             if tracked is None or not tracked.is_active():
@@ -210,11 +212,11 @@ class Network(Simulation):
                 request = replace(request, statement=replace(statement, not_after=statement.not_after - 1))
             case _:
                 pass
-        record_set = self.world[member].holdings
+        record_set = self.memory_coalition[member].record_set
         records = tuple(map(decode_record, request.records))
         self.count_stored_bytes(member, (record for record in records if record_set.peek(record.id) is None))
         with self.measure_cpu(member):
-            response = respond_to_voucher_request(self.world[member], request, int(self.now))
+            response = respond_to_voucher_request(self.memory_coalition[member], request, int(self.now))
         self.count_stored_bytes(
             member, map(decode_record, response.records[:1]) if isinstance(response, RecordsFrame) else ()
         )

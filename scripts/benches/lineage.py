@@ -56,7 +56,7 @@ def build_pipeline_bundle(layers: int) -> tuple[bytes, Roots, Bundle]:
         previous_layer = [
             _materialize_asset(world, name, layer, index, previous_layer) for index in range(LAYER_WIDTH)
         ]
-    record_set = world[writers[(layers - 1) % 2]].holdings
+    record_set = world[writers[(layers - 1) % 2]].record_set
     bundle = export_bundle(previous_layer, record_set)
     genesis = world.genesis.id
     return bundle.to_bytes(), Roots(genesis, 0, genesis, "bench", START), bundle

@@ -9,19 +9,19 @@ import pytest
 
 from dagster_databases import close_databases, speed_up_dagster_databases
 from fake_node import FakeNode, decide_execute
-from step_fixtures import bench, home, node, place, quiet_dagster
+from step_fixtures import exec_workspace, home, node, quiet_dagster, temp_dir
 
-__all__ = ["bench", "home", "node", "place", "quiet_dagster"]
+__all__ = ["exec_workspace", "home", "node", "quiet_dagster", "temp_dir"]
 
 
 @pytest.fixture(autouse=True, scope="session")
-def databases() -> Iterator[None]:
+def fast_dagster_databases() -> Iterator[None]:
     with speed_up_dagster_databases():
         yield
 
 
 @pytest.fixture(autouse=True)
-def databases_of_the_test() -> Iterator[None]:
+def database_cleanup() -> Iterator[None]:
     yield
     close_databases()
 
@@ -33,6 +33,6 @@ def instance() -> Iterator[dg.DagsterInstance]:
 
 
 @pytest.fixture
-def permitting(node: FakeNode) -> None:
+def permit_all_steps(node: FakeNode) -> None:
     """Make the node permit every step unless the test sets a different decision."""
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute

@@ -21,7 +21,7 @@ from s3_server import run_s3_server
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
-SAID = (("a", "care"), ("b", "research"), ("c", "care"))
+ASSET_PURPOSES = (("a", "care"), ("b", "research"), ("c", "care"))
 PROJECT = """
 import dagster as dg
 import pandas as pd
@@ -110,33 +110,37 @@ def test_adoption_matches_column_names_case_insensitively(tmp_path: Path) -> Non
     )
     with (
         create_fake_node_directory() as home,
-        FakeNode(home, otherwise=make_restrict_decider(["id", "day"])).serve() as node,
+        FakeNode(home, default_decision=make_restrict_decider(["id", "day"])).serve() as node,
     ):
         report = adopt({"home": str(home), "select": "visits", "file": str(project)}, lambda _: None)
     assert report["left_out"] == []
-    assert [form.columns for form in node.materializations] == [["id", "day"]]
+    assert [request.columns for request in node.materializations] == [["id", "day"]]
 
 
 @pytest.mark.slow
 def test_adoption_submits_one_step_per_purpose(tmp_path: Path) -> None:
     (tmp_path / "some.csv").write_text("n\n1\n")
     project = tmp_path / "definitions.py"
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as node:
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as node,
+    ):
         asset = f"@dg.asset(metadata={{'comity/data': '{tmp_path}/some.csv', 'comity/purpose': 'P'}})\ndef N(): ...\n"
         project.write_text(
             "import dagster as dg\nfrom comity.dagster_bridge import govern\n"
             + "".join(
-                asset.replace("N(", f"{name}(").replace("'P'", f"'{purpose}'") for name, purpose in SAID
+                asset.replace("N(", f"{name}(").replace("'P'", f"'{purpose}'")
+                for name, purpose in ASSET_PURPOSES
             )
             + f"defs = govern(dg.Definitions(assets=[a, b, c]), home='{home}', purpose='audit')\n"
         )
-        wish = {"home": str(home), "select": "*", "file": str(project)}
-        assert adopt(wish, lambda _: None)["outcome"] == "execute"
-    stated = [(form.purpose, [output.asset for output in form.outputs]) for form in node.steps]
-    assert stated == [("care", ["a", "c"]), ("research", ["b"])]
+        adopt_options = {"home": str(home), "select": "*", "file": str(project)}
+        assert adopt(adopt_options, lambda _: None)["outcome"] == "execute"
+    purposes = [(request.purpose, [output.asset for output in request.outputs]) for request in node.steps]
+    assert purposes == [("care", ["a", "c"]), ("research", ["b"])]
 
 
-def runner(project: Path) -> Callable[..., Awaitable[dg.ExecuteInProcessResult]]:
+def make_runner(project: Path) -> Callable[..., Awaitable[dg.ExecuteInProcessResult]]:
     """Load a project, and return a function that makes some of its assets in a thread."""
     scope: dict[str, Any] = {"__file__": str(project), "__name__": "definitions"}
     exec(compile(project.read_text(), project, "exec"), scope)  # noqa: S102  # as Dagster loads it
@@ -154,7 +158,7 @@ def runner(project: Path) -> Callable[..., Awaitable[dg.ExecuteInProcessResult]]
 
 @pytest.mark.slow
 async def test_adopted_data_enters_lineage_and_is_readable(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DAGSTER_HOME", str(tmp_path))
     (tmp_path / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
@@ -165,20 +169,22 @@ async def test_adopted_data_enters_lineage_and_is_readable(
     with run_s3_server() as store:
         # The store is gone when data are adopted: adoption copies nothing, and asks no store.
         options = dict(store)
-    async with run_solo_node(place) as house:
-        home = str(house.home.path)
+    async with run_solo_node(temp_dir) as node:
+        home = str(node.home.path)
         project = tmp_path / "definitions.py"
         project.write_text(PROJECT.format(folder=tmp_path, home=home, store=options))
-        run = runner(project)
+        run = make_runner(project)
 
         with ungoverned_tests():
             assert (await run("plain/a", "released", "pooled", "forbidden/x")).success
             for day in ("2026-01-01", "2026-01-02"):
                 assert (await run("plain/days", partition=day)).success
-        wish = {"home": home, "select": "*", "file": str(project)}
-        adopted = functools.partial(trio.to_thread.run_sync, functools.partial(adopt, say=lambda _: None))
-        report = await adopted(wish)
-        assert {each["asset"]: (each["partitions"], each["content"]) for each in report["adopted"]} == {
+        adopt_options = {"home": home, "select": "*", "file": str(project)}
+        run_adoption = functools.partial(
+            trio.to_thread.run_sync, functools.partial(adopt, say=lambda _: None)
+        )
+        report = await run_adoption(adopt_options)
+        assert {entry["asset"]: (entry["partitions"], entry["content"]) for entry in report["adopted"]} == {
             "plain/a": (1, "bound"),
             "plain/days": (2, "bound"),
             "plain/external": (1, "bound"),
@@ -186,33 +192,36 @@ async def test_adopted_data_enters_lineage_and_is_readable(
             "plain/nowhere": (1, "not bound"),
             "plain/source": (1, "bound"),
         }
-        shown = await house.call_api(lambda client: client.get_lineage("plain/file"), "reader")
-        assert shown["actuations"][0]["adopted"]
-        left_out = {each["asset"]: each["why"] for each in report["left_out"]}
+        lineage = await node.call_api(lambda client: client.get_lineage("plain/file"), "reader")
+        assert lineage["actuations"][0]["adopted"]
+        left_out = {entry["asset"]: entry["why"] for entry in report["left_out"]}
         assert list(left_out) == ["plain/all", "plain/never", "forbidden/x", "pooled", "released"]
         assert "column 'inst', which the permit does not allow" in left_out["released"]
         # Each asset has its own reason, also if nothing of a statement is permitted.
-        only = wish | {"select": "key:forbidden/x or key:pooled", "wait_s": 1.0}
-        for said_of in (left_out, {e["asset"]: e["why"] for e in (await adopted(only))["left_out"]}):
-            assert ["forbidden" in said_of[name] for name in ("forbidden/x", "pooled")] == [True, False]
-            assert ["approv" in said_of[name] for name in ("forbidden/x", "pooled")] == [False, True]
+        selected_options = adopt_options | {"select": "key:forbidden/x or key:pooled", "wait_s": 1.0}
+        for reasons in (
+            left_out,
+            {e["asset"]: e["why"] for e in (await run_adoption(selected_options))["left_out"]},
+        ):
+            assert ["forbidden" in reasons[name] for name in ("forbidden/x", "pooled")] == [True, False]
+            assert ["approv" in reasons[name] for name in ("forbidden/x", "pooled")] == [False, True]
         with pytest.raises(ProjectError, match="'days or file' is not a valid asset selection"):
-            adopt(wish | {"select": "plain/a, days or file"}, lambda _: None)
-        again = await trio.to_thread.run_sync(adopt, wish, lambda _: None)
-        assert (again["adopted"], again["known"]) == ([], 7)
+            adopt(adopt_options | {"select": "plain/a, days or file"}, lambda _: None)
+        second_report = await trio.to_thread.run_sync(adopt, adopt_options, lambda _: None)
+        assert (second_report["adopted"], second_report["known"]) == ([], 7)
         result = await run("plain/all")
         assert result.success, get_step_failure(result, "plain__all")
-        said = get_materialization_metadata(result)["plain/all"]
-        assert len(said["comity/inputs"]) == 6
-        assert said["comity/inputs_not_bound"] == ["plain/nowhere"]
+        metadata = get_materialization_metadata(result)["plain/all"]
+        assert len(metadata["comity/inputs"]) == 6
+        assert metadata["comity/inputs_not_bound"] == ["plain/nowhere"]
         (tmp_path / "external.csv").write_text("n\n2\n")
         result = await run("plain/all")
         assert re.search(r"plain/external \(.+\) was rejected", get_step_failure(result, "plain__all")[0])
         # Adopted again, a changed source is what it is now, and data whose place is named since are bound.
-        named = f'"nowhere"], metadata={{"comity/data": "{tmp_path}/external.csv"}})'
-        project.write_text(project.read_text().replace('"nowhere"])', named))
-        later = await trio.to_thread.run_sync(adopt, wish, lambda _: None)
-        assert {each["asset"]: each["content"] for each in later["adopted"]} == {
+        replacement = f'"nowhere"], metadata={{"comity/data": "{tmp_path}/external.csv"}})'
+        project.write_text(project.read_text().replace('"nowhere"])', replacement))
+        later = await trio.to_thread.run_sync(adopt, adopt_options, lambda _: None)
+        assert {entry["asset"]: entry["content"] for entry in later["adopted"]} == {
             "plain/external": "bound",
             "plain/nowhere": "bound",
         }

@@ -21,8 +21,8 @@ def build_table(**columns):
 
 CASES = {
     "clean": (KEEP, build_table(), OK),
-    "pii": (KEEP, build_table(notes=[f"Reply to {each}" for each in EMAILS]), VIOLATES),
-    "nested": (KEEP, build_table(notes=[{"to": each} for each in EMAILS]), VIOLATES),
+    "pii": (KEEP, build_table(notes=[f"Reply to {email}" for email in EMAILS]), VIOLATES),
+    "nested": (KEEP, build_table(notes=[{"to": email} for email in EMAILS]), VIOLATES),
     "harmless": (KEEP + f"harmless = {EMAILS}", build_table(notes=EMAILS), OK),
     "unlisted": (KEEP, build_table(name=["Ada", "Bo"]), VIOLATES),
     "any": ('outgoing\nkeep = ["*"]', build_table(), OK),
@@ -90,7 +90,7 @@ def test_only_rows_that_prove_the_permit_are_adopted(outcomes, name):
     store, _, _, expected = ASSETS[name]
     if store not in list_available_stores():
         pytest.skip("Delta Lake is not installed")
-    before, adoption, after = (each[name] for each in outcomes)
+    before, adoption, after = (results[name] for results in outcomes)
     assert (adoption == "adopted") == (expected == OK), adoption
     assert before["status"] == ("violates" if expected == VIOLATES else "changed"), before
     assert after["status"] == ("matches" if expected == OK else before["status"]), after

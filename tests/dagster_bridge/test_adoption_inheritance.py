@@ -96,9 +96,9 @@ def test_partner_remains_an_owner_or_the_asset_is_skipped(project, has_own_coali
 
 def test_classes_and_restrictions_survive_or_the_asset_is_skipped(project, start):
     people = 'health\ncolumn_classes = { personal = ["name"] }'
-    masked = 'internal\nmask = { ward = "hidden" }'
+    masked_class = 'internal\nmask = { ward = "hidden" }'
     project.has_default = False
-    start({"people": people, "masked": masked})
+    start({"people": people, "masked": masked_class})
     project.add("people", build_table(1, 2, name=["Ada Lovelace", "Bo Diddley"]))
     project.extra.append(
         lambda: dg.asset(name="copied")(lambda people: people.rename(columns={"name": "who"}))
@@ -220,10 +220,10 @@ def test_temporarily_missing_source_keeps_its_hash(project, start):
     declared = project.add_external("declared", build_table(1))
     project.extra.append(lambda: dg.AssetSpec("managed"))
     project.add("derived", build_table(1), deps=["declared", "managed"])
-    build_table(1).to_pickle(managed := project.data / "managed")
+    build_table(1).to_pickle(managed_path := project.data / "managed")
     assert project.adopt("declared,managed") == {"declared": "adopted", "managed": "adopted"}
     before = project.node.list_records("home", "actuation")
-    for path in (declared, managed):
+    for path in (declared, managed_path):
         path.unlink()
     assert "adopted" not in project.adopt("declared,managed").values()
     assert len(project.node.list_records("home", "actuation")) == len(before)
@@ -292,11 +292,11 @@ def test_repeated_adoption_stays_fast(project):
     project.set_policy({})
     seconds = []
     for number in range(200):
-        began = time.process_time()
-        answer = project.node.step("source", orchestrator="comity", step="adopt")
-        project.node.record_outputs(answer, str(number).encode())
+        started_at = time.process_time()
+        response = project.node.step("source", orchestrator="comity", step="adopt")
+        project.node.record_outputs(response, str(number).encode())
         assert project.node.read("source", content=str(number).encode()).admitted
-        seconds.append(time.process_time() - began)
+        seconds.append(time.process_time() - started_at)
     assert min(seconds[-20:]) < 4 * min(seconds[10:30])
 
 

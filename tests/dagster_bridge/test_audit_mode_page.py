@@ -35,38 +35,38 @@ ADVICE = {
 OBSERVED = re.compile("under observation|in audit mode")
 
 
-def type_here(command: str) -> str:
+def run_command(command: str) -> str:
     """Type a command, and return its output. Runs of Dagster are made in this process."""
-    words = shlex.split(command)
-    if words[0] == "comity":
-        return run_comity(*words[1:], "--home", "node").output
-    assert words[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
+    arguments = shlex.split(command)
+    if arguments[0] == "comity":
+        return run_comity(*arguments[1:], "--home", "node").output
+    assert arguments[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
     pipeline = Pipeline(Path("definitions.py"), Path.cwd(), "node")
-    assets = ["patients", "partner_export"] if words[-1] == "*" else [words[-1]]
+    assets = ["patients", "partner_export"] if arguments[-1] == "*" else [arguments[-1]]
     with dg.DagsterInstance.get() as instance:
         return "RUN_SUCCESS" if pipeline.run(*assets, instance=instance).success else "RUN_FAILURE"
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 async def test_audit_mode_walkthrough_ends_in_enforcement(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(place)
-    (place / "dagster").mkdir()
-    (place / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
-    monkeypatch.setenv("DAGSTER_HOME", str(place / "dagster"))
-    (place / "definitions.py").write_text(read_example_definitions())
+    monkeypatch.chdir(temp_dir)
+    (temp_dir / "dagster").mkdir()
+    (temp_dir / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
+    monkeypatch.setenv("DAGSTER_HOME", str(temp_dir / "dagster"))
+    (temp_dir / "definitions.py").write_text(read_example_definitions())
     run_comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
-    async with open_node_group() as here:
-        await here.start(NodeDirectory(place / "node"))
-        typed = functools.partial(trio.to_thread.run_sync, type_here)
+    async with open_node_group() as node_group:
+        await node_group.start(NodeDirectory(temp_dir / "node"))
+        typed = functools.partial(trio.to_thread.run_sync, run_command)
         steps = list(iter_page_steps(PAGE.read_text()))
         assert len(steps) == 8
         for step in steps:
             assert isinstance(step, DocumentedCommand)
-            step.require_shown(await typed(step.command))
+            step.assert_output_matches(await typed(step.command))
             if step.command in ADVICE:
-                DocumentedCommand("", "the report", ADVICE[step.command]).require_shown(
+                DocumentedCommand("", "the report", ADVICE[step.command]).assert_output_matches(
                     await typed("comity audit-mode report")
                 )
             if step.command.startswith("comity adopt"):
@@ -84,8 +84,15 @@ async def test_audit_mode_walkthrough_ends_in_enforcement(
         assert "overwritten" in await typed("comity why partner_export")
 
 
-def test_node_can_be_initialized_in_audit_mode(place: Path) -> None:
+def test_node_can_be_initialized_in_audit_mode(temp_dir: Path) -> None:
     run_comity(
-        "node", "init", "--member", "clinic.example", "--listen", "127.0.0.1:0", "--observe", place / "node"
+        "node",
+        "init",
+        "--member",
+        "clinic.example",
+        "--listen",
+        "127.0.0.1:0",
+        "--observe",
+        temp_dir / "node",
     )
-    assert read_audit_mode_patterns(place / "node").patterns == ("*/**",)
+    assert read_audit_mode_patterns(temp_dir / "node").patterns == ("*/**",)

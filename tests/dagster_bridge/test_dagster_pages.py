@@ -25,7 +25,7 @@ def test_documented_assets_run_in_example_project(tmp_path: Path, monkeypatch: p
     # The DuckDB IO manager has its test beside the others of that store.
     code = [
         read_example_definitions(governed=False),
-        *(each for each in blocks if "DuckDB" not in each),
+        *(block for block in blocks if "DuckDB" not in block),
         all_assets,
     ]
     (tmp_path / "definitions.py").write_text("\n".join(code).replace("defs = govern(defs)", ""))

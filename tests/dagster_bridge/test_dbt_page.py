@@ -36,7 +36,7 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { res
 """
 
 
-def take_run(port: int, file: Path) -> None:
+def capture_run_screenshot(port: int, file: Path) -> None:
     """Take the picture of the newest run, with what Comity says in its log."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=find_chromium(), args=list(CHROMIUM_FLAGS))
@@ -50,37 +50,37 @@ def take_run(port: int, file: Path) -> None:
         browser.close()
 
 
-def test_dbt_walkthrough_governs_existing_project(place: Path) -> None:
-    (webserver,) = find_free_ports(1)
-    (place / "dagster").mkdir()
-    terminal = QuickTerminal(place)
-    terminal.exported.append(f"export HTTPS_PROXY={UNREACHABLE_PROXY} DAGSTER_HOME={place}/dagster")
-    said: list[str] = []
+def test_dbt_walkthrough_governs_existing_project(temp_dir: Path) -> None:
+    (webserver_port,) = find_free_ports(1)
+    (temp_dir / "dagster").mkdir()
+    terminal = QuickTerminal(temp_dir)
+    terminal.exported.append(f"export HTTPS_PROXY={UNREACHABLE_PROXY} DAGSTER_HOME={temp_dir}/dagster")
+    outputs: list[str] = []
     try:
         for step in (*starmap(DocumentedFile, PROJECT.items()), *iter_page_steps(PAGE.read_text())):
             if isinstance(step, DocumentedFile):
-                path = place / step.name
+                path = temp_dir / step.name
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(step.text)
                 continue
-            said.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
-            step.require_shown(said[-1])
+            outputs.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
+            step.assert_output_matches(outputs[-1])
             if step.command == "comity node start --detach":
-                apply_documented_entry(PAGE.read_text(), place / "comity/policy.toml")
+                apply_documented_entry(PAGE.read_text(), temp_dir / "comity/policy.toml")
             if step.command == "comity policy publish --yes":
-                publish_rule(terminal.type, place, NO_CONTACTS)
+                publish_rule(terminal.type, temp_dir, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:
-            terminal.type(f"dagster dev -f definitions.py --port {webserver}")
-            take_run(webserver, Path(os.environ["COMITY_PICTURES"]) / "dbt-run.png")
+            terminal.type(f"dagster dev -f definitions.py --port {webserver_port}")
+            capture_run_screenshot(webserver_port, Path(os.environ["COMITY_PICTURES"]) / "dbt-run.png")
     finally:
         for process in terminal.nodes:
             if isinstance(process, subprocess.Popen):
                 os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
-    assert len(said) == 12
+    assert len(outputs) == 12
     DocumentedCommand(
         "", "the run", ("dbt will skip 1 of the selected models", "contacts: contact_data")
-    ).require_shown(said[-4])
-    with duckdb.connect(place / "clinic/clinic.duckdb", read_only=True) as database:
+    ).assert_output_matches(outputs[-4])
+    with duckdb.connect(temp_dir / "clinic/clinic.duckdb", read_only=True) as database:
         assert database.sql("show tables").fetchall() == [("partner_export",), ("patients",)]
         assert database.sql("from partner_export").fetchall() == [("hidden", "north", 306)]

@@ -35,7 +35,7 @@ def project(tmp_path):
 
 
 def test_results_in_every_store(project):
-    def expect(status):
+    def assert_statuses(status):
         files = project.read_files()
         results = project.inspect()
         assert {name: entry["status"] for name, entry in results.items()} == dict.fromkeys(STORES, status), (
@@ -47,22 +47,22 @@ def test_results_in_every_store(project):
     project.set_policy(dict.fromkeys(STORES, "internal"))
     for store in STORES:
         project.add(store, build_table(1, notes=SECRET), store)
-    expect("skipped")
+    assert_statuses("skipped")
     assert project.run().success
-    expect("matches")
+    assert_statuses("matches")
     project.set_policy(dict.fromkeys(STORES, 'internal\ndrop = ["notes"]'))
-    expect("violates")
+    assert_statuses("violates")
     project.set_policy(dict.fromkeys(STORES, "internal"))
-    expect("matches")
+    assert_statuses("matches")
     for store in STORES:
         project.assets[store].value = build_table(2, notes=SECRET)
     project.write_outside()
-    expect("changed")
+    assert_statuses("changed")
     assert project.adopt() == dict.fromkeys(STORES, "adopted")
-    expect("matches")
+    assert_statuses("matches")
     shutil.rmtree(project.data)
     project.data.mkdir()
-    expect("unreadable")
+    assert_statuses("unreadable")
 
 
 def test_table_that_a_step_stored_during_an_outage_is_reported_once_its_run_has_ended(project, monkeypatch):
@@ -202,8 +202,8 @@ def test_arrow_metadata_is_neither_adopted_nor_written_in_a_closed_export(projec
 
 
 def test_class_that_is_added_upstream_applies_to_existing_exports(project):
-    masked = 'internal\ncolumn_classes = { personal = ["email"] }\nmask = { email = "hidden" }'
-    entries = {"masked": masked, **dict.fromkeys(("written", "adopted", "from_masked"), "outgoing")}
+    masked_class = 'internal\ncolumn_classes = { personal = ["email"] }\nmask = { email = "hidden" }'
+    entries = {"masked": masked_class, **dict.fromkeys(("written", "adopted", "from_masked"), "outgoing")}
     project.set_policy(entries)
     for name, deps in (("people", []), ("written", ["people"]), ("adopted", ["people"])):
         project.add(name, build_table(1, name="x"), deps=deps)
@@ -223,13 +223,13 @@ def test_data_is_evaluated_for_the_purpose_of_its_record(project):
         '@mode("restrict") @reason("small") @obliges("min_group_rows(column=id, rows=2)")',
         'context.purpose == "care"',
     )
-    care = '[[purposes]]\nname = "care"\n'
-    project.set_policy({}, rule, care)
+    care_purpose = '[[purposes]]\nname = "care"\n'
+    project.set_policy({}, rule, care_purpose)
     project.add("notes", build_table(1))
     project.options["purpose"] = "care"
     assert project.run().success
     project.options.clear()
-    project.set_policy({"unrelated": "outgoing"}, rule, care)
+    project.set_policy({"unrelated": "outgoing"}, rule, care_purpose)
     assert project.inspect_statuses() == {"notes": "matches"}
     assert project.call("inspect", "*", "--purpose", "study").status == 1
 

@@ -26,10 +26,10 @@ BEFORE = (
 )
 
 
-def test_launch_walkthrough_starts_run_through_gate(place: Path) -> None:
+def test_launch_walkthrough_starts_run_through_gate(temp_dir: Path) -> None:
     (port,) = find_free_ports(1)
-    (place / "definitions.py").write_text(read_example_definitions())
-    terminal = QuickTerminal(place)
+    (temp_dir / "definitions.py").write_text(read_example_definitions())
+    terminal = QuickTerminal(temp_dir)
     typed = 0
     try:
         for command in BEFORE:
@@ -37,9 +37,9 @@ def test_launch_walkthrough_starts_run_through_gate(place: Path) -> None:
         # The program has its test in `test_orchestrator_http.py`.
         for step in iter_page_steps(PAGE.partition("## Launch from a program")[0]):
             if isinstance(step, DocumentedFile):
-                (place / step.name).write_text(step.text)
+                (temp_dir / step.name).write_text(step.text)
                 continue
-            step.require_shown(terminal.type(re.sub(r"\b3000\b", str(port), step.command)))
+            step.assert_output_matches(terminal.type(re.sub(r"\b3000\b", str(port), step.command)))
             typed += 1
     finally:
         for process in terminal.nodes:

@@ -65,17 +65,17 @@ when { resource.column_class == "identifier" };
 @pytest.fixture
 def project(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The folder of a project on a developer's machine. Local nodes that the test has started end with it."""
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         for name in ("COMITY_HOME", "DAGSTER_IS_DEV_CLI"):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setenv("COMITY_LOCAL", "1")
-        monkeypatch.setenv("HOME", str(place))
-        monkeypatch.setenv("XDG_STATE_HOME", str(place / "state"))
-        folder = place / "project"
+        monkeypatch.setenv("HOME", str(directory))
+        monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
+        folder = directory / "project"
         folder.mkdir()
         monkeypatch.chdir(folder)
         yield folder
-        for pid in find_local_node_pids(place):
+        for pid in find_local_node_pids(directory):
             os.kill(pid, signal.SIGKILL)
 
 
@@ -116,42 +116,44 @@ def run(project: Path) -> dg.ExecuteInProcessResult:
     def watched() -> dg.DataVersion:
         return dg.DataVersion("1")
 
-    production = project / "production"
-    production.mkdir(exist_ok=True)
-    store = Kept(place=str(production))
+    production_dir = project / "production"
+    production_dir.mkdir(exist_ok=True)
+    store = Kept(place=str(production_dir))
     outside = dg.AssetSpec("outside")
-    given = dg.Definitions(
+    definitions = dg.Definitions(
         [outside, released, counted, sent, watched], resources={"io_manager": store, "warehouse": store}
     )
-    defs = govern(given, code_root=project)
+    defs = govern(definitions, code_root=project)
     with dg.instance_for_test() as instance:
         return defs.resolve_implicit_global_asset_job_def().execute_in_process(
             instance=instance, raise_on_error=False
         )
 
 
-def made(result: dg.ExecuteInProcessResult) -> set[str]:
+def get_materialized_assets(result: dg.ExecuteInProcessResult) -> set[str]:
     return {
-        each.asset_key.to_user_string()
-        for each in result.get_asset_materialization_events()
-        if each.asset_key
+        event.asset_key.to_user_string()
+        for event in result.get_asset_materialization_events()
+        if event.asset_key
     }
 
 
-def errors(result: dg.ExecuteInProcessResult) -> str:
-    return "\n".join(str(each.step_failure_data.error) for each in result.all_events if each.is_step_failure)
+def get_errors(result: dg.ExecuteInProcessResult) -> str:
+    return "\n".join(
+        str(event.step_failure_data.error) for event in result.all_events if event.is_step_failure
+    )
 
 
 def test_project_without_policy_runs_unchanged_in_audit_mode(
     project: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(project).success
-    assert sorted(each.name for each in (project / "production").iterdir()) == ["counted", "released", "sent"]
+    assert sorted(path.name for path in (project / "production").iterdir()) == ["counted", "released", "sent"]
     assert f"comity policy template {project}/comity" in capfd.readouterr().err
     assert "local.test/released is in audit mode" in run_comity("why", "released").output
-    advised = run_comity("observe", "report").output
-    assert "comity policy template comity --dagster ." in advised
-    assert "comity audit-mode end" not in advised
+    report_output = run_comity("observe", "report").output
+    assert "comity policy template comity --dagster ." in report_output
+    assert "comity audit-mode end" not in report_output
 
 
 @pytest.mark.slow
@@ -167,11 +169,13 @@ def test_preview_without_policy_does_not_write_to_production_store(
 def test_local_node_enforces_policy_without_touching_production(project: Path) -> None:
     write_rules(project)
     first = run(project)
-    assert made(first) == {"released", "counted"}
+    assert get_materialized_assets(first) == {"released", "counted"}
     assert list(first.asset_value("counted")) == ["days"]
     # Nothing of production is touched, and a function that stores data by itself does not run.
     assert not list((project / "production").iterdir())
-    assert "Step sent is running on a development machine, but its function could overwrite" in errors(first)
+    assert "Step sent is running on a development machine, but its function could overwrite" in get_errors(
+        first
+    )
     assert "names_stay (columns name), from the rule names" in run_comity("why", "released").output
 
     # As people run one asset in a notebook.
@@ -183,17 +187,17 @@ def test_local_node_enforces_policy_without_touching_production(project: Path) -
     assert dg.materialize([alone]).success
     store = Kept(place=str(project / "production"))
     refused = dg.materialize([alone], resources={"io_manager": store}, raise_on_error=False)
-    assert "its IO manager (Kept) could overwrite production data" in errors(refused)
+    assert "its IO manager (Kept) could overwrite production data" in get_errors(refused)
     folder = dg.FilesystemIOManager(base_dir=str(project / "production"))
     refused = dg.materialize([alone], resources={"io_manager": folder}, raise_on_error=False)
-    assert "could overwrite production data" in errors(refused)
+    assert "could overwrite production data" in get_errors(refused)
     assert not (project / "production/alone").exists()
 
     # An error in the rules is named with its place, and nothing runs under the rules from before.
     write_rules(project, RULES + "forbid(")
-    wrong = run(project)
-    assert not made(wrong)
-    assert f"{project}/comity/policy.cedar:7:7: `(` is never closed" in errors(wrong)
+    failed_result = run(project)
+    assert not get_materialized_assets(failed_result)
+    assert f"{project}/comity/policy.cedar:7:7: `(` is never closed" in get_errors(failed_result)
 
     # The next step uses the changed rules, and starts a node that has crashed.
     write_rules(project, RULES.replace("identifier", "plain"))
@@ -218,12 +222,12 @@ def with_partners(project: Path) -> dg.Definitions:
     (project / "data").mkdir(exist_ok=True)
     pd.DataFrame({"days": [3]}).to_parquet(project / "data" / "earlier.parquet")
     north = dg.AssetSpec("north", metadata={"comity/asset": "north.example/released"})
-    given = dg.Definitions(
+    definitions = dg.Definitions(
         [pooled, own, north, dg.AssetSpec("earlier"), *partner_assets(**exchange)],
         sensors=[partner_sensor("pooling", watch=["south.example/released"], target="pooled", **exchange)],
         resources={"io_manager": GovernedFilesIOManager(base=str(project / "data"))},
     )
-    return govern(given, code_root=project)
+    return govern(definitions, code_root=project)
 
 
 def run_with_partners(project: Path) -> dg.ExecuteInProcessResult:
@@ -253,15 +257,15 @@ def test_project_with_partner_assets_loads_without_starting_node(
 def test_partner_sample_data_is_readable_only_with_policy(project: Path) -> None:
     write_sample(project, "south.example")
     # Without rules the results lie in their real place, where made-up rows must not get.
-    observed = run_with_partners(project)
-    assert made(observed) == {"own"}
-    assert "create a policy (`comity policy template" in errors(observed)
+    observed_result = run_with_partners(project)
+    assert get_materialized_assets(observed_result) == {"own"}
+    assert "create a policy (`comity policy template" in get_errors(observed_result)
 
     write_rules(project)
-    lacking = run_with_partners(project)
-    assert made(lacking) == {"own"}
+    partial_result = run_with_partners(project)
+    assert get_materialized_assets(partial_result) == {"own"}
     advice = f"put sample rows in {project}/comity/samples/north.example/released.csv"
-    assert advice in errors(lacking)
+    assert advice in get_errors(partial_result)
     assert advice in " ".join(run_comity("why", "pooled").output.split())
     write_sample(project, "north.example")
     assert list(run_with_partners(project).asset_value("pooled")["days"]) == [7, 7]
@@ -271,9 +275,9 @@ def test_partner_sample_data_is_readable_only_with_policy(project: Path) -> None
 def test_project_with_per_asset_io_manager_loads(project: Path) -> None:
     write_rules(project)
     store = Kept(place=str(project))
-    alone = dg.asset(name="alone", io_manager_def=store)(lambda: [1])
+    standalone_asset = dg.asset(name="alone", io_manager_def=store)(lambda: [1])
     bound = dg.with_resources([dg.asset(name="bound")(lambda: [1])], {"io_manager": store})
-    for assets in ([alone], bound):
+    for assets in ([standalone_asset], bound):
         dg.Definitions.validate_loadable(govern(dg.Definitions(assets), code_root=project))
 
 
@@ -297,7 +301,7 @@ def test_concurrent_processes_start_only_one_node(project: Path) -> None:
     names = "from pathlib import Path\nfrom comity.node.client.local_node import find_local_node_for_code\n"
     program = f"{names}find_local_node_for_code(Path({str(project)!r})).start()"
     started = [subprocess.Popen([sys.executable, "-P", "-c", program]) for _ in range(3)]
-    assert [each.wait(60) for each in started] == [0, 0, 0]
+    assert [process.wait(60) for process in started] == [0, 0, 0]
     assert len(find_local_node_pids(project.parent)) == 1
     assert find_local_node_for_code(project).log_path.read_text().count("node_ready") == 1
 
@@ -312,7 +316,7 @@ def test_missing_node_does_not_imply_development_mode(project: Path, monkeypatch
     monkeypatch.delenv("COMITY_LOCAL")
     assert resolve_project_node(None, project, notebook=False) is None
     assert isinstance(resolve_project_node(None, project, notebook=True), LocalNode)
-    assert "For local development, set COMITY_LOCAL=1" in errors(run(project))
+    assert "For local development, set COMITY_LOCAL=1" in get_errors(run(project))
     assert not (project.parent / "state").exists()
 
 
@@ -350,8 +354,10 @@ def test_dagster_dev_starts_local_node_without_setup(project: Path, monkeypatch:
     with Path("shop/definitions.py").open("a") as file:
         file.write("\nfrom comity.dagster_bridge import govern\n\ndefs = govern(defs)\n")
     (port,) = find_free_ports(1)
-    words = build_lifeline_command(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
-    child = start_process("dagster dev", words, project / "daemon.log", os.environ)
+    command = build_lifeline_command(
+        sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port)
+    )
+    child = start_process("dagster dev", command, project / "daemon.log", os.environ)
     try:
         dagster = DagsterDeployment(project, Path(), port, 0, {"daemon": child.process})
         job = dagster.wait_until(lambda: dagster.web.find("__ASSET_JOB"), "the project to load")
@@ -387,13 +393,13 @@ def test_proposed_policy_drops_pii_columns_discovered_at_runtime(project: Path) 
     tables = msgspec.json.decode(msgspec.json.encode(discover_tables(definitions)), type=list[ProjectAsset])
     write_missing_policy_files(project / "comity", generate_policy_files(tables, ())[0])
     job = govern(definitions, code_root=project).resolve_implicit_global_asset_job_def()
-    for header, kept in (
+    for header, kept_columns in (
         (["Email", "contact_email", "Date of Birth", "days"], ["days"]),
         (["email", "emails_sent", "ward", "days"], ["emails_sent", "ward", "days"]),
     ):
         (project / "people.csv").write_text(",".join(header) + "\na,b,c,1\n")
         assert job.execute_in_process().success
-        assert seen.pop() == (header, kept)
+        assert seen.pop() == (header, kept_columns)
     # A record names the withheld columns that an input has, or whose class the permit withholds.
     assert '"columns_withheld": ["email", "WorkPhone2"]' in json.dumps(
         run_comity("lineage", "show", "partner_export", "--json").json

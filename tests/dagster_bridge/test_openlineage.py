@@ -11,7 +11,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 import trio
-from openlineage.client.naming import dataset as official
+from openlineage.client.naming import dataset as official_naming
 
 from api_calls import publish_automation_credential
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
@@ -38,22 +38,22 @@ format = "csv"
 
 
 @asynccontextmanager
-async def sending(place: Path) -> AsyncGenerator[tuple[InProcessNode, Receiver]]:
-    homes = create_coalition(place, (NORTH,))
+async def run_node_with_receiver(directory: Path) -> AsyncGenerator[tuple[InProcessNode, Receiver]]:
+    node_dirs = create_coalition(directory, (NORTH,))
     with run_receiver() as endpoint:
-        configure_openlineage(homes[NORTH], endpoint.url)
-        async with run_connected_nodes(homes) as houses:
-            await publish_automation_credential(houses[NORTH])
-            yield houses[NORTH], endpoint
+        configure_openlineage(node_dirs[NORTH], endpoint.url)
+        async with run_connected_nodes(node_dirs) as nodes:
+            await publish_automation_credential(nodes[NORTH])
+            yield nodes[NORTH], endpoint
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.lineage_sender.POLL_INTERVAL_S", 0.05)
 
 
 @pytest.mark.slow
-async def test_dagster_steps_report_dataset_locations_and_failures(place: Path) -> None:
+async def test_dagster_steps_report_dataset_locations_and_failures(temp_dir: Path) -> None:
     @dg.asset(key=["plain", "a"], io_manager_key="files")
     def a() -> pd.DataFrame:
         return pd.DataFrame({"n": [1]})
@@ -70,52 +70,52 @@ async def test_dagster_steps_report_dataset_locations_and_failures(place: Path) 
     def d() -> int:
         raise ValueError("patient 4711")
 
-    async with sending(place) as (house, endpoint):
-        home = str(house.home.path)
+    async with run_node_with_receiver(temp_dir) as (node, endpoint):
+        home = str(node.home.path)
         assets: list[Any] = [a, b, c, d]
         resources = {
-            "files": GovernedFilesIOManager(base=str(place / "files"), home=home),
-            "tables": GovernedDuckDBIOManager(database=str(place / "study.duckdb"), home=home),
-            "io_manager": dg.FilesystemIOManager(base_dir=str(place / "pickled")),
+            "files": GovernedFilesIOManager(base=str(temp_dir / "files"), home=home),
+            "tables": GovernedDuckDBIOManager(database=str(temp_dir / "study.duckdb"), home=home),
+            "io_manager": dg.FilesystemIOManager(base_dir=str(temp_dir / "pickled")),
         }
         govern(dg.Definitions(assets=assets, resources=resources), home=home, wait_max_s=20.0)
         assert not (await materialize_in_thread(assets, resources=resources)).success
-        got = await receive_events(endpoint, 8)
-    assert summarize_events(got[1::2]) == [
+        events = await receive_events(endpoint, 8)
+    assert summarize_events(events[1::2]) == [
         "COMPLETE plain/a",
         "COMPLETE plain/b",
         "COMPLETE plain/c",
         "FAIL plain/d",
     ]
-    (file,) = (place / "files").rglob("a.parquet")
-    assert [list_dataset_names(each["outputs"]) for each in got[1:6:2]] == [
+    (file,) = (temp_dir / "files").rglob("a.parquet")
+    assert [list_dataset_names(event["outputs"]) for event in events[1:6:2]] == [
         [("file", str(file))],
-        [(f"duckdb://{place}/study.duckdb", "study.plain.b")],
-        [("file", f"{place}/pickled/plain/c")],
+        [(f"duckdb://{temp_dir}/study.duckdb", "study.plain.b")],
+        [("file", f"{temp_dir}/pickled/plain/c")],
     ]
-    assert list_dataset_names(got[3]["inputs"]) == list_dataset_names(got[1]["outputs"])
-    assert "patient 4711" not in str(got)
+    assert list_dataset_names(events[3]["inputs"]) == list_dataset_names(events[1]["outputs"])
+    assert "patient 4711" not in str(events)
 
 
 @pytest.mark.slow
-async def test_command_step_reports_output_file_and_failures(place: Path) -> None:
-    async with sending(place) as (house, endpoint):
-        bench = ExecWorkspace(place / "work", house.home.path)
-        bench.intent.write_text(INTENT)
+async def test_command_step_reports_output_file_and_failures(temp_dir: Path) -> None:
+    async with run_node_with_receiver(temp_dir) as (node, endpoint):
+        workspace = ExecWorkspace(temp_dir / "work", node.home.path)
+        workspace.intent.write_text(INTENT)
         for script in ('printf "n\\n1\\n" > "$COMITY_OUTPUT_REPORT"', "exit 3", "true"):
-            await trio.to_thread.run_sync(lambda script=script: bench.run(command=("sh", "-c", script)))
-        got = await receive_events(endpoint, 6)
-    assert [each["eventType"] for each in got[1::2]] == ["COMPLETE", "FAIL", "FAIL"]
-    assert list_dataset_names(got[1]["outputs"]) == [("file", str(bench.own / "report.csv"))]
-    assert got[5]["run"]["facets"]["errorMessage"]["message"] == "file_missing"
+            await trio.to_thread.run_sync(lambda script=script: workspace.run(command=("sh", "-c", script)))
+        events = await receive_events(endpoint, 6)
+    assert [event["eventType"] for event in events[1::2]] == ["COMPLETE", "FAIL", "FAIL"]
+    assert list_dataset_names(events[1]["outputs"]) == [("file", str(workspace.own / "report.csv"))]
+    assert events[5]["run"]["facets"]["errorMessage"]["message"] == "file_missing"
 
 
 @pytest.mark.parametrize(
     ("path", "naming"),
     [
-        ("/data/a.csv", official.LocalFileSystem("/data/a.csv")),
-        ("s3://lake/data/a.csv", official.S3("lake", "data/a.csv")),
-        ("gcs://lake/data/a.csv", official.GCS("lake", "data/a.csv")),
+        ("/data/a.csv", official_naming.LocalFileSystem("/data/a.csv")),
+        ("s3://lake/data/a.csv", official_naming.S3("lake", "data/a.csv")),
+        ("gcs://lake/data/a.csv", official_naming.GCS("lake", "data/a.csv")),
     ],
 )
 def test_file_dataset_names_match_official_client(path: str, naming: Any) -> None:

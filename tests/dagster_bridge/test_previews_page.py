@@ -30,63 +30,67 @@ STORE = 'resources={"io_manager": GovernedFilesIOManager(base="data")})'
 REQUIRE = "## Require a preview before production"
 
 
-def type_here(command: str) -> str:
+def run_command(command: str) -> str:
     """Type a command, and return its output. Runs of Dagster are made in this process."""
-    words = shlex.split(command)
+    arguments = shlex.split(command)
     variables = {}
-    while "=" in words[0]:
-        name, _, value = words.pop(0).partition("=")
+    while "=" in arguments[0]:
+        name, _, value = arguments.pop(0).partition("=")
         variables[name] = value
-    if words[0] == "comity":
-        return run_comity(*words[1:], "--home", "node").output
-    if words[0] == "ls":
-        return "\n".join(sorted(each.name for each in Path(words[1]).glob("[!.]*")))
-    assert words[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
+    if arguments[0] == "comity":
+        return run_comity(*arguments[1:], "--home", "node").output
+    if arguments[0] == "ls":
+        return "\n".join(sorted(path.name for path in Path(arguments[1]).glob("[!.]*")))
+    assert arguments[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
     pipeline = Pipeline(Path("definitions.py"), Path.cwd(), "node", **variables)
     with dg.DagsterInstance.get() as instance:
-        selected = ["patients", "partner_export"] if words[-1] == "*" else [words[-1]]
+        selected = ["patients", "partner_export"] if arguments[-1] == "*" else [arguments[-1]]
         result = pipeline.run(*selected, instance=instance)
         return "RUN_SUCCESS" if result.success else str(result.get_step_failure_events())
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_previews_walkthrough_runs_as_documented(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_previews_walkthrough_runs_as_documented(
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     page = PAGE.read_text()
-    monkeypatch.chdir(place)
-    (place / "dagster").mkdir()
-    (place / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
-    monkeypatch.setenv("DAGSTER_HOME", str(place / "dagster"))
+    monkeypatch.chdir(temp_dir)
+    (temp_dir / "dagster").mkdir()
+    (temp_dir / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
+    monkeypatch.setenv("DAGSTER_HOME", str(temp_dir / "dagster"))
     project = read_example_definitions().replace("partner_export])", f"partner_export], {STORE}")
-    (place / "definitions.py").write_text(
+    (temp_dir / "definitions.py").write_text(
         f"from comity.dagster_bridge import GovernedFilesIOManager\n{project}"
     )
     run_comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
     preview, required = page.split(REQUIRE)
     for command in re.findall(r"`(comity coalition [^`]*)`", required):
-        type_here(command)
+        run_command(command)
     (rule,) = re.findall(r"^```cedar\n(.*?)^```", required, re.MULTILINE | re.DOTALL)
-    publish_rule(type_here, place, rule)
-    async with open_node_group() as here:
-        house = await here.start(NodeDirectory(place / "node"))
-        typed = functools.partial(trio.to_thread.run_sync, type_here)
+    publish_rule(run_command, temp_dir, rule)
+    async with open_node_group() as node_group:
+        node = await node_group.start(NodeDirectory(temp_dir / "node"))
+        typed = functools.partial(trio.to_thread.run_sync, run_command)
         steps = [*iter_page_steps(required), *iter_page_steps(preview)]
         assert len(steps) == 7
         for step in steps:
             assert isinstance(step, DocumentedCommand)
-            step.require_shown(await typed(step.command))
+            step.assert_output_matches(await typed(step.command))
 
         # The proof of production's version names the statement on the preview, which names what the preview has made.
         await typed("comity lineage export partner_export --out partner_export.bundle")
-        proof = decode_bundle((place / "partner_export.bundle").read_bytes()).records
-        (statement,) = [each for each in proof if each.header.kind == "reference_values"]
-        seen: Any = await house.call_api(
+        proof = decode_bundle((temp_dir / "partner_export.bundle").read_bytes()).records
+        (statement,) = [record for record in proof if record.header.kind == "reference_values"]
+        seen: Any = await node.call_api(
             methodcaller("get_record", statement.header.subject[0].hex()), "reader"
         )
         assert (seen["kind"], seen["header"]["realm"]) == ("actuation", "preview/pr-12")
 
         # Other code has not passed. Its preview can read production's data, and production cannot run it.
-        changed = (place / "definitions.py").read_text().replace("govern(defs)", "govern(defs, wait_max_s=1)")
-        (place / "definitions.py").write_text(changed)
+        changed = (
+            (temp_dir / "definitions.py").read_text().replace("govern(defs)", "govern(defs, wait_max_s=1)")
+        )
+        (temp_dir / "definitions.py").write_text(changed)
         run = "dagster asset materialize -f definitions.py --select partner_export"
         assert "not_previewed" in await typed(run)
         # A preview that was started again begins with production's data.

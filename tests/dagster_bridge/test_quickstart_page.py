@@ -21,35 +21,35 @@ def edit_rules(page: str, folder: Path) -> None:
     """Make the change that the page has people make in an editor."""
     (entry,) = re.findall(r"^```toml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     policy = folder / "policy.toml"
-    proposed = "".join(entry.splitlines(keepends=True)[:-2])
-    assert proposed in policy.read_text()
-    policy.write_text(policy.read_text().replace(proposed, entry))
+    proposed_entry = "".join(entry.splitlines(keepends=True)[:-2])
+    assert proposed_entry in policy.read_text()
+    policy.write_text(policy.read_text().replace(proposed_entry, entry))
 
 
-def try_rules(terminal: QuickTerminal) -> None:
+def run_policy_page_commands(terminal: QuickTerminal) -> None:
     """Type the commands of `docs/policies.md`, except for the one that the quickstart has, too."""
     for step in iter_page_steps(QUICKSTART.with_name("policies.md").read_text()):
         if step.command != "comity policy publish":
-            step.require_shown(terminal.type(step.command))
+            step.assert_output_matches(terminal.type(step.command))
 
 
-def test_quickstart_walkthrough_governs_existing_project(place: Path) -> None:
+def test_quickstart_walkthrough_governs_existing_project(temp_dir: Path) -> None:
     page = QUICKSTART.read_text()
-    terminal = QuickTerminal(place)
+    terminal = QuickTerminal(temp_dir)
     tables = list[list[str]]()
     try:
         for step in iter_page_steps(page):
             if isinstance(step, DocumentedFile):
-                (place / step.name).write_text(step.text)
+                (temp_dir / step.name).write_text(step.text)
                 continue
             if step.command.startswith("comity policy publish"):
-                edit_rules(page, place / "comity")
-            said = terminal.type(CHOSEN.get(step.command, step.command))
-            step.require_shown(said)
+                edit_rules(page, temp_dir / "comity")
+            output = terminal.type(CHOSEN.get(step.command, step.command))
+            step.assert_output_matches(output)
             if "read_pickle" in step.command:
-                assert said.split() == " ".join(step.shown).split()
+                assert output.split() == " ".join(step.shown).split()
                 tables.append(step.shown[0].split())
-        try_rules(terminal)
+        run_policy_page_commands(terminal)
     finally:
         terminal.type("comity node stop")
         terminal.close()
@@ -65,7 +65,7 @@ def test_readme_example_matches_the_quickstart() -> None:
     )
     assert project in readme
     assert entry in readme
-    tested = {
+    tested_commands = {
         step.command: step.shown
         for step in iter_page_steps(quickstart)
         if isinstance(step, DocumentedCommand)
@@ -73,4 +73,4 @@ def test_readme_example_matches_the_quickstart() -> None:
     (session,) = re.findall(r"^```console\n.*?^```$", readme, re.MULTILINE | re.DOTALL)
     for step in iter_page_steps(session):
         assert isinstance(step, DocumentedCommand)
-        step.require_shown("\n".join(tested[step.command]))
+        step.assert_output_matches("\n".join(tested_commands[step.command]))

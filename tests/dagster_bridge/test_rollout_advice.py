@@ -50,7 +50,7 @@ def test_violation_that_adoption_finds_is_shown_until_the_export_is_rebuilt(tmp_
         assert "phone" in project.adopt()["export"]
         summary = run_comity("why", "export", "--home", project.node.home).output.splitlines()[0]
         assert "was written" in summary
-        assert [each["code"] for each in project.node.comity("why", "export")["warnings"]] == [
+        assert [warning["code"] for warning in project.node.comity("why", "export")["warnings"]] == [
             "inspection_failed"
         ]
         assert project.run().success

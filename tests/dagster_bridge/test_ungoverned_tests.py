@@ -77,16 +77,16 @@ def test_pytest_passes_on_a_machine_without_a_node(
     # The project uses no installed plugin, and finding them reads the file list of every package.
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     status = pytest.main(["-p", "no:cacheprovider", f"--rootdir={tmp_path}", "--confcutdir=.", "."])
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     for name in files:
         del sys.modules[name]
-    assert (status, "3 passed" in said) == (0, True), said
-    assert "comity: every governed step runs UNGOVERNED" in said
+    assert (status, "3 passed" in output) == (0, True), output
+    assert "comity: every governed step runs UNGOVERNED" in output
     # A test writes nothing where the project keeps its tables.
     assert not (tmp_path / "data").exists()
 
 
-def governed(node: FakeNode, tmp_path: Path) -> dg.Definitions:
+def govern_definitions(node: FakeNode, tmp_path: Path) -> dg.Definitions:
     @dg.asset
     def table() -> pd.DataFrame:
         return pd.DataFrame({"a": [1]})
@@ -106,21 +106,21 @@ def governed(node: FakeNode, tmp_path: Path) -> dg.Definitions:
 def test_ungoverned_run_logs_warnings_and_does_not_contact_node(
     node: FakeNode, tmp_path: Path, instance: dg.DagsterInstance
 ) -> None:
-    definitions = governed(node, tmp_path)
+    definitions = govern_definitions(node, tmp_path)
     with ungoverned_tests():
         result = definitions.resolve_implicit_global_asset_job_def().execute_in_process(instance=instance)
     assert result.success
     assert node.calls == []
     assert list(tmp_path.iterdir()) == []
     for event in result.get_asset_materialization_events():
-        said = event.step_materialization_data.materialization.metadata
-        assert said["comity/outcome"].value == "ungoverned test"
-    warned = [entry.message for entry in instance.all_logs(result.run_id) if "UNGOVERNED" in entry.message]
-    assert len(warned) == 2
+        metadata = event.step_materialization_data.materialization.metadata
+        assert metadata["comity/outcome"].value == "ungoverned test"
+    warnings = [entry.message for entry in instance.all_logs(result.run_id) if "UNGOVERNED" in entry.message]
+    assert len(warnings) == 2
 
 
 def test_ungoverned_mode_fails_run_launched_by_dagster(node: FakeNode, tmp_path: Path) -> None:
-    definitions = governed(node, tmp_path)
+    definitions = govern_definitions(node, tmp_path)
     job = definitions.resolve_implicit_global_asset_job_def()
     location = RegisteredCodeLocationOrigin("a_location")
     origin = RemoteJobOrigin(RemoteRepositoryOrigin(location, "a_repository"), job.name)
@@ -128,15 +128,15 @@ def test_ungoverned_mode_fails_run_launched_by_dagster(node: FakeNode, tmp_path:
         run = instance.create_run_for_job(job, remote_job_origin=origin)
         with ungoverned_tests():
             assert not execute_run(InMemoryJob(job), run, instance).success
-        said = [entry.dagster_event for entry in instance.all_logs(run.run_id)]
-    (failure,) = [event.step_failure_data for event in said if event is not None and event.is_step_failure]
+        events = [entry.dagster_event for entry in instance.all_logs(run.run_id)]
+    (failure,) = [event.step_failure_data for event in events if event is not None and event.is_step_failure]
     assert "intended only for tests" in str(failure.error)
     assert node.calls == []
     assert list(tmp_path.iterdir()) == []
 
 
 def test_steps_are_governed_again_after_context_exits(node: FakeNode, tmp_path: Path) -> None:
-    definitions = governed(node, tmp_path)
+    definitions = govern_definitions(node, tmp_path)
     with ungoverned_tests():
         pass
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success

@@ -19,19 +19,19 @@ print(connection.sql("from partner_export").columns)
 """
 
 
-def test_warehouse_walkthrough_runs_as_documented(place):
-    terminal = QuickTerminal(place)
+def test_warehouse_walkthrough_runs_as_documented(temp_dir):
+    terminal = QuickTerminal(temp_dir)
     try:
         for step in iter_page_steps(PAGE.partition("### Table names and connections")[0]):
             if isinstance(step, DocumentedFile):
-                (place / step.name).write_text(step.text)
+                (temp_dir / step.name).write_text(step.text)
             else:
                 command = step.command.replace("clinic.example", "clinic.example --listen 127.0.0.1:0")
-                step.require_shown(terminal.type(command))
+                step.assert_output_matches(terminal.type(command))
                 if command == "comity node start --detach":
-                    add_column_allowlist(PAGE, place / "comity/policy.toml")
+                    add_column_allowlist(PAGE, temp_dir / "comity/policy.toml")
         block = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[-1]
-        (place / "script.py").write_text(SCRIPT.format(block=block))
+        (temp_dir / "script.py").write_text(SCRIPT.format(block=block))
         assert "['days']" in terminal.type("python script.py")
     finally:
         terminal.close()

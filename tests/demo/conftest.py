@@ -23,7 +23,7 @@ sys.path.insert(0, str(ROOT / "scripts"))
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def temp_dir() -> Iterator[Path]:
     """Yield a path for a test's own demo. Unlike pytest's temporary paths, this path is short."""
     folder = Path(tempfile.mkdtemp(prefix="demo-test-", dir="/tmp"))
     yield folder / "kept"
@@ -31,7 +31,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.fixture(scope="session")
-def served() -> Iterator[ServedDemo]:
+def running_demo() -> Iterator[ServedDemo]:
     """Run the full demo, and leave its nodes running."""
     # When other tests run in parallel, the demo can approach the per-test timeout. Each of its waits has its
     # own timeout.

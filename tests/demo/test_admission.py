@@ -71,55 +71,59 @@ owners clinic-north.example, clinic-south.example, registry.example
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def temp_dir() -> Iterator[Path]:
     with create_short_temp_dir() as folder:
         folder.chmod(0o755)
-        mail = folder / "mail"
-        mail.mkdir()
-        mail.chmod(0o1777)
+        mail_dir = folder / "mail"
+        mail_dir.mkdir()
+        mail_dir.chmod(0o1777)
         (folder / "east").mkdir(mode=0o700)
         yield folder
 
 
-def test_fourth_organization_joins_by_following_docs(served: ServedDemo, place: Path) -> None:
-    assert served.running, "the demo has ended: the test that looks at its end comes after this one"
-    assert str(GUIDE_PATH) in "".join(served.told)
-    contact, *members = (Terminal(place, str(served.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS))
-    with closing(QuickTerminal(place / "east")) as you:
+def test_fourth_organization_joins_by_following_docs(running_demo: ServedDemo, temp_dir: Path) -> None:
+    assert running_demo.running, "the demo has ended: the test that looks at its end comes after this one"
+    assert str(GUIDE_PATH) in "".join(running_demo.told)
+    contact, *members = (
+        Terminal(temp_dir, str(running_demo.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS)
+    )
+    with closing(QuickTerminal(temp_dir / "east")) as invitee_terminal:
         names = {"study": "'survival study'"}
-        JoinWalkthrough(you, you.folder / "node", contact, members, place / "mail", names).run_guide(
-            first_step=False
+        JoinWalkthrough(
+            invitee_terminal, invitee_terminal.folder / "node", contact, members, temp_dir / "mail", names
+        ).run_guide(first_step=False)
+        (invitee_terminal.folder / "definitions.py").write_text(DEFINITIONS)
+        invitee_terminal.type(
+            f"export DAGSTER_HOME=$PWD/dagster COMITY_EXCHANGE={running_demo.place}/exchange"
         )
-        (you.folder / "definitions.py").write_text(DEFINITIONS)
-        you.type(f"export DAGSTER_HOME=$PWD/dagster COMITY_EXCHANGE={served.place}/exchange")
         for step in iter_page_steps(FIRST_STEP):
             assert isinstance(step, DocumentedCommand)
-            step.require_shown(you.type(step.command))
-        decided_by_four(you, served.place)
+            step.assert_output_matches(invitee_terminal.type(step.command))
+        assert_four_members_vote(invitee_terminal, running_demo.place)
 
 
-def decided_by_four(newcomer: Terminal, demo: Path) -> None:
+def assert_four_members_vote(invitee: Terminal, demo_dir: Path) -> None:
     """All four nodes are connected and in the new epoch, and each has voted on the intent of the newcomer."""
-    east = NodeClient.from_directory(newcomer.folder / "node", "reader")
+    east = NodeClient.from_directory(invitee.folder / "node", "reader")
     members = [
-        NodeClient.from_directory(demo / name / "node", "reader").with_coalition("survival study")
+        NodeClient.from_directory(demo_dir / name / "node", "reader").with_coalition("survival study")
         for name in (DRAFTER, *MEMBERS)
     ]
     for client in (east, *members):
         poll_until(
             lambda reader=client: reader.get_status()["reachable"] == 4, 60, "all four to be connected"
         )
-        said = client.get_status()
-        assert (said["epoch"], said["quorum"]) == (4, 3)
+        status = client.get_status()
+        assert (status["epoch"], status["quorum"]) == (4, 3)
     (decision,) = [row for row in east.list_decisions() if row["member"] == REGISTRY]
-    shown = east.get_decision(decision["decision"])
-    assert (shown["outcome"], shown["assets"]) == ("execute", [ENROLMENT])
-    assert len({vote["member"] for vote in shown["votes"]}) >= 3
+    decision_details = east.get_decision(decision["decision"])
+    assert (decision_details["outcome"], decision_details["assets"]) == ("execute", [ENROLMENT])
+    assert len({vote["member"] for vote in decision_details["votes"]}) >= 3
     for client in members:
         (intent,) = [row for row in client.list_intents() if row["member"] == REGISTRY]
-        assert (intent["intent"], intent["own_vote"]) == (shown["intent"], "execute")
+        assert (intent["intent"], intent["own_vote"]) == (decision_details["intent"], "execute")
     lineage = east.get_lineage(ENROLMENT)
-    assert {each["asset"] for each in lineage["actuations"]} == {
+    assert {materialization["asset"] for materialization in lineage["actuations"]} == {
         ENROLMENT,
         *(f"clinic-{name}.example/released" for name in ("north", "south")),
     }

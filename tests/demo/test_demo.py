@@ -65,9 +65,9 @@ TRUE = (
 RECORD = re.compile(r"[0-9a-f]{64}")
 
 
-def processes_naming(text: str) -> list[str]:
+def find_processes(text: str) -> list[str]:
     """Command lines of processes that name a text, or run below it: those of the demo do one or the other."""
-    found = []
+    command_lines = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             line = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
@@ -75,30 +75,30 @@ def processes_naming(text: str) -> list[str]:
         except OSError:
             continue
         if text in line or text in folder:
-            found.append(line)
-    return found
+            command_lines.append(line)
+    return command_lines
 
 
-def test_pooled_query_demo_runs_and_verifies(place: Path) -> None:
+def test_pooled_query_demo_runs_and_verifies(temp_dir: Path) -> None:
     """The demo fails by itself if a claim does not hold."""
-    done = subprocess.run(
-        [SCRIPTS / "demo", "--pool", "--keep", place],
+    result = subprocess.run(
+        [SCRIPTS / "demo", "--pool", "--keep", temp_dir],
         capture_output=True,
         text=True,
         timeout=300,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "comity verify changed.proof" in done.stdout
-    assert processes_naming(str(place)) == []
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "comity verify changed.proof" in result.stdout
+    assert find_processes(str(temp_dir)) == []
 
 
-def test_two_organization_demo_runs_and_passes_audit(place: Path) -> None:
+def test_two_organization_demo_runs_and_passes_audit(temp_dir: Path) -> None:
     """The demo fails by itself if a claim does not hold. `scripts/demo-audit` verifies what it has left."""
-    done = subprocess.run(
-        [SCRIPTS / "demo", "--keep", place], capture_output=True, text=True, timeout=300, check=False
+    result = subprocess.run(
+        [SCRIPTS / "demo", "--keep", temp_dir], capture_output=True, text=True, timeout=300, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     for phrase in (
         "defs = govern(defs)",
         "with one vote (quorum 1): clinic.example execute",
@@ -112,17 +112,17 @@ def test_two_organization_demo_runs_and_passes_audit(place: Path) -> None:
         "Level: re-judged",
         "Rows confirmed by the records: 6 of 6 rows (1 execute, 2 restrict, 1 approved, 1 copied, 1 recipient_changed)",
     ):
-        assert phrase in done.stdout
-    assert processes_naming(str(place)) == []
-    audit = [SCRIPTS / "demo-audit", "--json", place]
+        assert phrase in result.stdout
+    assert find_processes(str(temp_dir)) == []
+    audit = [SCRIPTS / "demo-audit", "--json", temp_dir]
     verified = json.loads(subprocess.run(audit, capture_output=True, check=True).stdout)
     assert [target["asset"] for target in verified["targets"]] == ["institute.example/survival"]
-    table = place / "results/audit/decisions.csv"
+    table = temp_dir / "results/audit/decisions.csv"
     rows = table.read_bytes()
     table.write_bytes(rows.replace(b'"restrict"', b'"execute"'))
     assert b"decisions.csv was changed" in subprocess.run(audit, capture_output=True, check=False).stderr
     table.write_bytes(rows)
-    bundle = place / "results/survival.bundle"
+    bundle = temp_dir / "results/survival.bundle"
     data = bytearray(bundle.read_bytes())
     data[len(data) // 2] ^= 1
     bundle.write_bytes(data)
@@ -130,46 +130,46 @@ def test_two_organization_demo_runs_and_passes_audit(place: Path) -> None:
 
 
 @pytest.mark.xdist_group("demo")
-def test_full_demo_confirms_all_its_claims(served: ServedDemo) -> None:
-    status = served.stop()
-    told = "".join(served.told)
-    said = served.parse_result()
-    place = served.place
-    assert status == 0, told
-    assert f"comity verify {place}/results/survival.bundle" in told
-    assert said["organizations"] == 4
+def test_full_demo_confirms_all_its_claims(running_demo: ServedDemo) -> None:
+    status = running_demo.stop()
+    log_text = "".join(running_demo.told)
+    summary = running_demo.parse_result()
+    directory = running_demo.place
+    assert status == 0, log_text
+    assert f"comity verify {directory}/results/survival.bundle" in log_text
+    assert summary["organizations"] == 4
     # Each clinic's release, Clinic South's second, what it discarded, its run of dbt without one model, three releases
     # of pseudonyms, and the draft under the new rule; the click, the agent beyond its credential and twice after it was
     # revoked, and the referrals that are out of date.
-    assert (said["permits"]["restrict"], said["refusals"]) == (9, 5)
-    assert said["permits"]["execute"] >= 7
-    assert said["rows_released"] == 86 + 131
-    assert {name: said[name] for name in TRUE} == dict.fromkeys(TRUE, True)
+    assert (summary["permits"]["restrict"], summary["refusals"]) == (9, 5)
+    assert summary["permits"]["execute"] >= 7
+    assert summary["rows_released"] == 86 + 131
+    assert {name: summary[name] for name in TRUE} == dict.fromkeys(TRUE, True)
     quoted = ("software_tpm_quoted",) if shutil.which("swtpm") else ()
-    in_engine = ("restricted_in_postgresql",) if find_pg_ctl() else ()
-    assert said["claims"] == dict.fromkeys((*REQUIRED_CHECKS, *quoted, *in_engine), True)
-    assert len(said["phases"]) >= 10
+    engine_checks = ("restricted_in_postgresql",) if find_pg_ctl() else ()
+    assert summary["claims"] == dict.fromkeys((*REQUIRED_CHECKS, *quoted, *engine_checks), True)
+    assert len(summary["phases"]) >= 10
     for name in TRUE:
-        proof = said["proof"][name]
+        proof = summary["proof"][name]
         assert proof["records"] or proof["runs"]
         assert all(RECORD.fullmatch(record) for record in proof["records"].values()), proof
         assert all(uuid.UUID(run) for run in proof["runs"].values()), proof
-    bundle = Path(said["bundle"])
-    roots = Path(said["roots"])
+    bundle = Path(summary["bundle"])
+    roots = Path(summary["roots"])
     report = verify_bundle(bundle.read_bytes(), parse_roots(roots.read_text(encoding="utf-8")), ENGINES)
     assert report.level == "re-judged"
-    assert said["lineage_records"] == report.records
+    assert summary["lineage_records"] == report.records
     assert [target["asset"] for target in report.targets] == ["institute.example/survival"]
     # As in the tests of the page: where no browser is, the officer has used the command.
-    pictures = ("curves.png", "lineage.png", *(("approval.png", "result.png") if find_browser() else ()))
-    assert ("approves in the web UI" in " ".join(told.split())) == bool(find_browser())
-    for picture in pictures:
-        assert (bundle.parent / picture).read_bytes().startswith(b"\x89PNG")
-    assert processes_naming(str(place)) == []
+    image_names = ("curves.png", "lineage.png", *(("approval.png", "result.png") if find_browser() else ()))
+    assert ("approves in the web UI" in " ".join(log_text.split())) == bool(find_browser())
+    for image_name in image_names:
+        assert (bundle.parent / image_name).read_bytes().startswith(b"\x89PNG")
+    assert find_processes(str(directory)) == []
 
 
 @pytest.mark.parametrize(
-    ("options", "reached"),
+    ("options", "log_marker"),
     [
         # Both nodes run.
         ([], "The clinic runs its Dagster project"),
@@ -177,22 +177,22 @@ def test_full_demo_confirms_all_its_claims(served: ServedDemo) -> None:
         (["--json", "--no-browser"], "The institute drafts a coalition"),
     ],
 )
-def test_interrupted_demo_leaves_no_processes(options: list[str], reached: str, place: Path) -> None:
+def test_interrupted_demo_leaves_no_processes(options: list[str], log_marker: str, temp_dir: Path) -> None:
     with subprocess.Popen(
-        [SCRIPTS / "demo", *options, "--keep", place],
+        [SCRIPTS / "demo", *options, "--keep", temp_dir],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-    ) as demo:
-        log = demo.stderr if options else demo.stdout
+    ) as process:
+        log = process.stderr if options else process.stdout
         assert log is not None
-        assert any(reached in line for line in log)
-        demo.send_signal(signal.SIGINT)
-        output, errors = demo.communicate(timeout=60)
-    assert demo.returncode == 130, errors
-    assert processes_naming(str(place)) == []
+        assert any(log_marker in line for line in log)
+        process.send_signal(signal.SIGINT)
+        output, errors = process.communicate(timeout=60)
+    assert process.returncode == 130, errors
+    assert find_processes(str(temp_dir)) == []
     if options:
-        said = json.loads(output)
-        assert said["problem"] == "interrupted"
+        summary = json.loads(output)
+        assert summary["problem"] == "interrupted"
         # Nothing is named that was never made.
-        assert (said["bundle"], said["roots"]) == (None, None)
+        assert (summary["bundle"], summary["roots"]) == (None, None)

@@ -33,7 +33,7 @@ def supervisor(monkeypatch: pytest.MonkeyPatch) -> Iterator[Supervisor]:
     supervisor.stop_all()
 
 
-def start(supervisor: Supervisor, folder: Path, script: str) -> ChildProcess:
+def start_shell(supervisor: Supervisor, folder: Path, script: str) -> ChildProcess:
     argv = ["/bin/sh", "-c", script]
     return supervisor.start("a shell", argv, Account(), ENV, folder, folder / "log", speaks=True)
 
@@ -57,31 +57,31 @@ def wait_for_end(pid: int, within_s: float = 3 * GRACE_PERIOD_S) -> None:
 @pytest.mark.slow
 @LINUX_ONLY
 def test_shutdown_kills_child_and_its_descendants(supervisor: Supervisor, tmp_path: Path) -> None:
-    running = start(supervisor, tmp_path, FAMILY)
-    child = int(running.read_line(10))
+    shell = start_shell(supervisor, tmp_path, FAMILY)
+    child = int(shell.read_line(10))
     supervisor.stop_all()
     wait_for_end(child)
-    assert running.process.poll() == -signal.SIGKILL
+    assert shell.process.poll() == -signal.SIGKILL
 
 
 @LINUX_ONLY
 def test_killing_child_also_kills_its_descendants(supervisor: Supervisor, tmp_path: Path) -> None:
-    running = start(supervisor, tmp_path, FAMILY)
-    child = int(running.read_line(10))
-    supervisor.kill(running)
+    shell = start_shell(supervisor, tmp_path, FAMILY)
+    child = int(shell.read_line(10))
+    supervisor.kill(shell)
     wait_for_end(child)
 
 
 @pytest.mark.slow
 @LINUX_ONLY
 def test_child_processes_exit_when_demo_is_killed(tmp_path: Path) -> None:
-    words = build_lifeline_command("/bin/sh", "-c", "echo $$; exec sleep 600")
+    command = build_lifeline_command("/bin/sh", "-c", "echo $$; exec sleep 600")
     program = f"""
 import pathlib, sys
 from demo_main.accounts import Account
 from demo_main.processes import Supervisor
 folder = pathlib.Path({str(tmp_path)!r})
-child = Supervisor().start("a shell", {words!r}, Account(), {ENV!r}, folder, folder / "log", speaks=True)
+child = Supervisor().start("a shell", {command!r}, Account(), {ENV!r}, folder, folder / "log", speaks=True)
 print(int(child.read_line(10)), flush=True)
 sys.stdin.read()
 """
@@ -92,11 +92,11 @@ sys.stdin.read()
         text=True,
         env={**os.environ, "PYTHONPATH": "scripts:tests/support"},
         cwd=Path(__file__).parents[2],
-    ) as demo:
-        assert demo.stdout is not None
-        pid = int(demo.stdout.readline())
-        demo.kill()
-        demo.wait()
+    ) as process:
+        assert process.stdout is not None
+        pid = int(process.stdout.readline())
+        process.kill()
+        process.wait()
         wait_for_end(pid)
 
 
@@ -130,18 +130,18 @@ in_child(run)
 
 
 def test_early_exit_error_includes_process_name_and_log(supervisor: Supervisor, tmp_path: Path) -> None:
-    running = start(supervisor, tmp_path, "echo one; echo no such thing >&2; exit 3")
-    assert running.read_line(10) == b"one"
+    child = start_shell(supervisor, tmp_path, "echo one; echo no such thing >&2; exit 3")
+    assert child.read_line(10) == b"one"
     with pytest.raises(
         ChildProcessFailedError, match=r"a shell exited unexpectedly\. Last lines of .*/log:\n  no such thing"
     ):
-        running.read_line(10)
+        child.read_line(10)
 
 
 def test_waiting_for_output_times_out(supervisor: Supervisor, tmp_path: Path) -> None:
-    running = start(supervisor, tmp_path, "exec sleep 600")
+    child = start_shell(supervisor, tmp_path, "exec sleep 600")
     with pytest.raises(ChildProcessFailedError, match="produced no output within"):
-        running.read_line(0.05)
+        child.read_line(0.05)
 
 
 def test_hanging_program_times_out(supervisor: Supervisor, tmp_path: Path) -> None:
@@ -153,12 +153,12 @@ def test_running_program_is_dead_when_shutdown_returns(supervisor: Supervisor, t
     os.mkfifo(tmp_path / "pid")
     argv = ["/bin/sh", "-c", "echo $$ >pid; exec sleep 600"]
     with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(supervisor.run, argv, Account(), ENV, tmp_path, 60)
+        future = pool.submit(supervisor.run, argv, Account(), ENV, tmp_path, 60)
         pid = int((tmp_path / "pid").read_text())
         supervisor.stop_all()
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
-        assert running.result().status == -signal.SIGKILL
+        assert future.result().status == -signal.SIGKILL
 
 
 def test_no_process_starts_after_shutdown(tmp_path: Path) -> None:
@@ -174,17 +174,17 @@ def test_accounts_cannot_read_each_others_directories(tmp_path: Path) -> None:
         if not folder.stat().st_mode & 0o001 and os.geteuid() == 0 and folder != Path("/"):
             folder.chmod(0o711)
     accounts = choose_accounts(("one", "two"), tmp_path)
-    places = {name: account.create_folder(tmp_path / name) for name, account in accounts.by_name.items()}
+    folders = {name: account.create_folder(tmp_path / name) for name, account in accounts.by_name.items()}
     for name, account in accounts.by_name.items():
-        account.write_file(places[name] / "secret", b"of " + name.encode())
-    one = accounts.by_name["one"]
-    two = accounts.by_name["two"]
-    assert can_read(one, places["one"] / "secret")
+        account.write_file(folders[name] / "secret", b"of " + name.encode())
+    first_account = accounts.by_name["one"]
+    second_account = accounts.by_name["two"]
+    assert can_read(first_account, folders["one"] / "secret")
     if accounts.separate:
-        assert not can_read(two, places["one"])
-        assert not can_read(one, places["two"] / "secret")
+        assert not can_read(second_account, folders["one"])
+        assert not can_read(first_account, folders["two"] / "secret")
     else:
-        assert places["one"].stat().st_mode & 0o077 == 0
+        assert folders["one"].stat().st_mode & 0o077 == 0
         assert "0700" in accounts.sentence
 
 
@@ -192,14 +192,14 @@ def test_accounts_cannot_read_each_others_directories(tmp_path: Path) -> None:
 def test_worker_is_single_threaded_when_it_forks() -> None:
     # Asked for as an error, this warning is lost, because fork() cannot raise it: so it has to be printed.
     program = f"import os, {', '.join(PRELOADED_WITH_LIFELINES)}; os.fork() or os._exit(0)"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-P", "-W", "always:This process:DeprecationWarning", "-c", program],
         env=ENV | SINGLE_THREAD_ENV,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 SIGNALLED_DURING_THE_START = """
@@ -221,6 +221,6 @@ lifeline.run_with_lifeline(["sleep", "5"])
 
 def test_lifeline_terminated_during_startup_leaves_no_orphan():
     command = [sys.executable, "-P", "-c", SIGNALLED_DURING_THE_START]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ended.returncode == 1
-    assert not Path("/proc", ended.stdout.strip()).exists()
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert not Path("/proc", result.stdout.strip()).exists()

@@ -53,60 +53,60 @@ class FakeNode:
         return {"ready": True}
 
 
-def stage_at(place: Path, out: io.StringIO, **nodes: FakeNode) -> DemoState:
+def build_demo_state(directory: Path, out: io.StringIO, **nodes: FakeNode) -> DemoState:
     supervisor = Supervisor()
-    cast_of = Participants.from_folder(place, dict.fromkeys(ACCOUNTS, Account()))
+    participants = Participants.from_folder(directory, dict.fromkeys(ACCOUNTS, Account()))
     return DemoState(
-        cast_of,
+        participants,
         DemoReporter(out),
         supervisor,
         CommandRunner(supervisor),
         cast(dict[str, NodeProcess], nodes),
         {},
         pd.DataFrame(),
-        place / "results",
+        directory / "results",
     )
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def temp_dir() -> Iterator[Path]:
     with create_short_temp_dir() as folder:
         yield folder
 
 
 @pytest.mark.slow
 async def test_officer_approves_from_cli_without_browser(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is made by the command as well, and lies in the officer's own folder."""
     # The coalition of this test has another name than the demo's.
     monkeypatch.setattr("demo_main.commands.STUDY", "")
-    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
-        north = houses[NORTH]
-        south = houses[SOUTH]
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH, SOUTH))) as nodes:
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         await publish_automation_credential(north)
-        asked = await submit_step(
+        response = await submit_step(
             north, build_step_request("pooled", context=MEASURED, purpose=PURPOSE, wait_s=UNTIL_SETTLED_S)
         )
-        assert asked.outcome == "defer"
-        stage = stage_at(place, io.StringIO())
-        officer = stage.cast.officer
+        assert response.outcome == "defer"
+        state = build_demo_state(temp_dir, io.StringIO())
+        officer = state.cast.officer
         officer.place.mkdir()
         officer.organization.place.mkdir()
         officer.organization.home.symlink_to(south.home.path)
 
         def approve() -> str:
-            stage.commands.run_comity(officer.account, officer.place, "key", "new", officer.key)
+            state.commands.run_comity(officer.account, officer.place, "key", "new", officer.key)
             asset = ("--asset", f"{NORTH}/pooled", "--purpose", PURPOSE)
             issue_person_credential(
-                stage, officer, "--class", "data-protection-officer", "--action", "approve", *asset
+                state, officer, "--class", "data-protection-officer", "--action", "approve", *asset
             )
-            return approve_as_officer(stage, asked.intent)
+            return approve_as_officer(state, response.intent)
 
-        said = await trio.to_thread.run_sync(approve)
-        assert "approves with `comity approve`" in said
-        decided = await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
-        assert (decided.outcome, decided.intent) == ("execute", asked.intent)
+        output = await trio.to_thread.run_sync(approve)
+        assert "approves with `comity approve`" in output
+        decided = await north.call_api(lambda client: client.get_step(response.intent, 10.0))
+        assert (decided.outcome, decided.intent) == ("execute", response.intent)
 
 
 def test_only_stopped_nodes_are_restarted(tmp_path: Path) -> None:
@@ -114,11 +114,11 @@ def test_only_stopped_nodes_are_restarted(tmp_path: Path) -> None:
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
     north = FakeNode(members.north, is_running=False)
     board = FakeNode(members.board)
-    stage = stage_at(tmp_path, out, north=north, board=board)
-    restart_stopped_nodes(stage)
+    state = build_demo_state(tmp_path, out, north=north, board=board)
+    restart_stopped_nodes(state)
     assert (north.starts, board.starts) == (["north"], [])
     assert "Clinic North is back: process 4711" in out.getvalue()
-    restart_stopped_nodes(stage)
+    restart_stopped_nodes(state)
     assert north.starts == ["north"]
     assert "All nodes are already running." in out.getvalue()
 
@@ -128,22 +128,22 @@ def test_failed_node_restart_does_not_block_other_restarts(tmp_path: Path) -> No
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
     north = FakeNode(members.north, is_running=False, comes_up=False)
     south = FakeNode(members.south, is_running=False)
-    restart_stopped_nodes(stage_at(tmp_path, out, north=north, south=south))
+    restart_stopped_nodes(build_demo_state(tmp_path, out, north=north, south=south))
     assert "the node of Clinic North is not ready" in out.getvalue()
     assert "Clinic South is back" in out.getvalue()
 
 
 def test_command_runs_in_organization_directory_and_environment(tmp_path: Path) -> None:
-    place = tmp_path / "a place"
-    stage = stage_at(place, io.StringIO())
-    institute = stage.cast.institute
+    directory = tmp_path / "a place"
+    state = build_demo_state(directory, io.StringIO())
+    institute = state.cast.institute
     institute.place.mkdir(parents=True)
-    program = write_wrapper_script(stage, institute, own_view=False)
-    done = subprocess.run(
+    program = write_wrapper_script(state, institute, own_view=False)
+    result = subprocess.run(
         [program, "sh", "-c", 'pwd; printf "%s\\n" "$COMITY_HOME" "$1"', "sh", "a word; and more"],
         capture_output=True,
         text=True,
         check=True,
         timeout=30,
     )
-    assert done.stdout.splitlines() == [str(institute.place), str(institute.home), "a word; and more"]
+    assert result.stdout.splitlines() == [str(institute.place), str(institute.home), "a word; and more"]

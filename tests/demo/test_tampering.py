@@ -18,21 +18,21 @@ from older_stores import execute_sql
 pytestmark = pytest.mark.slow
 
 
-async def test_deleted_refusal_is_detected_only_against_earlier_report(place):
-    earlier = place / "earlier"
-    later = place / "later"
-    copy = place / "copy"
-    place.mkdir()
-    async with run_solo_node(place) as house:
-        await publish_automation_credential(house)
-        refused = await submit_step(house, build_step_request("forbidden/a"))
-        await submit_step(house, build_step_request("plain/a"))
+async def test_deleted_refusal_is_detected_only_against_earlier_report(temp_dir):
+    earlier = temp_dir / "earlier"
+    later = temp_dir / "later"
+    copy = temp_dir / "copy"
+    temp_dir.mkdir()
+    async with run_solo_node(temp_dir) as node:
+        await publish_automation_credential(node)
+        refused = await submit_step(node, build_step_request("forbidden/a"))
+        await submit_step(node, build_step_request("plain/a"))
         await trio.to_thread.run_sync(
-            partial(run_comity, "audit", "--out", earlier, "--home", house.home.path)
+            partial(run_comity, "audit", "--out", earlier, "--home", node.home.path)
         )
-        copy_without_intent(house.home.path, copy, bytes.fromhex(refused.intent))
+        copy_without_intent(node.home.path, copy, bytes.fromhex(refused.intent))
     assert run_comity("audit", "--out", later, "--home", copy, "--json").json["totals"] == {"execute": 1}
     assert run_comity("verify", later, "--json").json["missing"] == []
     missing = run_comity("verify", later, "--after", earlier, "--json", status=1).json["missing"]
-    ((refusal,),) = execute_sql(house.home.store, "SELECT id FROM records WHERE kind = 'refusal'")
-    assert any(refusal.hex() in each for each in missing), missing
+    ((refusal,),) = execute_sql(node.home.store, "SELECT id FROM records WHERE kind = 'refusal'")
+    assert any(refusal.hex() in entry for entry in missing), missing

@@ -70,8 +70,8 @@ def create_pod(**values: Any) -> Iterator[LocalPod]:
 
 @pytest.fixture
 def pod() -> Iterator[LocalPod]:
-    with create_pod() as created:
-        yield created
+    with create_pod() as local_pod:
+        yield local_pod
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +91,7 @@ def test_manual_requires_share_checks_but_chart_defaults_do_not() -> None:
 
 def run_kubectl(api: KubernetesApi, line: str, folder: Path) -> str:
     command = line.replace("kubectl ", f"{require_program('kubectl')} --kubeconfig {api.kubeconfig} ")
-    done = subprocess.run(
+    result = subprocess.run(
         ["/bin/sh", "-c", command],
         cwd=folder,
         env={"HOME": str(folder)},
@@ -99,8 +99,8 @@ def run_kubectl(api: KubernetesApi, line: str, folder: Path) -> str:
         text=True,
         check=False,
     )
-    assert done.returncode == 0 or done.stdout == "no\n", done.stderr
-    return done.stdout.strip()
+    assert result.returncode == 0 or result.stdout == "no\n", result.stderr
+    return result.stdout.strip()
 
 
 def trust_dagster(pod: LocalPod, api: KubernetesApi) -> None:
@@ -134,8 +134,8 @@ def run_step(pod: LocalPod) -> str:
 
 @pytest.mark.parametrize("headings", [(), (SERVE, PARTNERS)])
 def test_chart_passes_lint(headings: tuple[str, ...]) -> None:
-    done = run_helm(read_values(*headings), "lint", "--strict", str(CHART))
-    assert done.returncode == 0, done.stdout
+    result = run_helm(read_values(*headings), "lint", "--strict", str(CHART))
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.parametrize(
@@ -166,9 +166,9 @@ def test_chart_passes_lint(headings: tuple[str, ...]) -> None:
     ],
 )
 def test_invalid_values_are_rejected(values: dict[str, Any], message: str) -> None:
-    done = run_helm(read_values() | values, "template", str(CHART))
-    assert done.returncode != 0
-    assert message in done.stderr
+    result = run_helm(read_values() | values, "template", str(CHART))
+    assert result.returncode != 0
+    assert message in result.stderr
 
 
 @pytest.mark.parametrize("kind", ["example", "default", "null"])
@@ -190,8 +190,8 @@ def test_schema_accepts_every_setting(kind: str) -> None:
 
 @pytest.mark.parametrize(("release", "name"), [("comity", ""), ("prod", ""), ("prod", "governance")])
 def test_service_monitor_produces_the_job_name_of_the_alerts(release: str, name: str) -> None:
-    rendered = run_helm(read_values(SERVE) | {"fullnameOverride": name}, "template", release, str(CHART))
-    objects = list(filter(None, yaml.safe_load_all(rendered.stdout)))
+    render_result = run_helm(read_values(SERVE) | {"fullnameOverride": name}, "template", release, str(CHART))
+    objects = list(filter(None, yaml.safe_load_all(render_result.stdout)))
     monitor = find_object(objects, "ServiceMonitor")["spec"]
     [job] = [
         service["metadata"]["labels"][monitor["jobLabel"]]
@@ -226,8 +226,8 @@ def test_upgrade_adds_the_kind_to_the_immutable_claim_template(
     template.write_text(text)
     options = ("-n", "default", f"--server-side={server_side}", "--kubeconfig", str(api.kubeconfig))
     for action, chart in (("install", old), ("upgrade", CHART)):
-        done = run_helm(read_values(), action, f"claim-{server_side}", str(chart), *options)
-        assert done.returncode == 0, done.stderr
+        result = run_helm(read_values(), action, f"claim-{server_side}", str(chart), *options)
+        assert result.returncode == 0, result.stderr
 
 
 def test_release_is_restricted_and_may_only_get_pods(api: KubernetesApi, tmp_path: Path) -> None:
@@ -238,9 +238,9 @@ def test_release_is_restricted_and_may_only_get_pods(api: KubernetesApi, tmp_pat
         read_values(SERVE, PARTNERS) | scheduling | {"metrics": {}, "persistence": {"existingClaim": "old"}}
     )
     release = ("comity", str(CHART), "-n", "comity", "--kubeconfig", str(api.kubeconfig))
-    installed = run_helm(values, "install", *release)
-    assert installed.returncode == 0, installed.stderr
-    assert {INIT, TRUST, CREATE_CONFIG_MAP, ALLOW_IMAGE} <= set(split_commands(installed.stdout))
+    install_result = run_helm(values, "install", *release)
+    assert install_result.returncode == 0, install_result.stderr
+    assert {INIT, TRUST, CREATE_CONFIG_MAP, ALLOW_IMAGE} <= set(split_commands(install_result.stdout))
     assert read_commands("Change the policy")[-1] in run_helm(values, "upgrade", *release).stdout
 
     spec = api.request("GET", "/apis/apps/v1/namespaces/comity/statefulsets/comity")["spec"]
@@ -251,7 +251,12 @@ def test_release_is_restricted_and_may_only_get_pods(api: KubernetesApi, tmp_pat
     )
     requests = ("get pods -n dagster", "list pods -n dagster", "get secrets -n dagster", "get pods -n comity")
     can_i = "kubectl auth can-i --as system:serviceaccount:comity:comity"
-    assert [run_kubectl(api, f"{can_i} {each}", tmp_path) for each in requests] == ["yes", "no", "no", "no"]
+    assert [run_kubectl(api, f"{can_i} {request}", tmp_path) for request in requests] == [
+        "yes",
+        "no",
+        "no",
+        "no",
+    ]
 
 
 def test_manual_installs_changes_backs_up_and_restores_a_node(pod: LocalPod, api: KubernetesApi) -> None:
@@ -337,19 +342,21 @@ def test_fresh_nodes_invite_and_join(pod: LocalPod, api: KubernetesApi) -> None:
     invite, join = read_commands(PARTNERS)
     with create_pod(member="institute.example", policy={}) as partner:
         partner.address = "none"
-        for each in (pod, partner):
-            each.run(HELM_INSTALL, INIT)
+        for member_pod in (pod, partner):
+            member_pod.run(HELM_INSTALL, INIT)
         trust_dagster(pod, api)
         assert "--expect-key" in pod.run(invite.replace("--expect-key PARTNER_KEY", ""), status=2)
-        with pod.spawn(f"exec {invite} --json".replace("PARTNER_KEY", partner.read_public_key())) as inviting:
+        with pod.spawn(
+            f"exec {invite} --json".replace("PARTNER_KEY", partner.read_public_key())
+        ) as invite_process:
             try:
-                assert inviting.stdout is not None
-                code = json.loads(inviting.stdout.readline())["code"]
+                assert invite_process.stdout is not None
+                code = json.loads(invite_process.stdout.readline())["code"]
                 join = join.replace("PARTNER_KEY", pod.read_public_key()).replace("CODE", code)
                 assert "Issued credential" in partner.run(f"{join} --automation data-steward")
-                assert inviting.wait(TIMEOUT_S) == 0
+                assert invite_process.wait(TIMEOUT_S) == 0
             finally:
-                inviting.kill()
+                invite_process.kill()
         pod.values["policy"]["study.toml"] = pod.values["policy"]["policy.toml"]
         upgrade, publish = read_commands("Change the policy")
         pod.run(upgrade, "comity node status --until all --within 90")

@@ -75,8 +75,8 @@ class Study:
 
 @pytest.fixture(scope="module")
 def cluster():
-    with run_cluster("tests") as running:
-        yield running
+    with run_cluster("tests") as running_cluster:
+        yield running_cluster
 
 
 @pytest.fixture(scope="module")
@@ -153,7 +153,7 @@ def test_partner_reads_export_and_why_names_workload_and_image(study):
         study.clinic.run(f"{remote_why} --coalition study --json"),
         study.institute.run_on_node(partner_why),
     ):
-        [workload] = [each for each in list_workloads(why) if each["pod"].endswith(pod)]
+        [workload] = [workload for workload in list_workloads(why) if workload["pod"].endswith(pod)]
         assert (workload["name"], workload["image"]) == ("prod-runs", study.image)
         assert workload["subject"] == "system:serviceaccount:dagster:dagster-runs"
     text = study.clinic.run(remote_why)
@@ -271,10 +271,10 @@ def test_bypassing_pipeline_gets_no_unlisted_column_to_partner(study):
 
 @pytest.fixture
 def exporter(study):
-    installed = Exporter(study.clinic)
+    deployment = Exporter(study.clinic)
     try:
-        installed.install()
-        yield installed
+        deployment.install()
+        yield deployment
     finally:
         study.clinic.trust_pods()
 
@@ -282,8 +282,8 @@ def exporter(study):
 def test_bypassing_pipeline_gets_no_unlisted_column_to_bucket(study, exporter):
     assert_succeeded(exporter.run_as_pipeline(build_pipeline_script()))
     assert_succeeded(exporter.run())
-    exported = exporter.read_outbound_bucket()
-    assert_permit_applied(exported["vendor.parquet"])
+    exported_objects = exporter.read_outbound_bucket()
+    assert_permit_applied(exported_objects["vendor.parquet"])
 
     without_govern = build_pipeline_script("table['ward'] = table.name", is_governed=False)
     assert_succeeded(exporter.run_as_pipeline(without_govern))
@@ -292,14 +292,14 @@ def test_bypassing_pipeline_gets_no_unlisted_column_to_bucket(study, exporter):
     assert_failed(exporter.run_as_pipeline(direct_upload), "outside_of_token")
     assert_failed(exporter.run_as_pipeline(read_guide("Check the setup", "python")), "PermissionError")
 
-    assert exporter.read_outbound_bucket() == exported
+    assert exporter.read_outbound_bucket() == exported_objects
     for account, action in product(
         ("dagster", "dagster-runs"), ("create pods", "create jobs", "get secrets")
     ):
         question = f"kubectl auth can-i {action} -n exporter --as system:serviceaccount:dagster:{account}"
         assert study.clinic.run(f"{question} || true").strip() == "no"
     checks = json.loads(study.clinic.run_on_node("comity node doctor --json || true"))["checks"]
-    [writers] = [each for each in checks if "clinic.example/exports/vendor" in each.get("exports", ())]
+    [writers] = [check for check in checks if "clinic.example/exports/vendor" in check.get("exports", ())]
     assert (writers["tokens"], writers["workloads"]) == ([], ["exporter"])
 
 
@@ -353,9 +353,9 @@ def test_deleting_node_pod_during_run_loses_no_record(cluster, study):
 
 @pytest.fixture(scope="module")
 def prometheus(study):
-    installed = Prometheus(study.clinic)
-    installed.install()
-    return installed
+    deployment = Prometheus(study.clinic)
+    deployment.install()
+    return deployment
 
 
 def test_prometheus_scrapes_node_only_with_token(prometheus):
@@ -377,11 +377,11 @@ def measure_ungoverned_start_delays(dagster: Dagster, phase: str) -> dict[str, f
     }
 
 
-def watch_waiting_runs(dagster: Dagster, running: list[str], held: list[str], until: float) -> None:
+def watch_waiting_runs(dagster: Dagster, running_runs: list[str], held_runs: list[str], until: float) -> None:
     """Check repeatedly that no governed run makes progress or fails, and that the daemon is responsive."""
     while True:
-        assert {dagster.read_status(run) for run in running} == {"STARTED"}
-        for run in held:
+        assert {dagster.read_status(run) for run in running_runs} == {"STARTED"}
+        for run in held_runs:
             tags = dagster.read_tags(run)
             assert tags["comity/hold"] == "held"
             assert tags["comity/reason"] in ("node_timeout", "node_not_running", "node_unreachable")
@@ -399,38 +399,38 @@ def test_ten_minute_outage_during_backfill_only_delays_governed_runs(cluster, st
     study.export()
     baseline = measure_ungoverned_start_delays(dagster, "node up")
     before = clinic.list_records("actuation")
-    paused = dagster.launch_backfill("visits", "written", "computing")
-    for run in paused:
+    paused_runs = dagster.launch_backfill("visits", "written", "computing")
+    for run in paused_runs:
         dagster.wait_for_pause(run)
-    assert dagster.run_in_pod(paused[0], "ls /tables/*.parquet").split() == ["/tables/written.parquet"]
+    assert dagster.run_in_pod(paused_runs[0], "ls /tables/*.parquet").split() == ["/tables/written.parquet"]
     assert clinic.list_records("actuation") == before
     wait_for(lambda: "ComityNodeDown" not in prometheus.list_alerts(), "a healthy scrape")
     # This run passes the launch gate, but the cordon keeps its pod from starting before the outage.
     cluster.run("kubectl cordon machine")
-    [starting] = dagster.launch_backfill("visits", "starting")
-    wait_for(lambda: dagster.list_pods(starting), "the pending pod")
-    running = [*paused, starting]
+    [starting_run] = dagster.launch_backfill("visits", "starting")
+    wait_for(lambda: dagster.list_pods(starting_run), "the pending pod")
+    running_runs = [*paused_runs, starting_run]
     stopped_at = time.time()
 
     with remove_node_pod(cluster):
-        gone_at = time.time()
+        outage_started_at = time.time()
         cluster.run("kubectl uncordon machine")
         with drop_packets(cluster):
-            for run in paused:
+            for run in paused_runs:
                 dagster.resume(run)
-            held = dagster.launch_backfill("visits", "north", "south")
+            held_runs = dagster.launch_backfill("visits", "north", "south")
             delays = measure_ungoverned_start_delays(dagster, "packets dropped")
-            watch_waiting_runs(dagster, running, held, until=gone_at + OUTAGE_S / 2)
+            watch_waiting_runs(dagster, running_runs, held_runs, until=outage_started_at + OUTAGE_S / 2)
         cluster.run("kubectl rollout restart deployment -n dagster -l deployment=pipeline")
         dagster.wait_until_ready()
-        held += dagster.launch_backfill("visits", "east")
+        held_runs += dagster.launch_backfill("visits", "east")
         delays |= measure_ungoverned_start_delays(dagster, "connections refused")
-        watch_waiting_runs(dagster, running, held, until=gone_at + OUTAGE_S)
+        watch_waiting_runs(dagster, running_runs, held_runs, until=outage_started_at + OUTAGE_S)
         assert "comity" not in [target["scrapePool"] for target in prometheus.get("targets")["activeTargets"]]
         assert prometheus.list_alerts() == ["ComityNodeDown"]
 
     returned_at = time.time()
-    for run in running + held:
+    for run in running_runs + held_runs:
         dagster.wait_for_success(run)
     alert_s = prometheus.find_first_firing_time("ComityNodeDown", stopped_at) - stopped_at
     totals = {"outage": returned_at - stopped_at, "alert": alert_s, "recovery": time.time() - returned_at}
@@ -438,9 +438,9 @@ def test_ten_minute_outage_during_backfill_only_delays_governed_runs(cluster, st
         print(*(f"\n{seconds:6.1f} s  {name}" for name, seconds in (baseline | delays | totals).items()))  # noqa: T201
     assert max(delays.values()) < START_DELAY_S_MAX
     assert alert_s < 300
-    for run in running + held:
+    for run in running_runs + held_runs:
         dagster.wait_for_backfill(run)
-    assert len(clinic.list_records("actuation") - before) == len(running + held)
+    assert len(clinic.list_records("actuation") - before) == len(running_runs + held_runs)
     inspection = dagster.launch(job="inspection")
     dagster.wait_for_success(inspection)
     report = dagster.read_log(inspection)

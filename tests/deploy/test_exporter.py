@@ -38,8 +38,8 @@ defs = govern(dg.Definitions([vendor]))
 
 @pytest.fixture(scope="module")
 def example():
-    with run_exporter_example() as running:
-        yield running
+    with run_exporter_example() as exporter_example:
+        yield exporter_example
 
 
 @pytest.fixture

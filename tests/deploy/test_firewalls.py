@@ -50,11 +50,11 @@ CONNECT = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.ar
 class Site:
     """An organization, whose commands all run on its host."""
 
-    def __init__(self, network, place, name, **variables):
+    def __init__(self, network, directory, name, **variables):
         self.network = network
         self.host = network.add_host()
         self.member = f"{name}.example"
-        self.folder = place / name
+        self.folder = directory / name
         self.folder.mkdir()
         proxies = dict.fromkeys(("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"), "")
         self.variables = {k: v for k, v in build_clean_environment().items() if k not in proxies}
@@ -75,7 +75,7 @@ class Site:
         return process
 
     def type(self, command, status=0):
-        return ended(self.begin(command), status)
+        return wait_for_output(self.begin(command), status)
 
     def start(self):
         with (self.folder / "node.log").open("a") as log:
@@ -84,73 +84,73 @@ class Site:
 
     def until(self, command, condition):
         wait = PollTimer(WITHIN_S)
-        while not condition(said := json.loads(self.type(f"{command} --json"))):
-            wait.pause(said)
-        return said
+        while not condition(output := json.loads(self.type(f"{command} --json"))):
+            wait.pause(output)
+        return output
 
     def open_proposal(self):
-        (said,) = self.until(
+        (proposal,) = self.until(
             "coalition proposals --coalition study", lambda proposals: proposals and proposals[0]["yours"]
         )
-        return said["draft"][:16]
+        return proposal["draft"][:16]
 
     @property
     def key(self):
         return tomllib.loads((self.folder / "node/card.toml").read_text())["organization_key"]["public"]
 
-    def reaches(self, other, port):
-        words = self.host.wrap_command(sys.executable, "-S", "-c", CONNECT, other.host.address, str(port))
-        return subprocess.run(words, capture_output=True, check=False).returncode == 0
+    def can_reach(self, other, port):
+        command = self.host.wrap_command(sys.executable, "-S", "-c", CONNECT, other.host.address, str(port))
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
-def ended(process, status=0):
+def wait_for_output(process, status=0):
     output, errors = process.communicate(timeout=WITHIN_S)
     assert process.wait() == status, output + errors
     return output + errors if status else output
 
 
-def admit(inviter, newcomer, others, options):
+def admit(inviter, invitee, others, options):
     """One command at each organization. Only the code and the digits of keys pass between them."""
-    inviting = inviter.begin(f"coalition invite {options} --expect-key {newcomer.key} --json")
-    invited = json.loads(inviting.stdout.readline())
-    assert "code" in invited, invited
-    joining = newcomer.begin(
-        f"coalition join {invited['code']} --expect-key {inviter.key} --automation data-steward"
+    invite_process = inviter.begin(f"coalition invite {options} --expect-key {invitee.key} --json")
+    invitation = json.loads(invite_process.stdout.readline())
+    assert "code" in invitation, invitation
+    join_process = invitee.begin(
+        f"coalition join {invitation['code']} --expect-key {inviter.key} --automation data-steward"
     )
-    ended(inviting)
+    wait_for_output(invite_process)
     for member in others:
         member.open_proposal()
-        sign = f"coalition sign {newcomer.member}"
+        sign = f"coalition sign {invitee.member}"
         assert "--expect-key" in member.type(sign, status=2)
         assert "does not match --expect-key" in member.type(f"{sign} --expect-key {inviter.key}", status=2)
-        member.type(f"{sign} --expect-key {newcomer.key[:32]}")
-    ended(joining)
-    for site in (inviter, newcomer, *others):
+        member.type(f"{sign} --expect-key {invitee.key[:32]}")
+    wait_for_output(join_process)
+    for site in (inviter, invitee, *others):
         site.type(f"node status --coalition study --until all --within {WITHIN_S:.0f}")
 
 
-def relays_in(status):
+def get_relays(status):
     return {peer["member"]: peer["relay"] for peer in status["members"] if peer.get("relay")}
 
 
-def step(site):
+def run_step(site):
     (site.folder / "visits.toml").write_text(INTENT)
     site.type(f"exec --intent visits.toml --wait {WITHIN_S:.0f} -- {WRITE}")
     return (site.folder / "visits.csv").read_text().replace('"', "").split()
 
 
 def test_four_organizations_can_operate_coalition_with_one_open_port():
-    with create_short_temp_dir() as place, IsolatedNetwork() as network:
+    with create_short_temp_dir() as directory, IsolatedNetwork() as network:
         proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
         command = build_tinyproxy_command(
-            place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
+            directory, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
         )
         network.start(network.bridge.wrap_command(*command), "Accepting connections")
-        token, variables = make_token(place / "hsm", "p256")
-        institute = Site(network, place, "institute")
-        registry = Site(network, place, "registry")
-        north = Site(network, place, "north", **variables)
-        south = Site(network, place, "south", HTTPS_PROXY=proxy)
+        token, variables = make_token(directory / "hsm", "p256")
+        institute = Site(network, directory, "institute")
+        registry = Site(network, directory, "registry")
+        north = Site(network, directory, "north", **variables)
+        south = Site(network, directory, "south", HTTPS_PROXY=proxy)
         sites = (institute, north, south, registry)
         institute.host.enable_firewall(port=PORT)
         north.host.enable_firewall()
@@ -164,18 +164,18 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
         registry.type(f"init {registry.member} --address {registry.host.address}:{PORT}")
         for site in sites:
             site.start()
-        assert north.reaches(institute, PORT)
-        assert not south.reaches(institute, PORT)
-        assert not institute.reaches(registry, PORT)
+        assert north.can_reach(institute, PORT)
+        assert not south.can_reach(institute, PORT)
+        assert not institute.can_reach(registry, PORT)
 
         admit(institute, north, [], "--name study --asset visits --automation data-steward")
         admit(north, south, [institute], "--coalition study")
         admit(institute, registry, [north, south], "--coalition study")
         # South may learn of the last member later than the others.
-        relayed = {north.member: institute.member, registry.member: institute.member}
-        south.until("node status --coalition study", lambda status: relays_in(status) == relayed)
+        expected_relays = {north.member: institute.member, registry.member: institute.member}
+        south.until("node status --coalition study", lambda status: get_relays(status) == expected_relays)
         assert f"depends on {institute.member}" in south.type("node status --coalition study")
-        assert step(south) == ["ward,days", "7,3"]
+        assert run_step(south) == ["ward,days", "7,3"]
 
         (north.folder / "study.toml").write_text(POLICY)
         (north.folder / "study.cedar").write_text(RULES)
@@ -186,15 +186,17 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
             site.type(f"coalition sign {draft}")
         for site in sites:
             site.until("coalition show --coalition study", lambda coalition: coalition["epoch"] == 3)
-        assert step(north) == ["days", "3"]
+        assert run_step(north) == ["days", "3"]
 
-        north.type(f"lineage export visits --coalition study --out {place}/visits.bundle")
-        registry.type(f"coalition roots --coalition study --out {place}/roots.toml")
+        north.type(f"lineage export visits --coalition study --out {directory}/visits.bundle")
+        registry.type(f"coalition roots --coalition study --out {directory}/roots.toml")
         assert 'suite = "p256"' in (north.folder / "node/card.toml").read_text()
-        stranger = Site(network, place, "stranger")
-        assert "Level: re-judged" in stranger.type(f"verify {place}/visits.bundle --roots {place}/roots.toml")
+        stranger = Site(network, directory, "stranger")
+        assert "Level: re-judged" in stranger.type(
+            f"verify {directory}/visits.bundle --roots {directory}/roots.toml"
+        )
 
         assert not (north.folder / "node/keys/organization.pem").exists()
         for site, secret in ((north, variables["COMITY_PIN"]), (south, PASSWORD)):
-            files = [each for each in site.folder.rglob("*") if each.is_file()]
-            assert [each for each in files if secret.encode() in each.read_bytes()] == []
+            files = [path for path in site.folder.rglob("*") if path.is_file()]
+            assert [path for path in files if secret.encode() in path.read_bytes()] == []

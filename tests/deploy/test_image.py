@@ -75,141 +75,154 @@ $2 is where Python is: below /root others would not reach it.
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     with create_short_temp_dir() as folder:
         yield folder
 
 
-def instructions() -> list[tuple[str, str]]:
+def read_instructions() -> list[tuple[str, str]]:
     """The file's instructions in their order, each with its words."""
     text = re.sub(r"^#.*\n", "", FILE.read_text(), flags=re.MULTILINE).replace("\\\n", " ")
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return [(word, rest.strip()) for word, _, rest in (line.partition(" ") for line in lines)]
 
 
-def last(word: str) -> str:
-    return [rest for name, rest in instructions() if name == word][-1]
+def get_last_instruction(word: str) -> str:
+    return [rest for name, rest in read_instructions() if name == word][-1]
 
 
 def test_dockerfile_uses_only_known_instructions() -> None:
     known = {"FROM", "COPY", "WORKDIR", "RUN", "ENV", "USER", "VOLUME", "EXPOSE", "HEALTHCHECK", "STOPSIGNAL"}
-    assert {word for word, _ in instructions()} <= known | {"ENTRYPOINT", "CMD"}
+    assert {word for word, _ in read_instructions()} <= known | {"ENTRYPOINT", "CMD"}
 
 
 def test_base_images_are_pinned_and_final_stage_excludes_build_tools() -> None:
-    bases = [rest for word, rest in instructions() if word == "FROM"]
+    bases = [rest for word, rest in read_instructions() if word == "FROM"]
     assert len(bases) == 2
     assert all(re.fullmatch(r"python:3\.\d+-slim-\w+( AS build)?", base) for base in bases)
-    last_stage = instructions()[[n for n, (word, _) in enumerate(instructions()) if word == "FROM"][-1] :]
+    last_stage = read_instructions()[
+        [n for n, (word, _) in enumerate(read_instructions()) if word == "FROM"][-1] :
+    ]
     assert [rest for word, rest in last_stage if word == "COPY"] == ["--from=build /opt/comity /opt/comity"]
-    outside = [rest for _, rest in instructions() if "ghcr.io" in rest]
+    outside = [rest for _, rest in read_instructions() if "ghcr.io" in rest]
     assert all(re.search(r":\d+\.\d+ ", rest) for rest in outside)
 
 
 def test_dependencies_are_installed_at_their_pinned_versions() -> None:
-    assert ("COPY", "scripts/tested_versions/comity.txt constraints.txt") in instructions()
-    (install,) = (rest for word, rest in instructions() if word == "RUN" and "pip install" in rest)
+    assert ("COPY", "scripts/tested_versions/comity.txt constraints.txt") in read_instructions()
+    (install,) = (rest for word, rest in read_instructions() if word == "RUN" and "pip install" in rest)
     assert "--constraint constraints.txt" in install
 
 
 def test_image_runs_as_numeric_non_root_user_with_state_in_volume() -> None:
-    words = [word for word, _ in instructions()]
-    assert last("USER") == f"{NOBODY}:{NOBODY}"
-    assert "RUN" not in words[words.index("USER") :]
-    volume = last("VOLUME")
-    assert f"COMITY_HOME={volume}/home" in last("ENV")
-    assert f"chown {NOBODY}:{NOBODY} {volume}" in [rest for word, rest in instructions() if word == "RUN"][-1]
+    keywords = [word for word, _ in read_instructions()]
+    assert get_last_instruction("USER") == f"{NOBODY}:{NOBODY}"
+    assert "RUN" not in keywords[keywords.index("USER") :]
+    volume = get_last_instruction("VOLUME")
+    assert f"COMITY_HOME={volume}/home" in get_last_instruction("ENV")
+    assert (
+        f"chown {NOBODY}:{NOBODY} {volume}"
+        in [rest for word, rest in read_instructions() if word == "RUN"][-1]
+    )
 
 
 def test_build_context_excludes_secrets_and_node_directories() -> None:
     ignored = [line for line in IGNORED.read_text().splitlines() if line and not line.startswith("#")]
     assert ignored[0] == "*"
-    let_in = {line[1:] for line in ignored if line.startswith("!")}
+    allowed_paths = {line[1:] for line in ignored if line.startswith("!")}
     copied = {
         source
-        for word, rest in instructions()
+        for word, rest in read_instructions()
         if word == "COPY" and not rest.startswith("--from")
         for source in rest.split()[:-1]
     }
-    assert copied == let_in
+    assert copied == allowed_paths
     assert all((ROOT / source).exists() for source in copied)
-    assert not [rest for word, rest in instructions() if word in ("ARG", "ADD")]
+    assert not [rest for word, rest in read_instructions() if word in ("ARG", "ADD")]
     assert not re.search(
         r"token|secret|passw|BEGIN", FILE.read_text().replace("the reader's token", ""), re.IGNORECASE
     )
 
 
-def words_of(instruction: str) -> list[str]:
+def parse_exec_form(instruction: str) -> list[str]:
     """The words of an exec form."""
-    said = json.loads(last(instruction))
-    assert all(isinstance(word, str) for word in said)
-    return [str(word) for word in said]
+    arguments = json.loads(get_last_instruction(instruction))
+    assert all(isinstance(word, str) for word in arguments)
+    return [str(word) for word in arguments]
 
 
-def contained(writable: Path, words: list[str]) -> list[str]:
+def build_sandboxed_command(writable_dir: Path, arguments: list[str]) -> list[str]:
     """A command line that runs the words without root, in a world that is read-only but for one folder."""
     if os.geteuid() != 0:
         skip_or_fail_in_ci("a world that is read-only needs root to be made")
     unshare = require_tool("unshare", "util-linux")
     require_tool("setpriv", "util-linux")
-    tried = subprocess.run([unshare, "-m", "true"], capture_output=True, text=True, check=False)
-    if tried.returncode:
-        skip_or_fail_in_ci(f"no mount namespace can be made here: {tried.stderr.strip()}")
-    return [unshare, "-m", "sh", "-c", ENTER, "sh", str(writable), sys.base_prefix, *words]
+    probe_result = subprocess.run([unshare, "-m", "true"], capture_output=True, text=True, check=False)
+    if probe_result.returncode:
+        skip_or_fail_in_ci(f"no mount namespace can be made here: {probe_result.stderr.strip()}")
+    return [unshare, "-m", "sh", "-c", ENTER, "sh", str(writable_dir), sys.base_prefix, *arguments]
 
 
 @pytest.mark.slow
-def test_node_becomes_healthy_without_root_and_with_one_writable_directory(place: Path) -> None:
-    volume = place / "volume"
+def test_node_becomes_healthy_without_root_and_with_one_writable_directory(directory: Path) -> None:
+    volume = directory / "volume"
     volume.mkdir()
     home = create_coalition(volume, (NORTH,))[NORTH]
-    place.chmod(0o755)
+    directory.chmod(0o755)
     for path in (volume, *volume.rglob("*")):
         shutil.chown(path, NOBODY, NOBODY)
-    around = build_clean_environment(
+    environment = build_clean_environment(
         COMITY_HOME=str(home.path), HOME=str(volume), PYTHONDONTWRITEBYTECODE="1"
     )
-    around["PATH"] = f"{Path(sys.executable).parent}:{around['PATH']}"
-    check = contained(volume, ["sh", "-c", last("HEALTHCHECK").partition("CMD ")[2]])
+    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
+    check = build_sandboxed_command(
+        volume, ["sh", "-c", get_last_instruction("HEALTHCHECK").partition("CMD ")[2]]
+    )
 
-    def healthy() -> int:
-        return subprocess.run(check, env=around, capture_output=True, timeout=READY_S, check=False).returncode
+    def run_health_check() -> int:
+        return subprocess.run(
+            check, env=environment, capture_output=True, timeout=READY_S, check=False
+        ).returncode
 
-    def tried(path: Path) -> int:
-        line = contained(volume, [sys.executable, "-c", f"open({str(path)!r}, 'w')"])
-        return subprocess.run(line, env=around, capture_output=True, check=False).returncode
+    def run_sandboxed(path: Path) -> int:
+        line = build_sandboxed_command(volume, [sys.executable, "-c", f"open({str(path)!r}, 'w')"])
+        return subprocess.run(line, env=environment, capture_output=True, check=False).returncode
 
-    first = contained(volume, ["sh", "-c", "comity --version"])
-    if subprocess.run(first, env=around, capture_output=True, check=False).returncode:
+    first = build_sandboxed_command(volume, ["sh", "-c", "comity --version"])
+    if subprocess.run(first, env=environment, capture_output=True, check=False).returncode:
         skip_or_fail_in_ci("a user without rights does not reach this Python, or this folder")
-    assert tried(volume / "there") == 0
-    assert tried(place / "elsewhere") != 0
-    assert tried(place.with_name("cy-elsewhere")) != 0
-    assert healthy() == 1
-    words = [*words_of("ENTRYPOINT"), *words_of("CMD")]
+    assert run_sandboxed(volume / "there") == 0
+    assert run_sandboxed(directory / "elsewhere") != 0
+    assert run_sandboxed(directory.with_name("cy-elsewhere")) != 0
+    assert run_health_check() == 1
+    arguments = [*parse_exec_form("ENTRYPOINT"), *parse_exec_form("CMD")]
     with subprocess.Popen(
-        contained(volume, words), env=around, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        build_sandboxed_command(volume, arguments),
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
     ) as process:
         try:
             assert process.stdout is not None
             assert select.select([process.stdout], [], [], READY_S)[0]
             assert "is ready" in process.stdout.readline()
-            assert _status_of(process.pid, "Uid") == {f"{NOBODY}"}
-            assert {int(each, 16) for each in _status_of(process.pid, "CapEff")} == {0}
-            assert healthy() == 0
+            assert _read_status_field(process.pid, "Uid") == {f"{NOBODY}"}
+            assert {int(mask, 16) for mask in _read_status_field(process.pid, "CapEff")} == {0}
+            assert run_health_check() == 0
             process.terminate()
             assert process.wait(30) == 0
         finally:
             if process.poll() is None:
                 process.kill()
-    assert healthy() == 1
+    assert run_health_check() == 1
     assert NodeDirectory(home.path).path.stat().st_uid == NOBODY
 
 
-def _status_of(process: int, name: str) -> set[str]:
-    found = re.search(rf"^{name}:\t(.*)$", Path(f"/proc/{process}/status").read_text(), re.MULTILINE)
-    assert found is not None
-    return set(found[1].split())
+def _read_status_field(process: int, name: str) -> set[str]:
+    match = re.search(rf"^{name}:\t(.*)$", Path(f"/proc/{process}/status").read_text(), re.MULTILINE)
+    assert match is not None
+    return set(match[1].split())
 
 
 def link_image_packages(prefix: Path) -> None:
@@ -217,23 +230,28 @@ def link_image_packages(prefix: Path) -> None:
     venv.create(prefix, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(prefix)}))
     (extras,) = re.findall(r"'\.\[(.*)\]'", FILE.read_text())
-    installed = Path(sysconfig.get_path("purelib"))
-    by_name = {canonicalize_name(each.name): each for each in distributions(path=[str(installed)])}
-    needed = brought(by_name.values(), extras.split(","))
-    for entry in {file.parts[0] for name in needed for file in by_name[name].files or ()} - {".."}:
-        (packages / entry).symlink_to(installed / entry)
+    site_packages = Path(sysconfig.get_path("purelib"))
+    distributions_by_name = {
+        canonicalize_name(distribution.name): distribution
+        for distribution in distributions(path=[str(site_packages)])
+    }
+    needed = brought(distributions_by_name.values(), extras.split(","))
+    for entry in {file.parts[0] for name in needed for file in distributions_by_name[name].files or ()} - {
+        ".."
+    }:
+        (packages / entry).symlink_to(site_packages / entry)
     program = prefix / "bin/comity"
     program.write_text(f"#!{prefix}/bin/python\nfrom comity.node.cli import main\nmain()\n")
     program.chmod(0o755)
 
 
 @pytest.mark.slow
-def test_commands_and_probes_work_with_only_the_images_user_and_packages(place: Path) -> None:
-    user = int(last("USER").partition(":")[0])
+def test_commands_and_probes_work_with_only_the_images_user_and_packages(directory: Path) -> None:
+    user = int(get_last_instruction("USER").partition(":")[0])
     if user in {entry.pw_uid for entry in pwd.getpwall()}:
         skip_or_fail_in_ci(f"user {user} has a passwd entry on this machine")
-    volume = place / "volume"
-    prefix = place / "opt"
+    volume = directory / "volume"
+    prefix = directory / "opt"
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
     assert init.removeprefix("comity ") in (ROOT / "docs/operate.md").read_text()
     probes = {shlex.join(NODE[key]["exec"]["command"]) for key in NODE if key.endswith("Probe")}
@@ -241,21 +259,23 @@ def test_commands_and_probes_work_with_only_the_images_user_and_packages(place: 
     settings = {
         "init": re.sub(r"\S+:4001", partners, init),
         "listen": {"workers": workers, "page": page},
-        "start": [*words_of("ENTRYPOINT"), *words_of("CMD")],
-        "probes": sorted({*probes, last("HEALTHCHECK").partition("CMD ")[2], RELEASED_PROBE}),
+        "start": [*parse_exec_form("ENTRYPOINT"), *parse_exec_form("CMD")],
+        "probes": sorted({*probes, get_last_instruction("HEALTHCHECK").partition("CMD ")[2], RELEASED_PROBE}),
     }
-    variables = last("ENV").replace(last("VOLUME"), str(volume)).split()
+    variables = get_last_instruction("ENV").replace(get_last_instruction("VOLUME"), str(volume)).split()
     script = ["python", str(ROOT / "tests/support/image_first_use.py"), json.dumps(settings)]
-    workdir = last("WORKDIR").replace(last("VOLUME"), str(volume))
-    command = contained(volume, ["env", "-i", "-C", workdir, *variables, f"PATH={prefix}/bin", *script])
+    workdir = get_last_instruction("WORKDIR").replace(get_last_instruction("VOLUME"), str(volume))
+    command = build_sandboxed_command(
+        volume, ["env", "-i", "-C", workdir, *variables, f"PATH={prefix}/bin", *script]
+    )
     link_image_packages(prefix)
-    place.chmod(0o755)
+    directory.chmod(0o755)
     volume.mkdir()
     # This is how the kubelet prepares a new volume.
     shutil.chown(volume, 0, POD["securityContext"]["fsGroup"])
     volume.chmod(0o2770)
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 # The manifest for Kubernetes
@@ -275,11 +295,13 @@ def test_manifest_fields_match_kubernetes_api_schema() -> None:
 def test_single_pod_mounts_volume_and_matches_image_settings() -> None:
     (claim,) = SET["spec"]["volumeClaimTemplates"]
     assert (SET["spec"]["replicas"], claim["spec"]["accessModes"]) == (1, ["ReadWriteOncePod"])
-    assert last("USER") == "{runAsUser}:{runAsGroup}".format(**POD["securityContext"])
-    assert (NODE["args"], NODE["image"]) == (words_of("CMD"), PREPARE["image"])
+    assert get_last_instruction("USER") == "{runAsUser}:{runAsGroup}".format(**POD["securityContext"])
+    assert (NODE["args"], NODE["image"]) == (parse_exec_form("CMD"), PREPARE["image"])
     for container in (PREPARE, NODE):
-        assert container["volumeMounts"] == [{"name": claim["metadata"]["name"], "mountPath": last("VOLUME")}]
-    assert f" HOME={last('VOLUME')} " in last("ENV")
+        assert container["volumeMounts"] == [
+            {"name": claim["metadata"]["name"], "mountPath": get_last_instruction("VOLUME")}
+        ]
+    assert f" HOME={get_last_instruction('VOLUME')} " in get_last_instruction("ENV")
 
 
 def test_services_target_ports_configured_in_examples() -> None:
@@ -287,9 +309,9 @@ def test_services_target_ports_configured_in_examples() -> None:
     assert not find_usage_error(init)
     settings = "\n".join([f'member = "{NORTH}"', f'node = "spiffe://{NORTH}/node/n1"', *EXAMPLES[-3:]])
     config = parse_config(parse_toml(settings, CONFIG_BYTES_MAX, "node.toml"))
-    words = shlex.split(init)
-    listens = {"partners": words[words.index("--listen") + 1], "workers": config.workers_listen}
-    assert listens == {each["name"]: f"0.0.0.0:{each['containerPort']}" for each in NODE["ports"]}
+    arguments = shlex.split(init)
+    listens = {"partners": arguments[arguments.index("--listen") + 1], "workers": config.workers_listen}
+    assert listens == {port["name"]: f"0.0.0.0:{port['containerPort']}" for port in NODE["ports"]}
     for service in SERVICES:
         (port,) = service["spec"]["ports"]
         assert listens[port["targetPort"]] == f"0.0.0.0:{port['port']}"
@@ -302,25 +324,27 @@ def test_services_target_ports_configured_in_examples() -> None:
 
 @pytest.mark.slow
 def test_pod_waits_for_node_directory_and_starts_despite_fs_group_permissions() -> None:
-    with create_short_temp_dir() as place:
-        volume = place / "volume"
+    with create_short_temp_dir() as directory:
+        volume = directory / "volume"
         volume.mkdir()
         home = create_coalition(volume, (NORTH,))[NORTH]
-        place.chmod(0o755)
+        directory.chmod(0o755)
         # The kubelet does this for fsGroup. The root of the volume stays with root.
         for path in (volume, *volume.rglob("*")):
             shutil.chown(path, 0 if path == volume else NOBODY, POD["securityContext"]["fsGroup"])
             path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
-        around = build_clean_environment(
+        environment = build_clean_environment(
             COMITY_HOME=str(home.path), HOME=str(volume), PYTHONDONTWRITEBYTECODE="1"
         )
-        around["PATH"] = f"{Path(sys.executable).parent}:{around['PATH']}"
+        environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
 
-        def start(words: list[str]) -> Any:
-            return subprocess.Popen(contained(volume, words), env=around, stdout=subprocess.PIPE, text=True)
+        def start(arguments: list[str]) -> Any:
+            return subprocess.Popen(
+                build_sandboxed_command(volume, arguments), env=environment, stdout=subprocess.PIPE, text=True
+            )
 
-        def status_of(words: list[str]) -> int:
-            with start(words) as process:
+        def run_for_exit_code(arguments: list[str]) -> int:
+            with start(arguments) as process:
                 process.communicate(timeout=READY_S)
             return process.returncode
 
@@ -328,17 +352,17 @@ def test_pod_waits_for_node_directory_and_starts_despite_fs_group_permissions() 
         with start(PREPARE["command"]) as waiting:
             try:
                 assert "The node starts when" in waiting.stdout.readline()
-                assert status_of(json.loads(probe)) != 0
+                assert run_for_exit_code(json.loads(probe)) != 0
                 assert waiting.poll() is None
-                assert status_of(["sh", "-c", "touch ~/start"]) == 0
+                assert run_for_exit_code(["sh", "-c", "touch ~/start"]) == 0
                 assert waiting.wait(READY_S) == 0
             finally:
                 waiting.kill()
-        with start([*words_of("ENTRYPOINT"), *NODE["args"]]) as node:
+        with start([*parse_exec_form("ENTRYPOINT"), *NODE["args"]]) as node:
             try:
                 assert select.select([node.stdout], [], [], READY_S)[0]
                 assert "is ready" in node.stdout.readline()
-                assert status_of(json.loads(probe)) == 0
+                assert run_for_exit_code(json.loads(probe)) == 0
                 node.terminate()
                 assert node.wait(POD["terminationGracePeriodSeconds"]) == 0
             finally:

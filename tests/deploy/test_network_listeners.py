@@ -50,13 +50,13 @@ def check_web_ui(client: Client, member: ProcessMember) -> None:
     (code,) = re.findall(rf"{PUBLIC['Origin']}/#code=([\w-]+)", member.run_for_output("page"))
     login = json.dumps({"code": code})
     content_type = {"Content-Type": "application/json"}
-    rejected = (
+    rejected_cases = (
         (LOCAL, "host_wrong"),
         ({"X-Forwarded-Host": PUBLIC["Host"]}, "host_wrong"),
         ({"Origin": PUBLIC["Origin"]}, "not forwarding the Host header"),
         (PUBLIC | {"Origin": LOCAL["Origin"]}, "origin_wrong"),
     )
-    for headers, reason in rejected:
+    for headers, reason in rejected_cases:
         status, body, _ = client.request(WEB_UI_PORT, "/api/login", headers | content_type, login)
         assert (status, reason in body) == (403, True), headers
 

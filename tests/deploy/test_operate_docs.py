@@ -26,9 +26,9 @@ def test_documented_upgrade_commands_exist() -> None:
 
 
 def test_documented_container_arguments_are_valid_command() -> None:
-    told = re.findall(r"comity-node \\\n +(init .*)$", PAGE, re.MULTILINE)
-    assert len(told) == 1
-    assert find_usage_error(f"comity {told[0]}") == ""
+    init_commands = re.findall(r"comity-node \\\n +(init .*)$", PAGE, re.MULTILINE)
+    assert len(init_commands) == 1
+    assert find_usage_error(f"comity {init_commands[0]}") == ""
 
 
 def test_documented_containers_use_restart_policy_and_host_network() -> None:
@@ -47,5 +47,5 @@ def test_documented_paths_and_users_match_deployment_files() -> None:
 
 def test_docs_create_user_and_node_directory_before_init() -> None:
     """`useradd --system` makes none, and the user may make nothing in /var/lib."""
-    made = "install -d -m 0700 -o comity -g comity /var/lib/comity\n"
-    assert PAGE.index("useradd ") < PAGE.index(made) < PAGE.index("$ comity node init ")
+    install_command = "install -d -m 0700 -o comity -g comity /var/lib/comity\n"
+    assert PAGE.index("useradd ") < PAGE.index(install_command) < PAGE.index("$ comity node init ")

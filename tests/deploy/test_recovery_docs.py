@@ -16,7 +16,7 @@ from system_tools import ROOT
 PAGE = (ROOT / "docs/recovery.md").read_text()
 
 
-def section(heading: str) -> str:
+def read_section(heading: str) -> str:
     return PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
@@ -24,8 +24,8 @@ def section(heading: str) -> str:
     "heading", ["Back up", "Restore", "Disk was reverted to an earlier state", "Lost key", "Stolen key"]
 )
 def test_each_recovery_section_has_valid_commands(heading: str) -> None:
-    assert extract_commands(section(heading))
-    assert find_invalid_commands(section(heading)) == []
+    assert extract_commands(read_section(heading))
+    assert find_invalid_commands(read_section(heading)) == []
 
 
 def test_operate_docs_link_to_recovery_docs() -> None:
@@ -33,24 +33,26 @@ def test_operate_docs_link_to_recovery_docs() -> None:
 
 
 def test_backup_and_restore_work_as_documented() -> None:
-    with create_short_temp_dir() as place:
-        old = create_coalition(place, (NORTH,))[NORTH]
-        new = NodeDirectory(place / "new")
-        words = {
-            "/backups/comity.backup": place / "backup",
+    with create_short_temp_dir() as directory:
+        old = create_coalition(directory, (NORTH,))[NORTH]
+        new = NodeDirectory(directory / "new")
+        substitutions = {
+            "/backups/comity.backup": directory / "backup",
             "DIR": new.path,
             "FILE": old.get_key_path("organization"),
         }
 
         def run(line: str, *more: object) -> str:
-            return run_comity(*(words.get(word, word) for word in shlex.split(line)[1:]), *more).output
+            return run_comity(
+                *(substitutions.get(word, word) for word in shlex.split(line)[1:]), *more
+            ).output
 
-        run(extract_commands(section("Back up"))[0], "--home", old.path)
-        restore, doctor, confirm = extract_commands(section("Restore"))[:3]
+        run(extract_commands(read_section("Back up"))[0], "--home", old.path)
+        restore, doctor, confirm = extract_commands(read_section("Restore"))[:3]
         run(restore)
         assert "comity node restore --confirm" in run(doctor)
         run(confirm)
         assert "comity node restore --confirm" not in run(doctor)
         new.get_key_path("node").unlink()
-        run(extract_commands(section("Lost key"))[-1], "--home", new.path)
+        run(extract_commands(read_section("Lost key"))[-1], "--home", new.path)
         assert "ERROR" not in run(doctor)

@@ -82,21 +82,30 @@ class Machine:
     first: int
     """Its process, as it is numbered here."""
 
-    def line(self, *words: str) -> list[str]:
-        around = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
-        return [require_tool("nsenter", "util-linux"), "--target", str(self.first), "--all", *around, *words]
+    def line(self, *arguments: str) -> list[str]:
+        env_prefix = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
+        return [
+            require_tool("nsenter", "util-linux"),
+            "--target",
+            str(self.first),
+            "--all",
+            *env_prefix,
+            *arguments,
+        ]
 
-    def run(self, *words: str, status: int = 0) -> str:
-        ran = subprocess.run(self.line(*words), capture_output=True, text=True, timeout=START_S, check=False)
-        assert ran.returncode == status, ran.stdout + ran.stderr + self.journal()
-        return ran.stdout
+    def run(self, *arguments: str, status: int = 0) -> str:
+        result = subprocess.run(
+            self.line(*arguments), capture_output=True, text=True, timeout=START_S, check=False
+        )
+        assert result.returncode == status, result.stdout + result.stderr + self.read_journal()
+        return result.stdout
 
     def run_comity(self, *arguments: str) -> str:
         """Run a command in the project directory as the node's user."""
         environment = ["env", f"--chdir={PROJECT}", f"COMITY_HOME={HOME}"]
         return self.run("runuser", "-u", "comity", "--", *environment, "/opt/comity/bin/comity", *arguments)
 
-    def journal(self) -> str:
+    def read_journal(self) -> str:
         line = self.line("journalctl", "--no-pager", "--unit", UNIT)
         return subprocess.run(line, capture_output=True, text=True, timeout=START_S, check=False).stdout[
             -4_000:
@@ -104,8 +113,8 @@ class Machine:
 
     def service(self, *names: str) -> dict[str, str]:
         """What systemd says of the service."""
-        said = self.run("systemctl", "show", UNIT, f"--property={','.join(names)}")
-        return dict(line.split("=", 1) for line in said.splitlines())
+        output = self.run("systemctl", "show", UNIT, f"--property={','.join(names)}")
+        return dict(line.split("=", 1) for line in output.splitlines())
 
     def metrics(self) -> set[str]:
         """The series that the node serves, as their catalogue names them."""
@@ -120,31 +129,31 @@ class Machine:
         """What the store calls itself. While that stays, peers go on reading where they were."""
         return self.run("env", "LD_LIBRARY_PATH=/opt/python/lib", PYTHON, "-c", INCARNATION)
 
-    def until(self, words: str, times: int) -> None:
+    def until(self, text: str, times: int) -> None:
         """Wait until the service's journal has said these words so many times."""
         deadline = time.monotonic() + START_S
-        follow = self.line("journalctl", "--follow", "--lines=all", "--output=cat", "--unit", UNIT)
-        with subprocess.Popen(follow, stdout=subprocess.PIPE, bufsize=0) as process:
+        follow_command = self.line("journalctl", "--follow", "--lines=all", "--output=cat", "--unit", UNIT)
+        with subprocess.Popen(follow_command, stdout=subprocess.PIPE, bufsize=0) as process:
             assert process.stdout is not None
-            heard = b""
-            while heard.count(words.encode()) < times:
+            output = b""
+            while output.count(text.encode()) < times:
                 left = deadline - time.monotonic()
-                assert select.select([process.stdout], [], [], max(left, 0))[0], self.journal()
-                heard += os.read(process.stdout.fileno(), 65_536)
+                assert select.select([process.stdout], [], [], max(left, 0))[0], self.read_journal()
+                output += os.read(process.stdout.fileno(), 65_536)
             process.kill()
 
 
-def written_into(upper: Path) -> None:
+def install_service_files(upper_dir: Path) -> None:
     """What the page on operating a node has a person install."""
-    project = upper / PROJECT.lstrip("/")
+    project = upper_dir / PROJECT.lstrip("/")
     project.mkdir(parents=True)
     for name, text in PROJECT_FILES.items():
         (project / name).write_text(text)
-    program = upper / "opt/comity/bin/comity"
+    program = upper_dir / "opt/comity/bin/comity"
     program.parent.mkdir(parents=True)
     program.write_text(PROGRAM)
     program.chmod(0o755)
-    units = upper / "etc/systemd/system"
+    units = upper_dir / "etc/systemd/system"
     units.mkdir(parents=True)
     shutil.copy(ROOT / "deploy" / UNIT, units)
     # Ten seconds are for an operator's peace, not for a test's.
@@ -153,7 +162,7 @@ def written_into(upper: Path) -> None:
 
 
 @contextmanager
-def control_groups() -> Generator[list[Path]]:
+def create_control_groups() -> Generator[list[Path]]:
     """Control groups of its own, under which the machine's systemd has its services."""
     trees = [tree for tree in (CONTROL / "unified", CONTROL / "systemd") if tree.is_dir()] or [CONTROL]
     groups = [tree / f"comity-test-{os.getpid()}" for tree in trees]
@@ -170,17 +179,17 @@ def control_groups() -> Generator[list[Path]]:
                 Path(folder).rmdir()
 
 
-def booted(process: subprocess.Popen[bytes], ear: socket.socket, console: Path) -> Machine:
+def wait_for_boot(process: subprocess.Popen[bytes], notify_socket: socket.socket, console: Path) -> Machine:
     """The machine, once its systemd says that it has started everything."""
     first = 0
     deadline = time.monotonic() + BOOT_S
     while time.monotonic() < deadline and process.poll() is None:
-        if not select.select([ear], [], [], 0.5)[0]:
+        if not select.select([notify_socket], [], [], 0.5)[0]:
             continue
-        said = ear.recv(4_096).decode()
-        leader = re.search(r"^X_NSPAWN_LEADER_PID=(\d+)$", said, re.MULTILINE)
+        notification = notify_socket.recv(4_096).decode()
+        leader = re.search(r"^X_NSPAWN_LEADER_PID=(\d+)$", notification, re.MULTILINE)
         first = int(leader[1]) if leader else first
-        if "READY=1" in said.splitlines():
+        if "READY=1" in notification.splitlines():
             return Machine(first)
     process.terminate()
     process.wait(BOOT_S)
@@ -194,22 +203,22 @@ def machine() -> Iterator[Machine]:
     nspawn = require_tool("systemd-nspawn", "systemd-container")
     unshare = require_tool("unshare", "util-linux")
     with (
-        create_short_temp_dir() as place,
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear,
-        control_groups() as groups,
-        (place / "console").open("wb") as console,
+        create_short_temp_dir() as directory,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket,
+        create_control_groups() as groups,
+        (directory / "console").open("wb") as console,
     ):
-        place.chmod(0o755)
+        directory.chmod(0o755)
         for name in ("upper", "work", "root"):
-            (place / name).mkdir()
-        written_into(place / "upper")
-        ear.bind(str(place / "notify"))
+            (directory / name).mkdir()
+        install_service_files(directory / "upper")
+        notify_socket.bind(str(directory / "notify"))
         binds = {"python": sys.base_prefix, "packages": sysconfig.get_path("purelib"), "source": str(ROOT)}
         options = ["--boot", "--quiet", "--register=no", "--keep-unit", "--link-journal=no", "--console=pipe"]
         options += [
             "--private-network",
             "--notify-ready=yes",
-            f"--directory={place}/root",
+            f"--directory={directory}/root",
             "--machine=comity-test",
         ]
         options += [f"--bind-ro={source}:/opt/{name}" for name, source in binds.items()]
@@ -221,22 +230,22 @@ def machine() -> Iterator[Machine]:
                 "-c",
                 BOOT,
                 "sh",
-                str(place),
+                str(directory),
                 " ".join(map(str, groups)),
                 nspawn,
                 *options,
                 "--",
                 "--unit=basic.target",
             ],
-            env={**os.environ, "NOTIFY_SOCKET": str(place / "notify")},
+            env={**os.environ, "NOTIFY_SOCKET": str(directory / "notify")},
             stdin=subprocess.DEVNULL,
             stdout=console,
             stderr=subprocess.STDOUT,
         ) as process:
             try:
-                booted_machine = booted(process, ear, place / "console")
+                booted_machine = wait_for_boot(process, notify_socket, directory / "console")
                 # Its systemd goes on telling what it does, and would wait for a listener that does not read.
-                ear.close()
+                notify_socket.close()
                 yield booted_machine
             finally:
                 # It asks the machine to end, and would leave it behind if it were killed.
@@ -284,11 +293,11 @@ def test_systemd_sandboxes_node_and_restarts_after_crash_but_not_config_error(
     assert "was written without 1 column" in machine.run_comity("why", "partner_export")
 
     machine.run("systemctl", "stop", UNIT)
-    ended = {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
-    assert machine.service(*ended) == ended
+    stopped_state = {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
+    assert machine.service(*stopped_state) == stopped_state
     machine.until("node_stopped", times=1)
 
     machine.run("sh", "-c", f"echo nonsense >> {HOME}/node.toml")
     machine.run("systemctl", "start", UNIT, status=1)
-    wrong = {"ActiveState": "failed", "Result": "exit-code", "ExecMainStatus": "2", "NRestarts": "0"}
-    assert machine.service(*wrong) == wrong
+    failed_state = {"ActiveState": "failed", "Result": "exit-code", "ExecMainStatus": "2", "NRestarts": "0"}
+    assert machine.service(*failed_state) == failed_state

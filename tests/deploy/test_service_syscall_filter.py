@@ -30,7 +30,7 @@ ASSETS = '[[assets]]\npattern = "*/patients"\ndata_class = "health"\n'
 
 
 @pytest.fixture(scope="module")
-def filtered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+def filter_command(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """The words that put a command under the filter."""
     groups = tmp_path_factory.mktemp("filter") / "groups"
     groups.write_text(run_tool(require_tool("systemd-analyze", "systemd"), "syscall-filter", "--no-pager"))
@@ -53,21 +53,21 @@ def test_generated_unit_has_same_syscall_filter_as_shipped_unit(tmp_path: Path) 
         "os.fchmod(os.memfd_create('own'), 0o4700)",
     ],
 )
-def test_filter_blocks_syscalls_that_unit_forbids(filtered: list[str], statement: str) -> None:
+def test_filter_blocks_syscalls_that_unit_forbids(filter_command: list[str], statement: str) -> None:
     program = f"import mmap, os, socket; {statement}"
-    assert re.search(r"\[Errno (1|97)\]", run_tool(*filtered, sys.executable, "-c", program, status=1))
+    assert re.search(r"\[Errno (1|97)\]", run_tool(*filter_command, sys.executable, "-c", program, status=1))
 
 
 class Services(StudyHarness):
     """Each node is a process under the filter."""
 
-    def __init__(self, place: Path, filtered: list[str]) -> None:
-        self.place = place
-        self._filtered = filtered
+    def __init__(self, directory: Path, filter_command: list[str]) -> None:
+        self.place = directory
+        self._filtered = filter_command
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, member: StudyMember) -> None:
-        words = [
+        arguments = [
             "node",
             "start",
             "--json",
@@ -78,7 +78,7 @@ class Services(StudyHarness):
             f"{member.home}.log",
         ]
         process = subprocess.Popen(
-            [*self._filtered, *COMITY, *words],
+            [*self._filtered, *COMITY, *arguments],
             env=build_clean_environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -97,17 +97,17 @@ class Services(StudyHarness):
 
 
 @pytest.mark.slow
-def test_main_node_features_work_under_syscall_filter(filtered: list[str]) -> None:
-    with create_short_temp_dir() as place:
-        here = Services(place, filtered)
+def test_main_node_features_work_under_syscall_filter(filter_command: list[str]) -> None:
+    with create_short_temp_dir() as directory:
+        services = Services(directory, filter_command)
         (port,) = find_free_ports(1)
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
+        north = services.member(NORTH)
+        institute = services.member(INSTITUTE)
         update_node_config(
             north, agents_data=("data",), agents_results="results", page_listen=f"127.0.0.1:{port}"
         )
         try:
-            here.create_coalition("study", [north, institute], build_pooling_policy("visits") + ASSETS)
+            services.create_coalition("study", [north, institute], build_pooling_policy("visits") + ASSETS)
             write_asset_version(north, "patients", PATIENTS)
             assert create_agent(north).query_rows("SELECT count(*) FROM patients") == [(7,)]
             assert "limits landlock seccomp" in Path(f"{north.home}.log").read_text()
@@ -115,13 +115,13 @@ def test_main_node_features_work_under_syscall_filter(filtered: list[str]) -> No
             offer_table(north, institute, "visits", build_visits_table(east=20))
             assert institute.comity("pool", TOTAL_SQL.format("visits"))["rows"][0]["patients"] == 20
 
-            run_tool(*filtered, *COMITY, "node", "backup", place / "backup", "--home", north.home)
+            run_tool(*filter_command, *COMITY, "node", "backup", directory / "backup", "--home", north.home)
 
             request = f"GET / HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n"
             status, page = send_raw_http_request(("127.0.0.1", port), request)
             assert (status, "<html" in page) == (HTTPStatus.OK, True)
             assert north.comity("page")["link"]
         finally:
-            for process in here.processes:
+            for process in services.processes:
                 process.communicate(timeout=END_S)
-        assert [process.returncode for process in here.processes] == [0, 0]
+        assert [process.returncode for process in services.processes] == [0, 0]

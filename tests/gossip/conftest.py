@@ -9,10 +9,10 @@ from transport_harness import TransportHarness
 
 
 @pytest.fixture(params=["memory", "noise", "tls"])
-def road(request: pytest.FixtureRequest, nursery: trio.Nursery) -> TransportHarness:
+def transport_harness(request: pytest.FixtureRequest, nursery: trio.Nursery) -> TransportHarness:
     return TransportHarness(request.param, nursery)
 
 
 @pytest.fixture
-def noise(nursery: trio.Nursery) -> TransportHarness:
+def noise_harness(nursery: trio.Nursery) -> TransportHarness:
     return TransportHarness("noise", nursery)

@@ -24,8 +24,8 @@ from floods import CONCURRENCY, MANY_SOURCES, SINGLE_SOURCE, Flood, connect_from
 from transport_harness import DEADLINE_S, TransportHarness, derive_seed
 
 
-async def echo(*words: Any) -> bytes:
-    return words[-1]
+async def echo(*args: Any) -> bytes:
+    return args[-1]
 
 
 def test_flood_from_many_addresses_does_not_block_other_sources() -> None:
@@ -56,27 +56,29 @@ def test_gate_bounds_tracked_addresses_and_groups_ipv6_by_network() -> None:
 
 @pytest.mark.slow
 async def test_member_and_invitee_connect_during_handshake_flood(nursery: trio.Nursery) -> None:
-    road = TransportHarness("noise", nursery)
+    harness = TransportHarness("noise", nursery)
     seed = derive_seed("guest")
-    north = await road.start("north", echo)
-    south = await road.start("south", echo)
+    north = await harness.start("north", echo)
+    south = await harness.start("south", echo)
     north.transport.set_peers([Peer(south.name, south.key)])
     inviter: Any = north.transport
     await nursery.start(inviter.serve_invitee, derive_invitee_key(seed), echo)
     flood = Flood("handshakes", SINGLE_SOURCE, parse_address(north.peer.addresses[0])[2], north.key)
-    began = trio.current_time()
-    async with trio.open_nursery() as flooding:
-        flooding.start_soon(flood.run)
+    started_at = trio.current_time()
+    async with trio.open_nursery() as flood_nursery:
+        flood_nursery.start_soon(flood.run)
         with trio.fail_after(8 * DEADLINE_S):
-            while flood.tried < 5 * CONCURRENCY:
+            while flood.attempts < 5 * CONCURRENCY:
                 await trio.lowlevel.checkpoint()
         south.transport.set_peers([north.peer])
-        async with connect_to_inviter(seed, north.key, north.peer.addresses) as ask:
-            assert await ask(b"here", timeout_s=DEADLINE_S) == b"here"
+        async with connect_to_inviter(seed, north.key, north.peer.addresses) as send_request:
+            assert await send_request(b"here", timeout_s=DEADLINE_S) == b"here"
         await south.wait_for_peer(north)
-        flooding.cancel_scope.cancel()
+        flood_nursery.cancel_scope.cancel()
     assert (
-        0 < flood.served <= ATTEMPTS_MAX + HANDSHAKES_BURST + HANDSHAKES_PER_S * (trio.current_time() - began)
+        0
+        < flood.served
+        <= ATTEMPTS_MAX + HANDSHAKES_BURST + HANDSHAKES_PER_S * (trio.current_time() - started_at)
     )
 
 
@@ -86,22 +88,22 @@ async def test_connections_are_accepted_at_a_bounded_rate(nursery: trio.Nursery)
     port = parse_address(north.peer.addresses[0])[2]
     # All connections wait in the kernel before the node has a turn.
     socks = [trio.socket.socket() for _ in range(10 * ACCEPTS_MAX)]
-    began = trio.current_time()
+    started_at = trio.current_time()
     for sock in socks:
         sock._sock.connect_ex(("127.0.0.1", port))
     with trio.fail_after(DEADLINE_S):
         await socks[-1].recv(1)
     # Load can only make this longer.
-    assert trio.current_time() - began >= 9 * ACCEPT_PAUSE_S
+    assert trio.current_time() - started_at >= 9 * ACCEPT_PAUSE_S
     for sock in socks:
         sock.close()
 
 
 async def test_endless_handshake_is_disconnected(nursery: trio.Nursery) -> None:
     north = await TransportHarness("noise", nursery).start("north", echo)
-    answers = b""
+    received_bytes = b""
     async with await connect_from(SINGLE_SOURCE[0], parse_address(north.peer.addresses[0])[2]) as stream:
         await stream.send_all(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
         async for data in stream:
-            answers += data
-    assert 0 < answers.count(b"na\n") <= HANDSHAKE_BYTES_MAX["noise"] // READ_COST_BYTES
+            received_bytes += data
+    assert 0 < received_bytes.count(b"na\n") <= HANDSHAKE_BYTES_MAX["noise"] // READ_COST_BYTES

@@ -16,7 +16,7 @@ frames = st.builds(
 )
 
 
-def framed(value: object) -> bytes:
+def add_length_prefix(value: object) -> bytes:
     body = bytes(msgpack.Packer().pack(value))
     return len(body).to_bytes(4, "big") + body
 
@@ -56,8 +56,8 @@ def test_hostile_bytes_raise_decode_errors_only(chunks: list[bytes]) -> None:
 def test_bit_flip_never_decodes_to_original_frame(frame: Frame, data: st.DataObject) -> None:
     """A flipped bit never yields the same frame again, nor any other error."""
     stream = bytearray(encode_frame(frame))
-    place = data.draw(st.integers(0, len(stream) * 8 - 1), label="bit")
-    stream[place // 8] ^= 1 << place % 8
+    bit_index = data.draw(st.integers(0, len(stream) * 8 - 1), label="bit")
+    stream[bit_index // 8] ^= 1 << bit_index % 8
     try:
         read = FrameReader(1_000).feed(bytes(stream))
     except DecodeError:
@@ -66,40 +66,40 @@ def test_bit_flip_never_decodes_to_original_frame(frame: Frame, data: st.DataObj
 
 
 @pytest.mark.parametrize(
-    "hostile",
+    "malformed_bytes",
     [
-        framed(None),
-        framed(7),
-        framed([1, 1, 0]),
-        framed([1, 1, 0, b"", b""]),
-        framed([2, 1, 0, b""]),
-        framed([True, 1, 0, b""]),
-        framed([1, 0, 0, b""]),
-        framed([1, 4, 0, b""]),
-        framed([1, True, 0, b""]),
-        framed([1, 1, -1, b""]),
-        framed([1, 1, 1 << 63, b""]),
-        framed([1, 1, True, b""]),
-        framed([1, 1, 0, "text"]),
-        framed([1, 1, 0, [b""]]),
-        framed({"version": 1}),
+        add_length_prefix(None),
+        add_length_prefix(7),
+        add_length_prefix([1, 1, 0]),
+        add_length_prefix([1, 1, 0, b"", b""]),
+        add_length_prefix([2, 1, 0, b""]),
+        add_length_prefix([True, 1, 0, b""]),
+        add_length_prefix([1, 0, 0, b""]),
+        add_length_prefix([1, 4, 0, b""]),
+        add_length_prefix([1, True, 0, b""]),
+        add_length_prefix([1, 1, -1, b""]),
+        add_length_prefix([1, 1, 1 << 63, b""]),
+        add_length_prefix([1, 1, True, b""]),
+        add_length_prefix([1, 1, 0, "text"]),
+        add_length_prefix([1, 1, 0, [b""]]),
+        add_length_prefix({"version": 1}),
         b"\x00\x00\x00\x00",
         b"\x00\x00\x00\x06\xdc\x00\x04\x01\x01\x00",
         b"\x00\x00\x00\x07\x94\x01\x01\x00\xc5\x00\x00",
         b"\xff\xff\xff\xff",
     ],
-    ids=lambda hostile: hostile.hex(),
+    ids=lambda malformed_bytes: malformed_bytes.hex(),
 )
-def test_rejects_non_canonical_frame(hostile: bytes) -> None:
+def test_rejects_non_canonical_frame(malformed_bytes: bytes) -> None:
     with pytest.raises(DecodeError):
-        FrameReader().feed(hostile)
+        FrameReader().feed(malformed_bytes)
 
 
 def test_rejects_oversized_frame_before_buffering() -> None:
-    largest = encode_frame(Frame(FrameKind.REQUEST, INT_MAX, bytes(100)))
-    assert len(FrameReader(100).feed(largest)) == 1
+    largest_frame = encode_frame(Frame(FrameKind.REQUEST, INT_MAX, bytes(100)))
+    assert len(FrameReader(100).feed(largest_frame)) == 1
     with pytest.raises(DecodeError):
-        FrameReader(99).feed(largest)
+        FrameReader(99).feed(largest_frame)
     with pytest.raises(DecodeError):
         FrameReader(100).feed((100 + ENVELOPE_BYTES_MAX + 1).to_bytes(4, "big"))
     reader = FrameReader(100)
@@ -112,9 +112,9 @@ def test_encodes_maximum_payload_and_rejects_out_of_range_frames() -> None:
     payload = bytes(FRAME_BYTES_MAX)
     (read,) = FrameReader().feed(encode_frame(Frame(FrameKind.RESPONSE, INT_MAX, payload)))
     assert read.payload == payload
-    for wrong in (Frame(FrameKind.REQUEST, 0, payload + b"\x00"), Frame(FrameKind.REQUEST, -1, b"")):
+    for invalid_frame in (Frame(FrameKind.REQUEST, 0, payload + b"\x00"), Frame(FrameKind.REQUEST, -1, b"")):
         with pytest.raises(LocalProtocolError):
-            encode_frame(wrong)
+            encode_frame(invalid_frame)
     with pytest.raises(LocalProtocolError):
         encode_frame(Frame(FrameKind.REQUEST, INT_MAX + 1, b""))
 
@@ -123,7 +123,7 @@ def test_encodes_maximum_payload_and_rejects_out_of_range_frames() -> None:
 @pytest.mark.parametrize("size", [65_535, 65_536, 200_000])
 def test_large_payload_encoding_matches_msgpack(request_id: int, size: int) -> None:
     frame = Frame(FrameKind.RESPONSE, request_id, b"\xc6" * size)
-    stream = framed([1, 2, request_id, frame.payload])
+    stream = add_length_prefix([1, 2, request_id, frame.payload])
     assert encode_frame(frame) == stream
     reader = FrameReader()
     assert reader.feed(stream[:9]) + reader.feed(stream[9:] + stream + stream[:5]) == [frame, frame]

@@ -25,13 +25,13 @@ from transport_harness import TransportHarness, TransportNode
 
 
 @pytest.fixture(params=["memory", "noise"])
-def gossiping(request: pytest.FixtureRequest, nursery: trio.Nursery) -> TransportHarness:
+def gossip_harness(request: pytest.FixtureRequest, nursery: trio.Nursery) -> TransportHarness:
     return TransportHarness(request.param, nursery)
 
 
-async def in_line(road: TransportHarness, *names: str) -> list[TransportNode]:
+async def start_chain(harness: TransportHarness, *names: str) -> list[TransportNode]:
     """Nodes that all know each other, of which each is connected to the one before and the one after."""
-    sites = [await road.start(name, echo_payload, topic=TOPIC) for name in names]
+    sites = [await harness.start(name, echo_payload, topic=TOPIC) for name in names]
     for index, site in enumerate(sites):
         peers: list[Peer] = []
         for other_index, other in enumerate(sites):
@@ -39,10 +39,10 @@ async def in_line(road: TransportHarness, *names: str) -> list[TransportNode]:
             if other is not site:
                 peers.append(other.peer if near else Peer(other.name, other.key))
         site.transport.set_peers(peers)
-    if road.kind == "memory":
+    if harness.kind == "memory":
         for index, site in enumerate(sites):
             for other in sites[index + 2 :]:
-                road.network.disconnect_pair(site.peer, other.peer)
+                harness.network.disconnect_pair(site.peer, other.peer)
     for site, after in pairwise(sites):
         await site.wait_for_peer(after)
     return sites
@@ -50,42 +50,42 @@ async def in_line(road: TransportHarness, *names: str) -> list[TransportNode]:
 
 @pytest.mark.slow
 async def test_message_reaches_all_peers_over_multiple_hops(
-    gossiping: TransportHarness, nursery: trio.Nursery
+    gossip_harness: TransportHarness, nursery: trio.Nursery
 ) -> None:
-    sites = await in_line(gossiping, "north", "south", "board", "institute")
-    ears = [GossipRecorder(site, nursery) for site in sites]
+    sites = await start_chain(gossip_harness, "north", "south", "board", "institute")
+    recorders = [GossipRecorder(site, nursery) for site in sites]
     assert sites[3].name not in sites[0].transport.get_connected_peers()
-    said = await publish_until_received(sites[0], ears[3], b"from the end")
-    for ear in ears[1:]:
-        assert (await ear.wait_for_message(said)).author == sites[0].name
+    payload = await publish_until_received(sites[0], recorders[3], b"from the end")
+    for recorder in recorders[1:]:
+        assert (await recorder.wait_for_message(payload)).author == sites[0].name
     # Who speaks does not hear itself.
-    assert ears[0].heard == []
+    assert recorders[0].heard == []
 
 
 @pytest.mark.slow
 async def test_messages_from_unknown_author_are_dropped(
-    gossiping: TransportHarness, nursery: trio.Nursery
+    gossip_harness: TransportHarness, nursery: trio.Nursery
 ) -> None:
-    north, south, board = await in_line(gossiping, "north", "south", "board")
+    north, south, board = await start_chain(gossip_harness, "north", "south", "board")
     # The board no longer goes by what north is; south does, and forwards.
     board.transport.set_peers([south.peer])
-    ear = GossipRecorder(board, nursery)
+    recorder = GossipRecorder(board, nursery)
     near = GossipRecorder(south, nursery)
-    said = await publish_until_received(north, near, b"of a stranger")
-    later = await publish_until_received(south, ear, b"of a member")
-    assert {message.author for message in ear.heard} == {south.name}
-    assert said not in [m.payload for m in ear.heard]
-    assert later in [m.payload for m in ear.heard]
+    payload = await publish_until_received(north, near, b"of a stranger")
+    later = await publish_until_received(south, recorder, b"of a member")
+    assert {message.author for message in recorder.heard} == {south.name}
+    assert payload not in [m.payload for m in recorder.heard]
+    assert later in [m.payload for m in recorder.heard]
 
 
-async def test_publish_rejects_oversized_message(gossiping: TransportHarness) -> None:
-    north, _ = await in_line(gossiping, "north", "south")
+async def test_publish_rejects_oversized_message(gossip_harness: TransportHarness) -> None:
+    north, _ = await start_chain(gossip_harness, "north", "south")
     with pytest.raises(LocalProtocolError, match="the limit is 16384"):
         get_gossip(north).publish(b"x" * (NOTICE_BYTES_MAX + 1))
 
 
-async def test_new_listener_closes_previous_channel(gossiping: TransportHarness) -> None:
-    north, _ = await in_line(gossiping, "north", "south")
+async def test_new_listener_closes_previous_channel(gossip_harness: TransportHarness) -> None:
+    north, _ = await start_chain(gossip_harness, "north", "south")
     first = get_gossip(north).subscribe_to_messages()
     get_gossip(north).subscribe_to_messages()
     with pytest.raises(trio.EndOfChannel):
@@ -110,18 +110,18 @@ def test_full_listener_queue_drops_newest_messages() -> None:
 @given(st.lists(st.floats(0, 5), max_size=200), st.integers(1, 20))
 def test_no_author_exceeds_rate_limit(pauses: list[float], nodes: int) -> None:
     now = [0.0]
-    allowance = RateLimiter(lambda: now[0])
-    taken = 0
+    limiter = RateLimiter(lambda: now[0])
+    accepted_count = 0
     for pause in pauses:
         now[0] += pause
-        taken += allowance.try_acquire("a", compute_accepted_message_rate(nodes))
-    assert taken <= BURST + now[0] * compute_accepted_message_rate(nodes) + 1e-6
+        accepted_count += limiter.try_acquire("a", compute_accepted_message_rate(nodes))
+    assert accepted_count <= BURST + now[0] * compute_accepted_message_rate(nodes) + 1e-6
 
 
 def test_flooding_author_does_not_consume_other_authors_rate_limit() -> None:
-    allowance = RateLimiter(lambda: 0.0)
-    assert [allowance.try_acquire("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
-    assert allowance.try_acquire("quiet", 1.0)
+    limiter = RateLimiter(lambda: 0.0)
+    assert [limiter.try_acquire("loud", 1.0) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
+    assert limiter.try_acquire("quiet", 1.0)
 
 
 def test_publish_interval_keeps_total_rate_within_limit() -> None:

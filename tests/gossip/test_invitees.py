@@ -28,7 +28,7 @@ from transport_harness import DEADLINE_S, TransportHarness, TransportNode, deriv
 SEED = derive_seed("guest")
 
 
-async def backwards(payload: bytes) -> bytes:
+async def reverse_payload(payload: bytes) -> bytes:
     if payload == b"fail":
         raise ValueError
     return payload[::-1]
@@ -52,12 +52,12 @@ class Invitation:
             via = self.south.name if self.is_relayed else None
             with trio.CancelScope() as self.scope:
                 await transport.serve_invitee(
-                    derive_invitee_key(seed), backwards, via, task_status=task_status
+                    derive_invitee_key(seed), reverse_payload, via, task_status=task_status
                 )
 
         return await self.nursery.start(receive)
 
-    def visit(
+    def connect_invitee(
         self, seed: bytes = SEED, host: str = "north"
     ) -> AbstractAsyncContextManager[InviteeRequestSender]:
         if self.is_relayed:
@@ -68,7 +68,7 @@ class Invitation:
 
     async def fault(self, seed: bytes = SEED, host: str = "north") -> ConnectionFault | None:
         try:
-            async with self.visit(seed, host):
+            async with self.connect_invitee(seed, host):
                 return None
         except InviteeRequestError as exc:
             return exc.fault
@@ -82,9 +82,9 @@ class Invitation:
 @pytest.fixture(params=["direct", "relayed"])
 async def invitation(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Invitation:
     north, south = await TransportHarness("noise", nursery).start_pair(echo_payload, echo_payload)
-    made = Invitation(nursery, north, south, is_relayed=request.param == "relayed")
-    assert await made.expect() is True
-    return made
+    pending_invitation = Invitation(nursery, north, south, is_relayed=request.param == "relayed")
+    assert await pending_invitation.expect() is True
+    return pending_invitation
 
 
 only_direct = pytest.mark.parametrize("invitation", ["direct"], indirect=True)
@@ -97,16 +97,16 @@ async def test_invitee_is_served_until_invitation_ends(
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
     large = bytes(range(256)) * 5_000
-    async with invitation.visit() as ask:
-        assert await ask(large, timeout_s=DEADLINE_S) == large[::-1]
+    async with invitation.connect_invitee() as send_request:
+        assert await send_request(large, timeout_s=DEADLINE_S) == large[::-1]
         with pytest.raises(InviteeRequestError, match="without responding"):
-            await ask(b"fail", timeout_s=DEADLINE_S)
-        assert await ask(b"", timeout_s=DEADLINE_S) == b""
+            await send_request(b"fail", timeout_s=DEADLINE_S)
+        assert await send_request(b"", timeout_s=DEADLINE_S) == b""
         invitation.scope.cancel()
         await invitation.until(ConnectionFault.TURNED_AWAY)
-        with pytest.raises(InviteeRequestError) as ended:
-            await ask(b"ab", timeout_s=DEADLINE_S)
-    assert ended.value.fault is ConnectionFault.TURNED_AWAY
+        with pytest.raises(InviteeRequestError) as caught:
+            await send_request(b"ab", timeout_s=DEADLINE_S)
+    assert caught.value.fault is ConnectionFault.TURNED_AWAY
 
 
 async def test_wrong_secret_wrong_key_and_stopped_node_give_distinct_errors(invitation: Invitation) -> None:
@@ -118,13 +118,13 @@ async def test_wrong_secret_wrong_key_and_stopped_node_give_distinct_errors(invi
 
 @only_direct
 async def test_invitee_cannot_open_member_connection(invitation: Invitation) -> None:
-    door = invitation.north
+    inviter = invitation.north
     host = build_host(SEED, "noise")
     swarm: Any = host.get_network()
-    swarm.members = frozenset({derive_peer_id(door.key)})
+    swarm.members = frozenset({derive_peer_id(inviter.key)})
     async with run_host(host, swarm, ()):
         with pytest.raises(TransportError, match="mux"):
-            await swarm.dial(door.peer.addresses[0], derive_peer_id(door.key))
+            await swarm.dial(inviter.peer.addresses[0], derive_peer_id(inviter.key))
 
 
 @pytest.mark.slow
@@ -132,28 +132,28 @@ async def test_invitee_cannot_open_member_connection(invitation: Invitation) -> 
 async def test_invitee_connections_request_rate_and_message_size_are_limited(
     invitation: Invitation,
 ) -> None:
-    guests = [
+    invitees = [
         libp2p_invitees._InviteeClient(
             SEED, [derive_public_key("north")], invitation.north.peer.addresses, trio.open_tcp_stream
         )
         for _ in range(INVITEE_CONNECTIONS_MAX + 1)
     ]
-    oldest, *_, newest = [await guest.open_connection() for guest in guests]
-    began = trio.current_time()
+    oldest, *_, newest = [await invitee.open_connection() for invitee in invitees]
+    started_at = trio.current_time()
     async with trio.open_nursery() as nursery:
-        for guest in guests[1:] * 3:
-            nursery.start_soon(lambda guest=guest: guest.send_request(b"a", timeout_s=DEADLINE_S))
+        for invitee in invitees[1:] * 3:
+            nursery.start_soon(lambda invitee=invitee: invitee.send_request(b"a", timeout_s=DEADLINE_S))
     # Load can only make this longer.
     assert (
-        trio.current_time() - began
+        trio.current_time() - started_at
         >= 2 * 3 * INVITEE_CONNECTIONS_MAX / libp2p_invitees.INVITEE_MESSAGES_PER_S
     )
     await newest.write((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
     for pipe in (oldest, newest):
         with trio.fail_after(DEADLINE_S), pytest.raises(TransportError):
             await pipe.read()
-    for guest in guests:
-        guest.close()
+    for invitee in invitees:
+        invitee.close()
 
 
 @pytest.mark.slow
@@ -168,8 +168,10 @@ async def test_relay_limits_invitees_per_member_and_requires_member_connection(
     await invitation.until(ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
     await invitation.until(None)
-    further = [await invitation.expect(derive_seed(f"guest {n}")) for n in range(INVITEES_PER_PEER_MAX)]
-    assert further == [True] * (INVITEES_PER_PEER_MAX - 1) + [False]
+    accepted_flags = [
+        await invitation.expect(derive_seed(f"guest {n}")) for n in range(INVITEES_PER_PEER_MAX)
+    ]
+    assert accepted_flags == [True] * (INVITEES_PER_PEER_MAX - 1) + [False]
 
 
 @only_relayed
@@ -178,13 +180,13 @@ async def test_endless_handshake_through_relay_is_disconnected(
 ) -> None:
     monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
     south = invitation.south
-    answers = b""
-    guest = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
-    pipe = await guest.open_connection()
+    received_bytes = b""
+    invitee = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
+    pipe = await invitee.open_connection()
     await pipe.write(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
     with suppress(TransportError):
         while True:
-            answers += await pipe.read()
-    guest.close()
-    assert answers.count(b"na\n") <= HANDSHAKE_BYTES_MAX["noise"] // READ_COST_BYTES
+            received_bytes += await pipe.read()
+    invitee.close()
+    assert received_bytes.count(b"na\n") <= HANDSHAKE_BYTES_MAX["noise"] // READ_COST_BYTES
     assert await invitation.fault() is None

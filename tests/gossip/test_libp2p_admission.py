@@ -19,19 +19,19 @@ KEYS = {name: create_new_key_pair(derive_seed(name)) for name in ("north", "sout
 IDS = {name: ID.from_pubkey(keys.public_key) for name, keys in KEYS.items()}
 
 
-class Coalition:
+class FakeCoalition:
     """Three nodes that know each other."""
 
     def get_peer_name(self, peer_id: ID) -> str | None:
-        return next((name for name, each in IDS.items() if each == peer_id), None)
+        return next((name for name, member_id in IDS.items() if member_id == peer_id), None)
 
     def count_nodes(self) -> int:
         return len(IDS)
 
 
-def said(author: str = "north", **fields: object) -> rpc_pb2.Message:
+def build_message(author: str = "north", **fields: object) -> rpc_pb2.Message:
     """As long as a message can be."""
-    every: dict[str, object] = {
+    defaults: dict[str, object] = {
         "data": bytes(NOTICE_BYTES_MAX),
         "topicIDs": [TOPIC],
         "from_id": IDS[author].to_bytes(),
@@ -39,15 +39,15 @@ def said(author: str = "north", **fields: object) -> rpc_pb2.Message:
         "signature": bytes(64),
         "key": KEYS[author].public_key.serialize(),
     }
-    return rpc_pb2.Message(**(every | fields))
+    return rpc_pb2.Message(**(defaults | fields))
 
 
-def admission(clock: list[float]) -> MessageAdmission:
-    return MessageAdmission(TOPIC, Coalition(), lambda: clock[0])
+def create_admission(clock: list[float]) -> MessageAdmission:
+    return MessageAdmission(TOPIC, FakeCoalition(), lambda: clock[0])
 
 
 def test_maximum_size_message_is_well_formed() -> None:
-    assert admission([0.0]).is_well_formed(said())
+    assert create_admission([0.0]).is_well_formed(build_message())
 
 
 @pytest.mark.parametrize(
@@ -63,34 +63,36 @@ def test_maximum_size_message_is_well_formed() -> None:
     ],
 )
 def test_message_exceeding_limit_is_malformed(fields: dict[str, object]) -> None:
-    assert not admission([0.0]).is_well_formed(said("north", **fields))
+    assert not create_admission([0.0]).is_well_formed(build_message("north", **fields))
 
 
 def test_message_padded_with_unknown_field_is_malformed() -> None:
     # Field 15, of bytes.
-    longer = rpc_pb2.Message.FromString(said(data=b"x").SerializeToString() + b"\x7a\x80\x08" + bytes(1_024))
-    assert len(longer.data) == 1
-    assert not admission([0.0]).is_well_formed(longer)
+    oversized_message = rpc_pb2.Message.FromString(
+        build_message(data=b"x").SerializeToString() + b"\x7a\x80\x08" + bytes(1_024)
+    )
+    assert len(oversized_message.data) == 1
+    assert not create_admission([0.0]).is_well_formed(oversized_message)
 
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 200), st.floats(0, 1)), max_size=30))
 def test_author_within_rate_limit_is_admitted_despite_forged_traffic(
-    between: list[tuple[int, float]],
+    rounds: list[tuple[int, float]],
 ) -> None:
     clock = [0.0]
-    ours = admission(clock)
-    for forged, late in between:
-        verified = sum(ours.try_acquire_forwarder_quota(IDS["liar"]) for _ in range(forged))
+    admission = create_admission(clock)
+    for forged_count, delay in rounds:
+        verified = sum(admission.try_acquire_forwarder_quota(IDS["liar"]) for _ in range(forged_count))
         assert verified <= FORWARDED_BURST
-        clock[0] += compute_publish_interval_s(len(IDS)) * (1 + late)
-        assert ours.try_acquire_forwarder_quota(IDS["north"])
-        assert ours.try_acquire_author_quota(said())
+        clock[0] += compute_publish_interval_s(len(IDS)) * (1 + delay)
+        assert admission.try_acquire_forwarder_quota(IDS["north"])
+        assert admission.try_acquire_author_quota(build_message())
 
 
 def test_each_author_is_rate_limited_separately() -> None:
-    ours = admission([0.0])
-    assert [ours.try_acquire_author_quota(said()) for _ in range(2 * BURST)] == [True] * BURST + [
-        False
-    ] * BURST
-    assert ours.try_acquire_author_quota(said("south"))
+    admission = create_admission([0.0])
+    assert [admission.try_acquire_author_quota(build_message()) for _ in range(2 * BURST)] == [
+        True
+    ] * BURST + [False] * BURST
+    assert admission.try_acquire_author_quota(build_message("south"))

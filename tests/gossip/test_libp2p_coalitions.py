@@ -22,18 +22,20 @@ pytestmark = pytest.mark.trio
 FIRST, SECOND, UNKNOWN = (bytes([number]) * 32 for number in (1, 2, 3))
 
 
-def answering(words: bytes) -> RequestHandler:
+def make_handler(response: bytes) -> RequestHandler:
     async def handle(_peer: str, _payload: bytes) -> bytes:
-        return words
+        return response
 
     return handle
 
 
-async def started(nursery: trio.Nursery, name: str, coalition: bytes | None, **more) -> Libp2pTransport:
+async def start_transport(
+    nursery: trio.Nursery, name: str, coalition: bytes | None, **more
+) -> Libp2pTransport:
     transport = Libp2pTransport(
         derive_seed(name),
         ["/ip4/127.0.0.1/tcp/0"],
-        answering(b"first"),
+        make_handler(b"first"),
         Random(1),
         coalition=coalition,
         **more,
@@ -42,7 +44,7 @@ async def started(nursery: trio.Nursery, name: str, coalition: bytes | None, **m
     return transport
 
 
-async def asked(transport: Libp2pTransport) -> bytes:
+async def request_from_hub(transport: Libp2pTransport) -> bytes:
     with trio.fail_after(DEADLINE_S), transport.subscribe() as events:
         while not transport.get_connected_peers():
             await events.receive()
@@ -50,28 +52,34 @@ async def asked(transport: Libp2pTransport) -> bytes:
 
 
 async def test_peer_can_reach_only_its_own_coalition(nursery: trio.Nursery) -> None:
-    hub = await started(nursery, "hub", FIRST)
-    second = hub.with_coalition(SECOND, answering(b"second"))
+    hub = await start_transport(nursery, "hub", FIRST)
+    second = hub.with_coalition(SECOND, make_handler(b"second"))
     await nursery.start(second.run)
     hub.set_peers([Peer(build_peer_name("north"), derive_public_key("north"), ())])
     second.set_peers(
         [Peer(build_peer_name(name), derive_public_key(name), ()) for name in ("south", "earlier")]
     )
-    dialled = [Peer(build_peer_name("hub"), derive_public_key("hub"), tuple(hub.addresses))]
-    north = await started(nursery, "north", FIRST)
-    south = await started(nursery, "south", SECOND)
-    earlier = await started(nursery, "earlier", None)
-    others = [north.with_coalition(each, answering(b"")) for each in (SECOND, UNKNOWN)]
+    hub_peers = [Peer(build_peer_name("hub"), derive_public_key("hub"), tuple(hub.addresses))]
+    north = await start_transport(nursery, "north", FIRST)
+    south = await start_transport(nursery, "south", SECOND)
+    earlier = await start_transport(nursery, "earlier", None)
+    others = [north.with_coalition(coalition_id, make_handler(b"")) for coalition_id in (SECOND, UNKNOWN)]
     for transport in others:
         await nursery.start(transport.run)
     for transport in (*others, north, south, earlier):
-        transport.set_peers(dialled)
+        transport.set_peers(hub_peers)
 
-    assert [await asked(each) for each in (north, south, earlier)] == [b"first", b"second", b"second"]
-    await trio.to_thread.run_sync(wait_until_truthy, lambda: all(each.get_peer_faults() for each in others))
+    assert [await request_from_hub(transport) for transport in (north, south, earlier)] == [
+        b"first",
+        b"second",
+        b"second",
+    ]
+    await trio.to_thread.run_sync(
+        wait_until_truthy, lambda: all(transport.get_peer_faults() for transport in others)
+    )
     # A stranger cannot tell a coalition of the node from one that does not exist.
-    real, unknown = (each.get_peer_faults()[build_peer_name("hub")] for each in others)
-    assert real == unknown
+    real_fault, unknown_fault = (transport.get_peer_faults()[build_peer_name("hub")] for transport in others)
+    assert real_fault == unknown_fault
     with pytest.raises(RequestError):
         await others[0].request(build_peer_name("hub"), b"", timeout_s=0.2)
     assert build_peer_name("north") not in second.get_connected_peers()
@@ -83,9 +91,11 @@ async def test_gossip_is_isolated_between_coalitions(nursery: trio.Nursery) -> N
     nodes = {}
     for name, (first, *others) in joined.items():
         gossip = GossipSettings(build_coalition_topic(first), 10**18)
-        nodes[name, first] = await started(nursery, name, None if name == "earlier" else first, gossip=gossip)
+        nodes[name, first] = await start_transport(
+            nursery, name, None if name == "earlier" else first, gossip=gossip
+        )
         for coalition_id in others:
-            nodes[name, coalition_id] = nodes[name, first].with_coalition(coalition_id, answering(b""))
+            nodes[name, coalition_id] = nodes[name, first].with_coalition(coalition_id, make_handler(b""))
             await nursery.start(nodes[name, coalition_id].run)
     for (name, coalition), transport in nodes.items():
         peers = [n for n, c in nodes if c == coalition and n != name]
@@ -93,18 +103,25 @@ async def test_gossip_is_isolated_between_coalitions(nursery: trio.Nursery) -> N
             [Peer(build_peer_name(n), derive_public_key(n), nodes[n, coalition].addresses) for n in peers]
         )
     sites = {key: SimpleNamespace(transport=transport) for key, transport in nodes.items()}
-    ears = {key: GossipRecorder(site, nursery) for key, site in sites.items()}
+    recorders = {key: GossipRecorder(site, nursery) for key, site in sites.items()}
 
     for coalition, other in ((FIRST, "earlier"), (SECOND, "south")):
-        await publish_until_received(sites["both", coalition], ears[other, coalition], coalition)
-        await publish_until_received(sites[other, coalition], ears["both", coalition], coalition + b"back")
-    assert all(each.payload.startswith(key[1]) for key, ear in ears.items() for each in ear.heard)
+        await publish_until_received(sites["both", coalition], recorders[other, coalition], coalition)
+        await publish_until_received(
+            sites[other, coalition], recorders["both", coalition], coalition + b"back"
+        )
     assert all(
-        set(each.gossip.running.peer_topics) == {build_coalition_topic(key[1])} for key, each in nodes.items()
+        message.payload.startswith(key[1])
+        for key, recorder in recorders.items()
+        for message in recorder.heard
     )
-    await publish_until_received(sites["both", FIRST], ears["hub", FIRST], FIRST + b"named")
+    assert all(
+        set(transport.gossip.running.peer_topics) == {build_coalition_topic(key[1])}
+        for key, transport in nodes.items()
+    )
+    await publish_until_received(sites["both", FIRST], recorders["hub", FIRST], FIRST + b"named")
 
     # A member of one coalition that asks for the gossip of the other is turned away.
-    stranger = nodes["south", SECOND].with_coalition(FIRST, answering(b""))
+    stranger = nodes["south", SECOND].with_coalition(FIRST, make_handler(b""))
     with pytest.raises(TransportError, match="does not recognize this node"):
         await stranger.gossip.host.new_stream(derive_peer_id(derive_public_key("hub")), PROTOCOLS)

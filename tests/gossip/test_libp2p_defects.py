@@ -63,10 +63,10 @@ from gossip_listeners import echo_payload
 from transport_harness import DEADLINE_S, TransportHarness, build_peer_name, derive_public_key, derive_seed
 
 pytestmark = pytest.mark.trio
-HERE = Multiaddr("/ip4/127.0.0.1/tcp/0")
+LOOPBACK = Multiaddr("/ip4/127.0.0.1/tcp/0")
 
 
-def mended(what: str) -> str:
+def format_fixed_message(what: str) -> str:
     return f"libp2p mended {what}: drop the workaround"
 
 
@@ -82,7 +82,7 @@ class TrackedTcp(TCP):
         return self.dialled[-1]
 
 
-def upstream(name: str, config: ConnectionConfig | None = None) -> tuple[BasicHost, Swarm]:
+def create_upstream_host(name: str, config: ConnectionConfig | None = None) -> tuple[BasicHost, Swarm]:
     """A host of libp2p with noise and yamux, and otherwise as it comes."""
     keys = create_new_key_pair(derive_seed(name))
     swarm = new_swarm(
@@ -97,7 +97,7 @@ def upstream(name: str, config: ConnectionConfig | None = None) -> tuple[BasicHo
     return BasicHost(swarm), swarm
 
 
-def info_of(host: BasicHost) -> PeerInfo:
+def get_peer_info(host: BasicHost) -> PeerInfo:
     return PeerInfo(host.get_id(), host.get_transport_addrs())
 
 
@@ -112,13 +112,13 @@ class PosingKey(Ed25519PrivateKey):
         return Ed25519PublicKey.from_bytes(self._victim)
 
 
-def impostor_of(victim: bytes) -> BasicHost:
+def create_impostor(victim: bytes) -> BasicHost:
     """A host that knows a victim's public key only, and offers plaintext only."""
-    own = create_new_key_pair(derive_seed("attacker"))
-    posing = InsecureTransport(KeyPair(PosingKey(victim), own.public_key))
+    attacker_keys = create_new_key_pair(derive_seed("attacker"))
+    spoofed_transport = InsecureTransport(KeyPair(PosingKey(victim), attacker_keys.public_key))
     host = new_default_host(
-        key_pair=own,
-        sec_opt={TProtocol(PLAINTEXT_PROTOCOL_ID): posing},
+        key_pair=attacker_keys,
+        sec_opt={TProtocol(PLAINTEXT_PROTOCOL_ID): spoofed_transport},
         muxer_opt={TProtocol(YAMUX): Yamux},
         transports=[TrackedTcp()],
     )
@@ -126,24 +126,24 @@ def impostor_of(victim: bytes) -> BasicHost:
     return host
 
 
-async def agrees_on(channel: str, address: str) -> bool:
+async def accepts_protocol(protocol: str, address: str) -> bool:
     """Whether a node accepts this security protocol from a client that offers no other."""
     port = int(Multiaddr(address).value_for_protocol("tcp") or 0)
     async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
-        talk = MultiselectCommunicator(RawConnection(TrioTCPStream(stream), initiator=True))
+        communicator = MultiselectCommunicator(RawConnection(TrioTCPStream(stream), initiator=True))
         try:
-            return await MultiselectClient().select_one_of([TProtocol(channel)], talk, 5) == channel
+            return await MultiselectClient().select_one_of([TProtocol(protocol)], communicator, 5) == protocol
         except MultiselectClientError:
             return False
 
 
-class Shutter:
+class HostRunner:
     """Runs libp2p hosts for the length of a test and really closes them."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
 
-    async def start(self, *hosts: BasicHost, address: Multiaddr = HERE) -> None:
+    async def start(self, *hosts: BasicHost, address: Multiaddr = LOOPBACK) -> None:
         for host in hosts:
             await self._nursery.start(self._run, host, address)
 
@@ -164,71 +164,71 @@ class Shutter:
 
 
 @pytest.fixture
-def hosts(nursery: trio.Nursery) -> Shutter:
-    return Shutter(nursery)
+def hosts(nursery: trio.Nursery) -> HostRunner:
+    return HostRunner(nursery)
 
 
 async def test_libp2p_offers_insecure_channels_but_adapter_does_not(
-    nursery: trio.Nursery, hosts: Shutter
+    nursery: trio.Nursery, hosts: HostRunner
 ) -> None:
-    insecure = [str(PLAINTEXT_PROTOCOL_ID), str(secio.ID)]
+    insecure_protocols = [str(PLAINTEXT_PROTOCOL_ID), str(secio.ID)]
     default = new_default_host(key_pair=create_new_key_pair(derive_seed("north")), transports=[TrackedTcp()])
     assert isinstance(default, BasicHost)
     await hosts.start(default)
-    for channel in insecure:
-        offered = await agrees_on(channel, str(default.get_transport_addrs()[0]))
-        assert offered, mended(f"the offer of {channel}")
+    for protocol in insecure_protocols:
+        offered = await accepts_protocol(protocol, str(default.get_transport_addrs()[0]))
+        assert offered, format_fixed_message(f"the offer of {protocol}")
     for kind in ("noise", "tls"):
         (address,) = (await TransportHarness(kind, nursery).start("north", echo_payload)).peer.addresses
-        assert await agrees_on("/noise", address)
-        assert await agrees_on("/tls/1.0.0", address) == (kind == "tls")
-        for channel in insecure:
-            assert not await agrees_on(channel, address)
+        assert await accepts_protocol("/noise", address)
+        assert await accepts_protocol("/tls/1.0.0", address) == (kind == "tls")
+        for protocol in insecure_protocols:
+            assert not await accepts_protocol(protocol, address)
 
 
 @pytest.mark.slow
 async def test_libp2p_allows_impersonation_with_public_key_alone(
-    noise: TransportHarness, hosts: Shutter
+    noise_harness: TransportHarness, hosts: HostRunner
 ) -> None:
     victim = derive_peer_id(derive_public_key("south"))
     default = new_default_host(key_pair=create_new_key_pair(derive_seed("west")), transports=[TrackedTcp()])
-    attacker = impostor_of(derive_public_key("south"))
+    attacker = create_impostor(derive_public_key("south"))
     assert isinstance(default, BasicHost)
     await hosts.start(default, attacker)
     with trio.fail_after(DEADLINE_S):
-        await attacker.connect(info_of(default))
-    assert default.get_connected_peers() == [victim], mended("the belief in plaintext")
+        await attacker.connect(get_peer_info(default))
+    assert default.get_connected_peers() == [victim], format_fixed_message("the belief in plaintext")
 
-    north = await noise.start("north", echo_payload)
+    north = await noise_harness.start("north", echo_payload)
     north.transport.set_peers([Peer(build_peer_name("south"), derive_public_key("south"))])
-    ours = PeerInfo(derive_peer_id(north.key), [Multiaddr(address) for address in north.peer.addresses])
+    north_info = PeerInfo(derive_peer_id(north.key), [Multiaddr(address) for address in north.peer.addresses])
     with trio.fail_after(DEADLINE_S), pytest.raises(SwarmException):
-        await attacker.connect(ours)
+        await attacker.connect(north_info)
     assert isinstance(north.transport, Libp2pTransport)
     assert north.transport._swarm.connections == {}
 
 
 @pytest.mark.slow
-async def test_libp2p_dial_peer_takes_quarter_second(hosts: Shutter) -> None:
-    a, swarm = upstream("a")
-    b, _ = upstream("b")
+async def test_libp2p_dial_peer_takes_quarter_second(hosts: HostRunner) -> None:
+    a, swarm = create_upstream_host("a")
+    b, _ = create_upstream_host("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
-    began = trio.current_time()
+    started_at = trio.current_time()
     await swarm.dial_peer(b.get_id())
-    assert trio.current_time() - began >= 0.24, mended("the pause after a dial by peer")
+    assert trio.current_time() - started_at >= 0.24, format_fixed_message("the pause after a dial by peer")
     await swarm.close_peer(b.get_id())
     await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
     assert swarm.get_connections(b.get_id())
 
 
 @pytest.mark.slow
-async def test_libp2p_does_not_redial_peer_after_failed_dial(hosts: Shutter) -> None:
-    a, swarm = upstream("a")
-    b, _ = upstream("b")
+async def test_libp2p_does_not_redial_peer_after_failed_dial(hosts: HostRunner) -> None:
+    a, swarm = create_upstream_host("a")
+    b, _ = create_upstream_host("b")
     await hosts.start(a, b)
-    dead = Multiaddr("/ip4/127.0.0.1/tcp/1")
-    a.get_peerstore().add_addrs(b.get_id(), [dead], 60)
+    dead_address = Multiaddr("/ip4/127.0.0.1/tcp/1")
+    a.get_peerstore().add_addrs(b.get_id(), [dead_address], 60)
     with pytest.raises(SwarmException, match="no addresses established"):
         await swarm.dial_peer(b.get_id())
     a.get_peerstore().clear_addrs(b.get_id())
@@ -238,46 +238,48 @@ async def test_libp2p_does_not_redial_peer_after_failed_dial(hosts: Shutter) -> 
         await swarm.dial_peer(b.get_id())
     except SwarmException as exc:
         refused = str(exc)
-    assert refused, mended("the negative cache")
+    assert refused, format_fixed_message("the negative cache")
     assert "negative cache" in refused
     await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
 
 
-async def test_libp2p_dials_only_one_of_several_addresses(hosts: Shutter) -> None:
-    a, swarm = upstream("a")
-    b, _ = upstream("b")
+async def test_libp2p_dials_only_one_of_several_addresses(hosts: HostRunner) -> None:
+    a, swarm = create_upstream_host("a")
+    b, _ = create_upstream_host("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), [Multiaddr("/ip4/127.0.0.1/tcp/1"), *b.get_transport_addrs()], 60)
     try:
         await swarm.dial_peer(b.get_id())
     except SwarmException:
         return
-    pytest.fail(mended("the one address per transport"))
+    pytest.fail(format_fixed_message("the one address per transport"))
 
 
 @pytest.mark.slow
-async def test_libp2p_leaks_inbound_connection_slots(hosts: Shutter) -> None:
+async def test_libp2p_leaks_inbound_connection_slots(hosts: HostRunner) -> None:
     """In libp2p 250 places by default; here one, so that the second connection is refused."""
-    a, dialling = upstream("a")
-    b, swarm = upstream("b", ConnectionConfig(2, 1, 1, 2))
+    a, dialer_swarm = create_upstream_host("a")
+    b, swarm = create_upstream_host("b", ConnectionConfig(2, 1, 1, 2))
     await hosts.start(a, b)
     address = b.get_transport_addrs()[0]
-    await dialling.dial_addr(address, b.get_id())
-    await dialling.close_peer(b.get_id())
+    await dialer_swarm.dial_addr(address, b.get_id())
+    await dialer_swarm.close_peer(b.get_id())
     with trio.fail_after(DEADLINE_S):
         while swarm.get_connections():
             await trio.testing.wait_all_tasks_blocked(0.01)
-    assert swarm._inbound_limiter.borrowed_tokens == 1, mended("the leak of inbound places and tasks")
+    assert swarm._inbound_limiter.borrowed_tokens == 1, format_fixed_message(
+        "the leak of inbound places and tasks"
+    )
     with trio.fail_after(DEADLINE_S), pytest.raises(SwarmException):
-        await dialling.dial_addr(address, b.get_id())
+        await dialer_swarm.dial_addr(address, b.get_id())
 
 
 async def test_libp2p_host_keeps_listening_after_exit() -> None:
-    host, swarm = upstream("a")
+    host, swarm = create_upstream_host("a")
     listeners: list[IListener] = []
-    address = HERE
+    address = LOOPBACK
     with trio.move_on_after(DEADLINE_S) as scope:
-        async with host.run([HERE]):
+        async with host.run([LOOPBACK]):
             listeners += swarm.listeners.values()
             address = host.get_transport_addrs()[0]
             scope.cancel()
@@ -285,74 +287,76 @@ async def test_libp2p_host_keeps_listening_after_exit() -> None:
     try:
         stream = await trio.open_tcp_stream("127.0.0.1", port)
     except OSError:
-        pytest.fail(mended("the listener that outlives its host"))
+        pytest.fail(format_fixed_message("the listener that outlives its host"))
     await stream.aclose()
     for listener in listeners:
         await listener.close()
 
 
-async def test_libp2p_silently_ignores_listen_failure(hosts: Shutter) -> None:
-    host, _ = upstream("a")
+async def test_libp2p_silently_ignores_listen_failure(hosts: HostRunner) -> None:
+    host, _ = create_upstream_host("a")
     await hosts.start(host, address=Multiaddr("/ip4/192.0.2.1/tcp/0"))
-    assert host.get_transport_addrs() == [], mended("the listener that fails in silence")
+    assert host.get_transport_addrs() == [], format_fixed_message("the listener that fails in silence")
 
 
-async def test_libp2p_lets_two_hosts_listen_on_same_port(hosts: Shutter) -> None:
-    a, _ = upstream("a")
-    b, _ = upstream("b")
+async def test_libp2p_lets_two_hosts_listen_on_same_port(hosts: HostRunner) -> None:
+    a, _ = create_upstream_host("a")
+    b, _ = create_upstream_host("b")
     await hosts.start(a)
     await hosts.start(b, address=a.get_transport_addrs()[0])
-    assert b.get_transport_addrs() == a.get_transport_addrs(), mended("the shared port")
+    assert b.get_transport_addrs() == a.get_transport_addrs(), format_fixed_message("the shared port")
 
 
 @pytest.mark.slow
-async def test_libp2p_auto_dials_known_peers_despite_zero_watermark(hosts: Shutter) -> None:
-    a, swarm = upstream("a", ConnectionConfig(min_connections=0, low_watermark=0))
-    b, _ = upstream("b")
+async def test_libp2p_auto_dials_known_peers_despite_zero_watermark(hosts: HostRunner) -> None:
+    a, swarm = create_upstream_host("a", ConnectionConfig(min_connections=0, low_watermark=0))
+    b, _ = create_upstream_host("b")
     await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
     with trio.fail_after(DEADLINE_S):
         await swarm.auto_connector.maybe_connect()
-    assert swarm.get_connections(b.get_id()), mended("the dials below no watermark")
+    assert swarm.get_connections(b.get_id()), format_fixed_message("the dials below no watermark")
 
     host = build_host(derive_seed("north"), "noise")
-    ours = host.get_network()
-    assert isinstance(ours, MembersSwarm)
-    ours.members = frozenset({b.get_id()})
-    async with run_host(host, ours, []):
+    patched_swarm = host.get_network()
+    assert isinstance(patched_swarm, MembersSwarm)
+    patched_swarm.members = frozenset({b.get_id()})
+    async with run_host(host, patched_swarm, []):
         # Let its own round at the start pass: it knows nobody yet.
         await trio.testing.wait_all_tasks_blocked()
         host.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
-        await ours.auto_connector.maybe_connect()
-        assert ours.get_connections() == []
+        await patched_swarm.auto_connector.maybe_connect()
+        assert patched_swarm.get_connections() == []
 
 
 @pytest.mark.slow
-async def test_libp2p_connection_close_takes_200_ms(hosts: Shutter) -> None:
-    a, swarm = upstream("a")
-    b, _ = upstream("b")
+async def test_libp2p_connection_close_takes_200_ms(hosts: HostRunner) -> None:
+    a, swarm = create_upstream_host("a")
+    b, _ = create_upstream_host("b")
     await hosts.start(a, b)
     conn = await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
-    began = trio.current_time()
+    started_at = trio.current_time()
     await conn.close()
-    assert trio.current_time() - began >= 0.19, mended("the pauses in closing")
+    assert trio.current_time() - started_at >= 0.19, format_fixed_message("the pauses in closing")
 
 
 @pytest.mark.slow
-async def test_libp2p_keeps_connections_above_per_peer_limit(hosts: Shutter) -> None:
-    a, dialling = upstream("a")
-    b, swarm = upstream("b", ConnectionConfig(max_connections_per_peer=1))
+async def test_libp2p_keeps_connections_above_per_peer_limit(hosts: HostRunner) -> None:
+    a, dialer_swarm = create_upstream_host("a")
+    b, swarm = create_upstream_host("b", ConnectionConfig(max_connections_per_peer=1))
     await hosts.start(a, b)
     for _ in range(2):
-        await dialling.dial_addr(b.get_transport_addrs()[0], b.get_id())
+        await dialer_swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
     with trio.fail_after(DEADLINE_S):
         while len(swarm.get_connections(a.get_id())) < 2:
             await trio.testing.wait_all_tasks_blocked(0.01)
     await trio.testing.wait_all_tasks_blocked(0.05)
-    assert len(swarm.get_connections(a.get_id())) == 2, mended("the connections beyond the bound")
+    assert len(swarm.get_connections(a.get_id())) == 2, format_fixed_message(
+        "the connections beyond the bound"
+    )
 
 
-async def speak_no_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> INetStream:
+async def send_invalid_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> INetStream:
     await swarm.dial_addr(address, peer_id)
     stream = await swarm.new_stream(peer_id)
     await stream.write(b"\x13/multistream/1.0.0\n\x03\xff\xfe\n")
@@ -360,35 +364,37 @@ async def speak_no_utf8(swarm: Swarm, address: Multiaddr, peer_id: PeerId) -> IN
 
 
 @pytest.mark.slow
-async def test_libp2p_host_crashes_on_non_utf8_protocol_name(noise: TransportHarness, hosts: Shutter) -> None:
-    attacker, dialling = upstream("visitor")
-    victim, _ = upstream("b")
+async def test_libp2p_host_crashes_on_non_utf8_protocol_name(
+    noise_harness: TransportHarness, hosts: HostRunner
+) -> None:
+    attacker, dialer_swarm = create_upstream_host("visitor")
+    victim, _ = create_upstream_host("b")
     await hosts.start(attacker)
 
-    async def fall() -> None:
-        async with victim.run([HERE]):
-            await speak_no_utf8(dialling, victim.get_transport_addrs()[0], victim.get_id())
+    async def run_victim() -> None:
+        async with victim.run([LOOPBACK]):
+            await send_invalid_utf8(dialer_swarm, victim.get_transport_addrs()[0], victim.get_id())
             await victim.get_network().get_manager().wait_finished()
             await victim.close()
 
     with trio.fail_after(DEADLINE_S), pytest.raises(ExceptionGroup) as caught:
-        await fall()
-    assert caught.group_contains(UnicodeDecodeError), mended("the exceptions of streams")
+        await run_victim()
+    assert caught.group_contains(UnicodeDecodeError), format_fixed_message("the exceptions of streams")
 
-    north, south = await noise.start_pair(echo_payload, echo_payload)
+    north, south = await noise_harness.start_pair(echo_payload, echo_payload)
     visitor = Peer(build_peer_name("visitor"), derive_public_key("visitor"))
     north.transport.set_peers([south.peer, visitor])
-    ours = derive_peer_id(north.key)
-    stream = await speak_no_utf8(dialling, Multiaddr(north.peer.addresses[0]), ours)
+    north_id = derive_peer_id(north.key)
+    stream = await send_invalid_utf8(dialer_swarm, Multiaddr(north.peer.addresses[0]), north_id)
     with trio.fail_after(DEADLINE_S), contextlib.suppress(StreamError):
         while await stream.read(100):
             pass
     assert await north.request_cosignature(south, b"still") == b"still"
     with pytest.raises(StreamFailure):
-        await attacker.new_stream(ours, [TProtocol("/none")])
+        await attacker.new_stream(north_id, [TProtocol("/none")])
 
 
-class Tape(ISecureConn):
+class RecordingConnection(ISecureConn):
     """A secured connection that takes down what yamux writes."""
 
     def __init__(self) -> None:
@@ -401,7 +407,7 @@ class Tape(ISecureConn):
         await trio.lowlevel.checkpoint()
 
     def count(self, kind: int) -> int:
-        return sum(1 for each, _ in self.frames if each == kind)
+        return sum(1 for frame_type, _ in self.frames if frame_type == kind)
 
     def runs(self) -> int:
         """How often the writer changes in what was sent. Each writer writes one byte value."""
@@ -435,116 +441,120 @@ class Tape(ISecureConn):
         raise NotImplementedError
 
 
-def taped() -> tuple[Tape, YamuxStream]:
-    tape = Tape()
-    conn = Yamux(tape, derive_peer_id(derive_public_key("south")))
+def create_recorded_stream() -> tuple[RecordingConnection, YamuxStream]:
+    connection = RecordingConnection()
+    conn = Yamux(connection, derive_peer_id(derive_public_key("south")))
     stream = YamuxStream(1, conn, is_initiator=True)
     stream.send_window = 1 << 20
     conn.streams[1] = stream
     conn.stream_buffers[1] = bytearray()
     conn.stream_events[1] = trio.Event()
-    return tape, stream
+    return connection, stream
 
 
 async def test_libp2p_sends_window_update_on_nearly_every_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PY_YAMUX_RELEASE_ON_READ", raising=False)
-    tape, stream = taped()
+    connection, stream = create_recorded_stream()
 
-    def arrive() -> None:
+    def deliver_data() -> None:
         stream.conn.stream_buffers[1] += bytes(1_000)
         stream.recv_window -= 1_000
 
     for _ in range(50):
-        arrive()
+        deliver_data()
         assert await stream.read(65_536) == bytes(1_000)
-    assert tape.count(TYPE_WINDOW_UPDATE) >= 45, mended("the window update after each read")
+    assert connection.count(TYPE_WINDOW_UPDATE) >= 45, format_fixed_message(
+        "the window update after each read"
+    )
 
-    tape, stream = taped()
-    ours = MuxedByteStream(NetStream(stream, None, None))
-    await ours.widen_receive_window()
+    connection, stream = create_recorded_stream()
+    byte_stream = MuxedByteStream(NetStream(stream, None, None))
+    await byte_stream.widen_receive_window()
     for _ in range(1_100):
-        arrive()
-        assert await ours.read() == bytes(1_000)
+        deliver_data()
+        assert await byte_stream.read() == bytes(1_000)
     # One to widen the window, and two for the two halves that were read; and the credit is not lost.
-    assert tape.count(TYPE_WINDOW_UPDATE) == 3
+    assert connection.count(TYPE_WINDOW_UPDATE) == 3
     assert stream.recv_window + 1_100 * 1_000 - 2 * 525_000 <= (1 << 20)
     assert stream.recv_window > (1 << 19)
 
 
 async def test_libp2p_interleaves_concurrent_writes_to_one_stream() -> None:
-    tape, stream = taped()
-    async with trio.open_nursery() as writing:
+    connection, stream = create_recorded_stream()
+    async with trio.open_nursery() as write_nursery:
         for letter in (b"A", b"B"):
-            writing.start_soon(stream.write, letter * 200_000)
-    assert tape.runs() > 2, mended("the writes that interleave")
+            write_nursery.start_soon(stream.write, letter * 200_000)
+    assert connection.runs() > 2, format_fixed_message("the writes that interleave")
 
-    tape, stream = taped()
-    asking = RequestStream(
+    connection, stream = create_recorded_stream()
+    request_stream = RequestStream(
         build_peer_name("south"), MuxedByteStream(NetStream(stream, None, None)), ConnectionLimits()
     )
     with trio.move_on_after(DEADLINE_S):
-        async with trio.open_nursery() as writing:
-            writing.start_soon(asking.run)
+        async with trio.open_nursery() as write_nursery:
+            write_nursery.start_soon(request_stream.run)
             for letter in (b"A", b"B"):
-                writing.start_soon(asking.request, letter * 200_000, 60)
-            while sum(len(body) for _, body in tape.frames) < 400_000:
+                write_nursery.start_soon(request_stream.request, letter * 200_000, 60)
+            while sum(len(body) for _, body in connection.frames) < 400_000:
                 await trio.lowlevel.checkpoint()
-            writing.cancel_scope.cancel()
-    assert tape.runs() == 2
+            write_nursery.cancel_scope.cancel()
+    assert connection.runs() == 2
 
 
 async def test_libp2p_retries_read_100_times_after_eof() -> None:
-    class Ended(Reader):
+    class ClosedStream(Reader):
         reads = 0
 
         async def read(self, n: int | None = None) -> bytes:
             self.reads += 1
             return b""
 
-    ended = Ended()
+    closed_stream = ClosedStream()
     with pytest.raises(Exception, match="Connection closed"):
-        await read_exactly(ended, 2)
-    assert ended.reads > 100, mended("the reads after the end")
+        await read_exactly(closed_stream, 2)
+    assert closed_stream.reads > 100, format_fixed_message("the reads after the end")
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     near = await trio.open_tcp_stream("127.0.0.1", listener.socket.getsockname()[1])
-    far = await listener.accept()
+    server_stream = await listener.accept()
     await near.send_all(b"abcde")
     await near.aclose()
-    held = BufferedSocket(far)
-    assert [await held.read(2) for _ in range(4)] == [b"ab", b"cd", b"e", b""]
+    buffered_socket = BufferedSocket(server_stream)
+    assert [await buffered_socket.read(2) for _ in range(4)] == [b"ab", b"cd", b"e", b""]
     with pytest.raises(Exception, match="after the end"):
-        await held.read(2)
-    await held.close()
+        await buffered_socket.read(2)
+    await buffered_socket.close()
     await listener.aclose()
 
 
 @pytest.mark.slow
-async def test_libp2p_closing_one_circuit_closes_another_to_same_peer(hosts: Shutter) -> None:
-    relay, target, *sources = (upstream(name)[0] for name in ("hub", "north", "south", "west"))
+async def test_libp2p_closing_one_circuit_closes_another_to_same_peer(hosts: HostRunner) -> None:
+    relay, target, *sources = (create_upstream_host(name)[0] for name in ("hub", "north", "south", "west"))
     await hosts.start(relay, target, *sources)
     service = relay_v2.CircuitV2Protocol(relay, allow_hop=True)
     service.resource_manager.reserve(target.get_id())
     relay.set_stream_handler(relay_v2.PROTOCOL_ID, service._handle_hop_stream)
-    arrived: list[INetStream] = []
+    accepted_streams: list[INetStream] = []
 
     async def accept(stream: INetStream) -> None:
         await read_delimited_msg(stream, StopMessage)
         await write_delimited_msg(stream, StopMessage(type=StopMessage.STATUS))
-        arrived.append(stream)
+        accepted_streams.append(stream)
 
     target.set_stream_handler(relay_v2.STOP_PROTOCOL_ID, accept)
-    await target.connect(info_of(relay))
-    wanted = HopMessage(type=HopMessage.CONNECT, peer={"id": target.get_id().to_bytes()})
+    await target.connect(get_peer_info(relay))
+    connect_request = HopMessage(type=HopMessage.CONNECT, peer={"id": target.get_id().to_bytes()})
     for source in sources:
-        await source.connect(info_of(relay))
+        await source.connect(get_peer_info(relay))
         stream = await source.new_stream(relay.get_id(), [relay_v2.PROTOCOL_ID])
-        await write_delimited_msg(stream, wanted)
+        await write_delimited_msg(stream, connect_request)
         await read_delimited_msg(stream, HopMessage)
-    first, second = arrived
+    first, second = accepted_streams
     await stream.write(b"!")
     assert await second.read(1) == b"!"
     await first.close()
-    with trio.move_on_after(DEADLINE_S) as waited, pytest.raises(StreamError):
+    with trio.move_on_after(DEADLINE_S) as timeout_scope, pytest.raises(StreamError):
         await second.read(1)
-    assert not waited.cancelled_caught, mended("the relay that keeps one circuit for each peer")
+    assert not timeout_scope.cancelled_caught, format_fixed_message(
+        "the relay that keeps one circuit for each peer"
+    )

@@ -19,7 +19,9 @@ from transport_harness import TransportNode, derive_public_key
 pytestmark = pytest.mark.trio
 
 
-async def meet(network: MemoryNetwork, nursery: trio.Nursery, *names: str) -> list[TransportNode]:
+async def start_connected_nodes(
+    network: MemoryNetwork, nursery: trio.Nursery, *names: str
+) -> list[TransportNode]:
     sites = [
         TransportNode(name, MemoryTransport(network, derive_public_key(name), echo_payload), tuple)
         for name in names
@@ -32,40 +34,40 @@ async def meet(network: MemoryNetwork, nursery: trio.Nursery, *names: str) -> li
 
 async def test_messages_are_delayed_as_configured(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1), delay_s=(2.0, 3.0))
-    a, b = await meet(network, nursery, "a", "b")
-    began = trio.current_time()
+    a, b = await start_connected_nodes(network, nursery, "a", "b")
+    started_at = trio.current_time()
     assert await a.request_cosignature(b, b"x") == b"x"
-    assert 4.0 <= trio.current_time() - began <= 6.0
+    assert 4.0 <= trio.current_time() - started_at <= 6.0
 
 
 async def test_same_seed_reproduces_losses_and_delays(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
-    async def history(seed: int) -> list[tuple[float, bool]]:
+    async def record_history(seed: int) -> list[tuple[float, bool]]:
         network = MemoryNetwork(Random(seed), delay_s=(0.0, 1.0), loss_ppm=300_000)
-        async with trio.open_nursery() as running:
-            a, b = await meet(network, running, "a", "b")
-            found: list[tuple[float, bool]] = []
+        async with trio.open_nursery() as history_nursery:
+            a, b = await start_connected_nodes(network, history_nursery, "a", "b")
+            events: list[tuple[float, bool]] = []
             for _ in range(30):
-                began = trio.current_time()
+                started_at = trio.current_time()
                 try:
                     await a.request_cosignature(b, b"")
                 except RequestError:
-                    found.append((0.0, False))
+                    events.append((0.0, False))
                 else:
-                    found.append((round(trio.current_time() - began, 9), True))
-            running.cancel_scope.cancel()
-        return found
+                    events.append((round(trio.current_time() - started_at, 9), True))
+            history_nursery.cancel_scope.cancel()
+        return events
 
-    first = await history(5)
-    assert first == await history(5)
-    assert first != await history(6)
-    assert 5 < sum(arrived for _, arrived in first) < 25
+    first = await record_history(5)
+    assert first == await record_history(5)
+    assert first != await record_history(6)
+    assert 5 < sum(was_delivered for _, was_delivered in first) < 25
 
 
 async def test_network_partition_separates_peers_until_healed(nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1))
-    a, b, c = await meet(network, nursery, "a", "b", "c")
+    a, b, c = await start_connected_nodes(network, nursery, "a", "b", "c")
     network.partition([a.peer, b.peer])
     await a.wait_for_peer(c, up=False)
     await c.wait_for_peer(b, up=False)
@@ -82,13 +84,13 @@ async def test_network_partition_fails_in_flight_requests(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     network = MemoryNetwork(Random(1), delay_s=(1.0, 1.0))
-    a, b = await meet(network, nursery, "a", "b")
+    a, b = await start_connected_nodes(network, nursery, "a", "b")
 
-    async def cut() -> None:
+    async def partition_network() -> None:
         await trio.testing.wait_all_tasks_blocked()
         network.partition([a.peer])
 
-    nursery.start_soon(cut)
+    nursery.start_soon(partition_network)
     with pytest.raises(RequestError) as caught:
         await a.request_cosignature(b, b"")
     assert caught.value.reason is RequestFailureReason.CLOSED
@@ -98,22 +100,22 @@ async def test_gossip_flood_is_rate_limited_per_author(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     network = MemoryNetwork(Random(1))
-    a, b, c = await meet(network, nursery, "a", "b", "c")
-    ear = GossipRecorder(c, nursery)
+    a, b, c = await start_connected_nodes(network, nursery, "a", "b", "c")
+    recorder = GossipRecorder(c, nursery)
     for count, after_s in ((BURST, 0.0), (BURST + 3, 3 / compute_accepted_message_rate(3))):
         autojump_clock.jump(after_s)
         for _ in range(10 * BURST):
             get_gossip(a).publish(b"much")
         await trio.testing.wait_all_tasks_blocked()
-        assert len(ear.heard) == count
+        assert len(recorder.heard) == count
     # It is one author's, and not everybody's.
     get_gossip(b).publish(b"a word")
-    await ear.wait_for_message(b"a word")
+    await recorder.wait_for_message(b"a word")
 
 
 async def test_rejects_second_running_node_with_same_key(nursery: trio.Nursery) -> None:
     network = MemoryNetwork(Random(1))
-    await meet(network, nursery, "a")
+    await start_connected_nodes(network, nursery, "a")
     with pytest.raises(ExceptionGroup) as caught:
         await MemoryTransport(network, derive_public_key("a"), echo_payload).run()
     assert caught.group_contains(ConfigError)

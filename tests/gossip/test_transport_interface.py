@@ -79,15 +79,15 @@ def test_any_string_parses_as_address_or_raises_config_error(text: str) -> None:
 
 
 def test_peer_constructor_validates_name_key_and_addresses() -> None:
-    good = Peer(NORTH, derive_public_key("north"), ("/ip4/192.0.2.7/tcp/4001",))
-    assert good.name == NORTH
+    valid_peer = Peer(NORTH, derive_public_key("north"), ("/ip4/192.0.2.7/tcp/4001",))
+    assert valid_peer.name == NORTH
     for name, key, addresses in (
-        ("north", good.transport_key, ()),
-        ("spiffe://North.example/node/n1", good.transport_key, ()),
-        (NORTH, good.transport_key[:-1], ()),
-        (NORTH, good.transport_key, ("/ip4/192.0.2.7/tcp/0",)),
-        (NORTH, good.transport_key, ("nowhere",)),
-        (NORTH, good.transport_key, good.addresses * (ADDRESSES_MAX + 1)),
+        ("north", valid_peer.transport_key, ()),
+        ("spiffe://North.example/node/n1", valid_peer.transport_key, ()),
+        (NORTH, valid_peer.transport_key[:-1], ()),
+        (NORTH, valid_peer.transport_key, ("/ip4/192.0.2.7/tcp/0",)),
+        (NORTH, valid_peer.transport_key, ("nowhere",)),
+        (NORTH, valid_peer.transport_key, valid_peer.addresses * (ADDRESSES_MAX + 1)),
     ):
         with pytest.raises(ConfigError):
             Peer(name, key, addresses)
@@ -123,16 +123,16 @@ async def test_subscriber_receives_current_peers_and_then_each_change_once() -> 
 @pytest.mark.trio
 async def test_slow_subscriber_is_closed_without_blocking_others() -> None:
     presence = PresenceTracker()
-    slow = presence.subscribe()
-    gone = presence.subscribe()
-    quick = presence.subscribe()
-    gone.close()
+    slow_subscriber = presence.subscribe()
+    closed_subscriber = presence.subscribe()
+    fast_subscriber = presence.subscribe()
+    closed_subscriber.close()
     for number in range(EVENTS_MAX + 1):
         presence.set_peer_connected("a", up=number % 2 == 0)
-        assert quick.receive_nowait().up == (number % 2 == 0)
-    assert len(list(drain(slow))) == EVENTS_MAX
+        assert fast_subscriber.receive_nowait().up == (number % 2 == 0)
+    assert len(list(drain(slow_subscriber))) == EVENTS_MAX
     with pytest.raises(trio.EndOfChannel):
-        slow.receive_nowait()
+        slow_subscriber.receive_nowait()
     assert list(drain(presence.subscribe())) == [PeerEvent("a", up=True)]
 
 

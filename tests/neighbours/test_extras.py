@@ -60,25 +60,27 @@ CHOICES = {
 """For each environment: the arguments of uv, and the requirements that override the caps of other packages."""
 
 
-def programs(choice):
+def install_programs(choice):
     """Installs an environment. Delete it from `.venv-neighbours` to get newer releases."""
     groups = SETTINGS["dependency-groups"]
     tools = [line for line in (*groups["test"], *groups["engines"]) if line.startswith(TOOLS)]
     tools = [line for line in tools if not line.startswith(UNUSED)]
-    arguments, overriding = CHOICES[choice]
+    arguments, override_requirements = CHOICES[choice]
     FOLDER.mkdir(exist_ok=True)
-    overrides = FOLDER / f"extras-{choice}.txt"
-    overrides.write_text("\n".join([*SETTINGS["tool"]["uv"]["override-dependencies"], *overriding]))
+    overrides_file = FOLDER / f"extras-{choice}.txt"
+    overrides_file.write_text(
+        "\n".join([*SETTINGS["tool"]["uv"]["override-dependencies"], *override_requirements])
+    )
     return install_python_environment(
-        f"extras-{choice}", *arguments, "--override", overrides, *RANGES, *tools, "-e", "."
+        f"extras-{choice}", *arguments, "--override", overrides_file, *RANGES, *tools, "-e", "."
     )
 
 
-def versions(folder):
+def read_versions(folder):
     command = [ROOT / "scripts/_uv", "pip", "list", "--python", folder / "python", "--format", "json"]
     listed = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
-    wanted = {"dbt-core", *(canonicalize_name(Requirement(line).name) for line in RANGES)}
-    return {entry["name"]: entry["version"] for entry in listed if entry["name"] in wanted}
+    package_names = {"dbt-core", *(canonicalize_name(Requirement(line).name) for line in RANGES)}
+    return {entry["name"]: entry["version"] for entry in listed if entry["name"] in package_names}
 
 
 @pytest.mark.parametrize(
@@ -89,8 +91,8 @@ def versions(folder):
     ],
 )
 def test_contract_suite_passes_with_dependency_versions(choice, contract, tmp_path):
-    folder = programs(choice)
-    print(versions(folder))  # noqa: T201  # pytest shows it after a failure, and with -s
+    folder = install_programs(choice)
+    print(read_versions(folder))  # noqa: T201  # pytest shows it after a failure, and with -s
     # Packages of such different ages warn about each other.
     options = ("-q", "--tb=short", "-W", "ignore", "-p", "no:anyio", f"--basetemp={tmp_path}")
     command = [folder / "python", "-P", "-m", "pytest", *options, *CONTRACTS[contract]]

@@ -64,14 +64,16 @@ class Firefox:
     session: str
 
     async def call(self, path, **body):
-        answer = await trio.to_thread.run_sync(lambda: self.driver.post(f"{self.session}/{path}", json=body))
-        assert answer.is_success, answer.text
-        return answer.json()["value"]
+        response = await trio.to_thread.run_sync(
+            lambda: self.driver.post(f"{self.session}/{path}", json=body)
+        )
+        assert response.is_success, response.text
+        return response.json()["value"]
 
     async def run(self, script, *arguments):
         return await self.call("execute/sync", script=script, args=arguments)
 
-    async def element(self, selector, text=""):
+    async def wait_for_element(self, selector, text=""):
         """Wait for an element that has a text."""
         script = "return [...document.querySelectorAll(arguments[0])].find(e => e.textContent.includes(arguments[1]))"
         wait = PollTimer(30)
@@ -79,20 +81,20 @@ class Firefox:
             await wait.pause_async((selector, text, await self.run("return document.body?.innerText")))
         return f"element/{next(iter(reference.values()))}"
 
-    async def press(self, selector, text=""):
-        await self.call(f"{await self.element(selector, text)}/click")
+    async def click(self, selector, text=""):
+        await self.call(f"{await self.wait_for_element(selector, text)}/click")
 
-    async def enter(self, house):
+    async def enter(self, node):
         """Come in by a link, and open *Your key*. Returns the page's address."""
-        link = (await house.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
+        link = (await node.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
         await self.call("url", url=link)
-        await self.element("#title")
-        await self.press("nav a", "Your key")
+        await self.wait_for_element("#title")
+        await self.click("nav a", "Your key")
         return link.partition("#")[0]
 
 
 @contextmanager
-def firefox(folder):
+def run_firefox(folder):
     """A browser whose profile and downloads are in a folder."""
     programs = install_conda_environment("firefox", *PACKAGES)
     port, other = find_free_ports(2)
@@ -110,20 +112,20 @@ def firefox(folder):
             return driver.get("/status").is_success
 
     with (
-        run_proxy({}) as nowhere,
+        run_proxy({}) as blocking_proxy,
         httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=120) as driver,
         subprocess.Popen(command, env=settings) as process,
     ):
         options["prefs"]["network.proxy.type"] = 1
         for scheme in ("network.proxy.http", "network.proxy.ssl"):
-            options["prefs"] |= {scheme: "127.0.0.1", f"{scheme}_port": urlsplit(nowhere.url).port}
+            options["prefs"] |= {scheme: "127.0.0.1", f"{scheme}_port": urlsplit(blocking_proxy.url).port}
         try:
             wait_until_truthy(is_ready)
-            answer = driver.post(
+            response = driver.post(
                 "/session", json={"capabilities": {"alwaysMatch": {"moz:firefoxOptions": options}}}
             )
-            assert answer.is_success, answer.text
-            session = f"/session/{answer.json()['value']['sessionId']}"
+            assert response.is_success, response.text
+            session = f"/session/{response.json()['value']['sessionId']}"
             try:
                 yield Firefox(driver, session)
             finally:
@@ -133,59 +135,61 @@ def firefox(folder):
 
 
 @pytest.fixture
-def place():
+def directory():
     install_conda_environment("firefox", *PACKAGES)
     with create_short_temp_dir() as folder:
         yield folder
 
 
-async def test_browser_key_survives_restart_and_approves_step(place, tmp_path):
-    async with run_members_with_web_ui(place) as houses:
-        asked = await submit_deferred_step(houses[NORTH])
-        with firefox(tmp_path) as browser:
-            await browser.enter(houses[SOUTH])
-            await browser.press("button", "Create key")
-            await browser.press("a, button", "Download")
+async def test_browser_key_survives_restart_and_approves_step(directory, tmp_path):
+    async with run_members_with_web_ui(directory) as nodes:
+        response = await submit_deferred_step(nodes[NORTH])
+        with run_firefox(tmp_path) as browser:
+            await browser.enter(nodes[SOUTH])
+            await browser.click("button", "Create key")
+            await browser.click("a, button", "Download")
             public = wait_until_truthy(
                 lambda: "".join(file.read_text() for file in tmp_path.glob("*.pub.json"))
             )
-        await issue_browser_credential(houses[SOUTH], place, json.loads(public))
-        with firefox(tmp_path) as browser:
-            await browser.enter(houses[SOUTH])
-            await browser.press("nav a", "Waiting")
-            await browser.press("a", "Review and respond")
-            await browser.press("#approve")
-            await browser.press("#sign")
-            await browser.element("#outcome", "Your approval was submitted")
+        await issue_browser_credential(nodes[SOUTH], directory, json.loads(public))
+        with run_firefox(tmp_path) as browser:
+            await browser.enter(nodes[SOUTH])
+            await browser.click("nav a", "Waiting")
+            await browser.click("a", "Review and respond")
+            await browser.click("#approve")
+            await browser.click("#sign")
+            await browser.wait_for_element("#outcome", "Your approval was submitted")
             assert (
-                await houses[NORTH].call_api(lambda client: client.get_step(asked.intent, 30.0))
+                await nodes[NORTH].call_api(lambda client: client.get_step(response.intent, 30.0))
             ).outcome == "execute"
 
 
-async def test_approver_previews_and_releases_result_with_imported_key(place, tmp_path):
+async def test_approver_previews_and_releases_result_with_imported_key(directory, tmp_path):
     release = Release("health", (SOUTH,), (OFFICER,), each_version=True)
     policy = build_policy_body(PERMITS, assets=(AssetRule("*/visits", "health"),), releases=(release,))
-    homes = create_coalition(place, (NORTH, SOUTH), policy=policy)
-    enable_web_ui(homes[NORTH], results_data=(str(place / "own"),))
-    store = comity.Files(place / "own", exchange={SOUTH: str(place / "shared")}, publish=["visits"])
+    node_dirs = create_coalition(directory, (NORTH, SOUTH), policy=policy)
+    enable_web_ui(node_dirs[NORTH], results_data=(str(directory / "own"),))
+    store = comity.Files(directory / "own", exchange={SOUTH: str(directory / "shared")}, publish=["visits"])
     rows = pd.DataFrame({"patient": [2**62 + 1], "note": ["<b>naïve</b>"]})
-    with firefox(tmp_path) as browser:
-        async with run_connected_nodes(homes) as houses:
-            await publish_automation_credential(north := houses[NORTH])
-            await create_approver(north, place / "dpo.pem", OFFICER)
+    with run_firefox(tmp_path) as browser:
+        async with run_connected_nodes(node_dirs) as nodes:
+            await publish_automation_credential(north := nodes[NORTH])
+            await create_approver(north, directory / "dpo.pem", OFFICER)
             step = await trio.to_thread.run_sync(
                 lambda: run_source_step("visits", rows, purpose="care", store=store, home=north.home.path)
             )
             copy = ReleaseRequest(version := step.versions[0].record, SOUTH)
             address = await browser.enter(north)
-            await browser.call(f"{await browser.element('#pem')}/value", text=str(place / "dpo.pem"))
-            await browser.press("#import")
-            await browser.element("#companion")
+            await browser.call(
+                f"{await browser.wait_for_element('#pem')}/value", text=str(directory / "dpo.pem")
+            )
+            await browser.click("#import")
+            await browser.wait_for_element("#companion")
             await browser.call("url", url=f"{address}#/result/{version}")
-            await browser.press("#look")
-            await browser.element("#table-rows tr", f"{2**62 + 1}<b>naïve</b>")
+            await browser.click("#look")
+            await browser.wait_for_element("#table-rows tr", f"{2**62 + 1}<b>naïve</b>")
             assert not (await north.call_api(lambda client: client.check_release(copy))).allowed
-            await browser.press("button", "Approve")
-            await browser.press("#sign")
-            await browser.element(".labelled", "which has been approved")
+            await browser.click("button", "Approve")
+            await browser.click("#sign")
+            await browser.wait_for_element(".labelled", "which has been approved")
             assert (await north.call_api(lambda client: client.check_release(copy))).allowed

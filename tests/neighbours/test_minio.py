@@ -48,7 +48,7 @@ with comity.step(outputs=["released"], home=home, store=store, code_root=code) a
 
 
 @pytest.fixture(autouse=True)
-def only_given_keys(monkeypatch):
+def explicit_keys_only(monkeypatch):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
 
@@ -62,13 +62,13 @@ def server(tmp_path_factory):
 @pytest.fixture
 def study(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with run_study_harness() as here:
-        made = create_sealed_study(here, UNSEALED_POLICY, RULE)
-        withdraw(made)
-        yield made
+    with run_study_harness() as harness:
+        sealed_study = create_sealed_study(harness, UNSEALED_POLICY, RULE)
+        withdraw(sealed_study)
+        yield sealed_study
 
 
-def new_bucket(server, name, **settings):
+def create_bucket(server, name, **settings):
     """The options of a store that shares a new bucket."""
     create_s3_client(server).call_s3("create_bucket", Bucket=name, **settings)
     return {"exchange": f"s3://{name}/exchange", "exchange_options": server, "format": "csv"}
@@ -86,7 +86,7 @@ def sweep(study, shared):
     return problems, next(entry["copies_deleted"] for entry in old if entry["asset"] == RELEASED)
 
 
-def rows_at_the_partner(study, shared):
+def copy_to_partner(study, shared):
     return (
         run_copy_step(RELEASED, "pooled", **study.build_step_options(study.institute, **shared))
         .versions[0]
@@ -99,7 +99,7 @@ def has_the_person(server, name):
 
 
 def test_documented_example_delivers_table_to_partner(server, study, monkeypatch, tmp_path_factory):
-    new_bucket(server, "study")
+    create_bucket(server, "study")
     code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/share-data.md").read_text(), re.DOTALL)[-1]
     assert "https://s3.clinic.example" in code
     monkeypatch.setenv("STUDY_KEY", "nobody")
@@ -109,8 +109,10 @@ def test_documented_example_delivers_table_to_partner(server, study, monkeypatch
         monkeypatch.setenv("COMITY_HOME", str(member.home))
         monkeypatch.chdir(tmp_path_factory.mktemp("project"))
         exec(code.replace("https://s3.clinic.example", server["endpoint_url"]), names := {})  # noqa: S102
-        govern(dg.Definitions([made := asset(names["partners"])]), code_root=CODE, purpose="study")
-        return dg.materialize([made, *names["partners"]], resources={"io_manager": names["io_manager"]})
+        govern(dg.Definitions([released_asset := asset(names["partners"])]), code_root=CODE, purpose="study")
+        return dg.materialize(
+            [released_asset, *names["partners"]], resources={"io_manager": names["io_manager"]}
+        )
 
     run(study.north, lambda _: dg.asset(name="partner_export")(lambda: build_marked_table(5)))
     run(
@@ -124,7 +126,7 @@ def test_documented_example_delivers_table_to_partner(server, study, monkeypatch
     "statuses", [(), ("Enabled",), ("Enabled", "Suspended")], ids=["plain", "enabled", "suspended"]
 )
 def test_withdrawal_deletes_all_object_versions(server, study, statuses):
-    shared = new_bucket(server, name := f"versioning-{len(statuses)}")
+    shared = create_bucket(server, name := f"versioning-{len(statuses)}")
     study.release(0, **shared)
     for number, status in enumerate(statuses, 1):
         set_versioning(server, name, status)
@@ -140,40 +142,40 @@ def test_withdrawal_deletes_all_object_versions(server, study, statuses):
     assert sweep(study, shared) == ([], 3 + len(statuses))
     assert read_all_object_versions(server, name) == []
     study.release(**shared)
-    assert rows_at_the_partner(study, shared) == 2
+    assert copy_to_partner(study, shared) == 2
 
 
 def test_deletion_is_not_signed_until_object_lock_is_removed(server, study):
-    shared = new_bucket(server, "locked", ObjectLockEnabledForBucket=True)
+    shared = create_bucket(server, "locked", ObjectLockEnabledForBucket=True)
     files = create_s3_client(server)
     study.release(**shared)
     versions = files.call_s3("list_object_versions", Bucket="locked")["Versions"]
 
-    def hold(status):
+    def set_legal_hold(status):
         for version in versions:
-            named = {"Bucket": "locked", "Key": version["Key"], "VersionId": version["VersionId"]}
-            files.call_s3("put_object_legal_hold", LegalHold={"Status": status}, **named)
+            object_version = {"Bucket": "locked", "Key": version["Key"], "VersionId": version["VersionId"]}
+            files.call_s3("put_object_legal_hold", LegalHold={"Status": status}, **object_version)
 
-    hold("ON")
+    set_legal_hold("ON")
     withdraw(study, MARKER)
     (problem,), signed = sweep(study, shared)
     assert ("object lock" in problem, signed, has_the_person(server, "locked")) == (True, 0, True)
     with pytest.raises(comity.StepError):
-        rows_at_the_partner(study, shared)
-    hold("OFF")
+        copy_to_partner(study, shared)
+    set_legal_hold("OFF")
     assert (sweep(study, shared), read_all_object_versions(server, "locked")) == (([], 1), [])
 
 
 def test_documented_s3_permissions_are_sufficient_for_deletion(server, study):
-    shared = new_bucket(server, "rights") | {
+    shared = create_bucket(server, "rights") | {
         "exchange_options": {"endpoint_url": server["endpoint_url"], "anon": True}
     }
     set_versioning(server, "rights")
 
-    def allow(*further):
-        actions = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:DeleteObject", *further]
-        places = ["arn:aws:s3:::rights", f"arn:aws:s3:::rights/exchange/{NORTH}/*"]
-        statement = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": places}
+    def allow(*extra_actions):
+        actions = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:DeleteObject", *extra_actions]
+        resource_arns = ["arn:aws:s3:::rights", f"arn:aws:s3:::rights/exchange/{NORTH}/*"]
+        statement = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": resource_arns}
         policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
         create_s3_client(server).call_s3("put_bucket_policy", Bucket="rights", Policy=policy)
 
@@ -187,7 +189,7 @@ def test_documented_s3_permissions_are_sufficient_for_deletion(server, study):
 
 
 def test_sealing_leaves_no_unencrypted_object_version(server, study, monkeypatch):
-    shared = new_bucket(server, "sealed")
+    shared = create_bucket(server, "sealed")
     set_versioning(server, "sealed")
     for name, option in (
         ("ACCESS_KEY_ID", "key"),
@@ -202,13 +204,13 @@ def test_sealing_leaves_no_unencrypted_object_version(server, study, monkeypatch
     study.release(**shared)
     assert not has_the_person(server, "sealed")
     assert sum(data.startswith(MAGIC) for data in read_all_object_versions(server, "sealed")) == 2
-    assert rows_at_the_partner(study, shared) == 3
+    assert copy_to_partner(study, shared) == 3
     withdraw(study, MARKER)
     assert (sweep(study, shared), read_all_object_versions(server, "sealed")) == (([], 4), [])
 
 
 def test_killed_upload_keeps_old_copy_and_withdrawal_deletes_uploaded_parts(server, study):
-    shared = new_bucket(server, "killed")
+    shared = create_bucket(server, "killed")
     study.release(**shared)
     exchange = BucketExchange(shared["exchange"], server)
     before = exchange.read(f"{RELEASED}.csv", 1_000)
@@ -216,10 +218,10 @@ def test_killed_upload_keeps_old_copy_and_withdrawal_deletes_uploaded_parts(serv
     assert subprocess.run(command, check=False).returncode == -signal.SIGKILL
     assert exchange.read(f"{RELEASED}.csv", 1_000) == before
     with pytest.raises(comity.ReadRefused, match="the step expected generation 2"):
-        rows_at_the_partner(study, shared)
+        copy_to_partner(study, shared)
     # The writer's next read makes the copy.
     run_copy_step("released", "summary", **study.build_step_options(study.north, **shared))
-    assert rows_at_the_partner(study, shared) == 20_000
+    assert copy_to_partner(study, shared) == 20_000
     assert create_s3_client(server).list_multipart_uploads("killed")
     withdraw(study, MARKER)
     assert sweep(study, shared) == ([], 2)
@@ -237,7 +239,7 @@ def test_outage_is_retryable_but_bad_credentials_and_missing_bucket_are_not(tmp_
         return getattr(raised.value, "retryable", False)
 
     with run_minio(tmp_path, *find_free_ports(1)) as options:
-        address = new_bucket(options, "outage")["exchange"]
+        address = create_bucket(options, "outage")["exchange"]
         assert not is_retryable(address, options | {"secret": "mistyped"})
         assert not is_retryable("s3://missing/exchange", options)
     assert is_retryable(address, options)

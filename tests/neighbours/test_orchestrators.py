@@ -106,7 +106,7 @@ exports()
 """
 
 
-def task(recipe, name, output):
+def build_task(recipe, name, output):
     """The manual's task with another output and shorter waits. It notes how each try ends."""
     text = recipe.replace("def export", f"def {name}").replace("partner_export", output)
     text = text.replace("with comity", f"with noted({name!r}), comity").replace("seconds=300", "seconds=2")
@@ -133,15 +133,15 @@ class Site:
         )
         self.variables["PATH"] = f"{self.programs}:{self.variables['PATH']}"
 
-    def run(self, *words):
-        subprocess.run(words, env=self.variables, cwd=self.folder, check=True, timeout=300)
+    def run(self, *arguments):
+        subprocess.run(arguments, env=self.variables, cwd=self.folder, check=True, timeout=300)
 
-    def start(self, *words):
+    def start(self, *arguments):
         log = self.folder / f"process-{len(self.children)}.log"
-        self.children.append(start_process(words[0], words, log, self.variables, cwd=self.folder))
+        self.children.append(start_process(arguments[0], arguments, log, self.variables, cwd=self.folder))
 
-    def serve(self, *words):
-        self.start(*words, "--host", "127.0.0.1", "--port", str(self.port))
+    def serve(self, *arguments):
+        self.start(*arguments, "--host", "127.0.0.1", "--port", str(self.port))
         wait = PollTimer(120)
         while True:
             with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
@@ -149,7 +149,7 @@ class Site:
             assert self.children[-1].process.poll() is None, f"see the logs in {self.folder}"
             wait.pause()
 
-    def tries(self, name, at_least=1):
+    def read_attempts(self, name, at_least=1):
         file = self.folder / f"{name}.tries"
         wait = PollTimer(150)
         file.touch()
@@ -157,11 +157,11 @@ class Site:
             wait.pause(f"{name} has only the tries {lines}: see the logs in {self.folder}")
         return [line.split() for line in lines]
 
-    def endings(self, name):
-        return [words[0] for words in self.tries(name)]
+    def list_outcomes(self, name):
+        return [fields[0] for fields in self.read_attempts(name)]
 
     def write_code(self, recipe, rest):
-        tasks = "".join(task(recipe, name, output) for name, output in OUTPUTS.items())
+        tasks = "".join(build_task(recipe, name, output) for name, output in OUTPUTS.items())
         for name, text in {"plugins/shaping.py": PLUGIN, "dags/exports.py": HEAD + tasks + rest}.items():
             (self.folder / name).parent.mkdir()
             (self.folder / name).write_text(text)
@@ -192,8 +192,8 @@ def serve_airflow(site):
 
 def start_prefect(site):
     recipe = list_code_blocks("python")[-1]
-    asynchronous = task(recipe.replace("def export", "async def export"), "refused_async", "own/refused")
-    site.write_code(recipe, asynchronous + FLOW)
+    async_task = build_task(recipe.replace("def export", "async def export"), "refused_async", "own/refused")
+    site.write_code(recipe, async_task + FLOW)
     site.variables |= {
         "PREFECT_API_URL": f"http://127.0.0.1:{site.port}/api",
         "PREFECT_CLOUD_ENABLE_ORCHESTRATION_TELEMETRY": "false",
@@ -217,31 +217,31 @@ def site(request, tmp_path_factory):
         with (site.folder / "w.duckdb").open("r+b") as database:
             fcntl.lockf(database, fcntl.LOCK_EX)
             (start_airflow if "airflow" in site.name else start_prefect)(site)
-            approve(site.tries("deferred", 2)[0][1])
-            site.tries("locked")
-        site.tries("end")
+            approve(site.read_attempts("deferred", 2)[0][1])
+            site.read_attempts("locked")
+        site.read_attempts("end")
         yield site
 
 
 def test_task_is_restricted_and_never_served_from_cache(site):
     assert list(pd.read_parquet(site.folder / "data/released.parquet")) == ["days", "edition"]
-    assert site.endings("restricted") == ["done"] * (2 if "prefect" in site.name else 1)
+    assert site.list_outcomes("restricted") == ["done"] * (2 if "prefect" in site.name else 1)
 
 
 def test_deferred_task_completes_after_approval(site):
-    *waits, last = site.endings("deferred")
-    assert (set(waits), last) == ({"StepDeferred"}, "done")
+    *deferrals, last = site.list_outcomes("deferred")
+    assert (set(deferrals), last) == ({"StepDeferred"}, "done")
 
 
 def test_refusal_and_config_error_are_not_retried(site):
-    assert site.endings("refused") == ["StepRefused"]
-    assert site.endings("misconfigured") == ["ConfigError"]
+    assert site.list_outcomes("refused") == ["StepRefused"]
+    assert site.list_outcomes("misconfigured") == ["ConfigError"]
     if "prefect" in site.name:
-        assert site.endings("refused_async") == ["StepRefused"]
+        assert site.list_outcomes("refused_async") == ["StepRefused"]
 
 
 def test_task_is_retried_after_database_outage(site):
-    *outages, last = site.endings("locked")
+    *outages, last = site.list_outcomes("locked")
     assert (set(outages), last) == ({"WriteRefused"}, "done")
 
 
@@ -267,7 +267,7 @@ def test_airflow_task_masks_an_export_and_fails_for_a_refused_model_without_dags
         stack.callback(stop_processes, site.children)
         serve_airflow(site)
 
-        assert site.endings("build") == ["failed"]
+        assert site.list_outcomes("build") == ["failed"]
         assert node.get_latest_version("repeat_buyers")["columns"] == ["id", "email"]
     with duckdb.connect(project / "shop.duckdb") as database:
         assert sorted(database.sql("from repeat_buyers").fetchall()) == [(1, "hidden"), (3, "hidden")]

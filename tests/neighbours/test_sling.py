@@ -54,13 +54,17 @@ def test_load_is_recorded_unless_it_contains_withheld_column(tmp_path):
             "AWS_EC2_METADATA_DISABLED": "true",
         }
         # Sling's check for updates has no switch, and ends at this proxy.
-        settings |= {"HTTPS_PROXY": nowhere.url, "HTTP_PROXY": nowhere.url, "DAGSTER_DISABLE_TELEMETRY": "1"}
+        settings |= {
+            "HTTPS_PROXY": blocking_proxy.url,
+            "HTTP_PROXY": blocking_proxy.url,
+            "DAGSTER_DISABLE_TELEMETRY": "1",
+        }
         command = [programs / "python", "load.py", host, mode]
         return subprocess.run(
             command, cwd=tmp_path, env=settings, capture_output=True, text=True, check=False
         )
 
-    with run_warehouse_clinic() as node, run_proxy({}) as nowhere:
+    with run_warehouse_clinic() as node, run_proxy({}) as blocking_proxy:
         for mode, rows in (("full-refresh", 2), ("snapshot", 4)):
             loaded = load("id,ward\n1,A\n2,B\n", mode)
             assert loaded.returncode == 0, loaded.stderr

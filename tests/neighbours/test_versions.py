@@ -28,7 +28,7 @@ print(OidcProvider(Path(), config).log_in("code", "0" * 43, "http://127.0.0.1:84
 """
 
 
-def python(version):
+def find_python(version):
     command = ["bash", "-c", 'source scripts/_environment; find_python; echo "$python"']
     variables = build_child_env(COMITY_PYTHON=version)
     search = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)
@@ -49,7 +49,7 @@ def programs(request):
     extras = project["optional-dependencies"]
     ranges = [*project["dependencies"], *extras["node"], *extras["dagster"]]
     return install_python_environment(
-        request.param, *choice, *ranges, "-e", ".[node,dagster]", python=python(version)
+        request.param, *choice, *ranges, "-e", ".[node,dagster]", python=find_python(version)
     )
 
 
@@ -64,7 +64,9 @@ def inspecting_proxy(tmp_path_factory):
     """The address and the root of mitmproxy. It sends every request to a login provider on the loopback."""
     folder = tmp_path_factory.mktemp("proxy")
     (port,) = find_free_ports(1)
-    program = install_python_environment("mitmproxy", "mitmproxy==12.3.1", python=python("3.13")) / "mitmdump"
+    program = (
+        install_python_environment("mitmproxy", "mitmproxy==12.3.1", python=find_python("3.13")) / "mitmdump"
+    )
     root = write_self_signed_certificate(folder, "proxy.example", critical=False).rename(
         folder / "mitmproxy-ca.pem"
     )
@@ -98,5 +100,5 @@ def test_login_through_inspecting_proxy_requires_trusted_root_certificate(progra
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
     assert "CERTIFICATE_VERIFY_FAILED" in log_in().stderr
-    trusting = log_in(SSL_CERT_FILE=str(root))
-    assert trusting.stdout == "anna\n", trusting.stderr
+    trusted_result = log_in(SSL_CERT_FILE=str(root))
+    assert trusted_result.stdout == "anna\n", trusted_result.stderr

@@ -14,17 +14,17 @@ from in_process_nodes import InProcessNode, create_short_temp_dir
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def temp_dir() -> Iterator[Path]:
     """Yield a temporary directory whose path is short enough for Unix sockets."""
     with create_short_temp_dir() as folder:
         yield folder
 
 
 @pytest.fixture
-async def house(place: Path) -> AsyncIterator[InProcessNode]:
+async def solo_node(temp_dir: Path) -> AsyncIterator[InProcessNode]:
     """Yield the running node of a single-member coalition, with an automation credential."""
-    async with run_solo_node(place) as running:
-        yield running
+    async with run_solo_node(temp_dir) as node:
+        yield node
 
 
 @pytest.fixture(autouse=True)
@@ -43,14 +43,14 @@ def silent_log() -> Iterator[None]:
 
 
 @pytest.fixture
-def services(monkeypatch: pytest.MonkeyPatch) -> list:
+def node_services(monkeypatch: pytest.MonkeyPatch) -> list:
     """Return a list that collects the service of each node that a step is submitted to."""
-    seen = []
-    prepare = step_requests.prefetch_step_inputs
+    recorded_services = []
+    original_prefetch = step_requests.prefetch_step_inputs
 
-    async def noting(service, *forms) -> None:
-        seen.append(service)
-        await prepare(service, *forms)
+    async def record_and_prefetch(service, *requests) -> None:
+        recorded_services.append(service)
+        await original_prefetch(service, *requests)
 
-    monkeypatch.setattr(step_requests, "prefetch_step_inputs", noting)
-    return seen
+    monkeypatch.setattr(step_requests, "prefetch_step_inputs", record_and_prefetch)
+    return recorded_services

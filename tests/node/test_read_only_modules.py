@@ -64,4 +64,4 @@ def test_write_pattern_matches_sample_writes(receiver: str, method: Callable[...
 def test_derived_state_and_views_never_sign_or_write(pattern: str) -> None:
     sources = {path.name: path.read_text(encoding="utf-8") for path in NODE.glob(pattern)}
     assert sources
-    assert {name: found[0] for name, text in sources.items() if (found := WRITES.search(text))} == {}
+    assert {name: match[0] for name, text in sources.items() if (match := WRITES.search(text))} == {}

@@ -18,28 +18,28 @@ from comity.protocol.serialization.name_escaping import (
     qualify_asset_pattern,
 )
 
-OWN = "north.example"
+OWN_MEMBER = "north.example"
 PARTNER = "south.example"
 CASES = escape_asset_name("Fälle")
 
 
 def test_asset_id_converts_to_every_name_representation() -> None:
-    name = AssetName.from_id(f"{OWN}/study/{CASES}")
-    assert (name.member, name.path, name.id) == (OWN, f"study/{CASES}", f"{OWN}/study/{CASES}")
+    name = AssetName.from_id(f"{OWN_MEMBER}/study/{CASES}")
+    assert (name.member, name.path, name.id) == (OWN_MEMBER, f"study/{CASES}", f"{OWN_MEMBER}/study/{CASES}")
     assert (name.parts, name.unescaped_parts) == (("study", CASES), ("study", "Fälle"))
-    assert (name.to_relative_name(OWN), name.to_relative_name(PARTNER)) == (name.path, name.id)
+    assert (name.to_relative_name(OWN_MEMBER), name.to_relative_name(PARTNER)) == (name.path, name.id)
     assert name.unescaped_path == "study/Fälle"
-    assert {name} == {AssetName.from_user_input("study/Fälle", OWN)}
+    assert {name} == {AssetName.from_user_input("study/Fälle", OWN_MEMBER)}
 
 
 def test_removing_member_from_slot_preserves_partition() -> None:
-    assert AssetPartitionKey(f"{OWN}/study/visits", "2026/01").strip_member() == AssetPartitionKey(
+    assert AssetPartitionKey(f"{OWN_MEMBER}/study/visits", "2026/01").strip_member() == AssetPartitionKey(
         "study/visits", "2026/01"
     )
 
 
 def test_id_without_slash_parses_as_member() -> None:
-    assert AssetName.from_id(OWN) == AssetName(OWN, "")
+    assert AssetName.from_id(OWN_MEMBER) == AssetName(OWN_MEMBER, "")
 
 
 @pytest.mark.parametrize(
@@ -61,30 +61,38 @@ def test_member_prefix_is_detected_by_known_domains_or_dot(
     text: str, domains: set[str] | None, *, expected: bool
 ) -> None:
     assert has_member_prefix(text, domains) == expected
-    assert AssetName.from_user_input(text, OWN, domains).id == (text if expected else f"{OWN}/{text}")
+    assert AssetName.from_user_input(text, OWN_MEMBER, domains).id == (
+        text if expected else f"{OWN_MEMBER}/{text}"
+    )
     assert AssetName.from_user_input(text, domains=domains).id == text
 
 
 @pytest.mark.parametrize(
     ("text", "domains", "expected"),
     [
-        ("**", (), f"{OWN}/**"),
+        ("**", (), f"{OWN_MEMBER}/**"),
         ("*/Fälle/*", (PARTNER,), f"*/{CASES}/*"),
-        (f"{OWN}/*", (PARTNER,), f"{OWN}/*"),
+        (f"{OWN_MEMBER}/*", (PARTNER,), f"{OWN_MEMBER}/*"),
         ("v1.0/*", (), "v1.0/*"),
-        ("v1.0/*", (PARTNER,), f"{OWN}/v1.0/*"),
+        ("v1.0/*", (PARTNER,), f"{OWN_MEMBER}/v1.0/*"),
     ],
 )
 def test_pattern_gets_member_prefix_like_asset_name(
     text: str, domains: tuple[str, ...], expected: str
 ) -> None:
-    assert AssetName.from_user_pattern(text, OWN, domains).id == expected
-    assert qualify_asset_pattern(text, member=OWN, domains=domains) == expected
+    assert AssetName.from_user_pattern(text, OWN_MEMBER, domains).id == expected
+    assert qualify_asset_pattern(text, member=OWN_MEMBER, domains=domains) == expected
 
 
 @pytest.mark.parametrize(
     ("text", "member"),
-    [("monthly*", OWN), (f"{PARTNER}/", OWN), ("", OWN), ("fä.x/y", OWN), ("released", "")],
+    [
+        ("monthly*", OWN_MEMBER),
+        (f"{PARTNER}/", OWN_MEMBER),
+        ("", OWN_MEMBER),
+        ("fä.x/y", OWN_MEMBER),
+        ("released", ""),
+    ],
 )
 def test_invalid_pattern_is_rejected(text: str, member: str) -> None:
     with pytest.raises(ConfigError, match="Invalid asset pattern"):
@@ -103,5 +111,5 @@ def test_asset_name_in_displayed_command_stays_one_shell_argument(part):
     assert len(shlex.split(escape_invisible(f"comity why {quote_for_shell(within)}"))) == len(
         ["comity", "why", "name"]
     )
-    (lack,) = explain_missing_permissions(name, "*", ReleaseNeeds(approvals=("officer",)))
-    assert shlex.split(escape_invisible(lack.message).split("`")[1])[3] == f"exports/{part}"
+    (missing_permission,) = explain_missing_permissions(name, "*", ReleaseNeeds(approvals=("officer",)))
+    assert shlex.split(escape_invisible(missing_permission.message).split("`")[1])[3] == f"exports/{part}"

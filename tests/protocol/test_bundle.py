@@ -26,7 +26,7 @@ GENESIS = RECORDS["epoch"]
 OTHERS = tuple(sorted((r for kind, r in RECORDS.items() if kind != "epoch"), key=lambda r: r.id))
 
 
-def bundle(**changes: Any) -> Bundle:
+def build_bundle(**changes: Any) -> Bundle:
     parts: dict[str, Any] = {
         "coalition": GENESIS.id,
         "targets": (RECORDS["permit"].id,),
@@ -36,7 +36,7 @@ def bundle(**changes: Any) -> Bundle:
     return Bundle(**{**parts, **changes})
 
 
-def verified() -> dict[bytes, AnyRecord]:
+def verify_records() -> dict[bytes, AnyRecord]:
     directory = KeyDirectory()
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
@@ -51,10 +51,10 @@ def verified() -> dict[bytes, AnyRecord]:
 
 
 def test_bundle_round_trips() -> None:
-    data = bundle().to_bytes()
-    again = decode_bundle(data)
-    assert again == bundle()
-    assert again.to_bytes() == data
+    data = build_bundle().to_bytes()
+    decoded_bundle = decode_bundle(data)
+    assert decoded_bundle == build_bundle()
+    assert decoded_bundle.to_bytes() == data
 
 
 @pytest.mark.parametrize(
@@ -75,18 +75,18 @@ def test_bundle_round_trips() -> None:
 )
 def test_bundle_in_non_canonical_order_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(DecodeError, match=message):
-        decode_bundle(bundle(**changes).to_bytes())
+        decode_bundle(build_bundle(**changes).to_bytes())
 
 
 def test_bundle_with_extra_unauthenticated_fields_is_rejected() -> None:
-    value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
+    value: Any = decode_value(build_bundle().to_bytes(), BUNDLE_BYTES_MAX)
     for extra in ({"note": "trust me"}, {"critical": ["v"]}, {"note": 1, "critical": ["note"]}):
         with pytest.raises(DecodeError):
             decode_bundle(encode({**value, **extra}))
 
 
 def test_decode_error_gives_index_of_malformed_record() -> None:
-    value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
+    value: Any = decode_value(build_bundle().to_bytes(), BUNDLE_BYTES_MAX)
     value["records"][3] = value["records"][3][:-1]
     with pytest.raises(DecodeError, match="record 3: "):
         decode_bundle(encode(value))
@@ -97,7 +97,7 @@ def test_decode_error_gives_index_of_malformed_record() -> None:
 
 def test_bundle_record_limit_exceeds_default_array_limit() -> None:
     """The bound of a bundle's array is its own; that of an intent's would cut it at ten thousand."""
-    value: Any = decode_value(bundle().to_bytes(), BUNDLE_BYTES_MAX)
+    value: Any = decode_value(build_bundle().to_bytes(), BUNDLE_BYTES_MAX)
     value["records"] = [b""] * 10_001
     with pytest.raises(DecodeError, match="record 0: "):
         decode_bundle(encode(value))
@@ -108,7 +108,7 @@ def test_bundle_record_limit_exceeds_default_array_limit() -> None:
 
 # What depends on what
 
-WANTED: dict[str, set[str]] = {
+EXPECTED_DEPENDENCIES: dict[str, set[str]] = {
     "intent": {"node_certificate"},
     "ask": {"node_certificate", "intent", "attestation", "credential", "launch_ticket", "observation"},
     "vote": {"node_certificate", "intent", "ask"},
@@ -122,19 +122,19 @@ WANTED: dict[str, set[str]] = {
 }
 
 
-@pytest.mark.parametrize("kind", WANTED)
+@pytest.mark.parametrize("kind", EXPECTED_DEPENDENCIES)
 def test_each_record_kind_has_expected_dependencies(kind: str) -> None:
     names = {record.id: name for name, record in RECORDS.items()}
-    found = list_direct_dependencies(verified()[RECORDS[kind].id])
-    assert {names[i] for i in found if i in names} == WANTED[kind]
-    assert list(found) == sorted(set(found))
+    dependencies = list_direct_dependencies(verify_records()[RECORDS[kind].id])
+    assert {names[i] for i in dependencies if i in names} == EXPECTED_DEPENDENCIES[kind]
+    assert list(dependencies) == sorted(set(dependencies))
 
 
 def test_dependency_closure_returns_found_and_missing_records() -> None:
-    held = verified()
-    found, missing = collect_with_dependencies([RECORDS["actuation"].id], held.get)
-    reached = {record.header.kind for record in found.values()}
-    assert reached == {
+    stored_records = verify_records()
+    collected_records, missing = collect_with_dependencies([RECORDS["actuation"].id], stored_records.get)
+    reached_kinds = {record.header.kind for record in collected_records.values()}
+    assert reached_kinds == {
         *("actuation", "start", "permit", "intent", "ask", "vote", "attestation"),
         *("credential", "launch_ticket", "observation", "node_certificate"),
     }
@@ -145,8 +145,8 @@ def test_dependency_closure_returns_found_and_missing_records() -> None:
 
 
 def test_closure_is_empty_for_absent_or_unknown_target() -> None:
-    assert collect_with_dependencies([], verified().get) == ({}, ())
-    assert collect_with_dependencies([derive_sample_digest("x")], verified().get) == (
+    assert collect_with_dependencies([], verify_records().get) == ({}, ())
+    assert collect_with_dependencies([derive_sample_digest("x")], verify_records().get) == (
         {},
         (derive_sample_digest("x"),),
     )
@@ -156,13 +156,13 @@ def test_governing_bodies_come_from_epochs_in_use() -> None:
     epoch = decode_body(GENESIS)
     assert isinstance(epoch, Epoch)
 
-    def body_digest(record: SignedRecord) -> bytes:
+    def get_body_digest(record: SignedRecord) -> bytes:
         return record.header.body.digest
 
     assert collect_taxonomy_and_policy_digests(
         {GENESIS.id: epoch}, [GENESIS.id, derive_sample_digest("unknown")]
     ) == {
-        ("taxonomy", body_digest(RECORDS["taxonomy"])),
-        ("policy", body_digest(RECORDS["policy"])),
+        ("taxonomy", get_body_digest(RECORDS["taxonomy"])),
+        ("policy", get_body_digest(RECORDS["policy"])),
     }
     assert collect_taxonomy_and_policy_digests({GENESIS.id: epoch}, []) == frozenset()

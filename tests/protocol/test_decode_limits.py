@@ -21,16 +21,16 @@ from strategies import values
 MIB = 1_048_576
 
 
-def count(value: Any) -> int:
+def count_values(value: Any) -> int:
     """Values in a value, keys and the whole counted."""
     if isinstance(value, list):
-        return 1 + sum(map(count, value))
+        return 1 + sum(map(count_values, value))
     if isinstance(value, dict):
-        return 1 + sum(1 + count(item) for item in value.values())
+        return 1 + sum(1 + count_values(item) for item in value.values())
     return 1
 
 
-def array(size: int) -> bytes:
+def encode_array_header(size: int) -> bytes:
     return b"\xdd" + size.to_bytes(4, "big")
 
 
@@ -39,19 +39,19 @@ def array(size: int) -> bytes:
 def test_size_scan_stops_at_end_of_value(value: Any) -> None:
     """Appended bytes are not looked at, and a value that lacks its last byte is left to the codec."""
     data = pack(value)
-    check_encoded_limits(data + array(INTENT_PARTITIONS_MAX + 1), INTENT_PARTITIONS_MAX)
+    check_encoded_limits(data + encode_array_header(INTENT_PARTITIONS_MAX + 1), INTENT_PARTITIONS_MAX)
     check_encoded_limits(data[:-1], INTENT_PARTITIONS_MAX)
-    longest = max((len(v) for v in _arrays(value)), default=0)
+    longest = max((len(v) for v in _list_arrays(value)), default=0)
     if longest:
         with pytest.raises(DecodeError, match="an array has"):
             check_encoded_limits(data, longest - 1)
 
 
-def _arrays(value: Any) -> list[list[Any]]:
+def _list_arrays(value: Any) -> list[list[Any]]:
     if isinstance(value, dict):
-        return [found for item in value.values() for found in _arrays(item)]
+        return [nested_array for item in value.values() for nested_array in _list_arrays(item)]
     if isinstance(value, list):
-        return [value, *(found for item in value for found in _arrays(item))]
+        return [value, *(nested_array for item in value for nested_array in _list_arrays(item))]
     return []
 
 
@@ -63,8 +63,8 @@ def test_msgspec_and_msgpack_encode_integers_identically(number: int) -> None:
 @pytest.mark.slow
 def test_total_value_count_is_limited() -> None:
     rows = [[0] * 9_999 for _ in range(26)]
-    full: list[Any] = [*rows, [0] * (VALUES_MAX - count([*rows, []]))]
-    assert count(full) == VALUES_MAX
+    full: list[Any] = [*rows, [0] * (VALUES_MAX - count_values([*rows, []]))]
+    assert count_values(full) == VALUES_MAX
     assert decode_value(encode(full), MIB) == full
     full[-1].append(0)
     with pytest.raises(DecodeError, match=rf"too many values \(the limit is {VALUES_MAX}\)"):
@@ -80,9 +80,9 @@ def test_excessive_depth_is_rejected_before_decoding(inner: bytes) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        array(9_900) + (b"\x81\xa0" * 500 + b"\x80") * 9_900,
-        array(9_900) + (array(1_000) + b"\x80" * 1_000) * 9_900,
-        array(10_000) * 1_000 + b"\x00" * MIB,
+        encode_array_header(9_900) + (b"\x81\xa0" * 500 + b"\x80") * 9_900,
+        encode_array_header(9_900) + (encode_array_header(1_000) + b"\x80" * 1_000) * 9_900,
+        encode_array_header(10_000) * 1_000 + b"\x00" * MIB,
     ],
     ids=["chains", "empties", "lengths that lie"],
 )
@@ -101,6 +101,6 @@ def test_malicious_input_is_rejected_with_bounded_memory(data: bytes) -> None:
 
 def test_invalid_struct_with_large_unknown_field_is_rejected() -> None:
     """An unknown field of a short record is counted like everything else."""
-    ask = {"unknown": [[{}] * 900] * 5, "v": 1}
+    vote_request = {"unknown": [[{}] * 900] * 5, "v": 1}
     with pytest.raises(DecodeError, match="not a VoteRequest"):
-        decode(encode(ask), VoteRequest, MIB)
+        decode(encode(vote_request), VoteRequest, MIB)

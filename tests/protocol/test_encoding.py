@@ -44,15 +44,15 @@ class Outer(CanonicalStruct, frozen=True):
     critical: tuple[str, ...] = ()
 
 
-def plain(value: Any) -> Any:
+def parse_vector_value(value: Any) -> Any:
     """A value of a vector: bytes are written as {"$hex": ...}."""
     if isinstance(value, dict):
         return (
             bytes.fromhex(value["$hex"])
             if set(value) == {"$hex"}
-            else {k: plain(v) for k, v in value.items()}
+            else {k: parse_vector_value(v) for k, v in value.items()}
         )
-    return [plain(item) for item in value] if isinstance(value, list) else value
+    return [parse_vector_value(item) for item in value] if isinstance(value, list) else value
 
 
 # The value model
@@ -62,7 +62,7 @@ def plain(value: Any) -> Any:
 @pytest.mark.parametrize("case", VECTORS["accepted"], ids=lambda case: case["name"])
 def test_canonical_encoding_is_accepted(case: dict[str, Any]) -> None:
     data = bytes.fromhex(case["hex"])
-    value = plain(case["value"])
+    value = parse_vector_value(case["value"])
     assert decode_value(data, MIB) == value
     assert type(decode_value(data, MIB)) is type(value)
     assert encode(value) == data == encode_with_reference(value)
@@ -90,19 +90,19 @@ def test_encoded_values_round_trip(value: Any) -> None:
 @pytest.mark.slow
 @given(values, st.data())
 def test_overlong_encoding_of_any_part_is_rejected(value: Any, data: st.DataObject) -> None:
-    places = list_noncanonical_variants(value)
-    if not places:  # a boolean has one spelling
+    variants = list_noncanonical_variants(value)
+    if not variants:  # a boolean has one spelling
         return
-    wrong = encode_noncanonical_variant(value, *data.draw(st.sampled_from(places)))
+    noncanonical_bytes = encode_noncanonical_variant(value, *data.draw(st.sampled_from(variants)))
     with pytest.raises(DecodeError):
-        decode_value(wrong, MIB)
+        decode_value(noncanonical_bytes, MIB)
 
 
 @pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=4), st.integers(0, 9), min_size=2, max_size=6), st.randoms())
-def test_unsorted_map_keys_are_rejected(value: dict[str, int], dice: Any) -> None:
+def test_unsorted_map_keys_are_rejected(value: dict[str, int], rng: Any) -> None:
     keys = list(value)
-    dice.shuffle(keys)
+    rng.shuffle(keys)
     data = bytes([0x80 | len(keys)]) + b"".join(
         encode_with_reference(k) + encode_with_reference(value[k]) for k in keys
     )
@@ -147,7 +147,7 @@ def test_encoding_unsupported_value_raises(value: Any) -> None:
         encode(value)
 
 
-def nested(depth: int) -> Any:
+def build_nested_value(depth: int) -> Any:
     value: Any = 0
     for _ in range(depth):
         value = [value]
@@ -155,10 +155,10 @@ def nested(depth: int) -> Any:
 
 
 def test_depth_limit_applies_to_encoding_and_decoding() -> None:
-    data = encode(nested(DEPTH_MAX))
-    assert decode_value(data, MIB) == nested(DEPTH_MAX)
+    data = encode(build_nested_value(DEPTH_MAX))
+    assert decode_value(data, MIB) == build_nested_value(DEPTH_MAX)
     with pytest.raises(LocalProtocolError, match="nested"):
-        encode(nested(DEPTH_MAX + 1))
+        encode(build_nested_value(DEPTH_MAX + 1))
     with pytest.raises(DecodeError, match="nested"):
         decode_value(b"\x91" + data, MIB)
 
@@ -195,8 +195,8 @@ def test_array_length_is_limited() -> None:
 def test_inflated_length_prefixes_are_rejected_quickly() -> None:
     """Each level says that as many items follow as there are bytes: a list of that length, a thousand times."""
     size = 16 * MIB
-    liar = b"".join(b"\xdd" + (size - 8).to_bytes(4, "big") for _ in range(1_000))
-    data = liar + bytes(size - len(liar))
+    oversized_headers = b"".join(b"\xdd" + (size - 8).to_bytes(4, "big") for _ in range(1_000))
+    data = oversized_headers + bytes(size - len(oversized_headers))
     before = time.thread_time()
     with pytest.raises(DecodeError):
         decode_value(data, size)
@@ -206,13 +206,13 @@ def test_inflated_length_prefixes_are_rejected_quickly() -> None:
 # Forms
 
 
-def spelled(**fields: Any) -> bytes:
+def encode_fields(**fields: Any) -> bytes:
     return encode_with_reference(fields)
 
 
 def test_empty_optional_field_is_omitted() -> None:
-    assert encode(Outer(size=3)) == spelled(size=3)
-    assert encode(Outer(size=3, inner=Inner("a"))) == spelled(size=3, inner={"name": "a"})
+    assert encode(Outer(size=3)) == encode_fields(size=3)
+    assert encode(Outer(size=3, inner=Inner("a"))) == encode_fields(size=3, inner={"name": "a"})
 
 
 @pytest.mark.parametrize(
@@ -235,7 +235,7 @@ def test_empty_optional_field_is_omitted() -> None:
 )
 def test_explicitly_encoded_empty_field_is_rejected(extra: dict[str, Any]) -> None:
     with pytest.raises(DecodeError, match=r"the empty field .* must be omitted"):
-        decode(spelled(size=3, **extra), Outer, MIB)
+        decode(encode_fields(size=3, **extra), Outer, MIB)
 
 
 @pytest.mark.parametrize(
@@ -251,7 +251,7 @@ def test_explicitly_encoded_empty_field_is_rejected(extra: dict[str, Any]) -> No
     ids=repr,
 )
 def test_unknown_non_critical_field_is_ignored(extra: dict[str, Any]) -> None:
-    assert decode(spelled(size=3, **extra), Outer, MIB).size == 3
+    assert decode(encode_fields(size=3, **extra), Outer, MIB).size == 3
 
 
 @pytest.mark.parametrize(
@@ -266,13 +266,13 @@ def test_unknown_non_critical_field_is_ignored(extra: dict[str, Any]) -> None:
 )
 def test_unknown_critical_field_is_rejected(extra: dict[str, Any]) -> None:
     with pytest.raises(DecodeError, match="critical field 'unknown'"):
-        decode(spelled(size=3, **extra), Outer, MIB)
+        decode(encode_fields(size=3, **extra), Outer, MIB)
 
 
 @pytest.mark.parametrize("critical", [5, True, "unknown", b"x", [1], [["unknown"]], {"unknown": 1}], ids=repr)
 def test_critical_must_be_list_of_field_names(critical: Any) -> None:
     with pytest.raises(DecodeError):
-        decode(spelled(size=3, inner={"name": "a", "unknown": 1, "critical": critical}), Outer, MIB)
+        decode(encode_fields(size=3, inner={"name": "a", "unknown": 1, "critical": critical}), Outer, MIB)
 
 
 @pytest.mark.parametrize(
@@ -292,7 +292,7 @@ def test_critical_must_be_list_of_field_names(critical: Any) -> None:
 )
 def test_value_that_violates_schema_is_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(DecodeError, match="not a Outer"):
-        decode(spelled(**fields), Outer, MIB)
+        decode(encode_fields(**fields), Outer, MIB)
 
 
 NOT_VALUES = {

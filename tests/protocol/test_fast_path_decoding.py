@@ -30,25 +30,25 @@ def read_closely(data: bytes) -> SignedRecord | str:
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", RECORDS)
 def test_valid_record_is_decoded_by_fast_path(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def never(*_: object) -> None:
+    def fail_on_slow_path(*_: object) -> None:
         raise AssertionError("looked at closely")
 
-    monkeypatch.setattr(envelope, "decode_value", never)
+    monkeypatch.setattr(envelope, "decode_value", fail_on_slow_path)
     assert isinstance(read(RECORDS[kind]), SignedRecord)
 
 
 @pytest.mark.slow
 @given(
     kind=st.sampled_from(sorted(RECORDS)),
-    at=st.integers(min_value=0),
+    offset=st.integers(min_value=0),
     bit=st.integers(1, 255),
     near=st.booleans(),
 )
-def test_fast_and_slow_paths_agree_on_mutated_bytes(kind: str, at: int, bit: int, *, near: bool) -> None:
+def test_fast_and_slow_paths_agree_on_mutated_bytes(kind: str, offset: int, bit: int, *, near: bool) -> None:
     data = bytearray(RECORDS[kind])
     # Near the beginning stand the types and lengths.
-    at %= min(len(data), 64) if near else len(data)
-    data[at] ^= bit
+    offset %= min(len(data), 64) if near else len(data)
+    data[offset] ^= bit
     assert read(bytes(data)) == read_closely(bytes(data))
 
 

@@ -37,7 +37,7 @@ REQUESTS: tuple[type[CanonicalStruct], ...] = (
     OfferFrame,
     CosignFrame,
 )
-ANSWERS: tuple[type[CanonicalStruct], ...] = (
+RESPONSES: tuple[type[CanonicalStruct], ...] = (
     VoteFrame,
     DeclineFrame,
     PageFrame,
@@ -48,24 +48,24 @@ ANSWERS: tuple[type[CanonicalStruct], ...] = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", REQUESTS + ANSWERS, ids=lambda form: form.__name__)
-def test_frame_decodes_only_as_its_own_request_or_response_type(form: type[CanonicalStruct]) -> None:
-    ours, theirs = (
-        (decode_request, decode_response) if form in REQUESTS else (decode_response, decode_request)
+@pytest.mark.parametrize("frame_type", REQUESTS + RESPONSES, ids=lambda frame_type: frame_type.__name__)
+def test_frame_decodes_only_as_its_own_request_or_response_type(frame_type: type[CanonicalStruct]) -> None:
+    decode_matching, decode_opposite = (
+        (decode_request, decode_response) if frame_type in REQUESTS else (decode_response, decode_request)
     )
 
-    @given(build_struct_strategy(form))
-    def holds(frame: Any) -> None:
+    @given(build_struct_strategy(frame_type))
+    def check_frame(frame: Any) -> None:
         data = encode_frame(frame)
-        assert ours(data) == frame
+        assert decode_matching(data) == frame
         with pytest.raises(DecodeError):
-            theirs(data)
+            decode_opposite(data)
 
-    holds()
+    check_frame()
 
 
 def test_tags_are_unique() -> None:
-    tags = [form.__struct_config__.tag for form in REQUESTS + ANSWERS]
+    tags = [frame_type.__struct_config__.tag for frame_type in REQUESTS + RESPONSES]
     assert len(set(tags)) == len(tags)
 
 

@@ -70,7 +70,7 @@ PARSERS: tuple[Callable[[bytes], object], ...] = (
 )
 
 
-def survives(parse: Callable[[bytes], object], data: bytes) -> object:
+def try_parse(parse: Callable[[bytes], object], data: bytes) -> object:
     """The value, or None where it is refused. Anything but a DecodeError goes through and fails the test."""
     try:
         return parse(data)
@@ -82,70 +82,70 @@ def survives(parse: Callable[[bytes], object], data: bytes) -> object:
 @given(st.sampled_from(PARSERS), st.binary(max_size=200))
 @example(read_record, b"")
 def test_random_bytes_do_not_crash_parsers(parse: Callable[[bytes], object], data: bytes) -> None:
-    survives(parse, data)
+    try_parse(parse, data)
 
 
 @EXAMPLES
 @given(st.sampled_from(PARSERS), values)
 def test_arbitrary_encoded_values_do_not_crash_parsers(parse: Callable[[bytes], object], value: Any) -> None:
-    survives(parse, encode(value))
+    try_parse(parse, encode(value))
 
 
 @st.composite
-def mutated(draw: st.DrawFn, originals: list[bytes]) -> bytes:
+def mutated_inputs(draw: st.DrawFn, originals: list[bytes]) -> bytes:
     """A valid input with a few bytes flipped, cut out, doubled, or taken from another."""
     data = bytearray(draw(st.sampled_from(originals)))
     for _ in range(draw(st.integers(1, 4))):
-        at = draw(st.integers(0, max(len(data) - 1, 0)))
+        offset = draw(st.integers(0, max(len(data) - 1, 0)))
         length = draw(st.integers(1, 40))
         match draw(st.sampled_from(("flip", "set", "cut", "double", "insert", "splice"))):
             case "flip" if data:
-                data[at] ^= 1 << draw(st.integers(0, 7))
+                data[offset] ^= 1 << draw(st.integers(0, 7))
             case "set" if data:
-                data[at] = draw(
+                data[offset] = draw(
                     st.sampled_from((0x00, 0x80, 0x90, 0xA0, 0xC0, 0xC1, 0xC6, 0xCB, 0xDB, 0xDD, 0xDF, 0xFF))
                 )
             case "cut":
-                del data[at : at + length]
+                del data[offset : offset + length]
             case "double":
-                data[at:at] = data[at : at + length]
+                data[offset:offset] = data[offset : offset + length]
             case "insert":
-                data[at:at] = draw(st.binary(max_size=8))
+                data[offset:offset] = draw(st.binary(max_size=8))
             case _:
                 other = draw(st.sampled_from(originals))
-                data[at : at + length] = other[at : at + length]
+                data[offset : offset + length] = other[offset : offset + length]
     return bytes(data)
 
 
 @EXAMPLES
-@given(mutated([r.to_bytes() for r in RECORDS.values()]))
+@given(mutated_inputs([r.to_bytes() for r in RECORDS.values()]))
 def test_mutated_record_is_rejected_or_round_trips(data: bytes) -> None:
     """A mutant that is still read has nothing in common with what was signed but what it kept."""
-    survives(read_record, data)
-    record = survives(decode_record, data)
+    try_parse(read_record, data)
+    record = try_parse(decode_record, data)
     if record is not None:
         assert record.to_bytes() == data
 
 
-@given(mutated([BUNDLE.to_bytes()]))
+@given(mutated_inputs([BUNDLE.to_bytes()]))
 def test_mutated_bundle_is_rejected_or_round_trips(data: bytes) -> None:
-    found = survives(decode_bundle, data)
-    if found is not None:
-        assert found.to_bytes() == data
+    bundle = try_parse(decode_bundle, data)
+    if bundle is not None:
+        assert bundle.to_bytes() == data
 
 
 @pytest.mark.quick
-@given(mutated(list(FRAMES)))
+@given(mutated_inputs(list(FRAMES)))
 def test_mutated_frame_does_not_crash_decoders(data: bytes) -> None:
-    survives(decode_request, data)
-    survives(decode_response, data)
+    try_parse(decode_request, data)
+    try_parse(decode_response, data)
 
 
 @pytest.mark.quick
 @given(st.sampled_from([r.header_bytes for r in RECORDS.values()]), st.integers(0, 10_000), st.integers(0, 7))
-def test_header_bit_flip_is_rejected_or_changes_id(header: bytes, at: int, bit: int) -> None:
+def test_header_bit_flip_is_rejected_or_changes_id(header: bytes, offset: int, bit: int) -> None:
     changed = bytearray(header)
-    changed[at % len(header)] ^= 1 << bit
+    changed[offset % len(header)] ^= 1 << bit
     try:
         record = assemble_record(bytes(changed), None, (Signature(b"k" * 32, "ed25519", b"s"),))
     except DecodeError:
@@ -156,24 +156,29 @@ def test_header_bit_flip_is_rejected_or_changes_id(header: bytes, at: int, bit: 
 # Below the envelope: bodies and headers that are canonical and of the wrong shape
 
 
-def places(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
+def list_paths(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     """Every place in a value, the value itself first."""
-    found = [path]
+    paths = [path]
     if isinstance(value, dict):
         for key in value:
-            found += places(value[key], (*path, key))
+            paths += list_paths(value[key], (*path, key))
     elif isinstance(value, list):
         for index, item in enumerate(value):
-            found += places(item, (*path, index))
-    return found
+            paths += list_paths(item, (*path, index))
+    return paths
 
 
-def replaced(value: Any, path: tuple[Any, ...], new: Any) -> Any:
+def replace_at_path(value: Any, path: tuple[Any, ...], new: Any) -> Any:
     if not path:
         return new
     if isinstance(value, dict):
-        return {key: replaced(item, path[1:], new) if key == path[0] else item for key, item in value.items()}
-    return [replaced(item, path[1:], new) if index == path[0] else item for index, item in enumerate(value)]
+        return {
+            key: replace_at_path(item, path[1:], new) if key == path[0] else item
+            for key, item in value.items()
+        }
+    return [
+        replace_at_path(item, path[1:], new) if index == path[0] else item for index, item in enumerate(value)
+    ]
 
 
 ODD: tuple[Any, ...] = (
@@ -191,7 +196,7 @@ ODD: tuple[Any, ...] = (
     bytes(32),
     bytes(33),
 )
-strange = st.one_of(
+odd_values = st.one_of(
     values,
     st.sampled_from(ODD),
     st.builds(lambda key, item: {key: item, "critical": [key]}, st.text(max_size=4), values),
@@ -204,20 +209,20 @@ strange = st.one_of(
 def test_body_with_arbitrary_part_is_rejected_or_decodes_to_its_type(kind: str, data: st.DataObject) -> None:
     original = RECORDS[kind]
     value = decode_value(original.body_bytes or b"", BODY_BYTES_MAX)
-    path = data.draw(st.sampled_from(places(value)), label="place")
-    body = encode(replaced(value, path, data.draw(strange, label="new")))
+    path = data.draw(st.sampled_from(list_paths(value)), label="place")
+    body = encode(replace_at_path(value, path, data.draw(odd_values, label="new")))
     header = msgspec.structs.replace(
         original.header,
         body=msgspec.structs.replace(original.header.body, digest=sha256(body), size=len(body)),
     )
     record = assemble_record(encode_header(header), body, original.signatures)
     try:
-        form = decode_body(record)
+        decoded_body = decode_body(record)
     except DecodeError:
         return
-    assert isinstance(form, original.kind.form)
+    assert isinstance(decoded_body, original.kind.form)
     # What a body means does not depend on who reads it: written again, it is the same, or longer by what is unknown.
-    assert len(encode(form)) <= len(body)
+    assert len(encode(decoded_body)) <= len(body)
 
 
 @EXAMPLES
@@ -225,8 +230,8 @@ def test_body_with_arbitrary_part_is_rejected_or_decodes_to_its_type(kind: str, 
 def test_header_with_arbitrary_part_is_rejected_or_preserved(kind: str, data: st.DataObject) -> None:
     original = RECORDS[kind]
     value = decode_value(original.header_bytes, BODY_BYTES_MAX)
-    path = data.draw(st.sampled_from(places(value)), label="place")
-    header = encode(replaced(value, path, data.draw(strange, label="new")))
+    path = data.draw(st.sampled_from(list_paths(value)), label="place")
+    header = encode(replace_at_path(value, path, data.draw(odd_values, label="new")))
     try:
         record = assemble_record(header, original.body_bytes, original.signatures)
     except DecodeError:
@@ -237,11 +242,11 @@ def test_header_with_arbitrary_part_is_rejected_or_preserved(kind: str, data: st
 # Slow bytes
 
 
-def record_with(header: bytes, body: bytes) -> bytes:
+def build_record(header: bytes, body: bytes) -> bytes:
     return encode(["application/vnd.comity.record.v1+msgpack", header, [[b"k" * 32, "ed25519", b"s"]], body])
 
 
-def full_of(part: bytes, size: int) -> bytes:
+def build_full_array(part: bytes, size: int) -> bytes:
     """An array of as many equal parts as fit."""
     count = size // len(part)
     return b"\xdd" + count.to_bytes(4, "big") + part * count
@@ -251,7 +256,10 @@ def full_of(part: bytes, size: int) -> bytes:
 BOMBS: dict[str, tuple[Callable[[bytes], object], Callable[[], bytes]]] = {
     "arrays all the way down": (decode_bundle, lambda: b"\x91" * BUNDLE_BYTES_MAX),
     "maps all the way down": (decode_bundle, lambda: b"\x81\xa1a" * (BUNDLE_BYTES_MAX // 3)),
-    "more items than an array may have": (decode_bundle, lambda: full_of(b"\x00", BUNDLE_BYTES_MAX - 5)),
+    "more items than an array may have": (
+        decode_bundle,
+        lambda: build_full_array(b"\x00", BUNDLE_BYTES_MAX - 5),
+    ),
     "lengths that lie, in a bundle": (
         decode_bundle,
         lambda: b"\xdd\x03\xff\xff\xff" * 1_000 + bytes(BUNDLE_BYTES_MAX - 5_000),
@@ -260,8 +268,8 @@ BOMBS: dict[str, tuple[Callable[[bytes], object], Callable[[], bytes]]] = {
         decode_request,
         lambda: b"\xdd\x00\x3f\xff\xff" * 1_000 + bytes(FRAME_BYTES_MAX - 5_000),
     ),
-    "a record of noughts": (read_record, lambda: record_with(b"\x00" * 8_000, bytes(BODY_BYTES_MAX))),
-    "empty maps": (read_value, lambda: full_of(b"\x80", 9_999)),
+    "a record of noughts": (read_record, lambda: build_record(b"\x00" * 8_000, bytes(BODY_BYTES_MAX))),
+    "empty maps": (read_value, lambda: build_full_array(b"\x80", 9_999)),
     "a map of many keys": (
         read_value,
         lambda: (
@@ -279,10 +287,10 @@ BOMBS: dict[str, tuple[Callable[[bytes], object], Callable[[], bytes]]] = {
 
 @pytest.mark.parametrize("name", BOMBS)
 def test_decoding_bomb_stays_within_cpu_limit(name: str) -> None:
-    parse, make = BOMBS[name]
-    data = make()
+    parse, build_input = BOMBS[name]
+    data = build_input()
     before = time.process_time()
-    survives(parse, data)
+    try_parse(parse, data)
     assert time.process_time() - before < CPU_S_MAX
 
 

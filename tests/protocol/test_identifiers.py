@@ -112,12 +112,12 @@ def test_invalid_identifier_is_rejected(kind: Any, name: Any) -> None:
 @pytest.mark.mostly_slow(35)
 @pytest.mark.parametrize("kind", [MemberId, SpiffeId, AssetId, AssetPattern, ClassName, Realm, Code])
 @pytest.mark.parametrize(
-    "hostile", ["a" * 60_000, "a." * 30_000, "a-" * 30_000, "a/" * 30_000 + "!", "*/" * 30_000]
+    "hostile_text", ["a" * 60_000, "a." * 30_000, "a-" * 30_000, "a/" * 30_000 + "!", "*/" * 30_000]
 )
-def test_pathological_identifier_is_rejected_quickly(kind: Any, hostile: str) -> None:
+def test_pathological_identifier_is_rejected_quickly(kind: Any, hostile_text: str) -> None:
     before = time.process_time()
-    assert not is_a(hostile, kind)
-    get_member_id(hostile)
+    assert not is_a(hostile_text, kind)
+    get_member_id(hostile_text)
     assert time.process_time() - before < 0.5
 
 
@@ -141,7 +141,7 @@ def test_member_is_parsed_from_identifier_prefix(name: str, member: str) -> None
 
 # Patterns
 
-WORLD = tuple(
+ALL_ASSETS = tuple(
     "/".join((member, *path))
     for member in ("m.example", "n.example", "o.example")
     for length in range(1, 5)
@@ -159,7 +159,7 @@ PATTERNS = tuple(
 PAIRS = tuple(itertools.product(PATTERNS, repeat=2))
 
 
-def model(pattern: str) -> re.Pattern[str]:
+def compile_reference_pattern(pattern: str) -> re.Pattern[str]:
     """The same pattern as a regular expression, which is the specification."""
     parts = [re.escape(part) for part in pattern.split("/")]
     text = "/".join(parts).replace(re.escape("**"), ".+").replace(re.escape("*"), "[^/]+")
@@ -167,30 +167,38 @@ def model(pattern: str) -> re.Pattern[str]:
 
 
 @functools.cache
-def matched(pattern: str) -> frozenset[str]:
-    return frozenset(asset for asset in WORLD if matches_pattern(pattern, asset))
+def list_matching_assets(pattern: str) -> frozenset[str]:
+    return frozenset(asset for asset in ALL_ASSETS if matches_pattern(pattern, asset))
 
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_pattern_matching_agrees_with_regex_model(pattern: str) -> None:
     assert is_a(pattern, AssetPattern)
-    assert matched(pattern) == {asset for asset in WORLD if model(pattern).fullmatch(asset)}
+    assert list_matching_assets(pattern) == {
+        asset for asset in ALL_ASSETS if compile_reference_pattern(pattern).fullmatch(asset)
+    }
 
 
 def test_pattern_containment_has_no_false_positives() -> None:
     """A delegated credential that lies within the one above it reaches no asset that that one does not."""
-    wrong = [pair for pair in PAIRS if is_pattern_within(*pair) and not matched(pair[0]) <= matched(pair[1])]
-    assert wrong == []
+    mismatches = [
+        pair
+        for pair in PAIRS
+        if is_pattern_within(*pair) and not list_matching_assets(pair[0]) <= list_matching_assets(pair[1])
+    ]
+    assert mismatches == []
 
 
 def test_pattern_containment_has_no_false_negatives_for_nonempty_patterns() -> None:
-    wrong = [
+    mismatches = [
         (inner, outer)
         for inner, outer in PAIRS
-        if matched(inner) and matched(inner) <= matched(outer) and not is_pattern_within(inner, outer)
+        if list_matching_assets(inner)
+        and list_matching_assets(inner) <= list_matching_assets(outer)
+        and not is_pattern_within(inner, outer)
     ]
-    assert wrong == []
+    assert mismatches == []
 
 
 @given(st.sampled_from(PATTERNS), st.sampled_from(PATTERNS), st.sampled_from(PATTERNS))

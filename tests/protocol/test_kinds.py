@@ -70,7 +70,10 @@ def test_polarity_log_and_erasability_are_consistent(kind: RecordKind) -> None:
 
 def test_adverse_kinds_and_outcomes_match_expected_set() -> None:
     adverse = {
-        (kind.name, o) for kind in KINDS.values() for o in (*kind.outcomes, None) if kind.is_adverse(o)
+        (kind.name, outcome)
+        for kind in KINDS.values()
+        for outcome in (*kind.outcomes, None)
+        if kind.is_adverse(outcome)
     }
     assert {name for name, outcome in adverse if outcome is None} == {
         "revocation",
@@ -90,7 +93,7 @@ def test_adverse_kinds_and_outcomes_match_expected_set() -> None:
     }
 
 
-def row(kind: RecordKind) -> tuple[str, ...]:
+def format_row(kind: RecordKind) -> tuple[str, ...]:
     """A kind as the specification writes it: adverse outcomes are marked with a dagger."""
     outcomes = [
         f"`{name}`†" if name in kind.adverse_outcomes else f"`{name}`" for name in sorted(kind.outcomes)
@@ -114,4 +117,4 @@ def test_table_matches_specification() -> None:
         for line in text.splitlines()
         if re.match(r"\| *\d+ *\|", line)
     ]
-    assert rows == [row(kind) for kind in KINDS.values()]
+    assert rows == [format_row(kind) for kind in KINDS.values()]

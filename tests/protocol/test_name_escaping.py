@@ -34,10 +34,10 @@ PARTS = st.text(st.characters(exclude_characters="/", exclude_categories=["Cs"])
     ],
 )
 def test_any_asset_name_escapes_to_valid_id(name: str) -> None:
-    spelled = escape_asset_name(name)
-    assert msgspec.convert(spelled, AssetId) == spelled
-    assert unescape_asset_names(f"made {spelled}, generation 2") == f"made {name}, generation 2"
-    assert escape_asset_name(spelled) == spelled
+    escaped_name = escape_asset_name(name)
+    assert msgspec.convert(escaped_name, AssetId) == escaped_name
+    assert unescape_asset_names(f"made {escaped_name}, generation 2") == f"made {name}, generation 2"
+    assert escape_asset_name(escaped_name) == escaped_name
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_wildcard_inside_path_segment_is_rejected(pattern: str) -> None:
 
 @pytest.mark.parametrize("domains", [(), ("north.example", "south.example", "harbour")])
 @pytest.mark.parametrize(
-    ("text", "whole"),
+    ("text", "expected"),
     [
         ("released", "north.example/released"),
         ("sales.csv", "north.example/sales.csv"),
@@ -70,32 +70,34 @@ def test_wildcard_inside_path_segment_is_rejected(pattern: str) -> None:
         ("north.example/**", "north.example/**"),
     ],
 )
-def test_pattern_without_member_gets_member_prefix(text: str, whole: str, domains: tuple[str, ...]) -> None:
-    assert qualify_asset_pattern(text, member="north.example", domains=domains) == whole
+def test_pattern_without_member_gets_member_prefix(
+    text: str, expected: str, domains: tuple[str, ...]
+) -> None:
+    assert qualify_asset_pattern(text, member="north.example", domains=domains) == expected
 
 
 def test_first_segment_is_member_only_if_domain_is_known() -> None:
     domains = ("north.example", "south.example", "harbour")
 
-    def whole(text: str, **more: bool) -> str:
+    def qualify_pattern(text: str, **more: bool) -> str:
         return qualify_asset_pattern(text, member="north.example", domains=domains, **more)
 
-    assert whole("exports.v2/daily") == "north.example/exports.v2/daily"
-    assert whole("harbour/ships") == "harbour/ships"
-    assert whole("**", of_everybody=True) == "*/**"
+    assert qualify_pattern("exports.v2/daily") == "north.example/exports.v2/daily"
+    assert qualify_pattern("harbour/ships") == "harbour/ships"
+    assert qualify_pattern("**", of_everybody=True) == "*/**"
     with pytest.raises(ConfigError, match=r"use 'south\.example/\*\*'"):
-        whole("south.example")
-    for wrong in ("re*", "", "/released", "**/released"):
+        qualify_pattern("south.example")
+    for invalid_pattern in ("re*", "", "/released", "**/released"):
         with pytest.raises(ConfigError, match="Invalid asset pattern"):
-            whole(wrong)
+            qualify_pattern(invalid_pattern)
 
 
 @pytest.mark.slow
 @given(PARTS.filter(lambda part: "*" not in part), PARTS.filter(lambda part: "*" not in part))
 def test_literal_pattern_matches_asset_with_same_name(one: str, other: str) -> None:
     for name in (one, f"{one}/{other}"):
-        whole = qualify_asset_pattern(name, member="a.example", domains=("a.example",))
-        assert matches_pattern(whole, escape_asset_name(f"a.example/{name}"))
+        pattern = qualify_asset_pattern(name, member="a.example", domains=("a.example",))
+        assert matches_pattern(pattern, escape_asset_name(f"a.example/{name}"))
 
 
 def test_escaped_segment_containing_slash_is_not_unescaped() -> None:
@@ -105,17 +107,17 @@ def test_escaped_segment_containing_slash_is_not_unescaped() -> None:
 
 @pytest.mark.slow
 @given(PARTS, PARTS)
-def test_asset_name_escaping_round_trips_without_collisions(one: str, other: str) -> None:
-    assert unescape_asset_names(escape_asset_name(f"x/{one}")) == f"x/{one}"
-    assert (escape_asset_name(one) == escape_asset_name(other)) == (one == other)
+def test_asset_name_escaping_round_trips_without_collisions(name: str, other: str) -> None:
+    assert unescape_asset_names(escape_asset_name(f"x/{name}")) == f"x/{name}"
+    assert (escape_asset_name(name) == escape_asset_name(other)) == (name == other)
 
 
 @pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=30))
 def test_column_name_escaping_round_trips(name: str) -> None:
-    spelled = escape_column_name(name)
-    assert msgspec.convert(spelled, ColumnName) == spelled
-    assert unescape_column_name(spelled) == name
+    escaped_name = escape_column_name(name)
+    assert msgspec.convert(escaped_name, ColumnName) == escaped_name
+    assert unescape_column_name(escaped_name) == name
     assert unescape_column_name(escape_column_for_rule(name)) == name
 
 

@@ -74,7 +74,7 @@ raw = st.builds(
 outcomes = raw.map(lambda outcome: normalize_outcome(outcome, FULL))
 
 
-def joined(left: Outcome, right: Outcome) -> Outcome:
+def combine(left: Outcome, right: Outcome) -> Outcome:
     return combine_outcomes(left, right, FULL)
 
 
@@ -124,22 +124,22 @@ def test_non_canonical_ranges_are_rejected(ranges: Ranges) -> None:
 @given(outcomes, outcomes, outcomes)
 def test_meet_satisfies_lattice_laws(left: Outcome, middle: Outcome, right: Outcome) -> None:
     """Also in causes: what is said must not depend on which bundle was asked first."""
-    assert encode(joined(joined(left, middle), right)) == encode(joined(left, joined(middle, right)))
-    assert encode(joined(left, right)) == encode(joined(right, left)), "commutative"
+    assert encode(combine(combine(left, middle), right)) == encode(combine(left, combine(middle, right)))
+    assert encode(combine(left, right)) == encode(combine(right, left)), "commutative"
     for outcome in (left, middle, right):
-        assert joined(outcome, outcome) == outcome, "idempotent"
-        assert joined(build_execute_outcome(FULL), outcome) == outcome, "execute is the top"
+        assert combine(outcome, outcome) == outcome, "idempotent"
+        assert combine(build_execute_outcome(FULL), outcome) == outcome, "execute is the top"
 
 
 @given(outcomes, outcomes)
 def test_meet_permits_no_more_than_either_operand(left: Outcome, right: Outcome) -> None:
-    both = joined(left, right)
-    assert both.mode.rank <= min(left.mode.rank, right.mode.rank)
-    for one in (left, right):
-        assert is_extent_within(both.extent, one.extent)
-        assert contains_all_reasons(both.obligations, one.obligations)
-        assert contains_all_reasons(both.causes, one.causes)
-        assert contains_all_reasons(both.needs, one.needs)
+    combined_outcome = combine(left, right)
+    assert combined_outcome.mode.rank <= min(left.mode.rank, right.mode.rank)
+    for operand in (left, right):
+        assert is_extent_within(combined_outcome.extent, operand.extent)
+        assert contains_all_reasons(combined_outcome.obligations, operand.obligations)
+        assert contains_all_reasons(combined_outcome.causes, operand.causes)
+        assert contains_all_reasons(combined_outcome.needs, operand.needs)
 
 
 @given(raw)
@@ -157,8 +157,8 @@ def test_outcome_kinds_are_ranked_from_refuse_to_execute() -> None:
     ]
     for low in OutcomeKind:
         for high in OutcomeKind:
-            found = joined(Outcome(mode=low, extent=FULL), Outcome(mode=high, extent=FULL)).mode
-            assert found is min(low, high, key=lambda mode: mode.rank)
+            mode = combine(Outcome(mode=low, extent=FULL), Outcome(mode=high, extent=FULL)).mode
+            assert mode is min(low, high, key=lambda mode: mode.rank)
 
 
 # Mode and extent agree
@@ -175,8 +175,10 @@ def test_partial_extent_normalizes_to_restrict() -> None:
 
 @pytest.mark.quick
 def test_outcome_with_obligation_normalizes_to_restrict() -> None:
-    obliged = Outcome(mode=OutcomeKind.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),))
-    assert normalize_outcome(obliged, FULL).mode is OutcomeKind.RESTRICT
+    outcome_with_obligation = Outcome(
+        mode=OutcomeKind.EXECUTE, extent=FULL, obligations=(Obligation(code="a"),)
+    )
+    assert normalize_outcome(outcome_with_obligation, FULL).mode is OutcomeKind.RESTRICT
 
 
 @pytest.mark.quick
@@ -187,9 +189,9 @@ def test_outcome_with_obligation_normalizes_to_restrict() -> None:
     ids=["none", "no column", "no item"],
 )
 def test_empty_extent_normalizes_to_refuse_with_cause(mode: OutcomeKind, extent: Extent) -> None:
-    found = normalize_outcome(Outcome(mode=mode, extent=extent), FULL)
-    assert found.mode is OutcomeKind.REFUSE
-    assert [cause.code for cause in found.causes] == ["extent_empty"]
+    normalized_outcome = normalize_outcome(Outcome(mode=mode, extent=extent), FULL)
+    assert normalized_outcome.mode is OutcomeKind.REFUSE
+    assert [cause.code for cause in normalized_outcome.causes] == ["extent_empty"]
 
 
 @pytest.mark.quick
@@ -204,7 +206,7 @@ def test_meet_of_disjoint_restrictions_is_refuse() -> None:
     """The zip code or the birth date, never both: one bundle forbids the one, one the other."""
     left = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(FULL.items, ((0, 0),)))
     right = Outcome(mode=OutcomeKind.RESTRICT, extent=Extent(FULL.items, ((1, 1),)))
-    assert joined(left, right).mode is OutcomeKind.REFUSE
+    assert combine(left, right).mode is OutcomeKind.REFUSE
 
 
 # Support
@@ -214,7 +216,7 @@ def test_meet_of_disjoint_restrictions_is_refuse() -> None:
 def test_claim_supported_by_meet_is_supported_by_both_operands(
     left: Outcome, right: Outcome, claim: Outcome
 ) -> None:
-    if supports_claim(joined(left, right), claim):
+    if supports_claim(combine(left, right), claim):
         assert supports_claim(left, claim)
         assert supports_claim(right, claim)
 
@@ -222,10 +224,10 @@ def test_claim_supported_by_meet_is_supported_by_both_operands(
 @given(outcomes, outcomes)
 def test_meet_of_votes_is_supported_by_each_vote(left: Outcome, right: Outcome) -> None:
     """So a permit may claim the meet of its votes; it is a claim where it is at least restrict."""
-    both = joined(left, right)
-    if both.mode.rank >= OutcomeKind.RESTRICT.rank:
-        assert supports_claim(left, both)
-        assert supports_claim(right, both)
+    combined_outcome = combine(left, right)
+    if combined_outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
+        assert supports_claim(left, combined_outcome)
+        assert supports_claim(right, combined_outcome)
 
 
 @given(outcomes, outcomes, outcomes)
@@ -235,18 +237,24 @@ def test_support_is_transitive(high: Outcome, middle: Outcome, low: Outcome) -> 
 
 
 @given(outcomes, outcomes)
-def test_support_matches_specification(own: Outcome, claim: Outcome) -> None:
-    by_hand = (
+def test_support_matches_specification(vote_outcome: Outcome, claim: Outcome) -> None:
+    expected = (
         claim.mode in (OutcomeKind.RESTRICT, OutcomeKind.EXECUTE)
-        and (own.mode is OutcomeKind.EXECUTE or own.mode is OutcomeKind.RESTRICT is claim.mode)
-        and convert_ranges_to_indices(claim.extent.items) <= convert_ranges_to_indices(own.extent.items)
-        and convert_ranges_to_indices(claim.extent.columns) <= convert_ranges_to_indices(own.extent.columns)
-        and {encode(o) for o in own.obligations} <= {encode(o) for o in claim.obligations}
+        and (
+            vote_outcome.mode is OutcomeKind.EXECUTE
+            or vote_outcome.mode is OutcomeKind.RESTRICT is claim.mode
+        )
+        and convert_ranges_to_indices(claim.extent.items)
+        <= convert_ranges_to_indices(vote_outcome.extent.items)
+        and convert_ranges_to_indices(claim.extent.columns)
+        <= convert_ranges_to_indices(vote_outcome.extent.columns)
+        and {encode(obligation) for obligation in vote_outcome.obligations}
+        <= {encode(obligation) for obligation in claim.obligations}
     )
-    assert supports_claim(own, claim) == by_hand
+    assert supports_claim(vote_outcome, claim) == expected
 
 
-OWN = Outcome(
+VOTE_OUTCOME = Outcome(
     mode=OutcomeKind.RESTRICT,
     extent=Extent(items=((0, 2),), columns=((0, 0), (2, 2))),
     obligations=(Obligation(code="a", parameters={"rows": 5}),),
@@ -255,7 +263,7 @@ OWN = Outcome(
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("changes", "supported"),
+    ("changes", "is_supported"),
     [
         ({}, True),
         ({"mode": OutcomeKind.EXECUTE}, False),
@@ -264,12 +272,12 @@ OWN = Outcome(
         ({"extent": Extent(((1, 1),), ((2, 2),))}, True),
         ({"obligations": ()}, False),
         ({"obligations": (Obligation(code="a", parameters={"rows": 4}),)}, False),
-        ({"obligations": (*OWN.obligations, Obligation(code="b"))}, True),
+        ({"obligations": (*VOTE_OUTCOME.obligations, Obligation(code="b"))}, True),
         ({"causes": (Cause(code="x"),)}, True),
     ],
 )
-def test_vote_does_not_support_broader_claim(changes: dict[str, Any], *, supported: bool) -> None:
-    assert supports_claim(OWN, msgspec.structs.replace(OWN, **changes)) is supported
+def test_vote_does_not_support_broader_claim(changes: dict[str, Any], *, is_supported: bool) -> None:
+    assert supports_claim(VOTE_OUTCOME, msgspec.structs.replace(VOTE_OUTCOME, **changes)) is is_supported
 
 
 @pytest.mark.quick

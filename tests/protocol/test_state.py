@@ -37,7 +37,7 @@ SUBJECTS = tuple(sorted(derive_sample_digest(f"subject {i}") for i in range(3)))
 
 
 @functools.cache
-def pool() -> tuple[AnyRecord, ...]:
+def build_record_pool() -> tuple[AnyRecord, ...]:
     """Records with equal and different authors, names, numbers and subjects; some adverse."""
     directory = KeyDirectory()
     epoch = decode_body(GENESIS)
@@ -49,8 +49,8 @@ def pool() -> tuple[AnyRecord, ...]:
     for member in (NORTH, SOUTH):
         owner = SampleSigner(member, member, None, GENESIS.id)
         records += [
-            owner.write("owner_policy", OwnerPolicy(SALT, ()), at, name="owner", number=number)
-            for number, at in ((1, T0), (1, T0 + 1), (2, T0))
+            owner.write("owner_policy", OwnerPolicy(SALT, ()), timestamp, name="owner", number=number)
+            for number, timestamp in ((1, T0), (1, T0 + 1), (2, T0))
         ]
         records += [
             owner.write("revocation", Revocation(SALT, "key_lost"), subject=about)
@@ -63,12 +63,17 @@ def pool() -> tuple[AnyRecord, ...]:
     return tuple(verify_record(record, directory) for record in records)
 
 
-arrivals = st.lists(st.integers(0, 17), max_size=30).map(lambda indices: [pool()[i] for i in indices])
+arrivals = st.lists(st.integers(0, 17), max_size=30).map(
+    lambda indices: [build_record_pool()[i] for i in indices]
+)
 
 
-def anybody(subject: bytes) -> set[tuple[str, bytes]]:
+def list_all_signers(subject: bytes) -> set[tuple[str, bytes]]:
     """All keys that signed something in the pool may take back."""
-    return {(r.member, ORGANIZATION_KEYS if r.role == "organization" else r.header.key) for r in pool()}
+    return {
+        (r.member, ORGANIZATION_KEYS if r.role == "organization" else r.header.key)
+        for r in build_record_pool()
+    }
 
 
 QUERIES: tuple[Callable[[GovernanceIndex], Any], ...] = (
@@ -79,23 +84,23 @@ QUERIES: tuple[Callable[[GovernanceIndex], Any], ...] = (
         for kind in ("owner_policy", "revocation", "observation")
     },
     lambda state: [
-        [r.id for r in state.find_adverse_records(SUBJECTS[i:j], anybody)]
+        [r.id for r in state.find_adverse_records(SUBJECTS[i:j], list_all_signers)]
         for i in range(3)
         for j in range(i, 4)
     ],
-    lambda state: [[r.id for r in state.find_conflicting_records(r)] for r in pool()],
-    lambda state: [[r.id for r in state.find_successors(r)] for r in pool()],
-    lambda state: [r.id in state for r in pool()],
-    lambda state: [state.get(r.id) is not None for r in pool()],
+    lambda state: [[r.id for r in state.find_conflicting_records(r)] for r in build_record_pool()],
+    lambda state: [[r.id for r in state.find_successors(r)] for r in build_record_pool()],
+    lambda state: [r.id in state for r in build_record_pool()],
+    lambda state: [state.get(r.id) is not None for r in build_record_pool()],
 )
 
 
-def everything(state: GovernanceIndex) -> Any:
+def query_all(state: GovernanceIndex) -> Any:
     """All that a state answers."""
     return [query(state) for query in QUERIES]
 
 
-def unread(records: list[AnyRecord]) -> GovernanceIndex:
+def build_unloaded_index(records: list[AnyRecord]) -> GovernanceIndex:
     """A state that has none of the records in memory."""
     stored = {record.id: record for record in records}
     state = GovernanceIndex(read=lambda ids: [state.add(stored[i]) for i in ids])
@@ -105,47 +110,49 @@ def unread(records: list[AnyRecord]) -> GovernanceIndex:
 
 
 @given(arrivals)
-def test_queries_lazily_load_required_records(arrived: list[AnyRecord]) -> None:
-    assert [query(unread(arrived)) for query in QUERIES] == everything(GovernanceIndex(arrived))
+def test_queries_lazily_load_required_records(records: list[AnyRecord]) -> None:
+    assert [query(build_unloaded_index(records)) for query in QUERIES] == query_all(GovernanceIndex(records))
 
 
 @pytest.mark.slow
 @given(arrivals, st.randoms())
-def test_arrival_order_and_repetition_do_not_matter(arrived: list[AnyRecord], dice: Any) -> None:
-    shuffled = arrived + arrived[:5]
-    dice.shuffle(shuffled)
-    assert everything(GovernanceIndex(arrived)) == everything(GovernanceIndex(shuffled))
+def test_arrival_order_and_repetition_do_not_matter(records: list[AnyRecord], rng: Any) -> None:
+    shuffled_records = records + records[:5]
+    rng.shuffle(shuffled_records)
+    assert query_all(GovernanceIndex(records)) == query_all(GovernanceIndex(shuffled_records))
 
 
 @pytest.mark.slow
 @given(arrivals, arrivals)
 def test_states_converge_after_exchanging_all_records(left: list[AnyRecord], right: list[AnyRecord]) -> None:
-    one = GovernanceIndex(left)
-    other = GovernanceIndex(right)
+    left_index = GovernanceIndex(left)
+    right_index = GovernanceIndex(right)
     for record in right:
-        one.add(record)
+        left_index.add(record)
     for record in left:
-        other.add(record)
-    assert everything(one) == everything(other)
+        right_index.add(record)
+    assert query_all(left_index) == query_all(right_index)
 
 
 @pytest.mark.slow
 @given(arrivals)
-def test_query_results_match_naive_set_model(arrived: list[AnyRecord]) -> None:
-    state = GovernanceIndex(arrived)
-    held = {r.id: r for r in arrived}
-    assert {r.id for r in state.find_adverse_records(SUBJECTS, anybody)} == {
-        i for i, r in held.items() if r.is_adverse() and set(r.header.subject) & set(SUBJECTS)
+def test_query_results_match_naive_set_model(records: list[AnyRecord]) -> None:
+    state = GovernanceIndex(records)
+    records_by_id = {r.id: r for r in records}
+    assert {r.id for r in state.find_adverse_records(SUBJECTS, list_all_signers)} == {
+        i for i, r in records_by_id.items() if r.is_adverse() and set(r.header.subject) & set(SUBJECTS)
     }
-    for record in pool():
+    for record in build_record_pool():
         key = get_sequence_key(record)
         assert {r.id for r in state.find_conflicting_records(record)} == {
-            i for i, r in held.items() if key is not None and get_sequence_key(r) == key and i != record.id
+            i
+            for i, r in records_by_id.items()
+            if key is not None and get_sequence_key(r) == key and i != record.id
         }
         header = record.header
         assert {r.id for r in state.find_successors(record)} == {
             i
-            for i, r in held.items()
+            for i, r in records_by_id.items()
             if (r.header.kind, r.header.member, r.header.name) == (header.kind, header.member, header.name)
             and r.header.number > header.number
         }
@@ -153,17 +160,17 @@ def test_query_results_match_naive_set_model(arrived: list[AnyRecord]) -> None:
 
 def test_add_returns_false_for_duplicate_record() -> None:
     state = GovernanceIndex()
-    assert [state.add(pool()[0]), state.add(pool()[0])] == [True, False]
+    assert [state.add(build_record_pool()[0]), state.add(build_record_pool()[0])] == [True, False]
 
 
 def test_equal_sequence_numbers_conflict_only_under_same_key() -> None:
-    policies = [r for r in pool() if r.header.kind == "owner_policy" and r.member == NORTH]
-    state = GovernanceIndex(pool())
+    policies = [r for r in build_record_pool() if r.header.kind == "owner_policy" and r.member == NORTH]
+    state = GovernanceIndex(build_record_pool())
     assert [len(state.find_conflicting_records(r)) for r in policies] == [1, 1, 0]
     assert [len(state.find_successors(r)) for r in policies] == [1, 1, 0]
 
 
 def test_unnamed_records_never_conflict() -> None:
-    revocations = [r for r in pool() if r.header.kind == "revocation"]
+    revocations = [r for r in build_record_pool() if r.header.kind == "revocation"]
     assert all(get_sequence_key(r) is None for r in revocations)
-    assert all(GovernanceIndex(pool()).find_conflicting_records(r) == () for r in revocations)
+    assert all(GovernanceIndex(build_record_pool()).find_conflicting_records(r) == () for r in revocations)

@@ -61,44 +61,44 @@ def test_string_types_match_test_vectors(kind: object, verdict: str) -> None:
 @pytest.mark.slow
 def test_only_control_separator_and_bidi_characters_are_rejected() -> None:
     """By the properties that Unicode gives: control characters, separators, and Bidi_Control (UAX 9)."""
-    turning = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
+    bidi_controls = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
     marks = {"\u061c", "\u200e", "\u200f"}
     for code in (*range(0xD800), *range(0xE000, 0x30000)):
-        letter = chr(code)
-        unshown = (
-            unicodedata.category(letter) in ("Cc", "Zl", "Zp")
-            or unicodedata.bidirectional(letter) in turning
-            or letter in marks
+        character = chr(code)
+        is_invisible = (
+            unicodedata.category(character) in ("Cc", "Zl", "Zp")
+            or unicodedata.bidirectional(character) in bidi_controls
+            or character in marks
         )
-        assert is_a(ShortText, letter) is not unshown, f"U+{code:04X}"
+        assert is_a(ShortText, character) is not is_invisible, f"U+{code:04X}"
 
 
 @pytest.mark.slow
 def test_every_struct_string_field_is_safe_to_display() -> None:
     """By its grammar or by this rule, keys of maps among them."""
-    bare: set[str] = set()
+    unconstrained_fields: set[str] = set()
 
-    def look(info: mi.Type, where: str) -> None:
+    def visit_type(info: mi.Type, where: str) -> None:
         match info:
             case mi.StrType():
                 if info.pattern is None:
-                    bare.add(where)
+                    unconstrained_fields.add(where)
             case mi.VarTupleType():
-                look(info.item_type, where)
+                visit_type(info.item_type, where)
             case mi.DictType():
-                look(info.key_type, where)
-                look(info.value_type, where)
+                visit_type(info.key_type, where)
+                visit_type(info.value_type, where)
             case mi.UnionType():
                 for part in info.types:
-                    look(part, where)
+                    visit_type(part, where)
             case _:
                 pass
 
-    for form in list_protocol_structs():
-        info = mi.type_info(form)
+    for struct in list_protocol_structs():
+        info = mi.type_info(struct)
         assert isinstance(info, mi.StructType)
-        assert issubclass(form, CanonicalStruct)
+        assert issubclass(struct, CanonicalStruct)
         for field in info.fields:
-            look(field.type, f"{form.__name__}.{field.name}")
-    assert bare == LONG
+            visit_type(field.type, f"{struct.__name__}.{field.name}")
+    assert unconstrained_fields == LONG
     assert PRINTABLE_PATTERN.endswith(r"\Z"), "`$` would let a line feed stand at the end"

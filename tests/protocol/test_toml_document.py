@@ -81,7 +81,7 @@ def test_document_with_typo_parses_or_raises_config_error(at: int, typed: str) -
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "expected_message"),
     [
         ("a = 1\nb = 'é'".encode("latin-1"), "a.toml:2: the file is not valid UTF-8"),
         (b"\xef\xbb\xbfa = 1\n\xe9", "a.toml:2: the file is not valid UTF-8"),
@@ -99,10 +99,10 @@ def test_document_with_typo_parses_or_raises_config_error(at: int, typed: str) -
         ('a = 1\nb = "x', "a.toml:2: b: invalid TOML: Unterminated string at the end of the file."),
     ],
 )
-def test_parse_error_reports_line_number(data: str | bytes, said: str) -> None:
+def test_parse_error_reports_line_number(data: str | bytes, expected_message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_toml(data, BYTES_MAX, "a.toml")
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(expected_message)
 
 
 class Entry(msgspec.Struct, forbid_unknown_fields=True):
@@ -116,7 +116,7 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_message"),
     [
         (
             "[entries.a]\nweight = 1\n[entries.b]\nweight = 'x'",
@@ -136,11 +136,11 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         ("listed = 1", "a.toml:1: listed: Expected `array`, got `int`"),
     ],
 )
-def test_schema_error_reports_innermost_invalid_key(text: str, said: str) -> None:
+def test_schema_error_reports_innermost_invalid_key(text: str, expected_message: str) -> None:
     document = parse_toml(text, BYTES_MAX, "a.toml")
     with pytest.raises(ConfigError) as caught:
         document.convert(Form, {"weight": "a number"})
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(expected_message)
 
 
 @dataclass
@@ -166,7 +166,7 @@ def test_dataclass_annotations_define_toml_field_formats() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_message"),
     [
         ("[[parts]]\nweight = 1", "a.toml: name: required key is missing; expected text"),
         ("name = 1", "a.toml:1: name: expected text, got 1"),
@@ -187,7 +187,7 @@ def test_dataclass_annotations_define_toml_field_formats() -> None:
         ("name = 'x'\n[sizes]\na = 'y'", "a.toml:3: sizes.a: expected a size, got 'y'"),
     ],
 )
-def test_dataclass_field_error_reports_line_number(text: str, said: str) -> None:
+def test_dataclass_field_error_reports_line_number(text: str, expected_message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_toml(text, BYTES_MAX, "a.toml").read(Whole)
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(expected_message)

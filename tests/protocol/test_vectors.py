@@ -24,17 +24,17 @@ PAYLOAD_TYPE = "application/vnd.comity.record.v1+msgpack"
 every_vector = pytest.mark.parametrize("kind", VECTORS)
 
 
-def vector(kind: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(VECTORS[kind].read_text(encoding="utf-8"))
-    return found
+def load_vector(kind: str) -> dict[str, Any]:
+    vector: dict[str, Any] = json.loads(VECTORS[kind].read_text(encoding="utf-8"))
+    return vector
 
 
-def value_of(readable: Any) -> Any:
+def parse_value(readable: Any) -> Any:
     if isinstance(readable, dict):
         if set(readable) == {"$hex"}:
             return bytes.fromhex(readable["$hex"])
-        return {name: value_of(item) for name, item in readable.items()}
-    return [value_of(item) for item in readable] if isinstance(readable, list) else readable
+        return {name: parse_value(item) for name, item in readable.items()}
+    return [parse_value(item) for item in readable] if isinstance(readable, list) else readable
 
 
 def test_generated_vectors_match_golden_files() -> None:
@@ -50,11 +50,11 @@ def test_every_record_kind_has_vector() -> None:
 @every_vector
 def test_independent_implementation_of_specification_reproduces_vector(kind: str) -> None:
     """docs/spec/encoding.md, record.md and signatures.md, with hashlib and another Ed25519."""
-    case = vector(kind)
-    header, body = (encode_with_reference(value_of(case[part])) for part in ("header", "body"))
+    case = load_vector(kind)
+    header, body = (encode_with_reference(parse_value(case[part])) for part in ("header", "body"))
     assert header.hex() == case["header_bytes"]
     assert body.hex() == case["body_bytes"]
-    committed = value_of(case["header"])["body"]
+    committed = parse_value(case["header"])["body"]
     assert committed == {"form": "clear", "digest": hashlib.sha256(body).digest(), "size": len(body)}
     signed = f"DSSEv1 {len(PAYLOAD_TYPE)} {PAYLOAD_TYPE} {len(header)} ".encode() + header
     assert signed.hex() == case["signed_bytes"]
@@ -76,7 +76,7 @@ def test_independent_implementation_of_specification_reproduces_vector(kind: str
 @pytest.mark.mostly_slow(8)
 @every_vector
 def test_seeds_reproduce_vector_signatures(kind: str) -> None:
-    case = vector(kind)
+    case = load_vector(kind)
     for signature in case["signatures"]:
         private = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(signature["test_only_seed"]))
         public = private.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
@@ -87,7 +87,7 @@ def test_seeds_reproduce_vector_signatures(kind: str) -> None:
 @pytest.mark.mostly_slow(8)
 @every_vector
 def test_comity_decodes_vector(kind: str) -> None:
-    case = vector(kind)
+    case = load_vector(kind)
     record = decode_record(bytes.fromhex(case["record"]))
     assert record.id.hex() == case["id"]
     assert type(decode_body(record)) is KINDS[kind].form
@@ -118,11 +118,11 @@ def test_missing_extra_and_changed_vector_files_are_reported(copy: Path) -> None
 
 def test_checkpoint_and_cosignature_verify_in_c2sp_format() -> None:
     """Text of a checkpoint (tlog-checkpoint) and message of a cosignature (cosignature/v1), without our record."""
-    checkpoint = vector("checkpoint")
-    cosignature = vector("cosignature")
-    body = value_of(checkpoint["body"])
-    said = value_of(cosignature["body"])
-    assert said["checkpoint"].hex() == checkpoint["id"]
+    checkpoint = load_vector("checkpoint")
+    cosignature = load_vector("cosignature")
+    body = parse_value(checkpoint["body"])
+    cosignature_body = parse_value(cosignature["body"])
+    assert cosignature_body["checkpoint"].hex() == checkpoint["id"]
     assert cosignature["header"]["subject"] == [{"$hex": checkpoint["id"]}]
     root = base64.b64encode(body["root"]).decode()
     text = f"{body['origin']}\n{body['size']}\n{root}\n".encode()
@@ -130,4 +130,4 @@ def test_checkpoint_and_cosignature_verify_in_c2sp_format() -> None:
     public = Ed25519PublicKey.from_public_bytes(bytes.fromhex(signer["public_key"]))
     public.verify(body["signature"], text)
     time = cosignature["header"]["at"]
-    public.verify(said["signature"], f"cosignature/v1\ntime {time}\n".encode() + text)
+    public.verify(cosignature_body["signature"], f"cosignature/v1\ntime {time}\n".encode() + text)

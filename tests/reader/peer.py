@@ -26,12 +26,12 @@ from libp2p.security.noise.transport import Transport as Noise
 from libp2p.stream_muxer.yamux.yamux import Yamux
 from multiaddr import Multiaddr
 from nacl.signing import SigningKey
-from reader_forms import TYPE, Bad, decode, encode, fits, key_id
+from reader_forms import TYPE, Bad, compute_key_id, decode, encode, fits
 from reader_records import (
     Key,
     Record,
     check_epoch,
-    own_keys,
+    collect_member_keys,
     read_body,
     read_record,
     verify_record,
@@ -45,7 +45,7 @@ LENGTH_MAX = (4 << 20) + 17
 PAGE_BYTES_MAX = 64 << 10
 PAGE_RECORDS_MAX = 128
 IN_FLIGHT_MAX = 32
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 CLOSE_S = 5.0
 ASKING = 1
 ANSWERING = 2
@@ -77,7 +77,7 @@ def framed(kind: int, request: int, payload: bytes) -> bytes:
 
 
 @dataclass
-class Wire:
+class FrameStream:
     """One stream: whole frames, one reader, writes that do not mix."""
 
     stream: INetStream
@@ -88,7 +88,7 @@ class Wire:
         async with self.writing:
             await self.stream.write(framed(kind, request, payload))
 
-    async def exactly(self, count: int) -> bytes:
+    async def read_exactly(self, count: int) -> bytes:
         while len(self.rest) < count:
             try:
                 data = await self.stream.read(65_536)
@@ -102,10 +102,10 @@ class Wire:
         return data
 
     async def receive(self) -> tuple[int, int, bytes]:
-        length = int.from_bytes(await self.exactly(4), "big")
+        length = int.from_bytes(await self.read_exactly(4), "big")
         if length > LENGTH_MAX:
             raise Bad("malformed")
-        value = decode(await self.exactly(length))
+        value = decode(await self.read_exactly(length))
         if type(value) is not list or len(value) != 4 or type(value[0]) is not int or value[0] != 1:
             raise Bad("malformed")
         kind, request, payload = value[1:]
@@ -134,23 +134,25 @@ class Pen:
 
     def write(self, kind: str, at: int, body: dict[str, Any], **header: Any) -> bytes:
         salt = hashlib.sha256(bytes(self.secret) + encode(body)).digest()
-        spelled = encode({**body, "salt": salt})
-        said: dict[str, Any] = {
+        body_bytes = encode({**body, "salt": salt})
+        base_header: dict[str, Any] = {
             "v": 1,
             "kind": kind,
             "member": self.member,
-            "key": key_id(self.public),
+            "key": compute_key_id(self.public),
             "at": at,
             "realm": "production",
             "coalition": self.coalition,
-            "body": {"form": "clear", "digest": hashlib.sha256(spelled).digest(), "size": len(spelled)},
+            "body": {"form": "clear", "digest": hashlib.sha256(body_bytes).digest(), "size": len(body_bytes)},
         }
         if self.authority is not None:
-            said["authority"] = self.authority
-        head = encode({**said, **header})
+            base_header["authority"] = self.authority
+        head = encode({**base_header, **header})
         signed = b"DSSEv1 %d %s %d %s" % (len(TYPE), TYPE.encode(), len(head), head)
         signature = self.secret.sign(signed).signature
-        record: bytes = encode([TYPE, head, [[key_id(self.public), "ed25519", signature]], spelled])
+        record: bytes = encode(
+            [TYPE, head, [[compute_key_id(self.public), "ed25519", signature]], body_bytes]
+        )
         return record
 
 
@@ -172,9 +174,9 @@ class Library:
         genesis: bytes = self.chain[0].id
         return genesis
 
-    def take_epochs(self, told: list[bytes]) -> None:
+    def take_epochs(self, encoded_records: list[bytes]) -> None:
         """The epochs of a page, with the commits that chose them."""
-        read = [(read_record(data), data) for data in told]
+        read = [(read_record(data), data) for data in encoded_records]
         commits = {record.id: data for record, data in read if record.kind == "commit"}
         for record, data in read:
             if record.kind == "epoch":
@@ -182,7 +184,7 @@ class Library:
 
     def take_epoch(self, data: bytes, commits: dict[bytes, bytes] | None = None) -> bool:
         """The next epoch of the chain; what is known, foreign or unsound changes nothing."""
-        known = {record_id: held[1] for record_id, held in self.held.items() if held[0].kind == "commit"}
+        known = {record_id: entry[1] for record_id, entry in self.held.items() if entry[0].kind == "commit"}
         known |= commits or {}
         try:
             epoch = read_body(read_record(data))
@@ -195,7 +197,7 @@ class Library:
         self.chosen_by[epoch.id] = [known[commit.id] for commit in chosen_by]
         self.held[epoch.id] = epoch, data
         self.feed.append(epoch.id)
-        self.own |= own_keys(epoch)
+        self.own |= collect_member_keys(epoch)
         return True
 
     def take(self, data: bytes) -> bool:
@@ -207,8 +209,8 @@ class Library:
             if record.header.get("coalition") != self.coalition:
                 return False
             verified = verify_record(record, self.own, self.vouched)
-        except Bad as bad:
-            if bad.reason == "authority_missing":
+        except Bad as error:
+            if error.reason == "authority_missing":
                 self.waiting[record.id] = data
             return False
         self.held[verified.id] = verified, data
@@ -236,14 +238,14 @@ class Failed(Exception):  # noqa: N818  # it is the request that failed
     """A request was answered with a failure: `busy`, `too_large` or `failed`."""
 
 
-Answer = dict[str, Any]
+Frame = dict[str, Any]
 
 
-class Asking:
+class RequestStream:
     """The stream that this peer opened: requests go out, answers come back in any order."""
 
     def __init__(self, stream: INetStream) -> None:
-        self.wire = Wire(stream)
+        self.wire = FrameStream(stream)
         self.ids = 0
         self.open: dict[int, tuple[trio.Event, list[tuple[int, bytes]]]] = {}
 
@@ -255,37 +257,37 @@ class Asking:
                 if kind == ASKING:
                     raise Bad("malformed")
                 if request in self.open:
-                    event, answers = self.open[request]
-                    answers.append((kind, payload))
+                    event, responses = self.open[request]
+                    responses.append((kind, payload))
                     event.set()
         except (Bad, EOFError):
             for event, _ in self.open.values():
                 event.set()
 
-    async def payload(self, payload: bytes, within_s: float = ANSWER_S) -> bytes:
+    async def payload(self, payload: bytes, within_s: float = RESPONSE_TIMEOUT_S) -> bytes:
         request = self.ids
         self.ids = self.ids + 1
-        event, answers = self.open[request] = (trio.Event(), list[tuple[int, bytes]]())
+        event, responses = self.open[request] = (trio.Event(), list[tuple[int, bytes]]())
         try:
             await self.wire.send(ASKING, request, payload)
             with trio.fail_after(within_s):
                 await event.wait()
         finally:
             del self.open[request]
-        if not answers:
+        if not responses:
             raise Failed("closed")
-        kind, said = answers[0]
+        kind, response_payload = responses[0]
         if kind == FAILING:
-            raise Failed(said.decode("ascii"))
-        return said
+            raise Failed(response_payload.decode("ascii"))
+        return response_payload
 
-    async def request(self, frame: str, **fields: Any) -> Answer:
+    async def request(self, frame: str, **fields: Any) -> Frame:
         """One request of section 3; fields that are empty are left out."""
-        said = {name: value for name, value in fields.items() if value not in (0, "", b"", [])}
-        answer = decode(await self.payload(encode({"frame": frame, **said})))
-        if type(answer) is not dict or type(answer.get("frame")) is not str:
+        present_fields = {name: value for name, value in fields.items() if value not in (0, "", b"", [])}
+        response = decode(await self.payload(encode({"frame": frame, **present_fields})))
+        if type(response) is not dict or type(response.get("frame")) is not str:
             raise Bad("answer_unreadable")
-        return answer
+        return response
 
 
 class PeerNode:
@@ -298,7 +300,7 @@ class PeerNode:
     """
 
     def __init__(
-        self, seed: bytes, library: Library, decline: Callable[[Record, list[bytes]], Answer]
+        self, seed: bytes, library: Library, decline: Callable[[Record, list[bytes]], Frame]
     ) -> None:
         keys = create_new_key_pair(seed)
         self.library = library
@@ -312,28 +314,28 @@ class PeerNode:
             sec_opt={NOISE: Noise(keys, noise_privkey=new_noise_key().private_key)},
             muxer_opt={YAMUX: Yamux},
         )
-        own = tuple(swarm.notifees)
+        original_notifees = tuple(swarm.notifees)
         self.host = BasicHost(swarm)
         # Nothing is offered, and nobody asked, beside the one protocol: no identify, no ping.
         for protocol in self.host.get_mux().get_protocols():
             if protocol is not None:
                 self.host.remove_stream_handler(protocol)
-        for notifee in set(swarm.notifees) - set(own):
+        for notifee in set(swarm.notifees) - set(original_notifees):
             swarm.remove_notifee(notifee)
-        self.host.set_stream_handler(REQUEST, self._answer_stream)
+        self.host.set_stream_handler(REQUEST, self._serve_stream)
 
     @asynccontextmanager
-    async def running(self, address: str, transport_key: bytes) -> AsyncGenerator[Asking]:
+    async def running(self, address: str, transport_key: bytes) -> AsyncGenerator[RequestStream]:
         """Connected with one node, by its address and the transport key that its certificate names."""
         peer = ID.from_pubkey(Ed25519PublicKey.from_bytes(transport_key))
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self.host.run(listen_addrs=[]))
             nursery = await stack.enter_async_context(trio.open_nursery())
             await self.host.connect(PeerInfo(peer, [Multiaddr(address)]))
-            asking = Asking(await self.host.new_stream(peer, [REQUEST]))
-            nursery.start_soon(asking.run)
+            request_stream = RequestStream(await self.host.new_stream(peer, [REQUEST]))
+            nursery.start_soon(request_stream.run)
             try:
-                yield asking
+                yield request_stream
             finally:
                 with trio.CancelScope(shield=True), trio.move_on_after(CLOSE_S):
                     for connection in self.host.get_network().get_connections(peer):
@@ -342,47 +344,47 @@ class PeerNode:
 
     # Asking others
 
-    async def pull(self, asking: Asking, peer: bytes) -> None:
+    async def pull(self, request_stream: RequestStream, peer: bytes) -> None:
         """A round of section 5: page after page, and then the authorities that are waited for."""
-        place = ID(peer)
+        peer_id = ID(peer)
         while True:
-            incarnation, position = self.positions.get(place, (b"", 0))
-            page = await asking.request("feed", after=position, incarnation=incarnation)
+            incarnation, position = self.positions.get(peer_id, (b"", 0))
+            page = await request_stream.request("feed", after=position, incarnation=incarnation)
             if page["frame"] != "page":
                 raise Bad("answer_unreadable")
             self.library.take_epochs(page.get("epochs", []))
             for data in page.get("records", []):
                 self.library.take(data)
-            now = page["incarnation"], page["position"]
-            moved = self.positions.get(place) != now
-            self.positions[place] = now
-            if not (page.get("more") and moved):
+            new_position = page["incarnation"], page["position"]
+            has_moved = self.positions.get(peer_id) != new_position
+            self.positions[peer_id] = new_position
+            if not (page.get("more") and has_moved):
                 break
-        if wanted := self.library.wanted():
-            await self.fetch(asking, wanted)
+        if missing_ids := self.library.wanted():
+            await self.fetch(request_stream, missing_ids)
 
-    async def fetch(self, asking: Asking, ids: Iterable[bytes]) -> None:
-        answer = await asking.request("fetch", ids=list(ids)[:256])
-        self.take_all(answer.get("records", []))
+    async def fetch(self, request_stream: RequestStream, ids: Iterable[bytes]) -> None:
+        response = await request_stream.request("fetch", ids=list(ids)[:256])
+        self.take_all(response.get("records", []))
 
     def take_all(self, records: Iterable[bytes]) -> int:
         return sum(self.library.take(data) for data in records)
 
     # Answering (section 3.1)
 
-    async def _answer_stream(self, stream: INetStream) -> None:
-        wire = Wire(stream)
+    async def _serve_stream(self, stream: INetStream) -> None:
+        frame_stream = FrameStream(stream)
         try:
             while True:
-                kind, request, payload = await wire.receive()
+                kind, request, payload = await frame_stream.receive()
                 if kind != ASKING:
                     raise Bad("malformed")
                 # One after the other: never more than one at a time, so nothing is ever refused as `busy`.
-                await wire.send(ANSWERING, request, encode(self.answer(payload)))
+                await frame_stream.send(ANSWERING, request, encode(self.answer(payload)))
         except (Bad, EOFError, StreamError):
             await stream.reset()
 
-    def answer(self, payload: bytes) -> Answer:
+    def answer(self, payload: bytes) -> Frame:
         try:
             request = decode(payload)
             if type(request) is not dict:
@@ -392,38 +394,40 @@ class PeerNode:
                 case "ask":
                     return self.on_ask(request)
                 case "fetch":
-                    held = [self.library.held[i][1] for i in request["ids"] if i in self.library.held]
-                    return records_answer(held)
+                    stored_records = [
+                        self.library.held[i][1] for i in request["ids"] if i in self.library.held
+                    ]
+                    return build_records_response(stored_records)
                 case "feed":
                     return self.page(request.get("incarnation", b""), request.get("after", 0))
                 case "head":
-                    return records_answer([])
+                    return build_records_response([])
                 case "offer":
                     self.take_all(request["records"])
-                    return records_answer([])
+                    return build_records_response([])
                 case _:
                     raise Bad("malformed")
         except (Bad, KeyError, TypeError):
             return {"frame": "problem", "code": "frame_wrong"}
 
-    def on_ask(self, request: Answer) -> Answer:
+    def on_ask(self, request: Frame) -> Frame:
         self.take_all(request.get("records", []))
-        asked = read_record(request["ask"])
+        request_record = read_record(request["ask"])
         self.take(request["ask"])
-        verified = self.library.held.get(asked.id)
+        verified = self.library.held.get(request_record.id)
         if verified is None:
-            waits = asked.id in self.library.waiting
-            missing = [asked.header["authority"]] if waits else []
-            return declined("records_missing" if waits else "ask_unreadable", missing)
-        ask = verified[0]
-        self.asked.append(ask)
-        wanted = [ask.body["intent"], *ask.body["relied"]]
-        return self.decline(ask, [i for i in wanted if i not in self.library.held])
+            is_waiting = request_record.id in self.library.waiting
+            missing = [request_record.header["authority"]] if is_waiting else []
+            return declined("records_missing" if is_waiting else "ask_unreadable", missing)
+        vote_request = verified[0]
+        self.asked.append(vote_request)
+        required_ids = [vote_request.body["intent"], *vote_request.body["relied"]]
+        return self.decline(vote_request, [i for i in required_ids if i not in self.library.held])
 
     def take(self, data: bytes) -> None:
         self.library.take(data)
 
-    def page(self, incarnation: bytes, after: int) -> Answer:
+    def page(self, incarnation: bytes, after: int) -> Frame:
         feed = self.library.feed
         if incarnation != self.incarnation or after > len(feed):
             after = 0
@@ -441,7 +445,7 @@ class PeerNode:
             else:
                 records.append(data)
             position += 1
-        page: Answer = {"frame": "page", "incarnation": self.incarnation, "position": position}
+        page: Frame = {"frame": "page", "incarnation": self.incarnation, "position": position}
         if records:
             page["records"] = records
         if epochs:
@@ -451,10 +455,10 @@ class PeerNode:
         return page
 
 
-def records_answer(records: list[bytes]) -> Answer:
+def build_records_response(records: list[bytes]) -> Frame:
     return {"frame": "records", "records": records} if records else {"frame": "records"}
 
 
-def declined(code: str, missing: list[bytes]) -> Answer:
-    said: Answer = {"frame": "decline", "code": code}
-    return {**said, "missing": missing[:256]} if missing else said
+def declined(code: str, missing: list[bytes]) -> Frame:
+    response: Frame = {"frame": "decline", "code": code}
+    return {**response, "missing": missing[:256]} if missing else response

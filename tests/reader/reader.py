@@ -25,22 +25,22 @@ from reader_forms import (
     decode,
     encode,
     fits,
-    is_form,
-    known,
+    matches_schema,
+    strip_unknown_fields,
 )
 from reader_records import (
     Key,
     Record,
-    ascends,
     check_epoch,
-    depended_on,
-    listed,
-    need,
-    own_keys,
-    quorum,
+    collect_member_keys,
+    compute_quorum,
+    ensure,
+    is_ascending,
+    is_valid_signature,
+    iter_dependencies,
+    list_epoch_keys,
     read_body,
     read_record,
-    valid,
     verify_record,
 )
 
@@ -76,37 +76,41 @@ class Bundle:
 
 def read_bundle(data: bytes) -> Bundle:
     """Sections 1 and 3.1."""
-    need(len(data) <= BUNDLE_BYTES_MAX, "malformed")
+    ensure(len(data) <= BUNDLE_BYTES_MAX, "malformed")
     value = decode(data, BUNDLE_RECORDS_MAX)
-    need(is_form("Bundle", value) and ascends(value["targets"]), "malformed")
+    ensure(matches_schema("Bundle", value) and is_ascending(value["targets"]), "malformed")
     epochs = [read_record(record) for record in value["epochs"]]
     records = [read_record(record) for record in value["records"]]
-    need(all(r.kind == "epoch" for r in epochs) and all(r.kind != "epoch" for r in records), "malformed")
-    need(ascends([r.id for r in records]), "malformed")
+    ensure(all(r.kind == "epoch" for r in epochs) and all(r.kind != "epoch" for r in records), "malformed")
+    ensure(is_ascending([r.id for r in records]), "malformed")
     return Bundle(value["coalition"], value["targets"], epochs, {r.id: r for r in records})
 
 
-def verify_chain(bundle: Bundle, coalition: bytes, number: int, pinned: bytes) -> None:
+def verify_chain(bundle: Bundle, coalition: bytes, number: int, pinned_epoch: bytes) -> None:
     """Section 3.2."""
     chain = [epoch.id for epoch in bundle.chain]
-    need(chain[0] == bundle.coalition == coalition, "roots_other")
-    for came in bundle.chain:
+    ensure(chain[0] == bundle.coalition == coalition, "roots_other")
+    for raw_epoch in bundle.chain:
         try:
-            epoch = read_body(came)
+            epoch = read_body(raw_epoch)
         except Bad as error:
-            raise Bad("malformed", came.id) from error
+            raise Bad("malformed", raw_epoch.id) from error
         commits = check_epoch(epoch, list(bundle.epochs.values()), bundle.records.values())
         bundle.chosen_by |= {commit.id for commit in commits}
         bundle.epochs[epoch.id] = epoch
-    need(len(chain) > number, "pin_not_reached")
-    need(chain[number] == pinned, "pin_missed")
+    ensure(len(chain) > number, "pin_not_reached")
+    ensure(chain[number] == pinned_epoch, "pin_missed")
 
 
 def verify_records(bundle: Bundle) -> None:
     """Section 3.3: records are verified as soon as what vouches for their keys is."""
     for record in bundle.records.values():
-        need(record.header["coalition"] == bundle.coalition, "record_foreign", record)
-    own = {named: key for epoch in bundle.epochs.values() for named, key in own_keys(epoch).items()}
+        ensure(record.header["coalition"] == bundle.coalition, "record_foreign", record)
+    member_keys = {
+        key_name: key
+        for epoch in bundle.epochs.values()
+        for key_name, key in collect_member_keys(epoch).items()
+    }
     waiting: dict[bytes | None, list[Record]] = {}
     proofs = [record for record in bundle.records.values() if record.kind == "misbehaviour"]
     for record in bundle.records.values():
@@ -115,80 +119,91 @@ def verify_records(bundle: Bundle) -> None:
     verified: dict[bytes, Record] = {}
     ready = waiting.pop(None, [])
     while ready:
-        record = verify_record(ready.pop(), own, bundle.vouched)
+        record = verify_record(ready.pop(), member_keys, bundle.vouched)
         verified[record.id] = record
         ready += waiting.pop(record.id, [])
-    for left in waiting.values():
-        raise Bad("authority_missing", left[0].id)
+    for orphans in waiting.values():
+        raise Bad("authority_missing", orphans[0].id)
     # A proof vouches for nobody, and needs who vouches for what it shows.
-    verified |= {proof.id: verify_record(proof, own, bundle.vouched) for proof in proofs}
+    verified |= {proof.id: verify_record(proof, member_keys, bundle.vouched) for proof in proofs}
     bundle.records = dict(sorted(verified.items()))
 
 
-def closure(bundle: Bundle, ids: Iterable[bytes]) -> set[bytes]:
+def compute_closure(bundle: Bundle, ids: Iterable[bytes]) -> set[bytes]:
     """Section 2; `record_missing` where the bundle lacks one of them."""
-    reached: set[bytes] = set()
-    ahead = list(ids)
-    while ahead:
-        record_id = ahead.pop()
-        if record_id not in reached:
-            reached.add(record_id)
+    reached_ids: set[bytes] = set()
+    pending_ids = list(ids)
+    while pending_ids:
+        record_id = pending_ids.pop()
+        if record_id not in reached_ids:
+            reached_ids.add(record_id)
             if record_id not in bundle.records:
                 raise Bad("record_missing", record_id)
             record = bundle.records[record_id]
-            ahead += depended_on(record.header, record.body)
+            pending_ids += iter_dependencies(record.header, record.body)
             if record.kind == "ask":
-                relied = relied_on(bundle, record)
-                ahead += relied
-                found = [bundle.records[i] for i in relied if i in bundle.records]
-                ahead += [each.body["credential"] for each in found if each.kind == "intent"]
-    return reached
+                relied_ids = list_relied_ids(bundle, record)
+                pending_ids += relied_ids
+                relied_records = [bundle.records[i] for i in relied_ids if i in bundle.records]
+                pending_ids += [
+                    relied_record.body["credential"]
+                    for relied_record in relied_records
+                    if relied_record.kind == "intent"
+                ]
+    return reached_ids
 
 
-def relied_on(bundle: Bundle, ask: Record) -> list[bytes]:
+def list_relied_ids(bundle: Bundle, vote_request: Record) -> list[bytes]:
     """All that an ask names, its vouchers' epochs, and with `lineage` that of every input (decision.md section 1)."""
-    relied = list(ask.body.get("relied", ()))
-    relied += [i for named in relied if (it := bundle.find(named, "voucher")) for i in it.body["epochs"]]
-    intent = bundle.find(ask.body["intent"], "intent")
-    if not ask.body.get("lineage") or intent is None:
-        return relied
+    relied_ids = list(vote_request.body.get("relied", ()))
+    relied_ids += [
+        i
+        for record_id in relied_ids
+        if (voucher := bundle.find(record_id, "voucher"))
+        for i in voucher.body["epochs"]
+    ]
+    intent = bundle.find(vote_request.body["intent"], "intent")
+    if not vote_request.body.get("lineage") or intent is None:
+        return relied_ids
     inputs = {
         i
         for group in intent.body["classes"]
         for part in (group, *group["items"])
         for i in part.get("inputs", [])
     }
-    for made in (bundle.find(i, "actuation") for i in inputs):
-        if made is not None:
-            relied += [made.body[name] for name in ("start", "intent", "permit")]
-            permit = bundle.find(made.body["permit"], "permit")
-            relied += permit.body["votes"] if permit is not None else []
-            work = bundle.find(made.body["intent"], "intent")
-            if work is not None and any(group.get("parents") for group in work.body["classes"]):
-                named = {
+    for materialization in (bundle.find(i, "actuation") for i in inputs):
+        if materialization is not None:
+            relied_ids += [materialization.body[name] for name in ("start", "intent", "permit")]
+            permit = bundle.find(materialization.body["permit"], "permit")
+            relied_ids += permit.body["votes"] if permit is not None else []
+            input_intent = bundle.find(materialization.body["intent"], "intent")
+            if input_intent is not None and any(
+                group.get("parents") for group in input_intent.body["classes"]
+            ):
+                declared_inputs = {
                     i
-                    for g in work.body["classes"]
-                    for part in (g, *g["items"])
+                    for group in input_intent.body["classes"]
+                    for part in (group, *group["items"])
                     for i in part.get("inputs", [])
                 }
-                relied += [i for i in made.body.get("inputs", []) if i not in named]
-    return relied + sorted(inputs)
+                relied_ids += [i for i in materialization.body.get("inputs", []) if i not in declared_inputs]
+    return relied_ids + sorted(inputs)
 
 
 def verify_closure(bundle: Bundle) -> None:
     """Section 3.4."""
-    reached = closure(bundle, bundle.targets)
-    named = {bundle.records[i].body["epoch"] for i in reached if bundle.records[i].kind == "vote"}
+    reached_ids = compute_closure(bundle, bundle.targets)
+    voted_epochs = {bundle.records[i].body["epoch"] for i in reached_ids if bundle.records[i].kind == "vote"}
     # Records ascend by id, so of several with one body the smallest id stays.
-    holding = {(r.kind, r.header["body"]["digest"]): i for i, r in reversed(bundle.records.items())}
-    for epoch in (bundle.epochs[i] for i in sorted(named) if i in bundle.epochs):
+    ids_by_body = {(r.kind, r.header["body"]["digest"]): i for i, r in reversed(bundle.records.items())}
+    for epoch in (bundle.epochs[i] for i in sorted(voted_epochs) if i in bundle.epochs):
         for rule in (("taxonomy", epoch.body["taxonomy"]), *(("policy", p) for p in epoch.body["policies"])):
-            need(rule in holding, "record_missing", epoch)
-            reached |= closure(bundle, [holding[rule]])
-    reached |= bundle.chosen_by
+            ensure(rule in ids_by_body, "record_missing", epoch)
+            reached_ids |= compute_closure(bundle, [ids_by_body[rule]])
+    reached_ids |= bundle.chosen_by
     for record in bundle.records.values():
-        need(record.id in reached, "record_foreign", record)
-    need(named <= bundle.epochs.keys(), "epoch_missing")
+        ensure(record.id in reached_ids, "record_foreign", record)
+    ensure(voted_epochs <= bundle.epochs.keys(), "epoch_missing")
 
 
 # decision.md section 5 -------------------------------------------------------------------------------------
@@ -197,12 +212,12 @@ def verify_closure(bundle: Bundle) -> None:
 def check_certificate(bundle: Bundle, record: Record) -> None:
     """Permit or refusal: bundle.md section 3.5."""
     intent = bundle.find(record.body["intent"], "intent")
-    ask = bundle.find(record.body["ask"], "ask")
+    vote_request = bundle.find(record.body["ask"], "ask")
     epoch = bundle.epochs.get(record.body["epoch"])
-    if epoch is None or intent is None or ask is None:
+    if epoch is None or intent is None or vote_request is None:
         raise Bad("permit_wrong", record.id)
-    same = (ask.body["intent"], ask.body["t"]) == (intent.id, record.body["t"])
-    need(same and ask.header["member"] == intent.header["member"], "ask_mixed", record)
+    is_same_round = (vote_request.body["intent"], vote_request.body["t"]) == (intent.id, record.body["t"])
+    ensure(is_same_round and vote_request.header["member"] == intent.header["member"], "ask_mixed", record)
     (check_permit if record.kind == "permit" else check_refusal)(bundle, record, intent, epoch)
 
 
@@ -211,176 +226,208 @@ def check_vote(bundle: Bundle, vote_id: bytes, record: Record, intent: Record, e
     vote = bundle.records.get(vote_id)
     if vote is None:
         raise Bad("vote_missing", vote_id)
-    need(vote.kind == "vote", "vote_wrong", vote)
-    asked = ("ask", "intent", "t")
-    need([vote.body[name] for name in asked] == [record.body[name] for name in asked], "vote_spliced", vote)
-    under = (vote.body["epoch"], vote.body["scope"], vote.header["coalition"])
-    need(under == (epoch.id, bundle.coalition, bundle.coalition), "vote_of_another_epoch", vote)
-    need(vote.body["t"] >= epoch.body["started"], "vote_before_epoch", vote)
+    ensure(vote.kind == "vote", "vote_wrong", vote)
+    round_fields = ("ask", "intent", "t")
+    ensure(
+        [vote.body[name] for name in round_fields] == [record.body[name] for name in round_fields],
+        "vote_spliced",
+        vote,
+    )
+    epoch_context = (vote.body["epoch"], vote.body["scope"], vote.header["coalition"])
+    ensure(epoch_context == (epoch.id, bundle.coalition, bundle.coalition), "vote_of_another_epoch", vote)
+    ensure(vote.body["t"] >= epoch.body["started"], "vote_before_epoch", vote)
     member = vote.header["member"]
-    need(member in {m["id"] for m in epoch.body["members"]}, "vote_by_stranger", vote)
+    ensure(member in {m["id"] for m in epoch.body["members"]}, "vote_by_stranger", vote)
     key = bundle.vouched[vote.header["authority"]]
-    rooted = listed(epoch).get(key.root, ("",))[0] == member
-    need(rooted and key.begin <= vote.body["t"] < key.end, "vote_key_not_in_force", vote)
-    need(vote.body["engine"] in epoch.body["engines"], "engine_unknown", vote)
-    need(len(vote.body["judgements"]) == len(intent.body["classes"]), "vote_wrong", vote)
-    need(0 < vote.body["expires"] - vote.body["t"] <= LEASE_S, "vote_wrong", vote)
+    is_rooted = list_epoch_keys(epoch).get(key.root, ("",))[0] == member
+    ensure(is_rooted and key.begin <= vote.body["t"] < key.end, "vote_key_not_in_force", vote)
+    ensure(vote.body["engine"] in epoch.body["engines"], "engine_unknown", vote)
+    ensure(len(vote.body["judgements"]) == len(intent.body["classes"]), "vote_wrong", vote)
+    ensure(0 < vote.body["expires"] - vote.body["t"] <= LEASE_S, "vote_wrong", vote)
     return vote
 
 
 def check_permit(bundle: Bundle, permit: Record, intent: Record, epoch: Record) -> None:
     """Section 5.4."""
     body = permit.body
-    named = body["intent"] == intent.id and permit.header["member"] == intent.header["member"]
-    need(named, "permit_foreign", permit)
-    under = (permit.header["coalition"], body["scope"], body["epoch"])
-    need(under == (bundle.coalition, bundle.coalition, epoch.id), "permit_of_another_epoch", permit)
+    matches_intent = body["intent"] == intent.id and permit.header["member"] == intent.header["member"]
+    ensure(matches_intent, "permit_foreign", permit)
+    epoch_context = (permit.header["coalition"], body["scope"], body["epoch"])
+    ensure(epoch_context == (bundle.coalition, bundle.coalition, epoch.id), "permit_of_another_epoch", permit)
     votes: list[Record] = []
     for vote_id in body["votes"]:
         vote = check_vote(bundle, vote_id, permit, intent, epoch)
-        twice = any(v.header[name] == vote.header[name] for v in votes for name in ("member", "key"))
-        need(not twice, "vote_twice", vote)
-        need(all(supports(vote, claim) for claim in body["claims"]), "claim_unsupported", vote)
+        is_duplicate = any(v.header[name] == vote.header[name] for v in votes for name in ("member", "key"))
+        ensure(not is_duplicate, "vote_twice", vote)
+        ensure(all(is_claim_supported(vote, claim) for claim in body["claims"]), "claim_unsupported", vote)
         votes.append(vote)
-    need(len(votes) >= quorum(epoch), "no_quorum", permit)
-    need(ascends(claim["index"] for claim in body["claims"]), "permit_wrong", permit)
+    ensure(len(votes) >= compute_quorum(epoch), "no_quorum", permit)
+    ensure(is_ascending(claim["index"] for claim in body["claims"]), "permit_wrong", permit)
     voters = {vote.header["member"] for vote in votes}
-    need(all(voters.issuperset(c.get("live", [])) for c in body["claims"]), "owner_silent", permit)
-    need(body["expires"] <= min(vote.body["expires"] for vote in votes), "permit_wrong", permit)
-    need(all(len(restrictions_after(c)) <= TERMS_MAX for c in body["claims"]), "classes_many", permit)
+    ensure(all(voters.issuperset(c.get("live", [])) for c in body["claims"]), "owner_silent", permit)
+    ensure(body["expires"] <= min(vote.body["expires"] for vote in votes), "permit_wrong", permit)
+    ensure(all(len(compute_restrictions(c)) <= TERMS_MAX for c in body["claims"]), "classes_many", permit)
 
 
-def restrictions_after(claim: dict[str, Any]) -> dict[bytes, Any]:
+def compute_restrictions(claim: dict[str, Any]) -> dict[bytes, Any]:
     """lineage.md section 1: those of the state after the claim, by their canonical bytes."""
-    return terms(known("GovernanceState", claim["state"]), "restrictions") | terms(claim, "obligations")
+    return index_terms(strip_unknown_fields("GovernanceState", claim["state"]), "restrictions") | index_terms(
+        claim, "obligations"
+    )
 
 
 def check_refusal(bundle: Bundle, refusal: Record, intent: Record, epoch: Record) -> None:
     """Section 5.5."""
-    under = (refusal.body["intent"], refusal.body["scope"], refusal.body["epoch"])
-    need(under == (intent.id, bundle.coalition, epoch.id), "refusal_foreign", refusal)
+    epoch_context = (refusal.body["intent"], refusal.body["scope"], refusal.body["epoch"])
+    ensure(epoch_context == (intent.id, bundle.coalition, epoch.id), "refusal_foreign", refusal)
     voters: dict[bytes, str] = {}
     for vote_id in refusal.body["votes"]:
         vote = check_vote(bundle, vote_id, refusal, intent, epoch)
-        modes = {judgement["outcome"]["mode"] for judgement in vote.body["judgements"]}
-        need(modes == {"refuse"}, "claim_unsupported", vote)
-        need(vote.header["key"] not in voters, "vote_twice", vote)
+        modes = {evaluation["outcome"]["mode"] for evaluation in vote.body["judgements"]}
+        ensure(modes == {"refuse"}, "claim_unsupported", vote)
+        ensure(vote.header["key"] not in voters, "vote_twice", vote)
         voters[vote.header["key"]] = vote.header["member"]
-    need(len(set(voters.values())) >= quorum(epoch), "no_quorum", refusal)
+    ensure(len(set(voters.values())) >= compute_quorum(epoch), "no_quorum", refusal)
 
 
-def supports(vote: Record, claim: dict[str, Any]) -> bool:
+def is_claim_supported(vote: Record, claim: dict[str, Any]) -> bool:
     """Section 5.2."""
     if claim["index"] >= len(vote.body["judgements"]):
         return False
-    judgement = vote.body["judgements"][claim["index"]]
-    own = judgement["outcome"]
+    evaluation = vote.body["judgements"][claim["index"]]
+    vote_outcome = evaluation["outcome"]
     return (
-        2 <= MODES.index(claim["mode"]) <= MODES.index(own["mode"])
-        and all(indices(claim["extent"], s) <= indices(own["extent"], s) for s in ("items", "columns"))
-        and terms(own, "obligations").keys() <= terms(claim, "obligations").keys()
-        and known("GovernanceState", judgement["state"]) == known("GovernanceState", claim["state"])
-        and set(judgement.get("live", [])) <= set(claim.get("live", []))
+        2 <= MODES.index(claim["mode"]) <= MODES.index(vote_outcome["mode"])
+        and all(
+            expand_indices(claim["extent"], s) <= expand_indices(vote_outcome["extent"], s)
+            for s in ("items", "columns")
+        )
+        and index_terms(vote_outcome, "obligations").keys() <= index_terms(claim, "obligations").keys()
+        and strip_unknown_fields("GovernanceState", evaluation["state"])
+        == strip_unknown_fields("GovernanceState", claim["state"])
+        and set(evaluation.get("live", [])) <= set(claim.get("live", []))
     )
 
 
-def terms(form: dict[str, Any], name: str) -> dict[bytes, Any]:
+def index_terms(mapping: dict[str, Any], name: str) -> dict[bytes, Any]:
     """A set of obligations by their canonical bytes, which have known fields only."""
-    return {encode(term): term for term in known("Term[0-10000]", form.get(name, []))}
+    return {encode(term): term for term in strip_unknown_fields("Term[0-10000]", mapping.get(name, []))}
 
 
-def indices(extent: dict[str, Any], name: str) -> set[int]:
+def expand_indices(extent: dict[str, Any], name: str) -> set[int]:
     return {index for first, last in extent.get(name, []) for index in range(first, last + 1)}
 
 
 # bundle.md section 3.5, lineage.md section 3 ---------------------------------------------------------------
 
 
-def carriers(bundle: Bundle) -> set[bytes]:
+def find_carriers(bundle: Bundle) -> set[bytes]:
     """The records that the targets stand on, with the targets."""
-    found: set[bytes] = set()
-    ahead = list(bundle.targets)
-    while ahead:
-        record = bundle.records[ahead.pop()]
-        if record.id in found:
+    carrier_ids: set[bytes] = set()
+    pending_ids = list(bundle.targets)
+    while pending_ids:
+        record = bundle.records[pending_ids.pop()]
+        if record.id in carrier_ids:
             continue
-        found.add(record.id)
+        carrier_ids.add(record.id)
         body = record.body
         if record.kind in {"permit", "refusal"}:
-            ahead += body["votes"]
+            pending_ids += body["votes"]
         if record.kind in {"start", "actuation"}:
-            ahead.append(body["permit"])
+            pending_ids.append(body["permit"])
         if record.kind == "actuation":
-            ahead += [body["start"], *body.get("inputs", [])]
+            pending_ids += [body["start"], *body.get("inputs", [])]
         if record.kind == "permit":
-            ahead += inputs_of(bundle, record)
-    return found
+            pending_ids += list_permit_inputs(bundle, record)
+    return carrier_ids
 
 
-def inputs_of(bundle: Bundle, permit: Record) -> set[bytes]:
+def list_permit_inputs(bundle: Bundle, permit: Record) -> set[bytes]:
     """The inputs of the classes that a permit claims which its ask relies on."""
     intent = bundle.find(permit.body["intent"], "intent")
-    ask = bundle.find(permit.body["ask"], "ask")
-    if intent is None or ask is None:
+    vote_request = bundle.find(permit.body["ask"], "ask")
+    if intent is None or vote_request is None:
         return set()
     classes = intent.body["classes"]
     claimed = [classes[c["index"]] for c in permit.body["claims"] if c["index"] < len(classes)]
-    named = {i for group in claimed for part in (group, *group["items"]) for i in part.get("inputs", [])}
-    return named if ask.body.get("lineage") else named & set(ask.body["relied"])
+    input_ids = {i for group in claimed for part in (group, *group["items"]) for i in part.get("inputs", [])}
+    return input_ids if vote_request.body.get("lineage") else input_ids & set(vote_request.body["relied"])
 
 
 def check_start(bundle: Bundle, start: Record) -> None:
     permit = bundle.find(start.body["permit"], "permit")
     if permit is None:
         raise Bad("start_foreign", start.id)
-    need(start.header["member"] == permit.header["member"], "start_foreign", start)
-    need(start.body["intent"] == permit.body["intent"], "start_foreign", start)
-    need(start.header["at"] < permit.body["expires"], "permit_expired", start)
+    ensure(start.header["member"] == permit.header["member"], "start_foreign", start)
+    ensure(start.body["intent"] == permit.body["intent"], "start_foreign", start)
+    ensure(start.header["at"] < permit.body["expires"], "permit_expired", start)
 
 
-def check_actuation(bundle: Bundle, made: Record) -> None:
-    permit = bundle.find(made.body["permit"], "permit")
-    intent = bundle.find(made.body["intent"], "intent")
+def check_actuation(bundle: Bundle, materialization: Record) -> None:
+    permit = bundle.find(materialization.body["permit"], "permit")
+    intent = bundle.find(materialization.body["intent"], "intent")
     if permit is None or intent is None:
-        raise Bad("lineage_wrong", made.id)
+        raise Bad("lineage_wrong", materialization.id)
     epoch = bundle.epochs.get(permit.body["epoch"])
     if epoch is None:
-        raise Bad("epoch_unknown", made.id)
-    need(made.header["coalition"] == epoch.header.get("coalition", epoch.id), "lineage_foreign", made)
+        raise Bad("epoch_unknown", materialization.id)
+    ensure(
+        materialization.header["coalition"] == epoch.header.get("coalition", epoch.id),
+        "lineage_foreign",
+        materialization,
+    )
     check_permit(bundle, permit, intent, epoch)
-    start = bundle.find(made.body["start"], "start")
-    if start is None or start.header["member"] != made.header["member"]:
-        raise Bad("start_foreign", made.id)
-    same = ("permit", "intent", "asset", "attempt")
-    need(all(start.body.get(n) == made.body.get(n) for n in same), "start_foreign", made)
+    start = bundle.find(materialization.body["start"], "start")
+    if start is None or start.header["member"] != materialization.header["member"]:
+        raise Bad("start_foreign", materialization.id)
+    shared_fields = ("permit", "intent", "asset", "attempt")
+    ensure(
+        all(start.body.get(n) == materialization.body.get(n) for n in shared_fields),
+        "start_foreign",
+        materialization,
+    )
     first = start.body.get("partition", "")
-    partition = made.body.get("partition", "")
-    need(first == partition or first < partition <= start.body.get("last", ""), "start_foreign", made)
-    need(start.header["at"] < permit.body["expires"], "permit_expired", made)
-    need(made.body["attempt"] <= intent.body["attempts_max"], "attempts_used", made)
-    claim = covering_claim(made, permit, intent)
-    if claim is None or made.header["member"] != intent.header["member"]:
-        raise Bad("not_permitted", made.id)
+    partition = materialization.body.get("partition", "")
+    ensure(
+        first == partition or first < partition <= start.body.get("last", ""),
+        "start_foreign",
+        materialization,
+    )
+    ensure(start.header["at"] < permit.body["expires"], "permit_expired", materialization)
+    ensure(materialization.body["attempt"] <= intent.body["attempts_max"], "attempts_used", materialization)
+    claim = find_covering_claim(materialization, permit, intent)
+    if claim is None or materialization.header["member"] != intent.header["member"]:
+        raise Bad("not_permitted", materialization.id)
     group = intent.body["classes"][claim["index"]]
-    columns = made.body["content"].get("columns", [])
-    need(all(is_allowed(name, group, claim) for name in columns), "column_not_permitted", made)
+    columns = materialization.body["content"].get("columns", [])
+    ensure(all(is_allowed(name, group, claim) for name in columns), "column_not_permitted", materialization)
     inputs = {i for part in (group, *group["items"]) for i in part.get("inputs", [])}
     parents = {intent.body["classes"][i]["asset"] for i in group.get("parents", [])}
-    for other in (bundle.find(i, "actuation") for i in made.body.get("inputs", []) if i not in inputs):
-        need(other and other.header["outcome"] == "promoted", "lineage_wrong", made)
+    for other in (
+        bundle.find(i, "actuation") for i in materialization.body.get("inputs", []) if i not in inputs
+    ):
+        ensure(other and other.header["outcome"] == "promoted", "lineage_wrong", materialization)
         same_work = other is not None and other.body["permit"] == permit.id and other.body["asset"] in parents
-        need(same_work, "lineage_wrong", made)
-    state = known("GovernanceState", claim["state"])
+        ensure(same_work, "lineage_wrong", materialization)
+    state = strip_unknown_fields("GovernanceState", claim["state"])
     context_key = state.pop("context_key", b"")
-    if restrictions := restrictions_after(claim):
-        state["restrictions"] = [restrictions[spelled] for spelled in sorted(restrictions)]
-    stated = known("GovernanceState", made.header["governance"])
-    need(stated == state and made.header["realm"] == state["realm"], "governance_state_wrong", made)
-    if context_key and made.header["outcome"] == "promoted":
-        need(is_signed_by(context_key, made.body), "output_unsigned", made)
-    for input_id in made.body.get("inputs", []):
-        used = bundle.find(input_id, "actuation")
-        need(used and used.header["outcome"] == "promoted", "input_not_promoted", made)
+    if restrictions := compute_restrictions(claim):
+        state["restrictions"] = [restrictions[term_bytes] for term_bytes in sorted(restrictions)]
+    stated_state = strip_unknown_fields("GovernanceState", materialization.header["governance"])
+    ensure(
+        stated_state == state and materialization.header["realm"] == state["realm"],
+        "governance_state_wrong",
+        materialization,
+    )
+    if context_key and materialization.header["outcome"] == "promoted":
+        ensure(is_signed_by(context_key, materialization.body), "output_unsigned", materialization)
+    for input_id in materialization.body.get("inputs", []):
+        input_record = bundle.find(input_id, "actuation")
+        ensure(
+            input_record and input_record.header["outcome"] == "promoted",
+            "input_not_promoted",
+            materialization,
+        )
 
 
 def is_content(content: dict[str, Any], data: bytes, salt: bytes = b"") -> bool:
@@ -393,10 +440,10 @@ def is_content(content: dict[str, Any], data: bytes, salt: bytes = b"") -> bool:
 
 def is_signed_by(key: bytes, body: dict[str, Any]) -> bool:
     content = body["content"]
-    said = {"asset": body["asset"], "bound_by": content.get("bound_by", ""), "digest": content["digest"]}
-    said |= {"domain": "comity output v1", "partition": body.get("partition", ""), "size": content["size"]}
-    return len(key) == 32 and valid(
-        "ed25519", key, (b"", "ed25519", body.get("signature", b"")), encode(said)
+    payload = {"asset": body["asset"], "bound_by": content.get("bound_by", ""), "digest": content["digest"]}
+    payload |= {"domain": "comity output v1", "partition": body.get("partition", ""), "size": content["size"]}
+    return len(key) == 32 and is_valid_signature(
+        "ed25519", key, (b"", "ed25519", body.get("signature", b"")), encode(payload)
     )
 
 
@@ -404,15 +451,18 @@ def fold_case(name: str) -> str:
     return "".join(c.casefold() if c <= "\u052f" or "\u1e00" <= c <= "\u1eff" else c for c in name)
 
 
-def column_key(name: str) -> bytes:
+def compute_column_key(name: str) -> bytes:
     return hashlib.sha256(fold_case(name).encode()).digest()[:4]
 
 
 def compute_keys(name: str, endings: int = 4) -> set[bytes]:
     """Return the keys of a name, its stems, and their wildcards (lineage.md section 6)."""
     boundary = r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])"
-    words = list(filter(None, re.split(boundary, name)))[-4:]
-    keys = {column_key(name), *(column_key("\0" + "_".join(words[at:])) for at in range(len(words)))}
+    name_parts = list(filter(None, re.split(boundary, name)))[-4:]
+    keys = {
+        compute_column_key(name),
+        *(compute_column_key("\0" + "_".join(name_parts[offset:])) for offset in range(len(name_parts))),
+    }
     stem = re.fullmatch(r"(?s)(.+)(_x|_y|_left|_right|[_.:][0-9]{1,3})", name)
     return keys | compute_keys(stem[1], endings - 1) if stem and endings else keys
 
@@ -420,48 +470,50 @@ def compute_keys(name: str, endings: int = 4) -> set[bytes]:
 def is_allowed(name: str, group: dict[str, Any], claim: dict[str, Any]) -> bool:
     """Apply row 11 of lineage.md section 3 to one column."""
     columns = group.get("columns", [])
-    kept = {columns[i] for i in indices(claim["extent"], "columns") if i < len(columns)}
+    allowed_columns = {columns[i] for i in expand_indices(claim["extent"], "columns") if i < len(columns)}
     if group.get("listed"):
-        return fold_case(name) in map(fold_case, kept)
+        return fold_case(name) in map(fold_case, allowed_columns)
     if columns:
-        return name in kept
-    obliged = [each for each in claim.get("obligations", []) if each["code"] == "without_class"]
-    classes = {each.get("parameters", {}).get("class") for each in obliged}
+        return name in allowed_columns
+    obligations = [
+        obligation for obligation in claim.get("obligations", []) if obligation["code"] == "without_class"
+    ]
+    classes = {obligation.get("parameters", {}).get("class") for obligation in obligations}
     entries = claim["state"].get("column_classes", [])
-    joined = [each.get("keys", b"") for each in entries if each["column_class"] in classes]
-    withheld = [{keys[at : at + 4] for at in range(0, len(keys), 4)} for keys in joined]
-    if not any(column_key(name) in keys for keys in withheld):
+    packed_keys = [entry.get("keys", b"") for entry in entries if entry["column_class"] in classes]
+    withheld = [{keys[offset : offset + 4] for offset in range(0, len(keys), 4)} for keys in packed_keys]
+    if not any(compute_column_key(name) in keys for keys in withheld):
         return True
-    exempting = column_key(f"\1{group['asset']}\0{name}")
-    return all(exempting in keys for keys in withheld if keys & compute_keys(name))
+    exemption_key = compute_column_key(f"\1{group['asset']}\0{name}")
+    return all(exemption_key in keys for keys in withheld if keys & compute_keys(name))
 
 
-def slot(body: dict[str, Any]) -> tuple[Any, ...]:
+def get_slot(body: dict[str, Any]) -> tuple[Any, ...]:
     return body.get("partition", ""), body["generation"], body.get("previous")
 
 
-def covering_claim(made: Record, permit: Record, intent: Record) -> dict[str, Any] | None:
+def find_covering_claim(materialization: Record, permit: Record, intent: Record) -> dict[str, Any] | None:
     """The first claim that covers the actuation's slot."""
     for claim in permit.body["claims"]:
         if claim["index"] >= len(intent.body["classes"]):
             return None
         group = intent.body["classes"][claim["index"]]
-        if group["asset"] != made.body["asset"]:
+        if group["asset"] != materialization.body["asset"]:
             continue
-        claimed = sorted(indices(claim["extent"], "items"))
+        claimed = sorted(expand_indices(claim["extent"], "items"))
         if claimed and claimed[-1] >= len(group["items"]):
             return None
-        if any(slot(group["items"][index]) == slot(made.body) for index in claimed):
+        if any(get_slot(group["items"][index]) == get_slot(materialization.body) for index in claimed):
             return dict(claim)
     return None
 
 
 def verified(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> Bundle:
     """The bundle, verified to the level `signed`; `Bad` where anything does not hold (bundle.md section 3)."""
-    read = read_bundle(bundle)
-    verify_chain(read, coalition, epoch_number, epoch)
-    verify_records(read)
-    verify_closure(read)
+    verified_bundle = read_bundle(bundle)
+    verify_chain(verified_bundle, coalition, epoch_number, epoch)
+    verify_records(verified_bundle)
+    verify_closure(verified_bundle)
     rules = {
         "permit": check_certificate,
         "refusal": check_certificate,
@@ -469,30 +521,30 @@ def verified(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -
         "actuation": check_actuation,
     }
     slots = set()
-    carrying = [read.records[i] for i in sorted(carriers(read))]
-    for record in carrying:
+    carrier_records = [verified_bundle.records[i] for i in sorted(find_carriers(verified_bundle))]
+    for record in carrier_records:
         if record.kind in rules:
-            rules[record.kind](read, record)
-    for record in carrying:
+            rules[record.kind](verified_bundle, record)
+    for record in carrier_records:
         if record.header.get("outcome") == "promoted":
             body = record.body
             claimed = record.header["member"], body["asset"], body.get("partition", ""), body["generation"]
-            need(claimed not in slots, "slot_twice", record)
+            ensure(claimed not in slots, "slot_twice", record)
             slots.add(claimed)
-    return read
+    return verified_bundle
 
 
 def verify(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> dict[str, Any]:
     """What was verified."""
-    read = verified(bundle, coalition, epoch_number, epoch)
+    verified_bundle = verified(bundle, coalition, epoch_number, epoch)
     return {
         "level": "signed",
         "not_higher": "this reader has no engine: it judged no vote again",
         "coalition": coalition.hex(),
         "pin": "genesis: all past members are trusted" if epoch_number == 0 else f"epoch {epoch_number}",
-        "targets": [target.hex() for target in read.targets],
-        "epochs": len(read.epochs),
-        "records": len(read.records),
+        "targets": [target.hex() for target in verified_bundle.targets],
+        "epochs": len(verified_bundle.epochs),
+        "records": len(verified_bundle.records),
     }
 
 
@@ -501,22 +553,22 @@ def verify(bundle: bytes, coalition: bytes, epoch_number: int, epoch: bytes) -> 
 
 def read_roots(data: bytes) -> dict[str, Any]:
     """Roots from TOML, with ids in bytes and `made` in seconds since 1970."""
-    need(len(data) <= ROOTS_BYTES_MAX, "roots_wrong")
+    ensure(len(data) <= ROOTS_BYTES_MAX, "roots_wrong")
     try:
         roots = tomllib.loads(data.decode())
     except ValueError as error:
         raise Bad("roots_wrong") from error
-    need(roots.keys() == {"name", "coalition", "epoch_number", "epoch", "made"}, "roots_wrong")
-    need(fits("short", roots["name"]) and fits("natural", roots["epoch_number"]), "roots_wrong")
+    ensure(roots.keys() == {"name", "coalition", "epoch_number", "epoch", "made"}, "roots_wrong")
+    ensure(fits("short", roots["name"]) and fits("natural", roots["epoch_number"]), "roots_wrong")
     for name in ("coalition", "epoch"):
         value = roots[name]
-        need(type(value) is str and re.fullmatch("[0-9a-f]{64}", value), "roots_wrong")
+        ensure(type(value) is str and re.fullmatch("[0-9a-f]{64}", value), "roots_wrong")
         roots[name] = bytes.fromhex(value)
     made = roots["made"]
-    utc = isinstance(made, dt.datetime) and made.utcoffset() == dt.timedelta(0)
-    need(utc and made.microsecond == 0 and made.year >= 1970, "roots_wrong")
+    is_utc = isinstance(made, dt.datetime) and made.utcoffset() == dt.timedelta(0)
+    ensure(is_utc and made.microsecond == 0 and made.year >= 1970, "roots_wrong")
     roots["made"] = int(made.timestamp())
-    need(roots["epoch_number"] or roots["epoch"] == roots["coalition"], "roots_wrong")
+    ensure(roots["epoch_number"] or roots["epoch"] == roots["coalition"], "roots_wrong")
     return roots
 
 

@@ -41,7 +41,7 @@ def malformed() -> NoReturn:
     raise Bad("malformed")
 
 
-def spell(condition: object) -> None:
+def ensure_well_formed(condition: object) -> None:
     if not condition:
         malformed()
 
@@ -54,38 +54,38 @@ def encode(value: Any, items_max: int = ITEMS_MAX, depth: int = DEPTH_MAX) -> by
     kind = type(value)
     if kind is str:
         text: bytes = value.encode()
-        spell(len(text) <= STRING_BYTES_MAX)
-        return counted(len(text), 0xA0, 31, (0xD9, 0xDA, 0xDB)) + text
+        ensure_well_formed(len(text) <= STRING_BYTES_MAX)
+        return encode_length(len(text), 0xA0, 31, (0xD9, 0xDA, 0xDB)) + text
     if kind is bytes:
-        return counted(len(value), 0, -1, (0xC4, 0xC5, 0xC6)) + bytes(value)
+        return encode_length(len(value), 0, -1, (0xC4, 0xC5, 0xC6)) + bytes(value)
     if kind is int:
-        return spelled_integer(value)
+        return encode_integer(value)
     if kind is bool:
         return b"\xc3" if value else b"\xc2"
-    spell(depth > 0)
+    ensure_well_formed(depth > 0)
     if kind is list:
-        spell(len(value) <= items_max)
+        ensure_well_formed(len(value) <= items_max)
         items = [encode(item, items_max, depth - 1) for item in value]
-        return counted(len(value), 0x90, 15, (None, 0xDC, 0xDD)) + b"".join(items)
-    spell(kind is dict and all(type(key) is str for key in value))
+        return encode_length(len(value), 0x90, 15, (None, 0xDC, 0xDD)) + b"".join(items)
+    ensure_well_formed(kind is dict and all(type(key) is str for key in value))
     # Code points and their UTF-8 have one order.
     pairs = [encode(key) + encode(value[key], items_max, depth - 1) for key in sorted(value)]
-    return counted(len(value), 0x80, 15, (None, 0xDE, 0xDF)) + b"".join(pairs)
+    return encode_length(len(value), 0x80, 15, (None, 0xDE, 0xDF)) + b"".join(pairs)
 
 
-def spelled_integer(n: int) -> bytes:
+def encode_integer(n: int) -> bytes:
     if -32 <= n <= 127:
         return bytes([n % 256])
-    spell(-(2**63) <= n < 2**63)
+    ensure_well_formed(-(2**63) <= n < 2**63)
     for power, size in enumerate((1, 2, 4, 8)):
         if n < 1 << (8 * size) if n >= 0 else n >= -(1 << (8 * size - 1)):
             return bytes([(0xCC if n >= 0 else 0xD0) + power]) + n.to_bytes(size, "big", signed=n < 0)
     malformed()
 
 
-def counted(n: int, short: int, short_max: int, codes: tuple[int | None, int, int]) -> bytes:
+def encode_length(n: int, short_code: int, short_max: int, codes: tuple[int | None, int, int]) -> bytes:
     if n <= short_max:
-        return bytes([short + n])
+        return bytes([short_code + n])
     for code, size in zip(codes, (1, 2, 4), strict=True):
         if code is not None and n < 1 << (8 * size):
             return bytes([code]) + n.to_bytes(size, "big")
@@ -98,14 +98,14 @@ def decode(data: bytes, items_max: int = ITEMS_MAX) -> Any:
         canonical = encode(value, items_max)
     except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
         raise Bad("malformed") from error
-    spell(canonical == data and counted_values(value) <= VALUES_MAX)
+    ensure_well_formed(canonical == data and count_values(value) <= VALUES_MAX)
     return value
 
 
-def counted_values(value: Any) -> int:
+def count_values(value: Any) -> int:
     if isinstance(value, dict):
-        return 1 + sum(1 + counted_values(item) for item in value.values())
-    return 1 + sum(map(counted_values, value)) if isinstance(value, list) else 1
+        return 1 + sum(1 + count_values(item) for item in value.values())
+    return 1 + sum(map(count_values, value)) if isinstance(value, list) else 1
 
 
 # names.md, and the tables of forms ---------------------------------------------------------------------------
@@ -148,7 +148,7 @@ STRINGS = {
 }
 # Name, `?` where the field is not required, type; `[a-b]` is an array of a to b, of `id` one that ascends. `=` stands
 # before literals.
-FORM_TABLES = """
+SCHEMA_TABLES = """
     Header: v:1-1 kind:code member:member key:digest at:time realm:realm body:BodyReference
         authority?:digest coalition?:digest scopes?:digest[0-16] name?:short number?:natural
         subject?:digest[0-64] outcome?:code governance?:GovernanceState critical?:short[0-16]
@@ -270,11 +270,11 @@ FORM_TABLES = """
     Word: observation:bytes{0-32768} certificate:bytes{0-32768}
     RecognisedEpoch: epoch:bytes{0-524288} commits?:bytes{0-32768}[0-13]
 """
-FORMS = dict(re.findall(r"^    (\w+):((?: .+)?\n(?: {8}.+\n)*)", FORM_TABLES, re.MULTILINE))
+SCHEMAS = dict(re.findall(r"^    (\w+):((?: .+)?\n(?: {8}.+\n)*)", SCHEMA_TABLES, re.MULTILINE))
 # kinds.md: kind, the role that signs, whether its body may be erased, form, outcomes.
 KINDS = {
-    kind: (signer, erasable == "erasable", form, tuple(outcomes))
-    for kind, signer, erasable, form, *outcomes in (
+    kind: (signer, erasable == "erasable", schema, tuple(outcomes))
+    for kind, signer, erasable, schema, *outcomes in (
         line.split()
         for line in """
     epoch members kept Epoch
@@ -318,11 +318,11 @@ KINDS = {
     erased organization kept Erased""".strip().splitlines()
     )
 }
-BODIES = {form for _, _, form, _ in KINDS.values()}
+BODIES = {schema for _, _, schema, _ in KINDS.values()}
 
 
 @cache
-def sized(kind: str) -> tuple[str, int, int]:
+def parse_bounds(kind: str) -> tuple[str, int, int]:
     """`short[0-16]`, `bytes{1-9}` and `0-8` in their parts; the first is `[short`, `{bytes` or empty."""
     parts = re.fullmatch(r"(.*?)([\[{]?)(\d+)-(\d+)[\]}]?", kind)
     assert parts is not None, kind
@@ -334,52 +334,52 @@ def fits(kind: str, value: Any) -> bool:
     if kind in {"digest", "id"}:
         return type(value) is bytes and len(value) == 32
     if kind in GRAMMARS:
-        named = type(value) is str and re.fullmatch(GRAMMARS[kind], value) is not None
-        return named and len(value) <= NAME_BYTES_MAX
+        matches_grammar = type(value) is str and re.fullmatch(GRAMMARS[kind], value) is not None
+        return matches_grammar and len(value) <= NAME_BYTES_MAX
     if kind in INTEGERS:
         return type(value) is int and INTEGERS[kind][0] <= value <= INTEGERS[kind][1]
     if kind in STRINGS:
         return type(value) is str and is_text(kind, value)
-    if kind in FORMS:
-        return is_form(kind, value)
+    if kind in SCHEMAS:
+        return matches_schema(kind, value)
     if kind == "boolean":
         return type(value) is bool
     if kind == "ranges":
         return is_ranges(value)
     if kind[0] == "=" and kind[-1] != "]":
         return type(value) is str and value in kind[1:].split("|")
-    what, least, most = sized(kind)
-    if what == "":
-        return type(value) is int and least <= value <= most
-    if what == "{bytes":
-        return type(value) is bytes and least <= len(value) <= most
-    if what in {"{map", "{claims", "{classes"}:
-        bounded = type(value) is dict and least <= len(value) <= most
-        entry = {"{map": named_parameter, "{claims": claim, "{classes": translated_class}[what]
-        return bounded and all(entry(key, value[key]) for key in value)
-    if type(value) is not list or not least <= len(value) <= most:
+    base_type, minimum, maximum = parse_bounds(kind)
+    if base_type == "":
+        return type(value) is int and minimum <= value <= maximum
+    if base_type == "{bytes":
+        return type(value) is bytes and minimum <= len(value) <= maximum
+    if base_type in {"{map", "{claims", "{classes"}:
+        is_within_bounds = type(value) is dict and minimum <= len(value) <= maximum
+        entry = {"{map": is_parameter, "{claims": is_claim, "{classes": is_class_translation}[base_type]
+        return is_within_bounds and all(entry(key, value[key]) for key in value)
+    if type(value) is not list or not minimum <= len(value) <= maximum:
         return False
-    return all(fits(what[1:], v) for v in value) and (
-        what[1:] != "id" or all(a < b for a, b in pairwise(value))
+    return all(fits(base_type[1:], v) for v in value) and (
+        base_type[1:] != "id" or all(a < b for a, b in pairwise(value))
     )
 
 
 def is_text(kind: str, value: str) -> bool:
     if kind == "rules":
         return len(value.encode()) <= OWNER_RULES_BYTES_MAX
-    bounded = STRINGS[kind][0] <= len(value) <= STRINGS[kind][1]
-    return bounded and (kind in {"text", "name", "sql"} or UNSHOWN.search(value) is None)
+    is_within_bounds = STRINGS[kind][0] <= len(value) <= STRINGS[kind][1]
+    return is_within_bounds and (kind in {"text", "name", "sql"} or UNSHOWN.search(value) is None)
 
 
-def named_parameter(name: Any, value: Any) -> bool:
+def is_parameter(name: Any, value: Any) -> bool:
     return fits("short", name) and (fits("integer", value) or fits("short", value))
 
 
-def claim(name: Any, value: Any) -> bool:
+def is_claim(name: Any, value: Any) -> bool:
     return fits("code", name) and type(value) is int and -128 <= value <= 127
 
 
-def translated_class(name: Any, value: Any) -> bool:
+def is_class_translation(name: Any, value: Any) -> bool:
     return fits("class", name) and fits("class", value)
 
 
@@ -391,26 +391,26 @@ def is_ranges(value: Any) -> bool:
 
 
 @cache
-def fields(form: str) -> list[tuple[str, bool, str]]:
+def list_fields(schema: str) -> list[tuple[str, bool, str]]:
     """Name, whether it may be absent, and type of the fields of a form."""
-    table = FORMS[form] + (" salt:digest critical?:short[0-10000]" if form in BODIES else "")
+    table = SCHEMAS[schema] + (" salt:digest critical?:short[0-10000]" if schema in BODIES else "")
     entries = (entry.split(":", 1) for entry in table.split())
     return [(name.removesuffix("?"), name.endswith("?"), kind) for name, kind in entries]
 
 
-def is_form(name: str, value: Any) -> bool:
+def matches_schema(name: str, value: Any) -> bool:
     """encoding.md sections 3 and 4."""
     if type(value) is not dict:
         return False
-    known = {"critical"} if name != "Bundle" else set()
-    for plain, optional, kind in fields(name):
-        known.add(plain)
+    known_fields = {"critical"} if name != "Bundle" else set()
+    for plain, optional, kind in list_fields(name):
+        known_fields.add(plain)
         if plain not in value:
             if not optional:
                 return False
         elif (optional and value[plain] in EMPTY) or not fits(kind, value[plain]):
             return False
-    unknown = value.keys() - known
+    unknown = value.keys() - known_fields
     critical = value.get("critical", [])
     if unknown and not fits("text[0-10000]", critical):
         return False
@@ -419,12 +419,16 @@ def is_form(name: str, value: Any) -> bool:
     )
 
 
-def known(kind: str, value: Any) -> Any:
+def strip_unknown_fields(kind: str, value: Any) -> Any:
     """A value of the type without the fields that its tables do not list: what is compared (section 4)."""
-    if kind in FORMS:
-        return {name: known(inner, value[name]) for name, _, inner in fields(kind) if name in value}
+    if kind in SCHEMAS:
+        return {
+            name: strip_unknown_fields(inner, value[name])
+            for name, _, inner in list_fields(kind)
+            if name in value
+        }
     if kind[-1] == "]":
-        return [known(sized(kind)[0][1:], item) for item in value]
+        return [strip_unknown_fields(parse_bounds(kind)[0][1:], item) for item in value]
     return value
 
 
@@ -445,12 +449,12 @@ DEPENDENCIES = {
 }
 
 
-def key_id(key: dict[str, Any]) -> bytes:
+def compute_key_id(key: dict[str, Any]) -> bytes:
     suite = key["suite"].encode()
     return hashlib.sha256(b"comity key v1\0" + suite + b"\0" + key["value"]).digest()
 
 
-def named_in(header: dict[str, Any], body: dict[str, Any]) -> Iterator[bytes]:
+def iter_referenced_ids(header: dict[str, Any], body: dict[str, Any]) -> Iterator[bytes]:
     if "authority" in header:
         yield header["authority"]
     for name in DEPENDENCIES.get(header["kind"], ()):

@@ -14,9 +14,9 @@ from decimal import ROUND_HALF_EVEN, Context
 from fractions import Fraction
 from pathlib import Path
 
-from reader import covering_claim, verified
-from reader_forms import decode, encode, spell
-from reader_records import need
+from reader import find_covering_claim, verified
+from reader_forms import decode, encode, ensure_well_formed
+from reader_records import ensure
 
 PAGE = (Path(__file__).parents[2] / "docs/spec/proofs.md").read_text(encoding="utf-8")
 MAGIC = b"comity pooled 1\n"
@@ -42,7 +42,7 @@ def build(type_name, /, **values):
 def build_plan(plan):
     nested = {
         "groups": [build("GroupExpression", **group) for group in plan["groups"]],
-        "figures": [build("Aggregate", **figure) for figure in plan["figures"]],
+        "figures": [build("Aggregate", **aggregate) for aggregate in plan["figures"]],
         "parts": [build_plan(part) for part in plan.get("parts", [])],
     }
     return build("QueryPlan", **plan | nested)
@@ -88,11 +88,11 @@ def add_bounds(counts):
     return {"low": str(low), "high": None if None in highs else str(sum(map(int, highs)))}
 
 
-def merge_counts(terms, answers, kind, cells):
+def merge_counts(terms, responses, kind, cells):
     counts = []
-    for answer, cell in zip(answers, cells, strict=True):
-        is_bounded = kind == "persons" or "person" not in terms or answer.get("one_row_each")
-        withheld = {"low": 0, "high": answer["least_group"] - 1 if is_bounded else None}
+    for response, cell in zip(responses, cells, strict=True):
+        is_bounded = kind == "persons" or "person" not in terms or response.get("one_row_each")
+        withheld = {"low": 0, "high": response["least_group"] - 1 if is_bounded else None}
         counts.append(withheld if cell["type"] == "withheld" else cell)
     return add_bounds(counts)
 
@@ -121,11 +121,11 @@ def compute_squares_between_sites(squares, sums):
     return sum(s**2 / n for s, n in pairs) - sum(s for s, _ in pairs) ** 2 / sum(n for _, n in pairs)
 
 
-def merge_cells(terms, answers, missing, figure, cells_by_figure):
-    (kind, column), cells, total = figure, cells_by_figure[figure], Fraction()
+def merge_cells(terms, responses, missing, aggregate, cells_by_aggregate):
+    (kind, column), cells, total = aggregate, cells_by_aggregate[aggregate], Fraction()
     if kind == "squares":
-        sums = cells_by_figure["sum", column]
-        if len(answers) > 1:
+        sums = cells_by_aggregate["sum", column]
+        if len(responses) > 1:
             cells = [s if s["type"] == "withheld" else cell for cell, s in zip(cells, sums, strict=True)]
         total += compute_squares_between_sites(cells, sums)
     sites = [index for index, cell in enumerate(cells) if cell["type"] != "withheld"]
@@ -137,46 +137,48 @@ def merge_cells(terms, answers, missing, figure, cells_by_figure):
         total += sum(Fraction(cells[index]["total"]) for index in sites)
         values = sum(int(cells[index]["values"]) for index in sites)
         return build("PooledSum", **common, total=format_total(total), values=str(values))
-    bounds = merge_counts(terms, answers, kind, cells)
+    bounds = merge_counts(terms, responses, kind, cells)
     return build("PooledCount", **common, low=bounds["low"], high=None if missing else bounds["high"])
 
 
-def build_absent_cell(answer, kind):
-    if not answer.get("no_others"):
+def build_absent_cell(response, kind):
+    if not response.get("no_others"):
         return build("WithheldCell", cause="threshold")
     if kind in ("sum", "squares"):
         return build("Sum", total="0", values="0")
     return build("Bins", runs=[]) if kind == "bins" else build("Count", low="0", high="0")
 
 
-def merge_rows(terms, plan, answers, missing):
+def merge_rows(terms, plan, responses, missing):
     kinds = [group["type"] for group in plan["groups"]]
-    figures = [(figure["kind"], figure.get("column", "")) for figure in plan["figures"]]
+    aggregates = [(aggregate["kind"], aggregate.get("column", "")) for aggregate in plan["figures"]]
     tables = [
-        {tuple(map(normalize_value, group, kinds)): cells for group, cells in answer["rows"]}
-        for answer in answers
+        {tuple(map(normalize_value, group, kinds)): cells for group, cells in response["rows"]}
+        for response in responses
     ]
     groups = set().union(*tables) if kinds else {()}
     for group in sorted(groups, key=lambda values: list(map(rank_value, values, kinds))):
         rows = [
-            table.get(group) or [build_absent_cell(answer, kind) for kind, _ in figures]
-            for table, answer in zip(tables, answers, strict=True)
+            table.get(group) or [build_absent_cell(response, kind) for kind, _ in aggregates]
+            for table, response in zip(tables, responses, strict=True)
         ]
-        by_figure = dict(zip(figures, zip(*rows, strict=True), strict=True))
-        cells = [merge_cells(terms, answers, missing, figure, by_figure) for figure in figures]
+        cells_by_aggregate = dict(zip(aggregates, zip(*rows, strict=True), strict=True))
+        cells = [
+            merge_cells(terms, responses, missing, aggregate, cells_by_aggregate) for aggregate in aggregates
+        ]
         yield build("PooledRow", group=list(group), cells=cells)
 
 
-def merge(terms, answers_by_site, missing):
+def merge(terms, responses_by_site, missing):
     """Return the result of sections 4 and 5."""
-    sites = sorted(answers_by_site)
-    answers = [answers_by_site[site] for site in sites]
-    plan = build_plan(answers[0]["plan"])
-    spell(all(build_plan(answer["plan"]) == plan for answer in answers))
+    sites = sorted(responses_by_site)
+    responses = [responses_by_site[site] for site in sites]
+    plan = build_plan(responses[0]["plan"])
+    ensure_well_formed(all(build_plan(response["plan"]) == plan for response in responses))
     parts = [
         {
-            site: answer | {"plan": part, "rows": answer["parts"][index], "no_others": False}
-            for site, answer in answers_by_site.items()
+            site: response | {"plan": part, "rows": response["parts"][index], "no_others": False}
+            for site, response in responses_by_site.items()
         }
         for index, part in enumerate(plan.get("parts", []))
     ]
@@ -185,15 +187,15 @@ def merge(terms, answers_by_site, missing):
         plan=plan,
         sites=sites,
         missing=sorted(set(missing)),
-        rows=list(merge_rows(terms, plan, answers, missing)),
-        least_groups=[answer["least_group"] for answer in answers],
-        no_others=not missing and all(answer.get("no_others") for answer in answers),
+        rows=list(merge_rows(terms, plan, responses, missing)),
+        least_groups=[response["least_group"] for response in responses],
+        no_others=not missing and all(response.get("no_others") for response in responses),
         parts=[merge(terms, part, missing) for part in parts],
     )
 
 
 def require(condition):
-    need(condition, "pooling_wrong")
+    ensure(condition, "pooling_wrong")
 
 
 def require_digest(version, content, salt):
@@ -230,46 +232,47 @@ def check_version(bundle, question, member, folder):
     return version, intent, terms[question.body["terms"]]
 
 
-def check_answer(bundle, question, site, file):
+def check_response(bundle, question, site, file):
     """Apply checks 7 and 8. Return the ID of the answer's version, and the answer."""
     version, intent, terms = check_version(bundle, question, site, "_answers")
     offer = bundle.find(bytes.fromhex(intent.body["code"]["revision"]), "offer")
-    asker = question.header["member"]
+    requester = question.header["member"]
     require(offer and (offer.header["member"], offer.body["terms"]) == (site, question.body["terms"]))
-    require(asker in offer.body.get("askers", [asker]))
+    require(requester in offer.body.get("askers", [requester]))
     require_digest(version, file["content"], file.get("salt", b""))
-    answer = json.loads(file["content"])
-    require(answer["least_group"] >= max(offer.body["least_group"], terms["least_group"]))
-    return version.id, answer
+    response = json.loads(file["content"])
+    require(response["least_group"] >= max(offer.body["least_group"], terms["least_group"]))
+    return version.id, response
 
 
 def verify_proof(data, roots):
     """Return the result that a proof supports, or raise `Bad`."""
-    spell(data.startswith(MAGIC))
+    ensure_well_formed(data.startswith(MAGIC))
     proof = decode(data.removeprefix(MAGIC))
     bundle = verified(proof["bundle"], roots["coalition"], roots["epoch_number"], roots["epoch"])
     question = find_target(bundle, "question")
-    asker = question.header["member"]
-    asked = set(question.body["sites"])
-    version, intent, terms = check_version(bundle, question, asker, "_pooled")
+    requester = question.header["member"]
+    queried_sites = set(question.body["sites"])
+    version, intent, terms = check_version(bundle, question, requester, "_pooled")
     require(
-        intent.body["credential"] == question.body["credential"] and asker in terms.get("askers", [asker])
+        intent.body["credential"] == question.body["credential"]
+        and requester in terms.get("askers", [requester])
     )
 
     missing = set(proof.get("missing", []))
-    absent = asked - proof["answers"].keys()
-    require(proof["answers"].keys() <= asked)
+    absent = queried_sites - proof["answers"].keys()
+    require(proof["answers"].keys() <= queried_sites)
     require(missing == absent if question.body.get("fixed_sites") else missing <= absent)
 
     inputs = set()
-    answers = {}
+    responses = {}
     for site, file in proof["answers"].items():
-        version_id, answers[site] = check_answer(bundle, question, site, file)
+        version_id, responses[site] = check_response(bundle, question, site, file)
         inputs.add(version_id)
-    claim = covering_claim(version, bundle.records[version.body["permit"]], intent)
+    claim = find_covering_claim(version, bundle.records[version.body["permit"]], intent)
     group = intent.body["classes"][claim["index"]]
     permitted = {record for part in (group, *group["items"]) for record in part.get("inputs", [])}
     require(inputs == set(version.body.get("inputs", [])) == permitted)
 
-    require_digest(version, encode_json(merge(terms, answers, missing)), proof["salt"])
-    return merge(terms, answers, absent)
+    require_digest(version, encode_json(merge(terms, responses, missing)), proof["salt"])
+    return merge(terms, responses, absent)

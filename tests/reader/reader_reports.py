@@ -13,8 +13,8 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 from reader import Bundle, fingerprint, read_roots, verified
-from reader_forms import TYPE, Bad, decode, encode, key_id
-from reader_records import Record, need, valid
+from reader_forms import TYPE, Bad, compute_key_id, decode, encode
+from reader_records import Record, ensure, is_valid_signature
 
 UNCHECKED = (
     "report.html, the policies' JSON, and whether the statement lists further files",
@@ -39,7 +39,7 @@ COPIES = {
     ("looked", "observed"): "looked",
     ("deleted", "withdrawn"): "deleted",
 }
-ANSWERS = {("approval", "approved"): "approved", ("approval_declined", "observed"): "declined"}
+REVIEW_OUTCOMES = {("approval", "approved"): "approved", ("approval_declined", "observed"): "declined"}
 STOPS = ("blocked", "failed", "discarded")
 FORMULA = re.compile('((?:^|[;,\t\r\n])[\\s"]*)(?=[-=+@\uff1d\uff0b\uff0d\uff20])')
 Map = dict[str, Any]
@@ -55,68 +55,77 @@ class Mark(NamedTuple):
     key: bytes
 
 
-def sha(data: bytes) -> bytes:
+def compute_sha256(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-def root(nodes: dict[tuple[int, int], bytes], first: int, size: int) -> bytes:
+def compute_root(nodes: dict[tuple[int, int], bytes], first: int, size: int) -> bytes:
     """The tree hash of RFC 9162, from the hashes of leaves and subtrees by their first leaf and size."""
     if (first, size) in nodes:
         return nodes[first, size]
-    need(size > 1, "the log has no root at this size")
+    ensure(size > 1, "the log has no root at this size")
     left = 1 << ((size - 1).bit_length() - 1)
-    return sha(b"\1" + root(nodes, first, left) + root(nodes, first + left, size - left))
+    return compute_sha256(
+        b"\1" + compute_root(nodes, first, left) + compute_root(nodes, first + left, size - left)
+    )
 
 
-def signature(note: str, name: str, typed_key: bytes) -> bytes:
+def find_signature(note: str, name: str, typed_key: bytes) -> bytes:
     """The first signature in a note with the name and ID of a key; empty if there is none."""
     lines = [line.split(" ") for line in note.split("\n")[4:-1]]
     values = [b64decode(line[2]) for line in lines if line[:2] == ["\u2014", name]]
-    return next((v[4:] for v in values if v[:4] == sha(f"{name}\n".encode() + typed_key)[:4]), b"")
+    return next((v[4:] for v in values if v[:4] == compute_sha256(f"{name}\n".encode() + typed_key)[:4]), b"")
 
 
-def signs(key: bytes, value: bytes, text: str) -> bool:
-    return valid("ed25519", key, (b"", "ed25519", value), text.encode())
+def is_signed_by(key: bytes, value: bytes, text: str) -> bool:
+    return is_valid_signature("ed25519", key, (b"", "ed25519", value), text.encode())
 
 
-def public_key(verifier_key: str) -> bytes:
+def parse_public_key(verifier_key: str) -> bytes:
     return b64decode(verifier_key.split("+", 2)[2])[1:]
 
 
-def control(header: Map) -> str:
+def get_control_claim(header: Map) -> str:
     """The change of control that a header's subject stands for, if any."""
-    return next((c for c in CONTROLS if header.get("subject") == [sha(f"comity control {c}".encode())]), "")
+    return next(
+        (c for c in CONTROLS if header.get("subject") == [compute_sha256(f"comity control {c}".encode())]), ""
+    )
 
 
-def members(epoch: Record) -> set[str]:
+def list_member_ids(epoch: Record) -> set[str]:
     return {member["id"] for member in epoch.body["members"]}
 
 
-def cell(value: Any) -> str:
+def format_csv_cell(value: Any) -> str:
     text = " | ".join(value) if isinstance(value, list) else "" if value is None else str(value)
     return '"' + FORMULA.sub(r"\1'", text).replace('"', '""') + '"'
 
 
-def credentials(record: Record, records: Records) -> list[Map]:
+def list_credentials(record: Record, records: Records) -> list[Map]:
     """The credentials above a record, the nearest first."""
     above = records.get(record.header.get("authority", b""))
-    return [above.body, *credentials(above, records)] if above and above.kind == "credential" else []
+    return [above.body, *list_credentials(above, records)] if above and above.kind == "credential" else []
 
 
-def revoked(subject: Record, about: list[Record], records: Records) -> list[Record]:
+def list_revocations(subject: Record, about: list[Record], records: Records) -> list[Record]:
     """The revocations that act on a record (decision.md section 3)."""
-    keys = {subject.header["key"], *(key_id(body["key"]) for body in credentials(subject, records))}
-    against = [r for r in about if r.kind == "revocation" and subject.id in r.header.get("subject", [])]
-    entitled = [r for r in against if "authority" not in r.header or r.header["key"] in keys]
-    return [r for r in entitled if r.header["member"] == subject.header["member"]]
+    keys = {
+        subject.header["key"],
+        *(compute_key_id(body["key"]) for body in list_credentials(subject, records)),
+    }
+    revocations = [r for r in about if r.kind == "revocation" and subject.id in r.header.get("subject", [])]
+    authorized_revocations = [
+        r for r in revocations if "authority" not in r.header or r.header["key"] in keys
+    ]
+    return [r for r in authorized_revocations if r.header["member"] == subject.header["member"]]
 
 
-def new_row(outcome: str, at: int, **columns: Any) -> Map:
+def build_row(outcome: str, at: int, **columns: Any) -> Map:
     row = {"outcome": outcome, "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))}
     return row | {"decision": "", "answer": "", "versions": [], "votes": []} | columns
 
 
-def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator[Map]:
+def derive_copy_rows(record: Record, about: list[Record], records: Records) -> Iterator[Map]:
     """The rows that an observation about copies can have: one for each version that fits its subject."""
     header = record.header
     outcome = COPIES[record.body["claim"], record.header["outcome"]]
@@ -127,11 +136,14 @@ def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator
     for version in (r for r in about if r.header.get("outcome") == "promoted"):
         asset = version.body["asset"]
         member = header["member"]
-        subjects = {"copy_approved": sha(asset.encode()), "deleted": sha(b"deleted" + version.id)}
-        signer_fits = bool(credentials(record, records)) == (outcome == "looked")
+        subjects = {
+            "copy_approved": compute_sha256(asset.encode()),
+            "deleted": compute_sha256(b"deleted" + version.id),
+        }
+        signer_fits = bool(list_credentials(record, records)) == (outcome == "looked")
         counts = outcome not in WRITERS_ONLY or (signer_fits and member == version.header["member"])
         if counts and subjects.get(outcome, version.id) in header["subject"]:
-            row = new_row(outcome, header["at"], asset=asset, member=member, versions=[version.id.hex()])
+            row = build_row(outcome, header["at"], asset=asset, member=member, versions=[version.id.hex()])
             yield row | {"purpose": version.header["governance"]["purpose"]}
 
 
@@ -151,15 +163,16 @@ def is_recipient_change(header: Map, body: Map, statement: Map) -> bool:
 
 def derive_recipient_row(record: Record, row: Map, records: Records) -> Map:
     """Return the row of a change of recipients, and check the details that `row` discloses (section 4.4)."""
-    need(not credentials(record, records), "a person signed a change of recipients")
+    ensure(not list_credentials(record, records), "a person signed a change of recipients")
     columns = {"member": record.header["member"], "recipient": "", "change": ""}
     if details := bytes.fromhex(row["change_details"]):
-        need(
-            sha(b"comity recipient change v1" + details) == record.body["shown"], "a change's details differ"
+        ensure(
+            compute_sha256(b"comity recipient change v1" + details) == record.body["shown"],
+            "a change's details differ",
         )
         change = decode(details)
         columns |= {"asset": change["asset"], "recipient": change["to"], "change": change["change"]}
-    return new_row("recipient_changed", record.header["at"], **columns)
+    return build_row("recipient_changed", record.header["at"], **columns)
 
 
 def derive_basis(row: Map, member: str) -> str:
@@ -179,8 +192,10 @@ def derive_upload_row(record: Record, row: Map, about: list[Record], records: Re
     """Return the row of a delivery, and check the details that `row` discloses (section 4.3)."""
     (version,) = (r for r in about if [r.id] == record.header["subject"])
     member = record.header["member"]
-    need(not credentials(record, records), "a person signed a delivery")
-    need((version.header["outcome"], version.header["member"]) == ("promoted", member), "a foreign delivery")
+    ensure(not list_credentials(record, records), "a person signed a delivery")
+    ensure(
+        (version.header["outcome"], version.header["member"]) == ("promoted", member), "a foreign delivery"
+    )
     names = ("destination", "uploaded_sha256", "uploaded_bytes", "delivery_salt")
     destination, digest, size, salt = (row[name] for name in names)
     if (destination, digest, size, salt) != ("", "", None, ""):
@@ -190,11 +205,11 @@ def derive_upload_row(record: Record, row: Map, about: list[Record], records: Re
             "sha256": bytes.fromhex(digest),
             "size": size,
         }
-        need(
-            sha(b"comity delivery v1" + encode(details)) == record.body["shown"],
+        ensure(
+            compute_sha256(b"comity delivery v1" + encode(details)) == record.body["shown"],
             "a delivery's details differ",
         )
-    return new_row(
+    return build_row(
         "delivery_reported",
         record.header["at"],
         asset=version.body["asset"],
@@ -219,7 +234,7 @@ def derive_status(
     index: int,
     decision: Record,
     about: list[Record],
-    made: list[Record],
+    materializations: list[Record],
     *,
     is_replaced: bool,
 ) -> Map:
@@ -238,7 +253,7 @@ def derive_status(
     permitted = {
         item.get("partition", "") for first, last in ranges for item in group["items"][first : last + 1]
     }
-    has_version = any(r.body["permit"] == decision.id for r in made)
+    has_version = any(r.body["permit"] == decision.id for r in materializations)
     is_staged = any(
         (r.header["member"], r.body["permit"], r.body["asset"])
         == (intent.header["member"], decision.id, group["asset"])
@@ -248,7 +263,7 @@ def derive_status(
     )
     rules = [
         ("adopted", has_version and (run["orchestrator"], run.get("step")) == ("comity", "adopt")),
-        ("written", has_version and permitted <= {r.body.get("partition", "") for r in made}),
+        ("written", has_version and permitted <= {r.body.get("partition", "") for r in materializations}),
         ("partly written", has_version),
         ("blocked", not permitted),
         *((name, any(stop["status"] == name for stop in stops.values())) for name in STOPS),
@@ -260,12 +275,12 @@ def derive_status(
     return {"status": status, "stops": sorted(stops), "stop_causes": sorted(causes)}
 
 
-def class_rows(
+def derive_class_rows(
     intent: Record, index: int, about: list[Record], records: Records, statement: Map
 ) -> list[Map]:
     """The rows of one class of an intent (section 4)."""
 
-    def modes(votes: list[Record]) -> list[str]:
+    def list_vote_modes(votes: list[Record]) -> list[str]:
         return sorted(
             f"{v.header['member']}: {v.body['judgements'][index]['outcome']['mode']}" for v in votes
         )
@@ -276,56 +291,60 @@ def class_rows(
     related = [r for r in about if intent.id in (r.body.get("intent"), *r.header.get("subject", []))]
     related.sort(key=lambda r: (r.body.get("t", 0), r.header["at"], r.id))
     decisions = [r for r in related if r.kind in {"permit", "refusal"} and r.header["member"] == member]
-    made = [r for r in related if r.header.get("outcome") == "promoted" and r.body["asset"] == asset]
+    materializations = [
+        r for r in related if r.header.get("outcome") == "promoted" and r.body["asset"] == asset
+    ]
     newest = {r.body["ask"]: r for r in decisions}
     for decision in decisions:
         body = decision.body
-        versions = sorted(r.id.hex() for r in made if r.body["permit"] == decision.id)
-        votes = modes([records[i] for i in body["votes"]])
-        unclaimed = "refuse" if any(vote.endswith(": refuse") for vote in votes) else "defer"
-        mode = next((c["mode"] for c in body.get("claims", []) if c["index"] == index), unclaimed)
+        versions = sorted(r.id.hex() for r in materializations if r.body["permit"] == decision.id)
+        votes = list_vote_modes([records[i] for i in body["votes"]])
+        unclaimed_outcome = "refuse" if any(vote.endswith(": refuse") for vote in votes) else "defer"
+        mode = next((c["mode"] for c in body.get("claims", []) if c["index"] == index), unclaimed_outcome)
         is_replaced = member == statement["member"] and decision is not decisions[-1]
         status = (
-            derive_status(intent, index, decision, about, made, is_replaced=is_replaced)
+            derive_status(intent, index, decision, about, materializations, is_replaced=is_replaced)
             if statement["v"] >= 8
             else {}
         )
         if versions or status.get("stops") or newest[body["ask"]] is decision:
             rows.append(
-                new_row(mode, body["t"], decision=decision.id.hex(), versions=versions, votes=votes, **status)
+                build_row(
+                    mode, body["t"], decision=decision.id.hex(), versions=versions, votes=votes, **status
+                )
             )
     decline = None
-    for answer in related:
-        outcome = ANSWERS.get((answer.body.get("claim", ""), answer.header.get("outcome", "")))
-        if outcome and any("approve" in body["actions"] for body in credentials(answer, records)[:1]):
-            rows.append(new_row(outcome, answer.header["at"], answer=answer.id.hex()))
-            if not revoked(answer, about, records):
+    for review in related:
+        outcome = REVIEW_OUTCOMES.get((review.body.get("claim", ""), review.header.get("outcome", "")))
+        if outcome and any("approve" in body["actions"] for body in list_credentials(review, records)[:1]):
+            rows.append(build_row(outcome, review.header["at"], answer=review.id.hex()))
+            if not list_revocations(review, about, records):
                 decline = rows[-1] if outcome == "declined" else None
     decided = max((r.body["t"] for r in decisions), default=-1)
     last = list(
         {r.header["member"]: r for r in related if r.kind == "vote" and r.body["t"] > decided}.values()
     )
     needs = {n["code"] for vote in last for n in vote.body["judgements"][index]["outcome"].get("needs", [])}
-    withdrawn = revoked(intent, about, records)
+    withdrawn = list_revocations(intent, about, records)
     if decline and "approval" in needs and not withdrawn:
-        decline["votes"] = modes(last)
+        decline["votes"] = list_vote_modes(last)
     elif last or not decisions:
         waiting = "expired" if intent.body["expires"] <= statement["made"] else "defer"
         outcome = "withdrawn" if withdrawn else "voted" if member != statement["member"] else waiting
-        at = max((vote.body["t"] for vote in last), default=intent.header["at"])
-        rows.append(new_row(outcome, at, votes=modes(last)))
+        timestamp = max((vote.body["t"] for vote in last), default=intent.header["at"])
+        rows.append(build_row(outcome, timestamp, votes=list_vote_modes(last)))
     return [row | {"asset": asset, "member": member, "purpose": intent.body["purpose"]} for row in rows]
 
 
 class Report:
     """A report with a verified statement (section 2). A failed MUST and a finding both raise `Bad`."""
 
-    def __init__(self, files: dict[str, bytes], trusted: str) -> None:
+    def __init__(self, files: dict[str, bytes], trusted_fingerprint: str) -> None:
         self.roots = read_roots(files["roots.toml"])
-        self.digest = sha(files["statement.json"])
-        need(fingerprint(self.roots) == trusted, "the roots have another fingerprint")
+        self.digest = compute_sha256(files["statement.json"])
+        ensure(fingerprint(self.roots) == trusted_fingerprint, "the roots have another fingerprint")
         statement = self.statement = json.loads(files["statement.json"])
-        need(statement["v"] in {4, 5, 6, 7, 8, 9} and statement["claim"] == "audit", "the form is unknown")
+        ensure(statement["v"] in {4, 5, 6, 7, 8, 9} and statement["claim"] == "audit", "the form is unknown")
         self.member = statement["member"]
         self.log = statement["log"]
         question = statement["question"]
@@ -334,15 +353,17 @@ class Report:
         self.has_filter = any(question[name] for name in FILTERS)
         bundle = self.bundle(files["statement.bundle"])
         signed = bundle.records[bundle.targets[0]]
-        need((signed.kind, signed.body["claim"]) == ("observation", "audit"), "the claim is not audit")
-        need(bundle.find(signed.header["authority"], "node_certificate"), "the signer is not a node")
-        stated = signed.body["shown"], signed.header["member"], signed.header["at"]
-        need(stated == (self.digest, self.member, statement["made"]), "another statement was signed")
+        ensure((signed.kind, signed.body["claim"]) == ("observation", "audit"), "the claim is not audit")
+        ensure(bundle.find(signed.header["authority"], "node_certificate"), "the signer is not a node")
+        stated_fields = signed.body["shown"], signed.header["member"], signed.header["at"]
+        ensure(stated_fields == (self.digest, self.member, statement["made"]), "another statement was signed")
         self.epochs = list(bundle.epochs.values())
-        need(self.epochs[-1].body["coalition_name"] == statement["coalition"], "the coalition's name differs")
+        ensure(
+            self.epochs[-1].body["coalition_name"] == statement["coalition"], "the coalition's name differs"
+        )
         self.files = {path: files[path] for path in statement["files"]}
         for path, data in self.files.items():
-            need(sha(data).hex() == statement["files"][path], f"{path} has another digest")
+            ensure(compute_sha256(data).hex() == statement["files"][path], f"{path} has another digest")
         self.rows = [json.loads(line) for line in self.files["decisions.jsonl"].splitlines()]
         self.records: Records = {}
         self.ids: dict[int, bytes] = {}
@@ -367,40 +388,42 @@ class Report:
         nodes = self.trees[origin] = {}
         data = self.files[f"log/{number}.ids"]
         subtrees = self.log.get("subtrees", {}).get(origin, [])
-        need(self.log.get("after") or not subtrees, "a whole report has subtrees")
-        need(len(data) == 32 * (size - sum(tree[1] for tree in subtrees)), "the number of ids is wrong")
+        ensure(self.log.get("after") or not subtrees, "a whole report has subtrees")
+        ensure(len(data) == 32 * (size - sum(tree[1] for tree in subtrees)), "the number of ids is wrong")
         end = 0
         leaves = list[int]()
         for first, count, digest in subtrees:
-            aligned = count > 0 and count.bit_count() == 1 and first % count == 0
-            need(aligned and end <= first <= size - count, "a subtree is misplaced")
+            is_aligned = count > 0 and count.bit_count() == 1 and first % count == 0
+            ensure(is_aligned and end <= first <= size - count, "a subtree is misplaced")
             leaves += range(end, first)
             nodes[first, count], end = bytes.fromhex(digest), first + count
         for index, leaf in enumerate([*leaves, *range(end, size)]):
             self.ids[self.size + leaf] = data[32 * index : 32 * index + 32]
-            nodes[leaf, 1] = sha(b"\0" + self.ids[self.size + leaf])
+            nodes[leaf, 1] = compute_sha256(b"\0" + self.ids[self.size + leaf])
 
     def read_marks(self, number: int, origin: str) -> None:
         records = list(self.records.values())
         certificates = [r for r in records if r.kind == "node_certificate"]
-        own = {
+        own_keys = {
             r.body["key"]["value"]: r.body["key"] for r in certificates if r.header["member"] == self.member
         }
         prefix = f"{self.member[:170]}/log/{self.roots['coalition'][:16].hex()}/"
-        key = {prefix + key_id(own[value])[:16].hex(): value for value in own}[
+        key = {prefix + compute_key_id(own_keys[value])[:16].hex(): value for value in own_keys}[
             re.sub(r"/\d{1,12}$", "", origin)
         ]
-        key_hash = sha(f"{origin}\n\1".encode() + key)[:4].hex()
+        key_hash = compute_sha256(f"{origin}\n\1".encode() + key)[:4].hex()
         vkey = f"{origin}+{key_hash}+".encode() + b64encode(b"\1" + key) + b"\n"
-        need(self.files.get(f"log/{number}.vkey", vkey) == vkey, "the log's verifier key is wrong")
-        outside = {public_key(text): text.split("+")[0] for text in self.log["witnesses"]}
+        ensure(self.files.get(f"log/{number}.vkey", vkey) == vkey, "the log's verifier key is wrong")
+        outside = {parse_public_key(text): text.split("+")[0] for text in self.log["witnesses"]}
         cosigners = []
         for certificate in certificates:
             value = certificate.body["key"]["value"]
             member = certificate.header["member"]
             outside.pop(value, None)
-            stolen = any("compromised_since" in r.body for r in revoked(certificate, records, {}))
-            if value == key if member == self.member else value not in own and not stolen:
+            is_compromised = any(
+                "compromised_since" in r.body for r in list_revocations(certificate, records, {})
+            )
+            if value == key if member == self.member else value not in own_keys and not is_compromised:
                 cosigners.append((certificate.body["node"].removeprefix("spiffe://"), value, member))
         cosigners += [
             (name, k, "") for k, name in outside.items() if not name.startswith(f"{self.member}/node/")
@@ -408,14 +431,19 @@ class Report:
         notes = [self.files[f"log/{number}.checkpoint"], *self.lines(f"log/{number}.notes")]
         for note in (data.decode() for data in notes if data):
             size = int(note.split("\n")[1])
-            text = f"{origin}\n{size}\n{b64encode(root(self.trees[origin], 0, size)).decode()}\n"
-            need(note.startswith(text + "\n"), "the leaves do not lead to a checkpoint")
-            need(signs(key, signature(note, origin, b"\1" + key), text), "a checkpoint is not signed")
+            text = f"{origin}\n{size}\n{b64encode(compute_root(self.trees[origin], 0, size)).decode()}\n"
+            ensure(note.startswith(text + "\n"), "the leaves do not lead to a checkpoint")
+            ensure(
+                is_signed_by(key, find_signature(note, origin, b"\1" + key), text),
+                "a checkpoint is not signed",
+            )
             for name, value, member in cosigners:
-                cosigned = signature(note, name, b"\4" + value)
-                at = int.from_bytes(cosigned[:8])
-                if 0 < at < 1 << 63 and signs(value, cosigned[8:], f"cosignature/v1\ntime {at}\n{text}"):
-                    self.marks.append(Mark(self.size + size, at, member, value))
+                cosignature = find_signature(note, name, b"\4" + value)
+                timestamp = int.from_bytes(cosignature[:8])
+                if 0 < timestamp < 1 << 63 and is_signed_by(
+                    value, cosignature[8:], f"cosignature/v1\ntime {timestamp}\n{text}"
+                ):
+                    self.marks.append(Mark(self.size + size, timestamp, member, value))
 
     def check_logs(self) -> None:
         """Section 3, checks 1 to 4."""
@@ -426,59 +454,69 @@ class Report:
             self.read_tree(number, origin, size)
             self.read_marks(number, origin)
             self.size += size
-        logged = [self.records[i] for i in dict.fromkeys(self.ids.values()) if i in self.records]
-        self.timeline = [r for r in logged if r.kind in TIMELINE or control(r.header)]
-        own = [r for r in logged if r.header["member"] == self.member and "authority" in r.header]
-        own = [r for r in own if not credentials(r, self.records)]
-        self.controls = [r for r in own if control(r.header) == r.body.get("claim")]
+        logged_records = [self.records[i] for i in dict.fromkeys(self.ids.values()) if i in self.records]
+        self.timeline = [r for r in logged_records if r.kind in TIMELINE or get_control_claim(r.header)]
+        own_records = [
+            r for r in logged_records if r.header["member"] == self.member and "authority" in r.header
+        ]
+        own_records = [r for r in own_records if not list_credentials(r, self.records)]
+        self.controls = [r for r in own_records if get_control_claim(r.header) == r.body.get("claim")]
         begins = {change["log"]: change for change in self.changes("log_begins")}
-        named = {
-            r.body["parameters"]["log"] for r in self.records.values() if control(r.header) == "log_begins"
+        declared_logs = {
+            r.body["parameters"]["log"]
+            for r in self.records.values()
+            if get_control_claim(r.header) == "log_begins"
         }
-        need(begins.keys() == self.trees.keys() == named, "a log or its beginning is missing")
+        ensure(begins.keys() == self.trees.keys() == declared_logs, "a log or its beginning is missing")
         previous: list[Any] = [0, 0, 0]
         for origin, size in self.log["logs"].items():
-            need(
+            ensure(
                 [begins[origin][n] for n in ("previous", "size", "root")] == previous, "the logs do not join"
             )
-            previous = [origin, size, root(self.trees[origin], 0, size).hex()]
+            previous = [origin, size, compute_root(self.trees[origin], 0, size).hex()]
         for count, record in enumerate(self.controls):
-            need(
+            ensure(
                 record.body.get("parameters", {}).get("controls", 0) <= count,
                 "a change of control is missing",
             )
 
     def includes_bounds(self, marks: list[Mark]) -> bool:
         limit = min((m.place for m in marks if m.at >= self.since - LATE_S), default=self.size)
-        older = [m for m in marks if m.at < self.since - LATE_S and m.place <= limit]
-        first = max((m.place for m in [m for m in older if m.member != self.member] or older), default=0)
+        older_marks = [m for m in marks if m.at < self.since - LATE_S and m.place <= limit]
+        first = max(
+            (m.place for m in [m for m in older_marks if m.member != self.member] or older_marks), default=0
+        )
         later = [m for m in marks if m.member != self.member] or marks
         end = min((m.place for m in later if m.at >= self.before + LATE_S), default=self.size)
         return bool(self.log["headers"] and self.log["headers"][0] <= first and end <= self.log["headers"][1])
 
     def check_headers(self) -> None:
         """Section 3, checks 5 to 7."""
-        need(self.includes_bounds(self.marks), "the range is too narrow")
+        ensure(self.includes_bounds(self.marks), "the range is too narrow")
         prunings = sorted(self.changes("pruned"), key=lambda change: change["position"])
-        gone = []
-        for place, data in zip(range(*self.log["headers"]), self.lines("log/headers"), strict=True):
-            leaf = self.ids[place]
+        pruned_positions = []
+        for position, data in zip(range(*self.log["headers"]), self.lines("log/headers"), strict=True):
+            leaf = self.ids[position]
             if data:
                 signed = b"DSSEv1 %d %s %d %s" % (len(TYPE), TYPE.encode(), len(data), data)
-                need(sha(signed) == leaf, "a header does not give its leaf")
-                header = self.headers[place] = decode(data)
-                belongs = header["kind"] in TIMELINE or control(header)
-                need(not belongs or leaf in self.records, "the timeline lacks a record")
+                ensure(compute_sha256(signed) == leaf, "a header does not give its leaf")
+                header = self.headers[position] = decode(data)
+                is_timeline_record = header["kind"] in TIMELINE or get_control_claim(header)
+                ensure(not is_timeline_record or leaf in self.records, "the timeline lacks a record")
             else:
-                pruning = next((p for p in prunings if p["position"] > place), {"records": 0})
+                pruning = next((p for p in prunings if p["position"] > position), {"records": 0})
                 pruning["records"] -= 1
-                need(pruning["records"] >= 0, "a record is gone")
-                gone.append(place)
-        self.gap |= max(gone, default=-1) > min(self.own_headers(), default=self.size)
+                ensure(pruning["records"] >= 0, "a record is gone")
+                pruned_positions.append(position)
+        self.gap |= max(pruned_positions, default=-1) > min(self.own_headers(), default=self.size)
 
     def own_headers(self) -> dict[int, Map]:
         period = range(self.since, self.before)
-        return {p: h for p, h in self.headers.items() if h["member"] == self.member and h["at"] in period}
+        return {
+            p: header
+            for p, header in self.headers.items()
+            if header["member"] == self.member and header["at"] in period
+        }
 
     def check_rows(self) -> None:
         """Sections 4 and 9."""
@@ -486,34 +524,34 @@ class Report:
         warning = "This row is unverified because it has no bundle."
         warning = warning if self.statement["v"] >= 7 else "No bundle proves this row."
         for row in self.rows:
-            need(("status" in row) == (self.statement["v"] >= 8), "a row has the columns of another form")
-            need(("delivery" in row) == (self.statement["v"] >= 9), "a row has the columns of another form")
+            ensure(("status" in row) == (self.statement["v"] >= 8), "a row has the columns of another form")
+            ensure(("delivery" in row) == (self.statement["v"] >= 9), "a row has the columns of another form")
             if self.statement["v"] >= 9 and row["bundle"]:
-                need(row["basis"] == derive_basis(row, self.member), "a row's basis differs")
+                ensure(row["basis"] == derive_basis(row, self.member), "a row's basis differs")
             groups.setdefault(row["record"], []).append(row)
-            need(row["bundle"] or warning in row["own_word"], "a row lacks its warning")
-        need([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
+            ensure(row["bundle"] or warning in row["own_word"], "a row lacks its warning")
+        ensure([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
         bundles = {
             path: self.bundle(data) for path, data in self.files.items() if path.startswith("bundles/")
         }
         for name, number in sorted({(row["record"], row["bundle"]) for row in self.rows if row["bundle"]}):
             parts = [b for path, b in bundles.items() if re.split("[-/.]", path)[1] == number]
             self.check_record(bytes.fromhex(name), [r for r in groups[name] if r["bundle"] == number], parts)
-        need(Counter(row["outcome"] for row in self.rows) == self.statement["totals"], "the totals differ")
+        ensure(Counter(row["outcome"] for row in self.rows) == self.statement["totals"], "the totals differ")
         table = [*map(list, self.rows[:1]), *(row.values() for row in self.rows)]
-        text = "\ufeff" + "".join(",".join(map(cell, line)) + "\r\n" for line in table)
+        text = "\ufeff" + "".join(",".join(map(format_csv_cell, line)) + "\r\n" for line in table)
         csv = self.files["decisions.csv"]
-        need(csv == text.encode() if self.rows else len(csv.splitlines()) == 1, "the CSV differs")
+        ensure(csv == text.encode() if self.rows else len(csv.splitlines()) == 1, "the CSV differs")
         for record in (r for bundle in bundles.values() for r in bundle.records.values()):
             if record.kind in {"policy", "owner_policy"} and record.body.get("rules"):
-                path = f"policies/{record.kind}-{sha(record.body_bytes)[:8].hex()}.cedar"
-                need(self.files[path] == record.body["rules"].encode(), "a policy's rules differ")
+                path = f"policies/{record.kind}-{compute_sha256(record.body_bytes)[:8].hex()}.cedar"
+                ensure(self.files[path] == record.body["rules"].encode(), "a policy's rules differ")
         epochs = {}
         for number in {row["epoch"] for row in self.rows} - {None}:
             body = self.epochs[number].body
             rules = [("taxonomy", body["taxonomy"]), *(("policy", digest) for digest in body["policies"])]
             epochs[str(number)] = [f"policies/{kind}-{digest[:8].hex()}" for kind, digest in rules]
-        need(epochs == self.statement["epochs"], "the epochs' policies differ")
+        ensure(epochs == self.statement["epochs"], "the epochs' policies differ")
 
     def check_record(self, record_id: bytes, rows: list[Map], bundles: list[Bundle]) -> None:
         records = {i: record for bundle in bundles for i, record in bundle.records.items()}
@@ -521,92 +559,105 @@ class Report:
         about = [records[i] for i in {i for b in bundles for i in b.targets}]
         if record.kind == "intent":
             classes = range(len(record.body["classes"]))
-            derived = [row for i in classes for row in class_rows(record, i, about, records, self.statement)]
-            need(self.has_filter or len(rows) >= len(derived), "a record lacks one of its rows")
+            derived = [
+                row for i in classes for row in derive_class_rows(record, i, about, records, self.statement)
+            ]
+            ensure(self.has_filter or len(rows) >= len(derived), "a record lacks one of its rows")
         elif is_upload(record.header, record.body, self.statement):
             derived = [derive_upload_row(record, rows[0], about, records)]
         elif is_recipient_change(record.header, record.body, self.statement):
             derived = [derive_recipient_row(record, rows[0], records)]
         else:
-            need(record.kind == "observation" and len(rows) == 1, "a row does not follow from its records")
-            derived = list(copy_rows(record, about, records))
+            ensure(record.kind == "observation" and len(rows) == 1, "a row does not follow from its records")
+            derived = list(derive_copy_rows(record, about, records))
         for row in (row | {"versions": sorted(row["versions"])} for row in rows):
-            fitting = [columns for columns in derived if columns.items() <= row.items()]
-            need(fitting, "a row does not follow from its records")
-            derived.remove(fitting[0])
+            matching_rows = [columns for columns in derived if columns.items() <= row.items()]
+            ensure(matching_rows, "a row does not follow from its records")
+            derived.remove(matching_rows[0])
 
     def check_missing(self, pruned: int) -> None:
         """Section 5. Form 4 has no bodies of observations."""
-        own = self.own_headers()
+        headers = self.own_headers()
         bodies = dict[int, bytes]()
         if self.statement["v"] >= 5:
-            places = [place for place, header in own.items() if header["kind"] == "observation"]
-            bodies = dict(zip(places, self.lines("log/observations"), strict=True))
-        records, decisions, answers = (
+            positions = [position for position, header in headers.items() if header["kind"] == "observation"]
+            bodies = dict(zip(positions, self.lines("log/observations"), strict=True))
+        records, decisions, response_ids = (
             {row[n] for row in self.rows} for n in ("record", "decision", "answer")
         )
         versions = {version for row in self.rows if row["decision"] for version in row["versions"]}
-        taken_back = {entry for row in self.rows for entry in row["taken_back"]}
+        withdrawals = {entry for row in self.rows for entry in row["taken_back"]}
         stops = {stop for row in self.rows for stop in row.get("stops", [])}
         signers = {
-            self.ids[p].hex(): h["authority"]
-            for p, h in self.headers.items()
-            if (h["kind"], h["member"]) == ("permit", self.member)
+            self.ids[p].hex(): header["authority"]
+            for p, header in self.headers.items()
+            if (header["kind"], header["member"]) == ("permit", self.member)
         }
-        permits = [(h.get("subject"), h["at"]) for h in self.headers.values() if h["kind"] == "permit"]
-        for place, header in own.items():
-            name = self.ids[place].hex()
+        permits = [
+            (header.get("subject"), header["at"])
+            for header in self.headers.values()
+            if header["kind"] == "permit"
+        ]
+        for position, header in headers.items():
+            name = self.ids[position].hex()
             kind = header["kind"]
             outcome = header.get("outcome", "")
             subject = header.get("subject", [b""])[0].hex()
-            shown = True
+            is_reported = True
             if header["at"] < pruned:
                 continue
             if kind in {"intent", "vote"}:
-                shown = (name if kind == "intent" else subject) in records
+                is_reported = (name if kind == "intent" else subject) in records
             elif kind in {"permit", "refusal"}:
-                shown = name in decisions or (
+                is_reported = name in decisions or (
                     kind == "permit" and (header["subject"], header["at"] + 1) in permits
                 )
             elif outcome == "promoted":
-                shown = name in versions
+                is_reported = name in versions
             elif outcome in {"rolled_back", "quarantined"} and subject in versions:
-                shown = f"{outcome} {subject}" in taken_back
-            elif place in bodies:
-                need(sha(bodies[place]) == header["body"]["digest"], "an observation has another body")
-                claim = decode(bodies[place])["claim"], outcome
-                if claim in ANSWERS:
-                    shown = subject not in records or name in answers
+                is_reported = f"{outcome} {subject}" in withdrawals
+            elif position in bodies:
+                ensure(
+                    compute_sha256(bodies[position]) == header["body"]["digest"],
+                    "an observation has another body",
+                )
+                claim = decode(bodies[position])["claim"], outcome
+                if claim in REVIEW_OUTCOMES:
+                    is_reported = subject not in records or name in response_ids
                 elif any(
-                    fits(header, decode(bodies[place]), self.statement)
-                    for fits in (is_upload, is_recipient_change)
+                    predicate(header, decode(bodies[position]), self.statement)
+                    for predicate in (is_upload, is_recipient_change)
                 ):
                     self.gap |= name not in records
                 elif claim in COPIES and name not in records:
-                    shown = self.gap = COPIES[claim] in WRITERS_ONLY
+                    is_reported = self.gap = COPIES[claim] in WRITERS_ONLY
                 elif (
                     self.statement["v"] >= 8
                     and name not in stops
-                    and read_stop_outputs(header, decode(bodies[place]))
+                    and read_stop_outputs(header, decode(bodies[position]))
                 ):
                     self.gap |= subject not in signers
-                    shown = subject not in signers or signers[subject] != header.get("authority")
-            need(shown, f"no row shows the {kind} {name}")
+                    is_reported = subject not in signers or signers[subject] != header.get("authority")
+            ensure(is_reported, f"no row shows the {kind} {name}")
 
     def check_continues(self, earlier: Report) -> None:
         """Section 8."""
         for origin, size in earlier.log["logs"].items():
-            need(
-                root(self.trees[origin], 0, size) == root(earlier.trees[origin], 0, size),
+            ensure(
+                compute_root(self.trees[origin], 0, size) == compute_root(earlier.trees[origin], 0, size),
                 "the log was changed",
             )
         needed = earlier.timeline if self.log["headers"] and not self.log.get("after") else earlier.controls
-        need({r.id for r in needed} <= {r.id for r in self.timeline}, "the timeline lacks an earlier record")
+        ensure(
+            {r.id for r in needed} <= {r.id for r in self.timeline}, "the timeline lacks an earlier record"
+        )
 
-    def members_since(self, at: int) -> set[str]:
+    def members_since(self, timestamp: int) -> set[str]:
         """The other members of the epoch in force at a time, and of later epochs."""
-        first = max((n for n, epoch in enumerate(self.epochs) if epoch.body["started"] <= at), default=0)
-        return {member for epoch in self.epochs[first:] for member in members(epoch)} - {self.member}
+        first = max(
+            (n for n, epoch in enumerate(self.epochs) if epoch.body["started"] <= timestamp), default=0
+        )
+        return {member for epoch in self.epochs[first:] for member in list_member_ids(epoch)} - {self.member}
 
     def witnesses(self, named: set[bytes]) -> Map:
         """Section 6, and the tone of a report that is enforced and whole."""
@@ -614,22 +665,26 @@ class Report:
             [m for m in self.marks if m.member != self.member],
             self.statement["made"] + COSIGNED_AHEAD_S,
         )
-        need(named <= {mark.key for mark in marks}, "a named witness has not cosigned")
+        ensure(named <= {mark.key for mark in marks}, "a named witness has not cosigned")
         marks = [
             m for m in marks if m.key in named or (m.at <= latest and m.member in self.members_since(m.at))
         ]
         until = {}
         for mark in sorted(marks) if self.includes_bounds(marks) else []:
-            later = [header["at"] - 1 for place, header in self.headers.items() if place >= mark.place]
+            later = [header["at"] - 1 for position, header in self.headers.items() if position >= mark.place]
             until[mark.member or mark.key.hex()] = min([mark.at, *later])
-        confirming = {witness for witness, at in until.items() if at >= self.before - 1}
-        green = confirming and confirming >= members(self.epochs[-1]) - {self.member}
-        calm = not self.members_since(self.since) and all(mark.member for mark in marks)
+        confirming_witnesses = {
+            witness for witness, timestamp in until.items() if timestamp >= self.before - 1
+        }
+        is_green = confirming_witnesses and confirming_witnesses >= list_member_ids(self.epochs[-1]) - {
+            self.member
+        }
+        is_calm = not self.members_since(self.since) and all(mark.member for mark in marks)
         return {
-            "witnessed": bool(confirming),
+            "witnessed": bool(confirming_witnesses),
             "witnessed_until": max(until.values(), default=None),
             "unwitnessed": self.size - max((mark.place for mark in marks), default=0),
-            "tone": "calm" if calm else "green" if green else "warning",
+            "tone": "calm" if is_calm else "green" if is_green else "warning",
         }
 
     def iter_loss_intervals(self) -> Iterator[tuple[int, int]]:
@@ -651,8 +706,8 @@ class Report:
         spans = [(min(times), max(times)) for times in restores]
         spans += [(0, change["at"]) for change in begins if change["cause"] in {"upgrade", "lost"}]
         spans += self.iter_loss_intervals()
-        broken = any(first < self.before and self.since <= last for first, last in spans)
-        return bool(self.log["headers"] and begins and begins[0]["at"] < self.before and not broken)
+        has_gap = any(first < self.before and self.since <= last for first, last in spans)
+        return bool(self.log["headers"] and begins and begins[0]["at"] < self.before and not has_gap)
 
     def had_audit_mode(self) -> bool:
         states = self.changes("audit_mode")
@@ -666,10 +721,16 @@ class Report:
     def has_late_record(self, earlier: Report | None) -> bool:
         marks = [m[:2] for m in self.marks] + ([(earlier.size, earlier.statement["made"])] if earlier else [])
         keys = {r.header["key"] for r in self.controls if r.body["claim"] == "log_begins"}
-        first = {leaf: place for place, leaf in reversed(self.ids.items())}
-        signed = [(first[self.ids[place]], h["at"]) for place, h in self.headers.items() if h["key"] in keys]
+        first = {leaf: position for position, leaf in reversed(self.ids.items())}
+        signed = [
+            (first[self.ids[position]], header["at"])
+            for position, header in self.headers.items()
+            if header["key"] in keys
+        ]
         return any(
-            end <= place and at < min(self.before, t - LATE_S) for place, at in signed for end, t in marks
+            end <= position and timestamp < min(self.before, t - LATE_S)
+            for position, timestamp in signed
+            for end, t in marks
         )
 
     def result(self, earlier: Report | None = None, witness: str = "") -> Map:
@@ -684,29 +745,34 @@ class Report:
         if self.log["headers"] is not None and not self.has_filter:
             self.check_missing(pruned)
         coverage = self.statement["coverage"]
-        unproved = sum(not row["bundle"] for row in self.rows)
-        need(not coverage["missing"] and not coverage["missing_count"], "the node misses records")
+        unproved_count = sum(not row["bundle"] for row in self.rows)
+        ensure(not coverage["missing"] and not coverage["missing_count"], "the node misses records")
         if earlier:
             earlier.result()
             self.check_continues(earlier)
-        enforced = self.is_covered() and not self.had_audit_mode()
-        lacking = pruned > self.since or unproved or self.gap or self.has_late_record(earlier)
-        whole = self.is_covered() and not lacking and bool(self.files[f"log/{len(self.trees)}.checkpoint"])
+        is_enforced = self.is_covered() and not self.had_audit_mode()
+        is_incomplete = pruned > self.since or unproved_count or self.gap or self.has_late_record(earlier)
+        is_complete = (
+            self.is_covered() and not is_incomplete and bool(self.files[f"log/{len(self.trees)}.checkpoint"])
+        )
         result = {"status": 0, "form": self.statement["v"], "totals": self.statement["totals"]}
-        result |= {"rows_unproved": unproved, "continues": True if earlier else None}
+        result |= {"rows_unproved": unproved_count, "continues": True if earlier else None}
         result |= {"statuses": Counter(row["status"] for row in self.rows if row.get("status"))}
-        result |= {"enforced": enforced, "whole": whole, "unchecked": UNCHECKED}
-        result |= self.witnesses({public_key(witness)} if witness else set())
-        return result if enforced and whole else result | {"tone": "warning"}
+        result |= {"enforced": is_enforced, "whole": is_complete, "unchecked": UNCHECKED}
+        result |= self.witnesses({parse_public_key(witness)} if witness else set())
+        return result if is_enforced and is_complete else result | {"tone": "warning"}
 
 
 def verify(
-    files: dict[str, bytes], trusted: str, after: dict[str, bytes] | None = None, witness: str = ""
+    files: dict[str, bytes],
+    trusted_fingerprint: str,
+    after: dict[str, bytes] | None = None,
+    witness: str = "",
 ) -> Map:
-    """The result for a report's files by path, under the roots with the fingerprint `trusted`."""
+    """The result for a report's files by path, under the roots with the fingerprint `trusted_fingerprint`."""
     try:
-        report = Report(files, trusted)
-        earlier = Report(after, trusted) if after else None
+        report = Report(files, trusted_fingerprint)
+        earlier = Report(after, trusted_fingerprint) if after else None
         if earlier and report.log.get("after") and report.log["after"]["statement"] != earlier.digest.hex():
             return {"status": 2, "reason": "the short report names another earlier report"}
         return report.result(earlier, witness)

@@ -60,5 +60,5 @@ def test_both_readers_agree_on_allowlists_and_exempting_keys(listed, columns, ot
     assert [
         name for name in NAMES if not PermittedGroup(group, claim).find_disallowed_columns([name])
     ] == allowed
-    forms = reader.decode(encode(group)), reader.decode(encode(claim))
-    assert [name for name in NAMES if reader.is_allowed(name, *forms)] == allowed
+    decoded_structs = reader.decode(encode(group)), reader.decode(encode(claim))
+    assert [name for name in NAMES if reader.is_allowed(name, *decoded_structs)] == allowed

@@ -73,8 +73,8 @@ GROUP_VALUES = {
 
 def describe_type(info: mi.Type, schema: dict[str, Any]) -> str:
     """Return a type in the page's notation, and add the structs that it uses to `schema`."""
-    for name, named in NAMED_TYPES.items():
-        if info == named:
+    for name, type_info in NAMED_TYPES.items():
+        if info == type_info:
             return name
     match info:
         case mi.StructType():
@@ -117,10 +117,12 @@ def test_specified_schema_matches_the_code():
     assert f"| cause | {causes} |" in proofs.PAGE
 
 
-def merge_with_both(table: TableTerms, answers: dict[str, Any], missing: list[str]) -> bytes:
-    decoded = {site: decode_site_response(json.dumps(answer).encode()) for site, answer in answers.items()}
+def merge_with_both(table: TableTerms, responses: dict[str, Any], missing: list[str]) -> bytes:
+    decoded = {
+        site: decode_site_response(json.dumps(response).encode()) for site, response in responses.items()
+    }
     result = msgspec.json.encode(pool_responses(table, decoded, missing))
-    assert result == proofs.encode_json(proofs.merge(msgspec.to_builtins(table), answers, missing))
+    assert result == proofs.encode_json(proofs.merge(msgspec.to_builtins(table), responses, missing))
     return result
 
 
@@ -129,21 +131,21 @@ def test_merging_specification_example_yields_documented_bytes():
     assert merge_with_both(TERMS, {NORTH: json.loads(north), SOUTH: json.loads(south)}, []) == result.encode()
 
 
-def generate_cells(random: Random) -> list[dict[str, Any]]:
+def generate_cells(rng: Random) -> list[dict[str, Any]]:
     def generate_count():
-        high = random.choice(["7", "07", "12", None])
-        cause = random.choice(get_args(InexactCause))
+        high = rng.choice(["7", "07", "12", None])
+        cause = rng.choice(get_args(InexactCause))
         return {"type": "count", "low": "7", "high": high, "cause": cause}
 
     def maybe_withhold(cell, *causes):
-        return random.choice([cell, cell, {"type": "withheld", "cause": random.choice(causes)}])
+        return rng.choice([cell, cell, {"type": "withheld", "cause": rng.choice(causes)}])
 
-    values = str(random.randint(5, 13))
+    values = str(rng.randint(5, 13))
     totals = ["0", "1200", "0.050", "1e60", "3E-70", f"1.{'0' * 49}5"]
     others = [
-        {"type": "sum", "total": random.choice(["", "-"]) + random.choice(totals), "values": values},
-        {"type": "sum", "total": random.choice(totals), "values": values},
-        {"type": "bins", "runs": [[last, generate_count()] for last in (random.randrange(3), 3)]},
+        {"type": "sum", "total": rng.choice(["", "-"]) + rng.choice(totals), "values": values},
+        {"type": "sum", "total": rng.choice(totals), "values": values},
+        {"type": "bins", "runs": [[last, generate_count()] for last in (rng.randrange(3), 3)]},
     ]
     counts = [maybe_withhold(generate_count(), "threshold") for _ in range(3)]
     return counts + [maybe_withhold(cell, "values", "earlier", "full") for cell in others]
@@ -151,11 +153,11 @@ def generate_cells(random: Random) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("kind", GROUP_VALUES)
 def test_specified_merge_and_comity_produce_identical_bytes(kind):
-    random = Random(kind)
-    figures = [{"column": "", "kind": "rows"}, {"kind": "persons"}]
-    figures += [{"column": "dose", "kind": name} for name in ("values", "sum", "squares", "bins")]
+    rng = Random(kind)
+    aggregates = [{"column": "", "kind": "rows"}, {"kind": "persons"}]
+    aggregates += [{"column": "dose", "kind": name} for name in ("values", "sum", "squares", "bins")]
     part = {
-        "figures": figures,
+        "figures": aggregates,
         "table": "visits",
         "columns": ["dose"],
         "where": "",
@@ -164,22 +166,21 @@ def test_specified_merge_and_comity_produce_identical_bytes(kind):
     }
     plan = part | {"groups": [{"type": kind, "sql": '"key"'}], "parts": [part], "describes": kind == "text"}
     for _ in range(25):
-        answers = {
+        responses = {
             site: {
                 "plan": plan,
-                "least_group": random.randint(5, 9),
+                "least_group": rng.randint(5, 9),
                 "rows": [
-                    [[value], generate_cells(random)]
-                    for value in random.sample([None, *GROUP_VALUES[kind]], 2)
+                    [[value], generate_cells(rng)] for value in rng.sample([None, *GROUP_VALUES[kind]], 2)
                 ],
-                "parts": [random.choice([[], [[[], generate_cells(random)]]])],
-                "no_others": random.random() < 0.5,
-                "one_row_each": random.random() < 0.5,
+                "parts": [rng.choice([[], [[[], generate_cells(rng)]]])],
+                "no_others": rng.random() < 0.5,
+                "one_row_each": rng.random() < 0.5,
             }
-            for site in random.sample([INSTITUTE, NORTH, SOUTH], random.randint(1, 3))
+            for site in rng.sample([INSTITUTE, NORTH, SOUTH], rng.randint(1, 3))
         }
-        table = random.choice([TERMS, replace(TERMS, person="id")])
-        merge_with_both(table, answers, random.choice([[], [], ["west.example", "east.example"]]))
+        table = rng.choice([TERMS, replace(TERMS, person="id")])
+        merge_with_both(table, responses, rng.choice([[], [], ["west.example", "east.example"]]))
 
 
 def verify_with_both(proof: Path, roots_file: Path) -> dict[str, Any]:
@@ -228,17 +229,17 @@ def test_verify_attributes_content_claims_to_writer(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def asker():
+def requester():
     """The institute, which is also a site. The south has too few patients to count, and does not offer `age`."""
-    with run_study_harness() as here:
-        institute, north, south = create_pooling_study(here, build_pooling_policy("visits"))
+    with run_study_harness() as harness:
+        institute, north, south = create_pooling_study(harness, build_pooling_policy("visits"))
         offer_table(institute, institute, "visits", build_visits_table(east=20))
         offer_table(north, institute, "visits", build_visits_table(east=22))
         offer_table(south, institute, "visits", build_visits_table(east=4), "--without", "age")
         yield institute
 
 
-def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
+def rewrite_proof(file: Path, requester, missing: tuple[str, ...]) -> None:
     """Remove the south from a proof, and re-sign the pooled version with only the asker's node key."""
     proof = decode_pooled_proof(file.read_bytes())
     bundle = decode_bundle(proof.bundle)
@@ -248,7 +249,7 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
         records[target] for target in bundle.targets if "/_pooled/" in getattr(bodies[target], "asset", "")
     )
     (table,) = {table for body in bodies.values() for table in getattr(body, "tables", ())}
-    files = {site: answer for site, answer in proof.answers.items() if site != SOUTH}
+    files = {site: response for site, response in proof.answers.items() if site != SOUTH}
     result = pool_responses(
         table, {site: decode_site_response(files[site].content) for site in files}, missing
     )
@@ -258,7 +259,7 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
         inputs=tuple(version for version in body.inputs if records[version].header.member != SOUTH),
         content=replace(body.content, digest=AggregatesFile(msgspec.json.encode(result), proof.salt).digest),
     )
-    key = SigningKey.from_seed(read_node_directory(NodeDirectory(asker.home)).node_seed)
+    key = SigningKey.from_seed(read_node_directory(NodeDirectory(requester.home)).node_seed)
     author = SigningIdentity(
         INSTITUTE, key, bytes(32), coalition=header.coalition, authority=header.authority
     )
@@ -267,11 +268,13 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
     )
     del records[old.id]
     records[new.id] = new
-    form = msgspec.msgpack.decode(proof.bundle) | {
+    bundle_fields = msgspec.msgpack.decode(proof.bundle) | {
         "targets": sorted({*bundle.targets, new.id} - {old.id}),
         "records": [records[record_id].to_bytes() for record_id in sorted(records)],
     }
-    file.write_bytes(replace(proof, bundle=reader.encode(form), answers=files, missing=missing).to_bytes())
+    file.write_bytes(
+        replace(proof, bundle=reader.encode(bundle_fields), answers=files, missing=missing).to_bytes()
+    )
 
 
 @pytest.mark.slow
@@ -285,29 +288,29 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
         pytest.param(" WHERE age > 0", (), f"omits {SOUTH}", id="missing site removed"),
     ],
 )
-def test_requester_cannot_remove_site_from_proof(asker, tmp_path, condition, missing, error):
+def test_requester_cannot_remove_site_from_proof(requester, tmp_path, condition, missing, error):
     proof = tmp_path / "proof"
-    asker.comity("pool", TOTAL_SQL.format("visits") + condition, "--partial", "--proof", proof)
-    ((_, (count, *_)),) = verify_with_both(proof, get_roots_path(asker))["pooled"]["rows"]
+    requester.comity("pool", TOTAL_SQL.format("visits") + condition, "--partial", "--proof", proof)
+    ((_, (count, *_)),) = verify_with_both(proof, get_roots_path(requester))["pooled"]["rows"]
     assert (count["low"], count["high"]) == ("42", None if condition else "46")
-    rewrite_proof(proof, asker, missing)
+    rewrite_proof(proof, requester, missing)
     assert (
         error
-        in run_comity("verify", proof, "--roots", get_roots_path(asker), "--json", status=1).json["error"][
-            "message"
-        ]
+        in run_comity("verify", proof, "--roots", get_roots_path(requester), "--json", status=1).json[
+            "error"
+        ]["message"]
     )
     with pytest.raises(reader.Bad, match="pooling_wrong"):
-        proofs.verify_proof(proof.read_bytes(), reader.read_roots(get_roots_path(asker).read_bytes()))
+        proofs.verify_proof(proof.read_bytes(), reader.read_roots(get_roots_path(requester).read_bytes()))
 
 
 @pytest.mark.slow
-def test_selecting_fewer_sites_runs_new_query_with_exact_proof(asker, tmp_path, monkeypatch):
+def test_selecting_fewer_sites_runs_new_query_with_exact_proof(requester, tmp_path, monkeypatch):
     monkeypatch.setenv("COMITY_STORE", str(tmp_path))
     sql = TOTAL_SQL.format("visits")
     proof = tmp_path / "proof"
-    asker.comity("pool", sql)
-    asker.comity("pool", sql, "--sites", NORTH, "--proof", proof, "--asset", "total")
-    verified = verify_with_both(proof, get_roots_path(asker))
+    requester.comity("pool", sql)
+    requester.comity("pool", sql, "--sites", NORTH, "--proof", proof, "--asset", "total")
+    verified = verify_with_both(proof, get_roots_path(requester))
     ((_, (count, *_)),) = verified["pooled"]["rows"]
     assert (verified["asked"], count["low"], count["exact"]) == ([NORTH], "22", True)

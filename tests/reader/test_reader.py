@@ -42,8 +42,8 @@ from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.exchange.sealing import compute_salted_digest
 from lineage_scenarios import PooledScenario, build_genesis_roots, obtain_permit
 from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition, derive_test_key
-from next_epochs import build_world_after_ballot
-from synthetic_evidence import nitro
+from next_epochs import build_coalition_after_ballot
+from synthetic_evidence import build_nitro_evidence
 
 HERE = Path(__file__).parent
 with pytest.MonkeyPatch.context() as patch:
@@ -54,44 +54,44 @@ with pytest.MonkeyPatch.context() as patch:
     writer: Any = import_module("writer")
     cases: Any = import_module("written_cases")
 
-STORY = PooledScenario.build()
-ROOTS = STORY.roots()
-GOOD = {
-    "permitted": STORY.export_lineage_bundle().to_bytes(),
-    "refused": STORY.export_refusal_bundle().to_bytes(),
+SCENARIO = PooledScenario.build()
+ROOTS = SCENARIO.roots()
+VALID_BUNDLES = {
+    "permitted": SCENARIO.export_lineage_bundle().to_bytes(),
+    "refused": SCENARIO.export_refusal_bundle().to_bytes(),
 }
-EITHER = pytest.mark.parametrize("name", GOOD)
+EITHER = pytest.mark.parametrize("name", VALID_BUNDLES)
 FLIPS = 150
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _read_once() -> Iterator[None]:
+def _cached_record_reads() -> Iterator[None]:
     """The bundles share most of their records, and the reader decodes slowly. A failure is not remembered."""
     read_body = reader_records.read_body
     with_bodies = {}
 
-    def remembered(record: Any) -> Any:
+    def read_cached_body(record: Any) -> Any:
         parts = (record.signed, record.body_bytes, *record.signatures)
         if parts not in with_bodies:
             with_bodies[parts] = read_body(record)
         return with_bodies[parts]
 
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(reader, "read_record", cache(reader.read_record))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(reader, "read_record", cache(reader.read_record))
         for module in (reader, reader_records):
-            patched.setattr(module, "read_body", remembered)
+            patch.setattr(module, "read_body", read_cached_body)
         yield
 
 
-def said_by_the_reader(data: bytes, roots: Any) -> str:
+def get_reader_verdict(data: bytes, roots: Any) -> str:
     try:
         reader.verify(data, roots.coalition, roots.epoch_number, roots.epoch)
-    except reader.Bad as bad:
-        return str(bad.reason)
+    except reader.Bad as error:
+        return str(error.reason)
     return "verified"
 
 
-def said_by_the_product(data: bytes, roots: Any) -> str:
+def get_product_verdict(data: bytes, roots: Any) -> str:
     try:
         verify_bundle(data, roots, ENGINES)
     except DecodeError:
@@ -101,77 +101,81 @@ def said_by_the_product(data: bytes, roots: Any) -> str:
     return "verified"
 
 
-def both_say(data: bytes, roots: Any, case: object) -> str:
+def get_agreed_verdict(data: bytes, roots: Any, case: object) -> str:
     """What both say; a code has to be the same too, for programs read codes."""
-    ours = said_by_the_reader(data, roots)
-    theirs = said_by_the_product(data, roots)
-    assert ours == theirs, f"{case}: the reader says {ours}, the product {theirs}"
-    return ours
+    reader_verdict = get_reader_verdict(data, roots)
+    product_verdict = get_product_verdict(data, roots)
+    assert reader_verdict == product_verdict, (
+        f"{case}: the reader says {reader_verdict}, the product {product_verdict}"
+    )
+    return reader_verdict
 
 
-def other_roots(**changes: Any) -> Any:
+def build_roots(**changes: Any) -> Any:
     values = {name: getattr(ROOTS, name) for name in ("name", "coalition", "epoch_number", "epoch", "made")}
     return type(ROOTS)(**(values | changes))
 
 
-def opened(name: str) -> Any:
-    return forms.decode(GOOD[name], forms.BUNDLE_RECORDS_MAX)
+def decode_sample_bundle(name: str) -> Any:
+    return forms.decode(VALID_BUNDLES[name], forms.BUNDLE_RECORDS_MAX)
 
 
-def closed(bundle: Any) -> bytes:
+def encode_bundle_fields(bundle: Any) -> bytes:
     data: bytes = forms.encode(bundle, forms.BUNDLE_RECORDS_MAX)
     return data
 
 
 def record_id(record: bytes) -> bytes:
-    found: bytes = reader.read_record(record).id
-    return found
+    identifier: bytes = reader.read_record(record).id
+    return identifier
 
 
 def with_records(bundle: Any, records: list[bytes]) -> bytes:
-    return closed({**bundle, "records": records})
+    return encode_bundle_fields({**bundle, "records": records})
 
 
-def flipped(data: bytes, bit: int) -> bytes:
+def flip_bit(data: bytes, bit: int) -> bytes:
     return data[: bit // 8] + bytes([data[bit // 8] ^ 1 << bit % 8]) + data[bit // 8 + 1 :]
 
 
 @EITHER
 def test_both_readers_verify_exported_bundles(name: str) -> None:
-    assert both_say(GOOD[name], ROOTS, name) == "verified"
+    assert get_agreed_verdict(VALID_BUNDLES[name], ROOTS, name) == "verified"
 
 
 @pytest.mark.parametrize(
-    ("by", "said"), [(CONTEXT_KEY, "verified"), (derive_test_key("operator"), "output_unsigned")]
+    ("signing_key", "expected"), [(CONTEXT_KEY, "verified"), (derive_test_key("operator"), "output_unsigned")]
 )
-def test_both_readers_require_signature_of_attested_context(by: Any, said: str) -> None:
-    world = MemoryCoalition(publishers=(NORTH,), edition=Edition.THIRD)
-    north = world[NORTH]
+def test_both_readers_require_signature_of_attested_context(signing_key: Any, expected: str) -> None:
+    coalition = MemoryCoalition(publishers=(NORTH,), edition=Edition.THIRD)
+    north = coalition[NORTH]
     content = Content(digest=bytes(32), size=1, media_type="text/csv")
     intent = north.intent("plain/a")
-    evidence = build_attestation(north, intent.id, lambda nonce: nitro(nonce, START))
-    world.distribute_records(sign_reference_values(north), sign_reference_values(north, **evidence.machines))
-    permit = world.decide(intent, (evidence.attestation,)).permit.record
+    evidence = build_attestation(north, intent.id, lambda nonce: build_nitro_evidence(nonce, START))
+    coalition.distribute_records(
+        sign_reference_values(north), sign_reference_values(north, **evidence.machines)
+    )
+    permit = coalition.decide(intent, (evidence.attestation,)).permit.record
     data = export_bundle(
         [
             north.record_materialization(
-                permit, **build_signed_content_fields(f"{NORTH}/plain/a", content, by)
+                permit, **build_signed_content_fields(f"{NORTH}/plain/a", content, signing_key)
             ).id
         ],
-        north.holdings,
+        north.record_set,
     ).to_bytes()
-    assert said_by_the_reader(data, build_genesis_roots(world)) == said
+    assert get_reader_verdict(data, build_genesis_roots(coalition)) == expected
     engines = dict.fromkeys(ENGINES, Edition.THIRD)
-    with nullcontext() if said == "verified" else pytest.raises(VerificationError, match=said):
-        verify_bundle(data, build_genesis_roots(world), engines)
+    with nullcontext() if expected == "verified" else pytest.raises(VerificationError, match=expected):
+        verify_bundle(data, build_genesis_roots(coalition), engines)
 
 
 def test_both_readers_verify_bundle_after_ballot() -> None:
-    world = build_world_after_ballot()
-    north = world[NORTH]
-    made = north.record_materialization(obtain_permit(world, north.intent("patients")))
-    data = export_bundle((made.id,), north.holdings).to_bytes()
-    assert both_say(data, build_genesis_roots(world), "a ballot") == "verified"
+    coalition = build_coalition_after_ballot()
+    north = coalition[NORTH]
+    materialization = north.record_materialization(obtain_permit(coalition, north.intent("patients")))
+    data = export_bundle((materialization.id,), north.record_set).to_bytes()
+    assert get_agreed_verdict(data, build_genesis_roots(coalition), "a ballot") == "verified"
 
 
 def test_both_readers_verify_golden_bundle_with_two_ballots() -> None:
@@ -180,53 +184,61 @@ def test_both_readers_verify_golden_bundle_with_two_ballots() -> None:
     roots = parse_roots(vector["roots"])
     assert reader.read_roots(vector["roots"].encode())["epoch"] == roots.epoch
     assert roots.epoch_number == 2
-    assert both_say(data, roots, "two ballots") == "verified"
+    assert get_agreed_verdict(data, roots, "two ballots") == "verified"
 
 
 @EITHER
 def test_both_implementations_encode_bundle_identically(name: str) -> None:
-    assert closed(opened(name)) == GOOD[name]
+    assert encode_bundle_fields(decode_sample_bundle(name)) == VALID_BUNDLES[name]
 
 
 @pytest.mark.slow
 @EITHER
 def test_bundle_with_flipped_bit_is_rejected(name: str) -> None:
-    bits = range(8 * len(GOOD[name]))
+    bits = range(8 * len(VALID_BUNDLES[name]))
     for bit in (bits[0], bits[-1], *random.Random(name).sample(bits, FLIPS // 2)):
-        damaged = flipped(GOOD[name], bit)
-        assert refused_by_both(damaged), f"bit {bit}"
+        damaged_bundle = flip_bit(VALID_BUNDLES[name], bit)
+        assert is_rejected_by_both(damaged_bundle), f"bit {bit}"
 
 
-def refused_by_both(data: bytes) -> bool:
+def is_rejected_by_both(data: bytes) -> bool:
     """Damage breaks several rules at once, so only the verdict is compared, and not the code."""
-    ours = said_by_the_reader(data, ROOTS)
-    theirs = said_by_the_product(data, ROOTS)
-    assert (ours == "verified") == (theirs == "verified"), f"the reader says {ours}, the product {theirs}"
-    return ours != "verified"
+    reader_verdict = get_reader_verdict(data, ROOTS)
+    product_verdict = get_product_verdict(data, ROOTS)
+    assert (reader_verdict == "verified") == (product_verdict == "verified"), (
+        f"the reader says {reader_verdict}, the product {product_verdict}"
+    )
+    return reader_verdict != "verified"
 
 
 @pytest.mark.slow
-@given(at=st.integers(0, len(GOOD["refused"]) - 1), count=st.integers(0, 40), put=st.binary(max_size=40))
+@given(
+    offset=st.integers(0, len(VALID_BUNDLES["refused"]) - 1),
+    count=st.integers(0, 40),
+    replacement=st.binary(max_size=40),
+)
 @settings(max_examples=40, deadline=None)
-def test_bundle_with_replaced_byte_range_is_rejected(at: int, count: int, put: bytes) -> None:
-    data = GOOD["refused"]
-    damaged = data[:at] + put + data[at + count :]
-    assert damaged == data or refused_by_both(damaged)
+def test_bundle_with_replaced_byte_range_is_rejected(offset: int, count: int, replacement: bytes) -> None:
+    data = VALID_BUNDLES["refused"]
+    damaged_bundle = data[:offset] + replacement + data[offset + count :]
+    assert damaged_bundle == data or is_rejected_by_both(damaged_bundle)
 
 
 @pytest.mark.slow
 @EITHER
 def test_bundle_missing_any_record_is_rejected(name: str) -> None:
-    bundle = opened(name)
-    for at, record in enumerate(bundle["records"]):
-        rest = bundle["records"][:at] + bundle["records"][at + 1 :]
-        said = both_say(with_records(bundle, rest), ROOTS, f"without {reader.read_record(record).kind}")
-        assert said in {"record_missing", "authority_missing"}
+    bundle = decode_sample_bundle(name)
+    for index, record in enumerate(bundle["records"]):
+        rest = bundle["records"][:index] + bundle["records"][index + 1 :]
+        verdict = get_agreed_verdict(
+            with_records(bundle, rest), ROOTS, f"without {reader.read_record(record).kind}"
+        )
+        assert verdict in {"record_missing", "authority_missing"}
 
 
 @EITHER
 def test_unsorted_or_duplicate_records_are_malformed(name: str) -> None:
-    bundle = opened(name)
+    bundle = decode_sample_bundle(name)
     records = bundle["records"]
     orders = [
         records[::-1],
@@ -236,31 +248,35 @@ def test_unsorted_or_duplicate_records_are_malformed(name: str) -> None:
         [*records, records[-1]],
     ]
     for order in orders:
-        assert both_say(with_records(bundle, order), ROOTS, "order") == "malformed"
+        assert get_agreed_verdict(with_records(bundle, order), ROOTS, "order") == "malformed"
 
 
 @pytest.mark.slow
 def test_record_not_needed_by_any_target_is_rejected() -> None:
-    bundle = opened("permitted")
-    other = opened("refused")
+    bundle = decode_sample_bundle("permitted")
+    other = decode_sample_bundle("refused")
     added = 0
     for record in other["records"]:
         if record not in bundle["records"]:
             kind = reader.read_record(record).kind
             more = sorted([*bundle["records"], record], key=record_id)
-            assert both_say(with_records(bundle, more), ROOTS, f"with {kind}") == "record_foreign"
+            assert get_agreed_verdict(with_records(bundle, more), ROOTS, f"with {kind}") == "record_foreign"
             added += 1
     assert added > 3
 
 
 @pytest.mark.slow
 def test_both_readers_agree_on_modified_target_lists() -> None:
-    bundle = opened("permitted")
+    bundle = decode_sample_bundle("permitted")
     ids = [record_id(record) for record in bundle["records"]]
     for target in ids[::7]:
-        both_say(closed({**bundle, "targets": [target]}), ROOTS, f"target {target.hex()}")
+        get_agreed_verdict(
+            encode_bundle_fields({**bundle, "targets": [target]}), ROOTS, f"target {target.hex()}"
+        )
     for targets in (ids, ids[::-1], [*bundle["targets"] * 2], [], [bytes(32)], [b"short"]):
-        both_say(closed({**bundle, "targets": targets}), ROOTS, f"{len(targets)} targets")
+        get_agreed_verdict(
+            encode_bundle_fields({**bundle, "targets": targets}), ROOTS, f"{len(targets)} targets"
+        )
 
 
 @pytest.mark.parametrize(
@@ -271,53 +287,53 @@ def test_both_readers_agree_on_modified_target_lists() -> None:
     ],
 )
 def test_mismatched_roots_are_rejected(changes: dict[str, Any], code: str) -> None:
-    for data in GOOD.values():
-        assert both_say(data, other_roots(**changes), changes) == code
+    for data in VALID_BUNDLES.values():
+        assert get_agreed_verdict(data, build_roots(**changes), changes) == code
 
 
 def test_fork_of_pinned_epoch_is_rejected() -> None:
     data, genesis, second = writer.write({})
     fork, _, other = writer.write({"second.body.started": writer.T - 1})
     assert other != second
-    pinned = other_roots(coalition=genesis, epoch_number=1, epoch=second)
-    assert both_say(data, pinned, "the chain of the pin") == "verified"
-    assert both_say(fork, pinned, "a fork") == "pin_missed"
+    pinned_roots = build_roots(coalition=genesis, epoch_number=1, epoch=second)
+    assert get_agreed_verdict(data, pinned_roots, "the chain of the pin") == "verified"
+    assert get_agreed_verdict(fork, pinned_roots, "a fork") == "pin_missed"
 
 
 @pytest.mark.mostly_slow(521)
 @pytest.mark.parametrize("case", cases.CASES, ids=lambda case: case.name)
 def test_bundle_built_from_specification_gets_expected_verdict(case: Any) -> None:
     data, genesis, second = writer.write(case.changes, case.after)
-    roots = other_roots(coalition=genesis, epoch_number=1, epoch=second)
-    assert both_say(data, roots, case.name) in case.code.split(" or ")
+    roots = build_roots(coalition=genesis, epoch_number=1, epoch=second)
+    assert get_agreed_verdict(data, roots, case.name) in case.code.split(" or ")
 
 
-def of_owner_policy(rules: str = "", name: str = "owner") -> bytes:
+def build_owner_policy_bundle(rules: str = "", name: str = "owner") -> bytes:
     """A bundle of one owner policy alone."""
-    world = STORY.world
+    coalition = SCENARIO.memory_coalition
     body = OwnerPolicy(salt=NO_SALT, consents=(), rules=rules)
-    policy = world[SOUTH].owner.create_record("owner_policy", body, START, name=name, number=9)
-    return Bundle(world.genesis.id, (policy.id,), (world.genesis,), (policy,)).to_bytes()
+    policy = coalition[SOUTH].owner.create_record("owner_policy", body, START, name=name, number=9)
+    return Bundle(coalition.genesis.id, (policy.id,), (coalition.genesis,), (policy,)).to_bytes()
 
 
 @pytest.mark.parametrize("name", ["", "Owner", "owners", "old"])
 def test_owner_policy_must_be_named_owner(name: str) -> None:
-    assert both_say(of_owner_policy(), ROOTS, "owner") == "verified"
-    assert both_say(of_owner_policy(name=name), ROOTS, name) == "name_wrong"
+    assert get_agreed_verdict(build_owner_policy_bundle(), ROOTS, "owner") == "verified"
+    assert get_agreed_verdict(build_owner_policy_bundle(name=name), ROOTS, name) == "name_wrong"
 
 
-@pytest.mark.parametrize("letter", ["x", "\u00e9", "\U0001f600"])
-@pytest.mark.parametrize("beyond", [0, 1])
+@pytest.mark.parametrize("character", ["x", "\u00e9", "\U0001f600"])
+@pytest.mark.parametrize("excess", [0, 1])
 def test_owner_policy_rules_are_limited_in_bytes(
-    letter: str, beyond: int, monkeypatch: pytest.MonkeyPatch
+    character: str, excess: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     head = '@id("x") permit(principal, action, resource);' + " " * 15 + "// "
-    rules = head + letter * ((8_192 - len(head)) // len(letter.encode()) + beyond)
+    rules = head + character * ((8_192 - len(head)) // len(character.encode()) + excess)
     # A liar's own software knows no bound.
     monkeypatch.setattr(governance, "OWNER_RULES_BYTES_MAX", 1 << 20)
-    data = of_owner_policy(rules)
+    data = build_owner_policy_bundle(rules)
     monkeypatch.undo()
-    assert both_say(data, ROOTS, letter) == ("record_unreadable" if beyond else "verified")
+    assert get_agreed_verdict(data, ROOTS, character) == ("record_unreadable" if excess else "verified")
 
 
 def test_both_implementations_match_salted_digest_vector() -> None:
@@ -325,7 +341,9 @@ def test_both_implementations_match_salted_digest_vector() -> None:
     data, salt, digest = (bytes.fromhex(vector[name]) for name in ("plaintext", "test_only_salt", "digest"))
     assert compute_salted_digest(vector["sha256"], salt) == vector["digest"]
     content = {"digest": digest, "size": len(data), "salted": True}
-    assert [reader.is_content(content, data, given) for given in (salt, b"", bytes(32))] == [
+    assert [
+        reader.is_content(content, data, candidate_salt) for candidate_salt in (salt, b"", bytes(32))
+    ] == [
         True,
         False,
         False,
@@ -346,23 +364,23 @@ def test_roots_fingerprint_matches_specification_and_invalid_roots_are_rejected(
     text = f'name = "test"\ncoalition = "{coalition}"\nepoch_number = 0\nepoch = "{coalition}"\n'
     roots = reader.read_roots(f"{text}made = 2027-01-15T08:00:00Z\n".encode())
     assert reader.fingerprint(roots) == "20236f86e238d97fe171d1d5c075e37182b8587c8a26b769686fc0dd1ee239a7"
-    good = "made = 2027-01-15T08:00:00Z\n"
-    for wrong in (
+    valid_line = "made = 2027-01-15T08:00:00Z\n"
+    for invalid_text in (
         text,
-        text + good + "more = 1\n",
+        text + valid_line + "more = 1\n",
         text + "made = 2027-01-15T08:00:00\n",
         text + "made = 2027-01-15T08:00:00+01:00\n",
         text + "made = 2027-01-15T08:00:00.5Z\n",
         text + "made = 1969-12-31T23:59:59Z\n",
         text + "made = 1800000000\n",
-        text.replace("epoch_number = 0", "epoch_number = -1") + good,
-        text.replace("epoch_number = 0", "epoch_number = true") + good,
-        text.replace('epoch = "c', 'epoch = "d') + good,
-        text.replace(coalition, coalition.upper()) + good,
-        text.replace("test", "t" * 256) + good,
+        text.replace("epoch_number = 0", "epoch_number = -1") + valid_line,
+        text.replace("epoch_number = 0", "epoch_number = true") + valid_line,
+        text.replace('epoch = "c', 'epoch = "d') + valid_line,
+        text.replace(coalition, coalition.upper()) + valid_line,
+        text.replace("test", "t" * 256) + valid_line,
     ):
         with pytest.raises(reader.Bad):
-            reader.read_roots(wrong.encode())
+            reader.read_roots(invalid_text.encode())
 
 
 @pytest.mark.slow
@@ -370,20 +388,20 @@ def test_reader_exit_code_reflects_verification_result(tmp_path: Path) -> None:
     coalition = ROOTS.coalition.hex()
     roots = tmp_path / "roots.toml"
     bundle = tmp_path / "good.bundle"
-    damaged = tmp_path / "bad.bundle"
+    damaged_path = tmp_path / "bad.bundle"
     roots.write_text(
         f'name = "test"\ncoalition = "{coalition}"\nepoch_number = 0\nepoch = "{coalition}"\n'
         "made = 2027-01-15T08:00:00Z\n"
     )
-    bundle.write_bytes(GOOD["permitted"])
-    damaged.write_bytes(flipped(GOOD["permitted"], 80_000))
+    bundle.write_bytes(VALID_BUNDLES["permitted"])
+    damaged_path.write_bytes(flip_bit(VALID_BUNDLES["permitted"], 80_000))
     assert reader.main([str(bundle), str(roots)]) == 0
     assert reader.main([str(bundle)]) == 2
-    for path, status in ((bundle, 0), (damaged, 1), (tmp_path / "none", 1)):
+    for path, status in ((bundle, 0), (damaged_path, 1), (tmp_path / "none", 1)):
         program = [sys.executable, str(HERE / "reader.py"), str(path), str(roots)]
-        ended = subprocess.run(program, capture_output=True, text=True, check=False, timeout=60)
-        assert ended.returncode == status, ended.stderr
-        assert ("level: signed" in ended.stdout) == (status == 0)
+        result = subprocess.run(program, capture_output=True, text=True, check=False, timeout=60)
+        assert result.returncode == status, result.stderr
+        assert ("level: signed" in result.stdout) == (status == 0)
 
 
 @pytest.mark.mostly_slow(10)
@@ -392,12 +410,22 @@ def test_reader_exit_code_reflects_verification_result(tmp_path: Path) -> None:
 )
 def test_reader_imports_no_comity_code(name: str) -> None:
     tree = ast.parse((HERE / name).read_text(encoding="utf-8"))
-    imported = {
+    imported_modules = {
         module.split(".")[0]
         for node in ast.walk(tree)
         if isinstance(node, ast.Import | ast.ImportFrom)
         for module in ([a.name for a in node.names] if isinstance(node, ast.Import) else [node.module or ""])
     }
-    ours = {"reader", "reader_forms", "reader_records", "writer", "written_ballots", "written_spellings"}
-    roads = {"libp2p", "multiaddr", "trio"} if name == "peer.py" else set[str]()
-    assert imported - ours - set(sys.stdlib_module_names) <= {"cryptography", "msgpack", "nacl"} | roads
+    reader_modules = {
+        "reader",
+        "reader_forms",
+        "reader_records",
+        "writer",
+        "written_ballots",
+        "written_spellings",
+    }
+    transport_modules = {"libp2p", "multiaddr", "trio"} if name == "peer.py" else set[str]()
+    assert (
+        imported_modules - reader_modules - set(sys.stdlib_module_names)
+        <= {"cryptography", "msgpack", "nacl"} | transport_modules
+    )

@@ -23,7 +23,7 @@ CASES = [
 ]
 
 
-def unzipped(name: str) -> dict[str, bytes]:
+def read_archive(name: str) -> dict[str, bytes]:
     with ZipFile(VECTORS / name) as archive:
         return {path: archive.read(path) for path in archive.namelist()}
 
@@ -32,18 +32,20 @@ def differs_only_in_wording(files: dict[str, bytes], other: dict[str, bytes]) ->
     """Return whether two reports differ only in their page, or in whether they claim format 6 or 7."""
     statements = [json.loads(report["statement.json"]) for report in (files, other)]
     pages = {statement["files"].pop("report.html") for statement in statements}
-    forms = {statement.pop("v") for statement in statements}
-    return (len(pages) == 2 or forms == {6, 7}) and statements[0] == statements[1]
+    versions = {statement.pop("v") for statement in statements}
+    return (len(pages) == 2 or versions == {6, 7}) and statements[0] == statements[1]
 
 
 @pytest.mark.mostly_slow(19)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case['report']}: {case['about']}")
 def test_report_vector_gives_expected_result(case: dict[str, Any]) -> None:
-    files = unzipped(case["report"])
-    after = unzipped(case["after"]) if "after" in case else None
+    files = read_archive(case["report"])
+    after = read_archive(case["after"]) if "after" in case else None
     result = reports.verify(files, case["fingerprint"], after, case.get("witness", ""))
-    good = (unzipped(other["report"]) for other in CASES if other["result"]["status"] == 0)
-    if case["result"]["status"] == 1 and any(differs_only_in_wording(files, other) for other in good):
+    valid_reports = (read_archive(other["report"]) for other in CASES if other["result"]["status"] == 0)
+    if case["result"]["status"] == 1 and any(
+        differs_only_in_wording(files, other) for other in valid_reports
+    ):
         # Section 9 allows a verifier to leave the page unchecked, if it says so.
         assert result["status"] == 0
         assert "report.html" in result["unchecked"][0]
@@ -58,11 +60,11 @@ def test_report_vector_gives_expected_result(case: dict[str, Any]) -> None:
 )
 def test_report_with_tampered_column_is_rejected(column: str) -> None:
     case = next(case for case in CASES if case["result"].get("whole"))
-    report = reports.Report(unzipped(case["report"]), case["fingerprint"])
+    report = reports.Report(read_archive(case["report"]), case["fingerprint"])
     report.rows[0][column] += "x"
     with pytest.raises(reports.Bad, match="does not follow"):
         report.result()
 
 
 def test_wrong_roots_fingerprint_is_rejected() -> None:
-    assert "fingerprint" in reports.verify(unzipped(CASES[0]["report"]), "0" * 64)["reason"]
+    assert "fingerprint" in reports.verify(read_archive(CASES[0]["report"]), "0" * 64)["reason"]

@@ -38,25 +38,25 @@ WEST = "west.example"
 SIGNERS = (NORTH, SOUTH, EAST)
 
 
-def both_say(world, target):
+def verify_with_both(coalition, target):
     """What the reader and the product make of a bundle: its vouchings, or why it is bad."""
-    data = export_bundle([target.id], world[target.header.member].holdings).to_bytes()
-    roots = build_genesis_roots(world)
+    data = export_bundle([target.id], coalition[target.header.member].record_set).to_bytes()
+    roots = build_genesis_roots(coalition)
     bundle = reader.verified(data, roots.coalition, 0, roots.epoch)
     try:
-        ours = vouchers.vouchings(bundle)
-    except reader.Bad as bad:
-        ours = bad.reason
+        reader_result = vouchers.vouchings(bundle)
+    except reader.Bad as reader_error:
+        reader_result = reader_error.reason
     try:
         report = verify_bundle(data, roots, {ENGINE: Edition.FOURTH})
     except VerificationError as error:
-        return ours, error.reason
-    return ours, {
+        return reader_result, error.reason
+    return reader_result, {
         (v.asset, v.voucher.recognition.coalition, v.voucher.quorum.signers) for v in report.vouched
     }
 
 
-class Story:
+class VoucherScenario:
     """NORTH carries what SOUTH has made. `later` is an epoch that the region has adopted, and the alliance pins."""
 
     def __init__(self, *, later=False, ballots=False):
@@ -67,7 +67,7 @@ class Story:
             epoch = build_next_epoch(region, START - 10, certificate="ballot" if ballots else "unanimous")
             pin = {"epoch": epoch.id, "epoch_number": 1}
             for member in region.members.values():
-                member.holdings.adopt_epoch(
+                member.record_set.adopt_epoch(
                     epoch, commits=sign_ballot_commits(region, epoch, SIGNERS * ballots)
                 )
         self.upper = create_upper_coalition(
@@ -84,81 +84,89 @@ class Story:
     def signed(self, **changes):
         """The fields of a voucher whose changed statement a quorum below has signed."""
         statement = replace(self.body.statement, **changes)
-        words = []
+        signatures = []
         for member in (self.region[name] for name in SIGNERS):
             body = Observation(NO_SALT, "vouched")
             subject = (statement.compute_digest(),)
-            said = member.node.create_record("observation", body, START, subject=subject, outcome="observed")
-            words.append(VoucherSignature(said.to_bytes(), member.certificate.to_bytes()))
-        return {"statement": statement, "words": tuple(words)}
+            observation = member.node.create_record(
+                "observation", body, START, subject=subject, outcome="observed"
+            )
+            signatures.append(VoucherSignature(observation.to_bytes(), member.certificate.to_bytes()))
+        return {"statement": statement, "words": tuple(signatures)}
 
-    def forged_epoch(self):
+    def forge_epoch(self):
         """The fields of a voucher under a further epoch, which only the carrier has signed."""
-        last = self.region[NORTH].holdings.epoch.verified.record
+        last = self.region[NORTH].record_set.epoch.verified.record
         epoch = build_next_epoch(self.region, START - 5, after=last, signers=(NORTH,))
-        said = self.upper[NORTH].node.create_record(
+        record = self.upper[NORTH].node.create_record(
             "recognised_epoch", RecognizedEpoch(NO_SALT, epoch.to_bytes()), START
         )
-        self.upper.distribute_records(said)
-        return self.signed(epoch=epoch.id) | {"epochs": (*self.body.epochs, said.id)}
+        self.upper.distribute_records(record)
+        return self.signed(epoch=epoch.id) | {"epochs": (*self.body.epochs, record.id)}
 
     def state(self, **changes):
         return {"crossing": replace(self.crossing, state=replace(self.crossing.state, **changes))}
 
-    def lied(self, crossing=None, **changes):
+    def forge_permit(self, crossing=None, **changes):
         """The good permit and its votes, signed again for another crossing or another voucher."""
-        holdings = self.upper[NORTH].holdings
-        good = decode_body(self.permit)
+        record_set = self.upper[NORTH].record_set
+        permit_body = decode_body(self.permit)
 
-        def again(record_id, **changes):
-            held = holdings.get(record_id)
-            header = held.header
-            body = replace(held.body, salt=NO_SALT, **changes)
-            said = self.upper[header.member].node.create_record(
+        def sign_again(record_id, **changes):
+            stored_record = record_set.get(record_id)
+            header = stored_record.header
+            body = replace(stored_record.body, salt=NO_SALT, **changes)
+            record = self.upper[header.member].node.create_record(
                 header.kind, body, header.at, subject=header.subject
             )
-            assert not holdings.admit([said]).rejected
-            return said
+            assert not record_set.admit([record]).rejected
+            return record
 
-        voucher = again(self.voucher.id, **changes)
-        (group,) = holdings.get(good.intent).body.classes
-        intent = again(good.intent, classes=(replace(group, crossings=(crossing or self.crossing,)),))
-        relied = {*holdings.get(good.ask).body.relied} - {self.voucher.id} | {voucher.id}
-        ask = again(good.ask, intent=intent.id, relied=tuple(sorted(relied)))
-        votes = sorted(again(vote, intent=intent.id, ask=ask.id).id for vote in good.votes)
-        return again(self.permit.id, intent=intent.id, ask=ask.id, votes=tuple(votes))
+        voucher = sign_again(self.voucher.id, **changes)
+        (group,) = record_set.get(permit_body.intent).body.classes
+        intent = sign_again(
+            permit_body.intent, classes=(replace(group, crossings=(crossing or self.crossing,)),)
+        )
+        relied_ids = {*record_set.get(permit_body.ask).body.relied} - {self.voucher.id} | {voucher.id}
+        vote_request = sign_again(permit_body.ask, intent=intent.id, relied=tuple(sorted(relied_ids)))
+        votes = sorted(
+            sign_again(vote, intent=intent.id, ask=vote_request.id).id for vote in permit_body.votes
+        )
+        return sign_again(self.permit.id, intent=intent.id, ask=vote_request.id, votes=tuple(votes))
 
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(("later", "ballots"), [(False, False), (True, False), (True, True)])
 def test_both_readers_report_quorum_vouching_for_cross_coalition_input(later, ballots):
-    story = Story(later=later, ballots=ballots)
-    assert len(story.body.epochs) == 1 + later
+    scenario = VoucherScenario(later=later, ballots=ballots)
+    assert len(scenario.body.epochs) == 1 + later
     assert (
-        both_say(story.upper, story.upper[NORTH].record_materialization(story.permit))
-        == ({story.vouching},) * 2
+        verify_with_both(scenario.upper, scenario.upper[NORTH].record_materialization(scenario.permit))
+        == ({scenario.vouching},) * 2
     )
 
 
 def test_both_readers_trace_pooled_result_into_third_coalition():
-    story = Story()
-    alliance = story.upper
-    regional = story.upper[NORTH].record_materialization(story.permit)
+    scenario = VoucherScenario()
+    alliance = scenario.upper
+    regional = scenario.upper[NORTH].record_materialization(scenario.permit)
     copy_execution_records(alliance, NORTH, INSTITUTE)
     intent = alliance[INSTITUTE].intent("shared/pooled", inputs=[regional.id])
     pooled = alliance[INSTITUTE].record_materialization(obtain_permit(alliance, intent))
-    assert both_say(alliance, pooled) == ({story.vouching},) * 2
+    assert verify_with_both(alliance, pooled) == ({scenario.vouching},) * 2
     top = CarrierMember(
         alliance, create_upper_coalition((INSTITUTE, BOARD), build_recognition(alliance, "")), INSTITUTE
     )
     top.consent_to_transfer(NORTH, SOUTH)
-    story.border.consent_to_transfer(SOUTH, to=top.upper)
-    story.border.run_carrier_round(story.wanted)
-    crossing, wanted = top.build_crossing(pooled)
-    top.run_carrier_round(wanted)
-    made = top.upper[INSTITUTE].record_materialization(obtain_permit(top.upper, top.intent(crossing)))
+    scenario.border.consent_to_transfer(SOUTH, to=top.upper)
+    scenario.border.run_carrier_round(scenario.wanted)
+    crossing, candidate = top.build_crossing(pooled)
+    top.run_carrier_round(candidate)
+    materialization = top.upper[INSTITUTE].record_materialization(
+        obtain_permit(top.upper, top.intent(crossing))
+    )
     vouching = (f"{INSTITUTE}/shared/regional", alliance.genesis.id, (NORTH, SOUTH, INSTITUTE))
-    assert both_say(top.upper, made) == ({vouching},) * 2
+    assert verify_with_both(top.upper, materialization) == ({vouching},) * 2
 
 
 LIES = {
@@ -173,7 +181,7 @@ LIES = {
         "pin_missed",
         lambda s: s.signed(epoch=s.region.genesis.id) | {"epochs": s.body.epochs[:1]},
     ),
-    "a forged epoch": ("epoch_unsigned", Story.forged_epoch),
+    "a forged epoch": ("epoch_unsigned", VoucherScenario.forge_epoch),
     "no stand-in": ("crossing_altered", lambda s: s.state(owners=(SOUTH,))),
     "a dropped owner": ("crossing_altered", lambda s: s.state(owners=s.crossing.state.owners[1:])),
     "a dropped obligation": ("crossing_altered", lambda s: s.state(restrictions=())),
@@ -183,18 +191,23 @@ LIES = {
 
 
 @pytest.fixture(scope="module")
-def story():
-    return Story(later=True)
+def scenario():
+    return VoucherScenario(later=True)
 
 
-def test_permit_signed_again_with_valid_voucher_verifies(story):
-    assert both_say(story.upper, story.lied(**story.signed(not_after=START + 999))) == (set(), set())
+def test_permit_signed_again_with_valid_voucher_verifies(scenario):
+    assert verify_with_both(
+        scenario.upper, scenario.forge_permit(**scenario.signed(not_after=START + 999))
+    ) == (set(), set())
 
 
 @pytest.mark.mostly_slow(4)
-@pytest.mark.parametrize(("reason", "lie"), LIES.values(), ids=LIES)
-def test_both_readers_detect_quorum_relying_on_invalid_voucher(story, reason, lie):
-    assert both_say(story.upper, story.lied(**lie(story))) == (reason, "judgement_differs")
+@pytest.mark.parametrize(("reason", "build_changes"), LIES.values(), ids=LIES)
+def test_both_readers_detect_quorum_relying_on_invalid_voucher(scenario, reason, build_changes):
+    assert verify_with_both(scenario.upper, scenario.forge_permit(**build_changes(scenario))) == (
+        reason,
+        "judgement_differs",
+    )
 
 
 @pytest.mark.slow

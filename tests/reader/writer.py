@@ -15,8 +15,8 @@ from functools import cache
 from typing import Any
 
 from nacl.signing import SigningKey
-from reader_forms import BUNDLE_RECORDS_MAX, TYPE, encode, key_id
-from reader_records import depended_on
+from reader_forms import BUNDLE_RECORDS_MAX, TYPE, compute_key_id, encode
+from reader_records import iter_dependencies
 
 T = 1_800_000_000
 DAY = 86_400
@@ -29,36 +29,36 @@ GROUPS = {"code": "min_group_rows", "parameters": {"column": "k", "rows": 5}}
 Change = Callable[[Any, dict[str, bytes]], Any]
 
 
-def digest(data: bytes | str) -> bytes:
+def compute_digest(data: bytes | str) -> bytes:
     return hashlib.sha256(data.encode() if isinstance(data, str) else data).digest()
 
 
 @cache
-def secret(signer: str) -> SigningKey:
-    return SigningKey(digest(f"secret of {signer}"))
+def derive_signing_key(signer: str) -> SigningKey:
+    return SigningKey(compute_digest(f"secret of {signer}"))
 
 
-def public(signer: str) -> dict[str, Any]:
-    return {"suite": "ed25519", "value": bytes(secret(signer).verify_key)}
+def derive_public_key(signer: str) -> dict[str, Any]:
+    return {"suite": "ed25519", "value": bytes(derive_signing_key(signer).verify_key)}
 
 
-def altered(value: Any, path: list[str], change: Any, ids: dict[str, bytes]) -> Any:
+def apply_change(value: Any, path: list[str], change: Any, ids: dict[str, bytes]) -> Any:
     """The value with what lies at the path replaced, taken away, or put through a function."""
     if not path:
         return change(value, ids) if callable(change) else change
     if isinstance(value, list):
-        at = int(path[0])
-        return [*value[:at], altered(value[at], path[1:], change, ids), *value[at + 1 :]]
-    new = altered(value.get(path[0]), path[1:], change, ids)
+        index = int(path[0])
+        return [*value[:index], apply_change(value[index], path[1:], change, ids), *value[index + 1 :]]
+    new = apply_change(value.get(path[0]), path[1:], change, ids)
     rest = {name: item for name, item in value.items() if name != path[0]}
     return rest if new is ABSENT else {**rest, path[0]: new}
 
 
-def each(names: tuple[str, ...], path: str, value: Any) -> dict[str, Any]:
+def change_all(names: tuple[str, ...], path: str, value: Any) -> dict[str, Any]:
     return {f"{name}.{path}": value for name in names}
 
 
-def first(count: int) -> Change:
+def keep_first(count: int) -> Change:
     return lambda old, _: old[:count]
 
 
@@ -66,12 +66,12 @@ def more(*items: Any) -> Change:
     return lambda old, _: [*old, *items]
 
 
-def besides(record_id: bytes) -> Change:
+def insert_id(record_id: bytes) -> Change:
     """One id more, at its place."""
     return lambda old, _: sorted([*old, record_id])
 
 
-def doubled(old: Any, _: object) -> Any:
+def duplicate_first(old: Any, _: object) -> Any:
     return [old[0], *old]
 
 
@@ -79,26 +79,26 @@ def reverse(old: Any, _: object) -> Any:
     return old[::-1]
 
 
-def id_of(name: str) -> Change:
+def use_id(name: str) -> Change:
     return lambda _, ids: ids[name]
 
 
-def ids_of(*names: str) -> Change:
+def use_ids(*names: str) -> Change:
     return lambda _, ids: sorted(ids[name] for name in names)
 
 
-def filled(size: int) -> Change:
+def pad_to_size(size: int) -> Change:
     """A field more, so that the form has so many bytes."""
 
     def fill(old: Any, _: object) -> Any:
-        room = size - len(encode({**old, "more": bytes(300)})) + 300
-        long = room - (2 if room > 65_535 else 0)
-        return {**old, "more": bytes(long)}
+        available_bytes = size - len(encode({**old, "more": bytes(300)})) + 300
+        padding_size = available_bytes - (2 if available_bytes > 65_535 else 0)
+        return {**old, "more": bytes(padding_size)}
 
     return fill
 
 
-def damaged(old: Any, _: object) -> Any:
+def flip_first_bit(old: Any, _: object) -> Any:
     return bytes([old[0] ^ 1]) + old[1:]
 
 
@@ -117,7 +117,7 @@ class Writer:
         for path, change in self.changes.items():
             if path == name or path.startswith(name + "."):
                 self.used.add(path)
-                value = altered(
+                value = apply_change(
                     value, path[len(name) + 1 :].split(".") if path != name else [], change, self.ids
                 )
         return value
@@ -126,33 +126,36 @@ class Writer:
         """Signs as `a` (an organization), `a.ballot`, `a.node` or `a.subject`. Its id is kept under the label."""
         self.said[label] = (kind, signer, body, header)
         signer = self.changed(f"{label}.signer", signer)
-        body = self.changed(f"{label}.body", {**body, "salt": digest(label)})
-        spelled = self.changed(f"{label}.spelled", encode(body))
-        named, _, role = signer.partition(".")
-        member = named[0]  # `a2` is another key of `a`
-        vouching = {"node": f"certificate_{member}", "subject": f"credential_{member}"}
+        body = self.changed(f"{label}.body", {**body, "salt": compute_digest(label)})
+        body_bytes = self.changed(f"{label}.spelled", encode(body))
+        key_name, _, role = signer.partition(".")
+        member = key_name[0]  # `a2` is another key of `a`
+        authority_labels = {"node": f"certificate_{member}", "subject": f"credential_{member}"}
         base: dict[str, Any] = {
             "v": 1,
             "kind": kind,
             "member": f"{member}.example",
-            "key": key_id(public(signer)),
+            "key": compute_key_id(derive_public_key(signer)),
             "at": T,
             "realm": "production",
-            "body": {"form": "clear", "digest": digest(spelled), "size": len(spelled)},
+            "body": {"form": "clear", "digest": compute_digest(body_bytes), "size": len(body_bytes)},
         }
-        if role in vouching:
-            base["authority"] = self.ids[vouching[role]]
+        if role in authority_labels:
+            base["authority"] = self.ids[authority_labels[role]]
         if "genesis" in self.ids:
             base["coalition"] = self.ids["genesis"]
         header = self.changed(f"{label}.header", base | header)
         head = encode(header)
         signed = b"DSSEv1 %d %s %d %s" % (len(TYPE), TYPE.encode(), len(head), head)
         signers = self.changed(f"{label}.signers", list("abcd") if kind == "epoch" else [signer])
-        signatures = sorted([key_id(public(s)), "ed25519", secret(s).sign(signed).signature] for s in signers)
-        carried = self.changed(f"{label}.carried", spelled)
-        self.ids[label] = record_id = digest(signed)
-        self.dependencies[record_id] = list(depended_on(header, body))
-        parts = [TYPE, head, self.changed(f"{label}.signatures", signatures), carried]
+        signatures = sorted(
+            [compute_key_id(derive_public_key(s)), "ed25519", derive_signing_key(s).sign(signed).signature]
+            for s in signers
+        )
+        carried_body = self.changed(f"{label}.carried", body_bytes)
+        self.ids[label] = record_id = compute_digest(signed)
+        self.dependencies[record_id] = list(iter_dependencies(header, body))
+        parts = [TYPE, head, self.changed(f"{label}.signatures", signatures), carried_body]
         self.records[record_id] = encode(self.changed(f"{label}.parts", parts))
         return record_id
 
@@ -162,7 +165,7 @@ class Writer:
         return self.record(other, kind, signer, body, **header)
 
     def member(self, name: str) -> dict[str, Any]:
-        return {"id": f"{name}.example", "keys": [public(name)], "namespaces": [f"{name}.example"]}
+        return {"id": f"{name}.example", "keys": [derive_public_key(name)], "namespaces": [f"{name}.example"]}
 
     def epochs(self) -> None:
         """An epoch names digests of bodies: ids of records that name the coalition it could not name."""
@@ -173,9 +176,9 @@ class Writer:
             "members": [self.member(name) for name in "abcd"],
             "suites": ["ed25519"],
             "engines": [ENGINE],
-            "vectors": digest("vectors"),
-            "taxonomy": digest(encode({**TAXONOMY, "salt": digest("taxonomy")})),
-            "policies": [digest(encode({**POLICY, "salt": digest("policy")}))],
+            "vectors": compute_digest("vectors"),
+            "taxonomy": compute_digest(encode({**TAXONOMY, "salt": compute_digest("taxonomy")})),
+            "policies": [compute_digest(encode({**POLICY, "salt": compute_digest("policy")}))],
         }
         genesis = self.record("genesis", "epoch", "a", body)
         body |= {"previous": genesis, "members": [self.member(name) for name in "abc"]}
@@ -185,8 +188,8 @@ class Writer:
         for name in "abcd":
             body: dict[str, Any] = {
                 "node": f"spiffe://{name}.example/node/one",
-                "key": public(f"{name}.node"),
-                "transport_key": digest(f"transport of {name}"),
+                "key": derive_public_key(f"{name}.node"),
+                "transport_key": compute_digest(f"transport of {name}"),
                 "not_before": T - DAY,
                 "not_after": T + DAY,
             }
@@ -196,7 +199,7 @@ class Writer:
         body = {
             "subject": "spiffe://a.example/operator/7f3a",
             "subject_kind": "person",
-            "key": public("a.subject"),
+            "key": derive_public_key("a.subject"),
             "classes": ["steward"],
             "actions": ["materialize"],
             "assets": ["a.example/**"],
@@ -217,7 +220,7 @@ class Writer:
             "requester": "spiffe://a.example/operator/7f3a",
             "credential": self.ids["credential_a"],
             "purpose": "study",
-            "code": {"digest": digest("code")},
+            "code": {"digest": compute_digest("code")},
             "run": {"orchestrator": "none", "run": f"run-{n}"},
             "classes": [{**group, "inputs": inputs} if inputs else group],
             "expires": T + DAY,
@@ -227,30 +230,33 @@ class Writer:
         round_ = {"intent": intent, "t": T}
         scope = {"scope": self.ids["genesis"], "epoch": self.ids["second"]}
         decided_1 = [i for name, i in self.ids.items() if name.endswith("_1") or name.startswith("vote_1")]
-        relied = sorted([self.ids["credential_a"], *(decided_1 if n > 1 else [])])
-        ask = self.record(f"ask_{n}", "ask", "a.node", {**round_, "epochs": [scope], "relied": relied})
+        relied_ids = sorted([self.ids["credential_a"], *(decided_1 if n > 1 else [])])
+        vote_request = self.record(
+            f"ask_{n}", "ask", "a.node", {**round_, "epochs": [scope], "relied": relied_ids}
+        )
         extent = {"items": [[0, 1]], "columns": [[0, 1]]} if mode == "restrict" else {}
         outcome: dict[str, Any] = {"mode": mode, "extent": extent, "causes": [{"code": "because"}]}
         if mode == "restrict":
             outcome["obligations"] = [GROUPS]
-        judgement = {"outcome": outcome, "weight": 600_000, "state": self.state(n), "live": ["a.example"]}
-        decided = {**round_, **scope, "ask": ask}
-        voting = {
+        evaluation = {"outcome": outcome, "weight": 600_000, "state": self.state(n), "live": ["a.example"]}
+        decision_fields = {**round_, **scope, "ask": vote_request}
+        vote_fields = {
             "engine": ENGINE,
             "expires": T + 600,
-            "judgements": [judgement],
-            "working": digest("working"),
+            "judgements": [evaluation],
+            "working": compute_digest("working"),
         }
         header = {"subject": [intent]}
         votes = sorted(
-            self.record(f"vote_{n}{m}", "vote", f"{m}.node", {**decided, **voting}, **header) for m in "abc"
+            self.record(f"vote_{n}{m}", "vote", f"{m}.node", {**decision_fields, **vote_fields}, **header)
+            for m in "abc"
         )
         if mode == "refuse":
-            self.record(f"refusal_{n}", "refusal", "a.node", {**decided, "votes": votes})
+            self.record(f"refusal_{n}", "refusal", "a.node", {**decision_fields, "votes": votes})
             return
         claim = {"index": 0, "mode": mode, "extent": extent, "state": self.state(n), "obligations": [GROUPS]}
         claims = [{**claim, "live": ["a.example"]}]
-        body = {**decided, "votes": votes, "claims": claims, "expires": T + 600}
+        body = {**decision_fields, "votes": votes, "claims": claims, "expires": T + 600}
         self.record(f"permit_{n}", "permit", "a.node", body)
 
     def state(self, n: int) -> dict[str, Any]:
@@ -279,7 +285,12 @@ class Writer:
             **common,
             "start": start,
             "generation": 1,
-            "content": {"digest": digest(asset), "size": 9, "media_type": "text/csv", "columns": ["k", "v"]},
+            "content": {
+                "digest": compute_digest(asset),
+                "size": 9,
+                "media_type": "text/csv",
+                "columns": ["k", "v"],
+            },
             "metering": {"authority": self.ids["credential_a"]},
         }
         if inputs:
@@ -289,14 +300,14 @@ class Writer:
 
     def closure(self, ids: list[bytes]) -> set[bytes]:
         """What there is of it: a test may have changed a record so that it depends on what is not there."""
-        reached: set[bytes] = set()
-        ahead = list(ids)
-        while ahead:
-            record_id = ahead.pop()
-            if record_id in self.records and record_id not in reached:
-                reached.add(record_id)
-                ahead += self.dependencies[record_id]
-        return reached
+        reached_ids: set[bytes] = set()
+        pending_ids = list(ids)
+        while pending_ids:
+            record_id = pending_ids.pop()
+            if record_id in self.records and record_id not in reached_ids:
+                reached_ids.add(record_id)
+                pending_ids += self.dependencies[record_id]
+        return reached_ids
 
 
 def write(
@@ -307,23 +318,23 @@ def write(
     writer.epochs()
     writer.governance()
     writer.decision(1, "raw", [], "restrict")
-    made = writer.work(1, "raw", [])
-    writer.decision(2, "pool", [made], "restrict")
-    writer.work(2, "pool", [made])
-    writer.decision(3, "lost", [made], "refuse")
+    materialization = writer.work(1, "raw", [])
+    writer.decision(2, "pool", [materialization], "restrict")
+    writer.work(2, "pool", [materialization])
+    writer.decision(3, "lost", [materialization], "refuse")
     if after:
         after(writer)
     ids = writer.ids
     targets = writer.changed("targets", sorted([ids["made_2"], ids["refusal_3"]]))
-    kept = writer.closure([*targets, ids["taxonomy"], ids["policy"]])
-    kept |= {ids[name] for name in writer.changed("extra", [])}
-    kept -= {ids[name] for name in writer.changed("without", [])}
+    included_ids = writer.closure([*targets, ids["taxonomy"], ids["policy"]])
+    included_ids |= {ids[name] for name in writer.changed("extra", [])}
+    included_ids -= {ids[name] for name in writer.changed("without", [])}
     bundle = {
         "v": 1,
         "coalition": ids["genesis"],
         "targets": targets,
         "epochs": [writer.records[ids[name]] for name in writer.changed("chain", ["genesis", "second"])],
-        "records": [writer.records[record_id] for record_id in sorted(kept)],
+        "records": [writer.records[record_id] for record_id in sorted(included_ids)],
     }
     data = encode(writer.changed("bundle", bundle), BUNDLE_RECORDS_MAX)
     assert writer.used == changes.keys(), changes.keys() - writer.used

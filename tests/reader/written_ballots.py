@@ -12,10 +12,10 @@ from writer import (
     ABSENT,
     DAY,
     T,
-    damaged,
-    ids_of,
+    derive_public_key,
+    flip_first_bit,
     more,
-    public,
+    use_ids,
 )
 from written_spellings import IDENTITY, NOWHERE, VERIFIED
 
@@ -23,48 +23,62 @@ COMMITS = ["commit_a", "commit_b", "commit_c"]
 RENEWED = ["commit_a", "commit_b", "commit_new"]
 CRITICAL = ["ballot_keys"]
 DISMISSED = {
-    "genesis.body.ballot_keys": [public(f"{member}.ballot") for member in "abcd"],
+    "genesis.body.ballot_keys": [derive_public_key(f"{member}.ballot") for member in "abcd"],
     "genesis.body.critical": CRITICAL,
     "second.body.certificate": "ballot",
-    "second.body.ballot_keys": [public(f"{member}.ballot") for member in "abc"],
+    "second.body.ballot_keys": [derive_public_key(f"{member}.ballot") for member in "abc"],
     "second.body.critical": CRITICAL,
     "second.signers": list("abc"),
     "extra": COMMITS,
 }
-NEWCOMER = {
-    "second.body.members": more({"id": "e.example", "keys": [public("e")], "namespaces": ["e.example"]}),
-    "second.body.ballot_keys": [public(f"{member}.ballot") for member in "abce"],
+INVITEE = {
+    "second.body.members": more(
+        {"id": "e.example", "keys": [derive_public_key("e")], "namespaces": ["e.example"]}
+    ),
+    "second.body.ballot_keys": [derive_public_key(f"{member}.ballot") for member in "abce"],
 }
-NEW_KEY = {"second.body.members.2.keys": [public("c2")], "certificate_c.signer": "c2"}
-NEW_BALLOT_KEY = {"second.body.ballot_keys.2": public("c2.ballot")}
+NEW_KEY = {"second.body.members.2.keys": [derive_public_key("c2")], "certificate_c.signer": "c2"}
+NEW_BALLOT_KEY = {"second.body.ballot_keys.2": derive_public_key("c2.ballot")}
 MORE_NAMESPACES = {"second.body.members.2.namespaces": more("x.example")}
-PREPARED = {"targets": ids_of("prepare", "refusal_3")}
+PREPARED = {"targets": use_ids("prepare", "refusal_3")}
 
 
-def commits(writer: Any) -> None:
+def write_commits(writer: Any) -> None:
     """All four members commit the second epoch in ballot 2. The first has prepared it."""
     second = writer.ids["second"]
-    said = {"previous": writer.ids["genesis"], "ballot": 2, "epoch": second}
+    statement = {"previous": writer.ids["genesis"], "ballot": 2, "epoch": second}
     for member in "abcd":
-        writer.record(f"commit_{member}", "commit", f"{member}.ballot", said, subject=[second])
-    writer.record("prepare", "prepare", "a.ballot", said, subject=[second])
-    node = {"node": "spiffe://c.example/node/one", "key": public("c.new"), "transport_key": bytes(32)}
-    certified = {**node, "not_before": T - DAY, "not_after": T + DAY}
-    certificate = writer.record("certificate_new", "node_certificate", "c", certified, name="one", number=2)
-    brought = {**said, "certificate": writer.records[certificate]}
-    writer.record("commit_new", "commit", "c.new", brought, subject=[second])
+        writer.record(f"commit_{member}", "commit", f"{member}.ballot", statement, subject=[second])
+    writer.record("prepare", "prepare", "a.ballot", statement, subject=[second])
+    node = {
+        "node": "spiffe://c.example/node/one",
+        "key": derive_public_key("c.new"),
+        "transport_key": bytes(32),
+    }
+    certificate_body = {**node, "not_before": T - DAY, "not_after": T + DAY}
+    certificate = writer.record(
+        "certificate_new", "node_certificate", "c", certificate_body, name="one", number=2
+    )
+    statement_with_certificate = {**statement, "certificate": writer.records[certificate]}
+    writer.record("commit_new", "commit", "c.new", statement_with_certificate, subject=[second])
 
 
 _CASES: dict[str, tuple[dict[str, Any], str]] = {
     "a member is dismissed in a ballot": ({}, VERIFIED),
     # Keys for ballots
     "fewer keys for ballots than members": (
-        {"second.body.ballot_keys": [public("a.ballot"), public("b.ballot")]},
+        {"second.body.ballot_keys": [derive_public_key("a.ballot"), derive_public_key("b.ballot")]},
         "epoch_wrong",
     ),
     "keys for ballots that are not critical": ({"second.body.critical": ABSENT}, "epoch_wrong"),
-    "a key for ballots twice": ({"second.body.ballot_keys.1": public("a.ballot")}, "key_duplicate"),
-    "an organization's key for ballots": ({"second.body.ballot_keys.1": public("a")}, "key_duplicate"),
+    "a key for ballots twice": (
+        {"second.body.ballot_keys.1": derive_public_key("a.ballot")},
+        "key_duplicate",
+    ),
+    "an organization's key for ballots": (
+        {"second.body.ballot_keys.1": derive_public_key("a")},
+        "key_duplicate",
+    ),
     "the identity for ballots": ({"second.body.ballot_keys.1": IDENTITY}, "key_inadmissible"),
     "a key for ballots of another suite": ({"second.body.ballot_keys.1.suite": "ed448"}, "key_inadmissible"),
     "a ballot that ends ballots": (
@@ -92,9 +106,9 @@ _CASES: dict[str, tuple[dict[str, Any], str]] = {
         {"genesis.body.quorum": 4, "second.signers": list("abcd"), "extra": [*COMMITS, "commit_d"]},
         VERIFIED,
     ),
-    "a newcomer that has not signed": (NEWCOMER, "epoch_unsigned"),
-    "a newcomer that has signed": ({**NEWCOMER, "second.signers": list("abce")}, VERIFIED),
-    "a newcomer in place of a member": ({**NEWCOMER, "second.signers": list("abe")}, "epoch_unsigned"),
+    "a newcomer that has not signed": (INVITEE, "epoch_unsigned"),
+    "a newcomer that has signed": ({**INVITEE, "second.signers": list("abce")}, VERIFIED),
+    "a newcomer in place of a member": ({**INVITEE, "second.signers": list("abe")}, "epoch_unsigned"),
     "a new key that has not signed": (NEW_KEY, "epoch_unsigned"),
     "a new key that has signed without the old one": (
         {**NEW_KEY, "second.signers": ["a", "b", "c2", "d"]},
@@ -107,7 +121,7 @@ _CASES: dict[str, tuple[dict[str, Any], str]] = {
     "a new key for ballots that its member has signed": (NEW_BALLOT_KEY, VERIFIED),
     "two members that exchange their keys for ballots": (
         {
-            "second.body.ballot_keys": [public(f"{member}.ballot") for member in "acb"],
+            "second.body.ballot_keys": [derive_public_key(f"{member}.ballot") for member in "acb"],
             "second.signers": list("abd"),
         },
         "epoch_unsigned",
@@ -123,8 +137,8 @@ _CASES: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "two signatures of one member": (
         {
-            "genesis.body.members.0.keys": more(public("a2")),
-            "second.body.members.0.keys": more(public("a2")),
+            "genesis.body.members.0.keys": more(derive_public_key("a2")),
+            "second.body.members.0.keys": more(derive_public_key("a2")),
             "second.signers": ["a", "a2", "b", "c"],
         },
         "epoch_wrong",
@@ -141,11 +155,11 @@ _CASES: dict[str, tuple[dict[str, Any], str]] = {
         "epoch_uncommitted",
     ),
     "a prepare in place of a commit": ({"extra": [*COMMITS[:2], "prepare"]}, "epoch_uncommitted"),
-    "a damaged commit": ({"commit_c.signatures.0.2": damaged}, "epoch_uncommitted"),
+    "a damaged commit": ({"commit_c.signatures.0.2": flip_first_bit}, "epoch_uncommitted"),
     "a commit by an organization's key": ({"commit_c.signer": "c"}, "epoch_uncommitted"),
     "a commit by a node's key": ({"commit_c.signer": "c.node"}, "epoch_uncommitted"),
     "a commit by a key of the next epoch": (
-        {"second.body.ballot_keys.2": public("c2.ballot"), "commit_c.signer": "c2.ballot"},
+        {"second.body.ballot_keys.2": derive_public_key("c2.ballot"), "commit_c.signer": "c2.ballot"},
         "epoch_uncommitted",
     ),
     "a commit by a new key that brings its certificate": ({"extra": RENEWED}, VERIFIED),
@@ -162,11 +176,11 @@ _CASES: dict[str, tuple[dict[str, Any], str]] = {
         "epoch_uncommitted",
     ),
     "a certificate for another key": (
-        {"extra": RENEWED, "certificate_new.body.key": public("c.other")},
+        {"extra": RENEWED, "certificate_new.body.key": derive_public_key("c.other")},
         "epoch_uncommitted",
     ),
     "a damaged certificate": (
-        {"extra": RENEWED, "certificate_new.signatures.0.2": damaged},
+        {"extra": RENEWED, "certificate_new.signatures.0.2": flip_first_bit},
         "epoch_uncommitted",
     ),
     "a commit by a new key beside one by the listed key": (
@@ -181,7 +195,7 @@ _CASES: dict[str, tuple[dict[str, Any], str]] = {
     "a commit of the dismissed member": ({"extra": [*COMMITS[:2], "commit_d"]}, VERIFIED),
     "a commit that is not needed": ({"extra": [*COMMITS, "commit_d"]}, "record_foreign"),
     "a damaged commit that is not needed": (
-        {"extra": [*COMMITS, "commit_d"], "commit_d.signatures.0.2": damaged},
+        {"extra": [*COMMITS, "commit_d"], "commit_d.signatures.0.2": flip_first_bit},
         "signature_wrong",
     ),
     "a prepare that nothing needs": ({"extra": [*COMMITS, "prepare"]}, "record_foreign"),

@@ -7,29 +7,29 @@ from typing import Any
 from writer import (
     ABSENT,
     Change,
-    damaged,
-    doubled,
-    filled,
-    first,
-    id_of,
-    ids_of,
+    duplicate_first,
+    flip_first_bit,
+    keep_first,
     more,
+    pad_to_size,
     reverse,
+    use_id,
+    use_ids,
 )
 
 VERIFIED = "verified"
 MALFORMED = "malformed"
 UNREADABLE = "record_unreadable"
 GROUP = "intent_1.body.classes.0"
-OWN = "body.judgements.0.outcome"
+VOTE_OUTCOME = "body.judgements.0.outcome"
 NOWHERE = bytes(32)
 IDENTITY = {"suite": "ed25519", "value": bytes([1]) + bytes(31)}
 SMALL_ORDER = {"suite": "ed25519", "value": bytes(32)}
 HIGH_Y = {"suite": "ed25519", "value": b"\xf3" + b"\xff" * 30 + b"\x7f"}
-TWO_TARGETS = {"targets": ids_of("made_2", "again")}
+TWO_TARGETS = {"targets": use_ids("made_2", "again")}
 
 
-def spelled(raw: bytes) -> Change:
+def substitute_bytes(raw: bytes) -> Change:
     """Puts other bytes in the place of the text `here`, which stands in the field `more`."""
     return lambda old, _: old.replace(b"\xa4here", raw)
 
@@ -95,7 +95,7 @@ for what, raw, code in (
     ("a text that is too long", b"\xdb\x00\x01\x00\x01" + b"x" * 65_537, UNREADABLE),
     ("an item too many", b"\xdc\x27\x11" + b"\x07" * 10_001, UNREADABLE),
 ):
-    ENCODING[what] = ({"intent_1.body.more": "here", "intent_1.spelled": spelled(raw)}, code)
+    ENCODING[what] = ({"intent_1.body.more": "here", "intent_1.spelled": substitute_bytes(raw)}, code)
 
 UNSHOWN = "\x00\x1b\x1f\x7f\x80\x9f\u061c\u200e\u200f\u2028\u2029\u202a\u202e\u2066\u2069"
 NAMES: dict[str, tuple[dict[str, Any], str]] = {}
@@ -136,20 +136,20 @@ GOOD_AND_BAD: tuple[tuple[str, list[Any], list[Any]], ...] = (
     ("vote_1a.header.name", ["a b"], ["a\x1b[2K", "\u2068a"]),
     ("intent_1.body.run.job", ["a/b"], ["a\x00"]),
     (
-        f"vote_3a.{OWN}.extent.items",
+        f"vote_3a.{VOTE_OUTCOME}.extent.items",
         [[[0, 0], [2, 9_999]]],
         [[[0, 0], [1, 1]], [[1, 0]], [[0, 10_000]], [[2, 2], [0, 0]], [[0]]],
     ),
     (
-        f"vote_3a.{OWN}.causes.0.parameters",
+        f"vote_3a.{VOTE_OUTCOME}.causes.0.parameters",
         [{"x": -1, "": "y"}, TERMS],
         [{"x": True}, {"x": "y" * 256}, {**TERMS, "i": 1}, {"x": "\x1b"}, {"\x1b": 1}, {"y" * 256: 1}],
     ),
 )
-for path, good, bad in GOOD_AND_BAD:
-    for value in good:
+for path, valid_value, invalid_value in GOOD_AND_BAD:
+    for value in valid_value:
         NAMES[f"{path} is {str(value)[:40]!r} ({len(str(value))})"] = ({path: value}, VERIFIED)
-    for value in bad:
+    for value in invalid_value:
         code = MALFORMED if ".header." in path else UNREADABLE
         NAMES[f"{path} is not {str(value)[:40]!r} ({len(str(value))})"] = ({path: value}, code)
 
@@ -179,12 +179,12 @@ RECORDS: dict[str, tuple[dict[str, Any], str]] = {
     "scopes that descend": ({"vote_1a.header.scopes": [b"\1" * 32, bytes(32)]}, MALFORMED),
     "most subjects": ({"vote_1a.header.subject": [bytes([n]) * 32 for n in range(64)]}, VERIFIED),
     "too many subjects": ({"vote_1a.header.subject": [bytes([n]) * 32 for n in range(65)]}, MALFORMED),
-    "the largest header": ({"vote_1a.header": filled(8_192)}, VERIFIED),
-    "a header that is too large": ({"vote_1a.header": filled(8_193)}, MALFORMED),
-    "the largest body": ({"intent_1.body": filled(1 << 20)}, VERIFIED),
-    "a body that is too large": ({"intent_1.body": filled((1 << 20) + 1)}, MALFORMED),
-    "the largest vote": ({"vote_1a.body": filled(65_536)}, VERIFIED),
-    "a vote that is too large": ({"vote_1a.body": filled(491_521)}, UNREADABLE),
+    "the largest header": ({"vote_1a.header": pad_to_size(8_192)}, VERIFIED),
+    "a header that is too large": ({"vote_1a.header": pad_to_size(8_193)}, MALFORMED),
+    "the largest body": ({"intent_1.body": pad_to_size(1 << 20)}, VERIFIED),
+    "a body that is too large": ({"intent_1.body": pad_to_size((1 << 20) + 1)}, MALFORMED),
+    "the largest vote": ({"vote_1a.body": pad_to_size(65_536)}, VERIFIED),
+    "a vote that is too large": ({"vote_1a.body": pad_to_size(491_521)}, UNREADABLE),
     "no coalition": ({"vote_1a.header.coalition": ABSENT}, MALFORMED),
     "another coalition": ({"vote_1a.header.coalition": NOWHERE}, "record_foreign"),
     "another size of the body": ({"vote_1a.header.body.size": 9}, MALFORMED),
@@ -198,15 +198,15 @@ RECORDS: dict[str, tuple[dict[str, Any], str]] = {
         {"made_1.signers": ["a.node", "b.node"], "made_1.signatures": reverse},
         MALFORMED,
     ),
-    "one signature twice": ({"made_1.signatures": doubled}, MALFORMED),
+    "one signature twice": ({"made_1.signatures": duplicate_first}, MALFORMED),
     "a signature of four": ({"made_1.signatures.0": more(b"")}, MALFORMED),
     "a signature of another": ({"made_1.signers": ["b.node"]}, "author_wrong"),
-    "a damaged signature": ({"made_1.signatures.0.2": damaged}, "signature_wrong"),
-    "a short signature": ({"made_1.signatures.0.2": first(63)}, "signature_wrong"),
+    "a damaged signature": ({"made_1.signatures.0.2": flip_first_bit}, "signature_wrong"),
+    "a short signature": ({"made_1.signatures.0.2": keep_first(63)}, "signature_wrong"),
     "a signature that is too large": ({"made_1.signatures.0.2": bytes(4_097)}, MALFORMED),
     "a signature of another suite": ({"made_1.signatures.0.1": "ed448"}, "signature_wrong"),
     "another payload type": ({"made_1.parts.0": "application/octet-stream"}, MALFORMED),
-    "a record of three": ({"made_1.parts": first(3)}, MALFORMED),
+    "a record of three": ({"made_1.parts": keep_first(3)}, MALFORMED),
     "a record of five": ({"made_1.parts": more(b"")}, MALFORMED),
     "a header in text": ({"made_1.parts.1": "header"}, MALFORMED),
     "a body in text": ({"made_1.parts.3": "body"}, MALFORMED),
@@ -216,14 +216,14 @@ RECORDS: dict[str, tuple[dict[str, Any], str]] = {
     "the longest suite": ({"made_1.signatures.0.1": "x" * 32}, "signature_wrong"),
     "a suite that is too long": ({"made_1.signatures.0.1": "x" * 33}, MALFORMED),
     "a node's key without its authority": ({"made_1.header.authority": ABSENT}, "key_unknown"),
-    "the authority of another": ({"made_1.header.authority": id_of("certificate_b")}, "key_unknown"),
+    "the authority of another": ({"made_1.header.authority": use_id("certificate_b")}, "key_unknown"),
     "an authority that is nowhere": ({"made_1.header.authority": NOWHERE}, "authority_missing"),
     "an authority that vouches for no key": (
-        {"made_1.header.authority": id_of("intent_1")},
+        {"made_1.header.authority": use_id("intent_1")},
         "authority_missing",
     ),
     "an organization's key with an authority": (
-        {"taxonomy.header.authority": id_of("certificate_b")},
+        {"taxonomy.header.authority": use_id("certificate_b")},
         "key_unknown",
     ),
     "an organization that is nowhere": ({"taxonomy.signer": "e"}, "key_unknown"),
@@ -241,7 +241,7 @@ RECORDS: dict[str, tuple[dict[str, Any], str]] = {
     "the identity for a key": ({"credential_a.body.key": IDENTITY}, "key_inadmissible"),
     "a key of small order": ({"credential_a.body.key": SMALL_ORDER}, "key_inadmissible"),
     "a key that is not canonical": ({"credential_a.body.key": HIGH_Y}, "key_inadmissible"),
-    "a short key": ({"credential_a.body.key.value": first(31)}, "key_inadmissible"),
+    "a short key": ({"credential_a.body.key.value": keep_first(31)}, "key_inadmissible"),
     "a key of an unknown suite": ({"credential_a.body.key.suite": "ed448"}, "key_inadmissible"),
     "a body of a kind without a form": (
         {"again.header.kind": "endorsement", **TWO_TARGETS},

@@ -88,7 +88,7 @@ def test_a_step_calls_the_subclass_of_each_release(tmp_path: Path) -> None:
 
     with (
         create_fake_node_directory() as home,
-        FakeNode(home, otherwise=make_restrict_decider(["days"])).serve() as node,
+        FakeNode(home, default_decision=make_restrict_decider(["days"])).serve() as node,
     ):
         for kind in (Earlier, Later):
             base = tmp_path / kind.__name__

@@ -79,9 +79,9 @@ class Study:
     release: Path
     made: dict[str, Any]
 
-    def comity(self, words: str, home: str = "clinic") -> Any:
-        named = () if words.startswith("verify ") else ("--home", home)
-        return run_comity(*words.format(**self.made["ids"]).split(), *named, "--json").json
+    def comity(self, command: str, home: str = "clinic") -> Any:
+        home_option = () if command.startswith("verify ") else ("--home", home)
+        return run_comity(*command.format(**self.made["ids"]).split(), *home_option, "--json").json
 
     def pipeline(self, home: str = "clinic", **variables: str) -> Pipeline:
         """The definitions of the clinic, or of its partner."""
@@ -100,8 +100,8 @@ class Study:
     @asynccontextmanager
     async def running(self, *names: str) -> AsyncGenerator[None]:
         """The nodes of these homes."""
-        homes = {f"{name}.example": NodeDirectory(self.folder / name) for name in names}
-        async with run_connected_nodes(homes):
+        node_dirs = {f"{name}.example": NodeDirectory(self.folder / name) for name in names}
+        async with run_connected_nodes(node_dirs):
             yield
 
 
@@ -114,35 +114,35 @@ def study(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> It
             archive.extraction_filter = lambda member, _: member
             archive.extractall(folder)  # noqa: S202  the archive is our own
         for store in folder.glob("*/store*.sqlite3"):
-            keep_in_place(store)
-        made = json.loads((folder / "made.json").read_text())
+            adopt_store_file(store)
+        manifest = json.loads((folder / "made.json").read_text())
         monkeypatch.chdir(folder)
-        set_clock(monkeypatch, made["at"] + MINUTE)
+        set_clock(monkeypatch, manifest["at"] + MINUTE)
         # Nodes log in this process: not into the output of the commands.
         structlog.configure(
             processors=[structlog.processors.format_exc_info, structlog.processors.KeyValueRenderer()],
             logger_factory=structlog.ReturnLoggerFactory(),
         )
-        yield Study(folder, release, made)
+        yield Study(folder, release, manifest)
         structlog.reset_defaults()
 
 
-def keep_in_place(store: Path) -> None:
+def adopt_store_file(store: Path) -> None:
     """Have a store take this file for its own: a node takes up nothing from before in a copy."""
     with closing(sqlite3.connect(store)) as connection, connection:
-        said = f"{store.stat().st_ino} closed"
-        connection.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (said,))
+        opened_marker = f"{store.stat().st_ino} closed"
+        connection.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (opened_marker,))
 
 
 def set_clock(monkeypatch: pytest.MonkeyPatch, now: int) -> None:
     """Have this process take another time for the present."""
     clock = time.time_ns
-    ahead = now * 10**9 - clock()
-    monkeypatch.setattr(time, "time_ns", lambda: clock() + ahead)
-    monkeypatch.setattr(time, "time", lambda: (clock() + ahead) / 10**9)
+    offset_ns = now * 10**9 - clock()
+    monkeypatch.setattr(time, "time_ns", lambda: clock() + offset_ns)
+    monkeypatch.setattr(time, "time", lambda: (clock() + offset_ns) / 10**9)
 
 
-MADE_IN = "/tmp/clinic/"  # noqa: S108  where `make_study.py` worked; paths here are relative
+ORIGINAL_DIR = "/tmp/clinic/"  # noqa: S108  where `make_study.py` worked; paths here are relative
 SENTENCES = {"advice", "deed", "how", "meaning", "message"}
 """Fields for people. Their words may change."""
 SENTENCE_PATHS = re.compile(
@@ -154,38 +154,38 @@ FULLER = {"refused", "reworded", "notes"}
 """Lists that have gained entries: copies that partners do not get yet, and remarks on a report of an earlier form."""
 
 
-def lost(before: Any, now: Any, where: str = "") -> Iterator[str]:
+def iter_missing_output(before: Any, now: Any, where: str = "") -> Iterator[str]:
     """What a command said and does not say any more. It may say more."""
     if isinstance(before, dict) and isinstance(now, dict):
         for key, value in before.items():
             if key in now and key in SENTENCES:
                 assert isinstance(now[key], str)
             elif key in now and not (key in FULLER and value == []):
-                yield from lost(value, now[key], f"{where}.{key}")
+                yield from iter_missing_output(value, now[key], f"{where}.{key}")
             elif key not in now:
                 yield f"{where}.{key} is gone"
     elif isinstance(before, list) and isinstance(now, list) and len(before) == len(now):
         for pair in zip(before, now, strict=True):
-            yield from lost(*pair, f"{where}[]")
+            yield from iter_missing_output(*pair, f"{where}[]")
     elif isinstance(before, str) and before and isinstance(now, str) and now and SENTENCE_PATHS.search(where):
         # `comity verify` joins all of a version's restrictions into one string.
         if where.endswith(".restrictions") and before.count("; ") != now.count("; "):
             yield f"{where}: the number of restrictions changed from {before!r} to {now!r}"
-    elif before not in (now, f"{MADE_IN}{now}") and where != ".now":
+    elif before not in (now, f"{ORIGINAL_DIR}{now}") and where != ".now":
         yield f"{where}: {before!r} became {now!r}"
 
 
 async def test_the_work_goes_on(study: Study) -> None:
-    def people() -> None:
-        look_again(study)
+    def run_user_actions() -> None:
+        assert_outputs_unchanged(study)
         read_tables(study)
-        go_on_with_what_waited(study)
+        resume_deferred_steps(study)
         make_next_versions(study)
 
     for home in ("clinic", "institute"):
         assert study.comity("node doctor", home)["sound"]
     async with study.running("clinic", "institute"):
-        await trio.to_thread.run_sync(people)
+        await trio.to_thread.run_sync(run_user_actions)
 
 
 @pytest.mark.parametrize("study", [FIRST, SECOND, THIRD], indirect=True)
@@ -214,9 +214,9 @@ def test_stores_are_read_as_they_are_and_upgraded_by_opening(study: Study) -> No
 @pytest.mark.parametrize("study", [FIRST, SECOND, THIRD], indirect=True)
 def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(study: Study) -> None:
     home = NodeDirectory(study.folder / "clinic")
-    own = [
-        each
-        for (each,) in execute_sql(
+    own_ids = [
+        record_id
+        for (record_id,) in execute_sql(
             home.store, "SELECT id FROM records WHERE own_index IS NOT NULL ORDER BY row"
         )
     ]
@@ -234,15 +234,15 @@ def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(stud
             (begins,) = list_control_records(store, "log_begins")
             assert (begins.parameters["cause"], core.is_disk_reverted) == ("upgrade", False)
             assert core.log.get_latest_checkpoint().size == store.count_leaves()
-            assert [each for each in store.read_leaves(0, core.log.size) if each in own] == own != []
+            assert [leaf for leaf in store.read_leaves(0, core.log.size) if leaf in own_ids] == own_ids != []
 
 
-def look_again(study: Study) -> None:
+def assert_outputs_unchanged(study: Study) -> None:
     """Commands say what they said."""
     changes = [
-        f"{words}: {change}"
-        for words, said in study.made["said"].items()
-        for change in lost(said, study.comity(words))
+        f"{command}: {change}"
+        for command, recorded_output in study.made["said"].items()
+        for change in iter_missing_output(recorded_output, study.comity(command))
     ]
     assert not changes, "\n".join(changes)
     assert study.comity("node doctor")["sound"]
@@ -279,21 +279,21 @@ def make_next_versions(study: Study) -> None:
     assert version["generation"] == 4
 
 
-def go_on_with_what_waited(study: Study) -> None:
+def resume_deferred_steps(study: Study) -> None:
     """What waited for an approval, and for a member, is permitted under the same intent."""
     ids = study.made["ids"]
     steps = study.made["steps"]
     officer = "--key officer.pem --credential {officer} --passphrase-file passphrase --yes"
     study.comity("approve {deferred} " + officer)
     for name, intent in (("letters/second", ids["deferred"]), ("held", ids["held"])):
-        answer = post(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
-        assert (answer["intent"], answer["outcome"]) == (intent, "execute")
+        response = post(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
+        assert (response["intent"], response["outcome"]) == (intent, "execute")
 
 
 @pytest.mark.parametrize("study", [SECOND], indirect=True)
 async def test_a_coalition_with_ballots_goes_on(study: Study) -> None:
     """With stores of the project, rows that are withheld, copies that were approved, and a proposal that waits."""
-    homes = ("clinic", "institute", "north", "south")
+    names = ("clinic", "institute", "north", "south")
 
     def read(costs: list[int], home: str = "clinic", asset: str = "overview") -> dict[str, Any]:
         pipeline = study.pipeline(home)
@@ -304,8 +304,8 @@ async def test_a_coalition_with_ballots_goes_on(study: Study) -> None:
         assert grouped["costs"].tolist() == costs
         return values
 
-    def people() -> None:
-        look_again(study)
+    def run_user_actions() -> None:
+        assert_outputs_unchanged(study)
         values = read([20, 40, 60, 80, 100])
         assert values["before"]["costs"].tolist() == [10, 20, 30, 40, 50, 60]
         assert values["sizes"]["Süd 2"]["code"].tolist() == ["01067", "NA", ""]
@@ -321,8 +321,8 @@ async def test_a_coalition_with_ballots_goes_on(study: Study) -> None:
         assert study.pipeline(FOLLOW_UP="3").run("costs", "grouped").success
         read([30, 60, 90, 120, 150], "institute", "pooled")
 
-    async with study.running(*homes):
-        await trio.to_thread.run_sync(people)
+    async with study.running(*names):
+        await trio.to_thread.run_sync(run_user_actions)
     run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
     )
@@ -337,12 +337,12 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
         assert pipeline.run("overview").success
         return {name: table.to_dict("list") for name, table in pipeline.names["READ"].items()}
 
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         member = StudyMember("clinic.example", study.folder / "clinic")
-        here.start(member)
-        here.start(StudyMember("institute.example", study.folder / "institute"))
+        harness.start(member)
+        harness.start(StudyMember("institute.example", study.folder / "institute"))
         study.comity("node status --until all --coalition study")
-        look_again(study)
+        assert_outputs_unchanged(study)
         tables = study.made["tables"]
         assert read(study.pipeline()) == tables
         # New versions have the pseudonyms of the old ones.
@@ -369,12 +369,12 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
     tables = study.made["tables"]
     clinic, institute, ministry = (study.folder / name for name in ("clinic", "institute", "ministry"))
     derive = program["derive"]
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         for home in (clinic, institute, ministry):
-            here.start(StudyMember(f"{home.name}.example", home))
+            harness.start(StudyMember(f"{home.name}.example", home))
         for coalition in ("study", "alliance"):
             study.comity(f"node status --until all --coalition {coalition}")
-        look_again(study)
+        assert_outputs_unchanged(study)
 
         # The writer and its partner read the sealed version.
         assert Path("copies/clinic.example/released.parquet").read_bytes().startswith(MAGIC)
@@ -435,8 +435,8 @@ def test_rule_lines_and_proposed_rules_write_what_they_wrote(
         assert pipeline.run(*assets, *tables).success
         return {name: pd.read_parquet(f"tables/{name}.parquet").to_dict("list") for name in tables}
 
-    with run_study_harness() as here:
-        here.start(member)
+    with run_study_harness() as harness:
+        harness.start(member)
         # The inputs are the versions of the release.
         assert export() == tables
         assert member.get_latest_version("partner_export")["generation"] == 2
@@ -449,14 +449,14 @@ def move_offered_files(folder: Path) -> None:
     """An offer names its file by an absolute path, which is another one in this copy."""
     for file in folder.glob("*/pooling/*.offer"):
         offer = msgspec.msgpack.decode(file.read_bytes())
-        offer["file"] = str(folder / offer["file"].removeprefix(MADE_IN))
+        offer["file"] = str(folder / offer["file"].removeprefix(ORIGINAL_DIR))
         file.write_bytes(msgspec.msgpack.encode(offer))
 
 
 @pytest.mark.parametrize("study", [FIFTH], indirect=True)
 def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
     (total, first), (subgroup, second) = study.made["answers"].items()
-    assert [[row["exact"] for row in answer["rows"]] for answer in (first, second)] == [
+    assert [[row["exact"] for row in response["rows"]] for response in (first, second)] == [
         [True, True],
         [False, True],
     ]
@@ -464,22 +464,22 @@ def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
     members = [
         StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")
     ]
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         for member in members:
-            here.start(member)
+            harness.start(member)
         for member in members:
-            here.wait_until_connected(member, "study")
-        look_again(study)
+            harness.wait_until_connected(member, "study")
+        assert_outputs_unchanged(study)
 
-        def ask(sql: str, *options: str) -> Any:
+        def run_query(sql: str, *options: str) -> Any:
             """The rows with the columns that the release had."""
             rows = members[-1].comity("pool", sql, "--wait", 30, *options)["rows"]
             return [{name: row[name] for name in row if not name.endswith("_sites")} for row in rows]
 
         # This question is new, and has the rows of the second. An empty memory would let all figures go, and a lost
         # memory only ranges.
-        assert ask(subgroup.replace("age < 90", "age < 80"), "--proof", "later.proof") == second["rows"]
-        assert (ask(subgroup), ask(total)) == (second["rows"], first["rows"])
+        assert run_query(subgroup.replace("age < 90", "age < 80"), "--proof", "later.proof") == second["rows"]
+        assert (run_query(subgroup), run_query(total)) == (second["rows"], first["rows"])
         assert study.comity("verify later.proof --roots study-roots.toml")["level"] == "re-judged"
 
         study.comity("audit --coalition study --after short-report --out later-report")
@@ -494,15 +494,15 @@ def test_shares_closed_exports_data_cuts_and_renewals_survive_the_upgrade(study:
     members = [
         StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")
     ]
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         for member in members:
-            here.start(member)
+            harness.start(member)
         for member in members:
-            here.wait_until_connected(member, "study")
-        look_again(study)
+            harness.wait_until_connected(member, "study")
+        assert_outputs_unchanged(study)
         check_shares(study)
         check_closed_exports(study)
-        check_data_cuts(study, asker=members[-1])
+        check_data_cuts(study, requester=members[-1])
 
         study.comity("audit --coalition study --after study-report --out later-report")
         verified = study.comity("verify later-report --after study-report --roots study-roots.toml")
@@ -546,12 +546,12 @@ def check_closed_exports(study: Study) -> None:
     assert institute.names["READ"]["survival"] == tables["fetched"]["survival"]
 
 
-def check_data_cuts(study: Study, asker: StudyMember) -> None:
+def check_data_cuts(study: Study, requester: StudyMember) -> None:
     """Each site's file has 100 patients, of whom 80 are in the cut."""
-    (row,) = asker.comity("pool", "SELECT count(*) AS visits FROM visits", "--wait", 30)["rows"]
+    (row,) = requester.comity("pool", "SELECT count(*) AS visits FROM visits", "--wait", 30)["rows"]
     assert (row["visits"], row["exact"]) == (160, True)
     table_one = ("--describe", "visits", "--by", "sex", "--columns", "ward,days")
-    asker.comity("pool", *table_one, "--wait", 30, "--proof", "later.proof")
+    requester.comity("pool", *table_one, "--wait", 30, "--proof", "later.proof")
     before = study.made["said"]["verify table-one.proof --roots study-roots.toml"]
     after = study.comity("verify later.proof --roots study-roots.toml")
     assert (after["cuts"], after["pooled"]["rows"]) == (before["cuts"], before["pooled"]["rows"])
@@ -574,13 +574,13 @@ def check_renewed_credential(study: Study) -> None:
 def test_adopted_tables_opt_outs_and_trusted_workloads_survive_the_upgrade(study: Study) -> None:
     assert json.loads(Path("study-report/statement.json").read_text())["v"] == 7
     members = [StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "institute")]
-    with run_study_harness() as here, run_workload_issuer() as issuer:
+    with run_study_harness() as harness, run_workload_issuer() as issuer:
         move_workload_issuer(study, issuer.url)
         for member in members:
-            here.start(member)
+            harness.start(member)
         for member in members:
-            here.wait_until_connected(member, "study")
-        look_again(study)
+            harness.wait_until_connected(member, "study")
+        assert_outputs_unchanged(study)
         institute = study.pipeline("institute")
         assert institute.run("survival").success
         assert institute.names["READ"] == study.made["tables"]["fetched"]
@@ -660,12 +660,12 @@ def test_checked_shares_inspections_and_blocked_steps_survive_the_upgrade(study:
     assert json.loads(Path("study-report/statement.json").read_text())["v"] == 8
     members = [StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "institute")]
     enable_web_ui(NodeDirectory(members[0].home))
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         for member in members:
-            here.start(member)
+            harness.start(member)
         for member in members:
-            here.wait_until_connected(member, "study")
-        look_again(study)
+            harness.wait_until_connected(member, "study")
+        assert_outputs_unchanged(study)
         # The clinic requires the full check, so it serves this file only if it remembers having checked it.
         institute = Pipeline(study.folder / "definitions.py", study.folder, "institute")
         assert institute.run("survival").success
@@ -689,18 +689,20 @@ def test_checked_shares_inspections_and_blocked_steps_survive_the_upgrade(study:
 def test_dbt_relations_keep_their_protections_whether_or_not_the_node_is_running(study: Study) -> None:
     shop = StudyMember("shop.example", study.folder / "shop")
     request = RelationsRequest(["renamed"])
-    saved = look_up_relations(lambda: shop.bridge, shop.home, request)
-    with run_study_harness() as here:
-        here.start(shop)
+    saved_relations = look_up_relations(lambda: shop.bridge, shop.home, request)
+    with run_study_harness() as harness:
+        harness.start(shop)
         stored = fetch_relations(shop.bridge, request)
-    for response in (saved, stored):
+    for response in (saved_relations, stored):
         (write,) = response.writes
         assert (write.asset, write.build.relation.key) == (
             "repeat_buyers",
             "duckdb://shop.duckdb shop.main.repeat_buyers",
         )
-        protected = {each.column: each.kind for each in write.build.protections if each.column}
-        assert protected == {"email": "replaced", "phone": "withheld"}
+        protections = {
+            protection.column: protection.kind for protection in write.build.protections if protection.column
+        }
+        assert protections == {"email": "replaced", "phone": "withheld"}
 
 
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
@@ -709,7 +711,7 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
     )
     assert study.comity("node doctor", "restored")["sound"]
 
-    def people() -> None:
+    def run_user_actions() -> None:
         for follow_up in (3, 1000):
             clinic = study.pipeline("restored", FOLLOW_UP="1000")
             pd.testing.assert_frame_equal(
@@ -718,21 +720,37 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
             assert clinic.run("patients").success
 
     async with study.running("restored", "institute"):
-        await trio.to_thread.run_sync(people)
+        await trio.to_thread.run_sync(run_user_actions)
 
 
 @pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH], indirect=True)
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
-    said = {words: said for words, said in study.made["said"].items() if words.startswith("verify ")}
-    assert len(said) >= 3
+    recorded_outputs = {
+        command: recorded_outputs
+        for command, recorded_outputs in study.made["said"].items()
+        if command.startswith("verify ")
+    }
+    assert len(recorded_outputs) >= 3
     set_clock(monkeypatch, study.made["at"] + CENTURY)
-    assert [each for words, before in said.items() for each in lost(before, study.comity(words))] == []
+    assert [
+        change
+        for command, before in recorded_outputs.items()
+        for change in iter_missing_output(before, study.comity(command))
+    ] == []
 
 
 def test_bundles_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     """At the level that they had, which is that every vote was judged again."""
-    said = {words: said for words, said in study.made["said"].items() if words.startswith("verify ")}
-    assert [each["level"] for each in said.values()] == ["re-judged"] * 2
+    recorded_outputs = {
+        command: recorded_outputs
+        for command, recorded_outputs in study.made["said"].items()
+        if command.startswith("verify ")
+    }
+    assert [output["level"] for output in recorded_outputs.values()] == ["re-judged"] * 2
     for now in (study.made["at"], study.made["at"] + CENTURY):
         set_clock(monkeypatch, now)
-        assert [each for words, before in said.items() for each in lost(before, study.comity(words))] == []
+        assert [
+            change
+            for command, before in recorded_outputs.items()
+            for change in iter_missing_output(before, study.comity(command))
+        ] == []

@@ -28,11 +28,11 @@ RELEASES = sorted(Path(__file__).parent.glob("*/surface.txt"))
 
 
 async def test_what_programs_call_is_still_there_and_asks_for_nothing_new() -> None:
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         now = (
             build_command_surface()
             | build_json_surface()
-            | build_route_surface(await fetch_openapi_document(place))
+            | build_route_surface(await fetch_openapi_document(directory))
         )
     assert RELEASES
     for release in RELEASES:
@@ -48,25 +48,32 @@ async def test_what_programs_call_is_still_there_and_asks_for_nothing_new() -> N
 
 def test_the_manual_shows_the_python_names_that_the_next_release_has_to_keep() -> None:
     pages = [page for page in (ROOT / "docs").rglob("*.md") if "adr" not in page.parts]
-    shown = find_documented_names("\n".join(page.read_text(encoding="utf-8") for page in pages))
-    assert {"comity.step", "comity.Asset", "comity.Step().write", "comity.Version().record"} < shown
+    documented_names = find_documented_names("\n".join(page.read_text(encoding="utf-8") for page in pages))
+    assert {
+        "comity.step",
+        "comity.Asset",
+        "comity.Step().write",
+        "comity.Version().record",
+    } < documented_names
     assert find_documented_names("the table `comity.versions`") == set()
-    released = parse_surface((ROOT / "tests/released/19b90f8f/surface.txt").read_text(encoding="utf-8"))
+    released_names = parse_surface((ROOT / "tests/released/19b90f8f/surface.txt").read_text(encoding="utf-8"))
     # Members are left out: any attribute in the code of any page counts as one.
-    released, shown = ({name for name in names if "()" not in name} for names in (released, shown))
+    released_names, documented_names = (
+        {name for name in names if "()" not in name} for names in (released_names, documented_names)
+    )
     # The manual shows a renamed object only under its current name.
-    objects = [pkgutil.resolve_name(name) for name in shown]
-    missing = (name for name in released - shown if name.startswith("comity."))
+    objects = [pkgutil.resolve_name(name) for name in documented_names]
+    missing = (name for name in released_names - documented_names if name.startswith("comity."))
     assert [name for name in missing if pkgutil.resolve_name(name) not in objects] == []
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda each: each.parent.name)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.parent.name)
 def test_a_version_names_one_release(release: Path) -> None:
-    shown = ["git", "show", f"{release.parent.name}:src/comity/__init__.py"]
-    then = subprocess.run(shown, cwd=ROOT, capture_output=True, text=True, check=False)
-    if then.returncode:
+    git_command = ["git", "show", f"{release.parent.name}:src/comity/__init__.py"]
+    result = subprocess.run(git_command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if result.returncode:
         pytest.skip(f"the history has no {release.parent.name}")
-    assert f'__version__ = "{__version__}"' not in then.stdout
+    assert f'__version__ = "{__version__}"' not in result.stdout
     assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == __version__
     assert f"\nversion: {__version__}\n" in (ROOT / "deploy/helm/comity/Chart.yaml").read_text()
 
@@ -84,7 +91,7 @@ call
 
 
 @pytest.mark.parametrize(
-    ("line", "instead"),
+    ("line", "replacement"),
     [
         ("call", "called"),
         ("  --out text", ""),
@@ -103,12 +110,12 @@ call
         ("  -> all []object", "  -> all Form"),
     ],
 )
-def test_a_break_is_found(line: str, instead: str) -> None:
-    assert len(find_breaking_changes(parse_surface(OLD), _changed(line, instead))) == 1
+def test_a_break_is_found(line: str, replacement: str) -> None:
+    assert len(find_breaking_changes(parse_surface(OLD), _build_changed_surface(line, replacement))) == 1
 
 
 @pytest.mark.parametrize(
-    ("line", "instead"),
+    ("line", "replacement"),
     [
         ("  --out text", "  --out many text\n  --new text"),
         ("  --kind 'agent' 'person'", "  --kind text"),
@@ -119,16 +126,16 @@ def test_a_break_is_found(line: str, instead: str) -> None:
         ("  -> all []object", "  -> all []Form"),
     ],
 )
-def test_what_only_adds_is_no_break(line: str, instead: str) -> None:
-    assert find_breaking_changes(parse_surface(OLD), _changed(line, instead)) == []
+def test_what_only_adds_is_no_break(line: str, replacement: str) -> None:
+    assert find_breaking_changes(parse_surface(OLD), _build_changed_surface(line, replacement)) == []
 
 
 def test_a_quoted_value_with_a_blank_is_one_word() -> None:
     assert parse_surface("call\n  kind {}'a b' 'c'\n") == {"call": {"kind": {"{}'a b'", "'c'"}}}
 
 
-def _changed(line: str, instead: str) -> Surface:
+def _build_changed_surface(line: str, replacement: str) -> Surface:
     assert f"{line}\n" in OLD
     return parse_surface(
-        "\n".join(each for each in OLD.replace(f"{line}\n", f"{instead}\n").splitlines() if each)
+        "\n".join(entry for entry in OLD.replace(f"{line}\n", f"{replacement}\n").splitlines() if entry)
     )

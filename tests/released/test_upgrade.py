@@ -55,25 +55,27 @@ EIGHTH = "50a9b657"
 
 
 @pytest.fixture(params=[FIRST])
-def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
+def released_source(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """The source of a release, from the history of this repository."""
-    taken = subprocess.run(["git", "archive", request.param], cwd=ROOT, capture_output=True, check=False)
-    if taken.returncode:
+    archive_result = subprocess.run(
+        ["git", "archive", request.param], cwd=ROOT, capture_output=True, check=False
+    )
+    if archive_result.returncode:
         pytest.skip(f"the history has no {request.param}")
     folder = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", folder], input=taken.stdout, check=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive_result.stdout, check=True)
     return folder / "src"
 
 
-class Released(OrganizationProcess):
+class ReleasedOrganization(OrganizationProcess):
     """A member whose node is that of the release."""
 
     source: Path
 
     def start(self) -> None:
-        words = ["node", "start", "--json", "--home", str(self.home), "--log-file", str(self.log)]
+        arguments = ["node", "start", "--json", "--home", str(self.home), "--log-file", str(self.log)]
         self.process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "comity.node.cli", *words],
+            [sys.executable, "-P", "-m", "comity.node.cli", *arguments],
             stdout=subprocess.PIPE,
             text=True,
             env=build_clean_environment(PYTHONPATH=str(self.source)),
@@ -81,7 +83,7 @@ class Released(OrganizationProcess):
         )
 
 
-def many(count: int, run: str) -> StepRequest:
+def build_large_request(count: int, run: str) -> StepRequest:
     """A step that makes many assets."""
     outputs = [OutputSpec(f"plain/{n}", media_type="text/csv") for n in range(count)]
     return StepRequest(
@@ -100,40 +102,42 @@ def many(count: int, run: str) -> StepRequest:
 def make_partitions(client: NodeClient, keys: list[str]) -> None:
     """Make partitions of one asset in one step."""
     outputs = [OutputSpec("plain/days", key, media_type="text/csv") for key in keys]
-    answer = client.submit_step(dataclasses.replace(many(0, keys[0]), outputs=outputs))
-    assert answer.outcome == "execute", answer
-    asset = answer.outputs[0].asset
+    response = client.submit_step(dataclasses.replace(build_large_request(0, keys[0]), outputs=outputs))
+    assert response.outcome == "execute", response
+    asset = response.outputs[0].asset
     while keys:
-        first, *also = keys[:ADDITIONAL_PARTITIONS_MAX]
-        begun = client.start(StartRequest(answer.intent, asset, first, also=also))
-        starts = [begun.start, *(each.start for each in begun.also)]
-        form, *others = [
-            MaterializationRequest(answer.intent, start, asset, DIGEST, 1, "text/csv", key)
+        first, *other_keys = keys[:ADDITIONAL_PARTITIONS_MAX]
+        start_response = client.start(StartRequest(response.intent, asset, first, also=other_keys))
+        starts = [start_response.start, *(start.start for start in start_response.also)]
+        request, *others = [
+            MaterializationRequest(response.intent, start, asset, DIGEST, 1, "text/csv", key)
             for start, key in zip(starts, keys, strict=False)
         ]
-        made = client.actuate(dataclasses.replace(form, also=others))
-        keys = keys[1 + len(made.also) :]
+        materialization = client.actuate(dataclasses.replace(request, also=others))
+        keys = keys[1 + len(materialization.also) :]
 
 
-def make_from_partitions(by: OrganizationProcess, count: int) -> None:
+def make_from_partitions(organization: OrganizationProcess, count: int) -> None:
     """Make an asset from so many partitions of another one. `pytest -rP` shows what it takes."""
-    client = NodeClient.of_home(by.home, timeout_s=60)
+    client = NodeClient.of_home(organization.home, timeout_s=60)
     keys = [f"day-{number}" for number in range(count)]
-    began = time.monotonic()
+    started_at = time.monotonic()
     for position in range(0, count, 500):
         make_partitions(client, keys[position : position + 500])
     read = [InputSpec("plain/days", key) for key in keys]
     for run in ("first", "second"):
-        made = time.monotonic()
+        submitted_at = time.monotonic()
         outputs = [OutputSpec(f"plain/{run}", media_type="text/csv")]
-        form = dataclasses.replace(many(0, run), outputs=outputs, inputs=read, wait_s=300)
-        answer = client.submit_step(form)
-        assert answer.outcome == "execute", answer
-        decided = time.monotonic()
-        by.materialize_output(answer)
-        took = f"decided in {decided - made:.1f} s, recorded in {time.monotonic() - decided:.1f} s"
-        sys.stdout.write(f"{run} asset from {count} partitions: {took}\n")
-    sys.stdout.write(f"all: {time.monotonic() - began:.1f} s\n")
+        request = dataclasses.replace(build_large_request(0, run), outputs=outputs, inputs=read, wait_s=300)
+        response = client.submit_step(request)
+        assert response.outcome == "execute", response
+        decided_at = time.monotonic()
+        organization.materialize_output(response)
+        timing = (
+            f"decided in {decided_at - submitted_at:.1f} s, recorded in {time.monotonic() - decided_at:.1f} s"
+        )
+        sys.stdout.write(f"{run} asset from {count} partitions: {timing}\n")
+    sys.stdout.write(f"all: {time.monotonic() - started_at:.1f} s\n")
 
 
 def read_an_indexed_version(new: OrganizationProcess, old: OrganizationProcess) -> None:
@@ -143,24 +147,24 @@ def read_an_indexed_version(new: OrganizationProcess, old: OrganizationProcess) 
     old.materialize_output(old.submit_step("plain/letters", f"{new.member}/plain/decisions"))
     bundle = old.home.parent / "letters.bundle"
     old.run_command("lineage", "export", "plain/letters", "--out", bundle)
-    words = ["verify", str(bundle), "--roots", str(old.home / "roots.toml"), "--json"]
+    arguments = ["verify", str(bundle), "--roots", str(old.home / "roots.toml"), "--json"]
     verified = subprocess.run(
-        [sys.executable, "-P", "-m", "comity.node.cli", *words],
+        [sys.executable, "-P", "-m", "comity.node.cli", *arguments],
         capture_output=True,
-        env=build_clean_environment(PYTHONPATH=str(Released.source)),
+        env=build_clean_environment(PYTHONPATH=str(ReleasedOrganization.source)),
         check=True,
     )
     assert json.loads(verified.stdout)["level"] == "re-judged"
 
 
-def prove_two_histories(by: OrganizationProcess, against: OrganizationProcess) -> bytes:
+def prove_two_histories(organization: OrganizationProcess, accused: OrganizationProcess) -> bytes:
     """Show a node that does not run two histories with the key of another member. Returns the id of its proof."""
-    home = NodeDirectory(by.home)
-    other = read_node_directory(NodeDirectory(against.home))
-    author = SigningIdentity(against.member, SigningKey.from_seed(other.node_seed), bytes(32))
+    home = NodeDirectory(organization.home)
+    other = read_node_directory(NodeDirectory(accused.home))
+    author = SigningIdentity(accused.member, SigningKey.from_seed(other.node_seed), bytes(32))
     with closing(Store(home.store)) as store:
         core = build_core(read_node_directory(home), store, SystemClock())
-        origin = build_log_origin(against.member, core.coalition, author.signer.public_key, 1)
+        origin = build_log_origin(accused.member, core.coalition, author.signer.public_key, 1)
         for name in ("one", "two"):
             handle_cosign_request(
                 core, build_cosign_request(author, origin, build_log_leaves(name, 3)), other.config.node
@@ -171,7 +175,7 @@ def prove_two_histories(by: OrganizationProcess, against: OrganizationProcess) -
     return proof.id
 
 
-def bear_with_logs(new: OrganizationProcess, old: OrganizationProcess, proof: bytes) -> None:
+def assert_release_tolerates_logs(new: OrganizationProcess, old: OrganizationProcess, proof: bytes) -> None:
     """The release cosigns nothing, and logs no error. It offers a proof in its feed, and counts the votes as before."""
     problems = AuditClient(NodeClient.of_home(new.home, "reader")).request_cosignatures()["problems"]
     assert (
@@ -181,44 +185,48 @@ def bear_with_logs(new: OrganizationProcess, old: OrganizationProcess, proof: by
     assert execute_sql(
         NodeDirectory(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof
     ) == [(1,)]
-    assert all(each["counted"] for each in old.run_command("node", "status")["members"])
+    assert all(member_status["counted"] for member_status in old.run_command("node", "status")["members"])
     lines = [json.loads(line) for line in old.log.read_text().splitlines()]
-    assert [each for each in lines if each["level"] == "error"] == []
+    assert [line for line in lines if line["level"] == "error"] == []
 
 
 def upgrade_one_by_one(members: list[OrganizationProcess], *, have_logs: bool = False) -> None:
     """Old nodes and new ones decide together, and read what the others have made."""
     first, *others = members
     automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
-    for each in (first, others[-1]):
-        each.run_command("node", "status", "--until", "all", "--within", "60")
-        each.run_command("credential", "issue", *automation, "--class", "data-steward")
+    for member in (first, others[-1]):
+        member.run_command("node", "status", "--until", "all", "--within", "60")
+        member.run_command("credential", "issue", *automation, "--class", "data-steward")
     first.materialize_output(first.submit_step("plain/before"))
     first.materialize_output(first.submit_step("plain/reader", "plain/before"))
-    for number, each in enumerate(members):
-        each.kill()
+    for number, member in enumerate(members):
+        member.kill()
         proof = prove_two_histories(first, others[-1]) if number == 0 and not have_logs else b""
-        each.__class__ = OrganizationProcess
-        each.start()
-        assert each.wait_until_ready()["ready"]
-        each.run_command("node", "status", "--until", "all", "--within", "60")
+        member.__class__ = OrganizationProcess
+        member.start()
+        assert member.wait_until_ready()["ready"]
+        member.run_command("node", "status", "--until", "all", "--within", "60")
         if number == 0:
             read_an_indexed_version(first, others[-1])
             if have_logs:
-                asked = AuditClient(NodeClient.of_home(first.home, "reader")).request_cosignatures()
-                assert asked["cosigned"] == [f"{others[-1].member}/node/n1"]
+                cosignature_response = AuditClient(
+                    NodeClient.of_home(first.home, "reader")
+                ).request_cosignatures()
+                assert cosignature_response["cosigned"] == [f"{others[-1].member}/node/n1"]
             else:
-                bear_with_logs(first, others[-1], proof)
+                assert_release_tolerates_logs(first, others[-1], proof)
         # Old nodes ask new ones, and new ones old ones; each reads what the other has made.
-        for by in (first, others[-1]):
-            answer = by.submit_step(f"plain/after-{number}-{by.member.partition('.')[0]}")
-            assert answer.outcome == "execute", answer.causes
-            by.materialize_output(answer)
+        for organization in (first, others[-1]):
+            response = organization.submit_step(
+                f"plain/after-{number}-{organization.member.partition('.')[0]}"
+            )
+            assert response.outcome == "execute", response.causes
+            organization.materialize_output(response)
     (use,) = first.run_command("uses", "plain/before")["uses"]
     assert (use["asset"], use["steps"]) == (f"{first.member}/plain/reader", 1)
 
 
-def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
+def set_genesis_edition(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     """Draft each genesis as the release does whose newest edition this is."""
     monkeypatch.setattr(
         "comity.node.coalition.epoch_signing.compute_engine_id", lambda _: compute_engine_id(edition)
@@ -229,18 +237,18 @@ def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def upgrade_the_rules(members: list[OrganizationProcess]) -> None:
+def upgrade_edition(members: list[OrganizationProcess]) -> None:
     first, *others = members
     draft = first.home.parent / "next.toml"
     first.run_command("coalition", "upgrade", "--out", draft)
-    for each in others:
-        run_comity("coalition", "sign", draft, "--yes", "--home", each.home)
-    for each in members:
-        each.run_command("coalition", "join", draft)
+    for member in others:
+        run_comity("coalition", "sign", draft, "--yes", "--home", member.home)
+    for member in members:
+        member.run_command("coalition", "join", draft)
 
 
 @pytest.mark.parametrize(
-    ("released", "edition"),
+    ("released_source", "edition"),
     [
         (SECOND, Edition.SECOND),
         (THIRD, Edition.THIRD),
@@ -250,31 +258,31 @@ def upgrade_the_rules(members: list[OrganizationProcess]) -> None:
         (SEVENTH, Edition.SIXTH),
         (EIGHTH, Edition.SIXTH),
     ],
-    indirect=["released"],
+    indirect=["released_source"],
 )
 def test_members_of_a_later_release_upgrade_one_by_one(
-    released: Path, edition: Edition, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
+    released_source: Path, edition: Edition, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     if edition < Edition.FOURTH and not thorough:
         pytest.skip("other tests decide with an earlier release and with a later one: set COMITY_THOROUGH=1")
-    Released.source = released
-    found_under(edition, monkeypatch)
-    with run_organizations(kind=Released, names=FOUR_MEMBERS[:2]) as members:
+    ReleasedOrganization.source = released_source
+    set_genesis_edition(edition, monkeypatch)
+    with run_organizations(kind=ReleasedOrganization, names=FOUR_MEMBERS[:2]) as members:
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()), have_logs=edition >= Edition.FOURTH)
         if edition < max(Edition):
-            upgrade_the_rules(list(members.values()))
+            upgrade_edition(list(members.values()))
         first = members[FOUR_MEMBERS[0]]
         assert first.submit_step("plain/later", "plain/before").outcome == "execute"
 
 
-@pytest.mark.parametrize("released", [SECOND], indirect=True)
+@pytest.mark.parametrize("released_source", [SECOND], indirect=True)
 def test_a_node_of_the_second_release_decides_with_a_home_of_several_coalitions(
-    released: Path, monkeypatch: pytest.MonkeyPatch
+    released_source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Released.source = released
-    found_under(Edition.SECOND, monkeypatch)
-    with run_organizations(kind=Released, names=FOUR_MEMBERS[:2]) as members:
+    ReleasedOrganization.source = released_source
+    set_genesis_edition(Edition.SECOND, monkeypatch)
+    with run_organizations(kind=ReleasedOrganization, names=FOUR_MEMBERS[:2]) as members:
         monkeypatch.undo()
         new, old = members.values()
         new.kill()
@@ -294,42 +302,50 @@ def test_a_node_of_the_second_release_decides_with_a_home_of_several_coalitions(
         new.run_command("coalition", "join", site / "own")
         new.start()
         assert new.wait_until_ready()["ready"]
-        issue = ("credential", "issue", "--subject", "automation/steps", "--kind", "automation", "--node-key")
-        for each, name in ((new, "own"), (new, "study"), (old, "study")):
-            each.run_command("node", "status", "--until", "all", "--within", "60", "--coalition", name)
-            each.run_command(*issue, "--class", "data-steward", "--coalition", name)
-        for each in (new, old):
-            answer = each.submit_step("plain/shared")
-            assert (answer.outcome, len(answer.votes)) == ("execute", 2)
-            each.materialize_output(answer)
+        issue_command = (
+            "credential",
+            "issue",
+            "--subject",
+            "automation/steps",
+            "--kind",
+            "automation",
+            "--node-key",
+        )
+        for member, name in ((new, "own"), (new, "study"), (old, "study")):
+            member.run_command("node", "status", "--until", "all", "--within", "60", "--coalition", name)
+            member.run_command(*issue_command, "--class", "data-steward", "--coalition", name)
+        for member in (new, old):
+            response = member.submit_step("plain/shared")
+            assert (response.outcome, len(response.votes)) == ("execute", 2)
+            member.materialize_output(response)
         assert new.submit_step("plain/read", f"{old.member}/plain/shared").outcome == "execute"
         new.materialize_output(new.submit_step("inside"))
         # The old node could not judge a crossing.
-        with pytest.raises(NodeError) as told:
+        with pytest.raises(NodeError) as raised:
             new.submit_step("plain/crossed", "inside")
-        assert "comity coalition upgrade" in told.value.hint
+        assert "comity coalition upgrade" in raised.value.hint
 
 
 def test_members_upgrade_one_by_one_while_they_decide(
-    released: Path, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
+    released_source: Path, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
-    Released.source = released
-    found_under(Edition.FIRST, monkeypatch)
-    with run_organizations(kind=Released) as members:
+    ReleasedOrganization.source = released_source
+    set_genesis_edition(Edition.FIRST, monkeypatch)
+    with run_organizations(kind=ReleasedOrganization) as members:
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()))
         first, *others = members.values()
         client = NodeClient.of_home(first.home)
-        most = EDITION_LIMITS[Edition.FIRST].classes
+        class_limit = EDITION_LIMITS[Edition.FIRST].classes
         with pytest.raises(
-            NodeError, match=f"{most + 8} assets at once, but the coalition's limit is {most}"
-        ) as told:
-            client.submit_step(many(most + 8, "early"))
-        assert "comity coalition upgrade" in told.value.hint
-        upgrade_the_rules([first, *others])
-        answer = client.submit_step(many(most + 8, "large"))
-        assert answer.outcome == "execute", answer
-        assert len(answer.outputs) == most + 8
+            NodeError, match=f"{class_limit + 8} assets at once, but the coalition's limit is {class_limit}"
+        ) as raised:
+            client.submit_step(build_large_request(class_limit + 8, "early"))
+        assert "comity coalition upgrade" in raised.value.hint
+        upgrade_edition([first, *others])
+        response = client.submit_step(build_large_request(class_limit + 8, "large"))
+        assert response.outcome == "execute", response
+        assert len(response.outputs) == class_limit + 8
         make_from_partitions(first, 10_000 if thorough else 400)
 
         # Decisions made with the release are judged again, by the rules of then.

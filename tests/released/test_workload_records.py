@@ -85,15 +85,15 @@ def test_released_node_and_verifier_accept_workload_observations(released_enviro
         version = commit_version(TrustedWorkload(new.home, issuer, "--class", "production").create_client())
         read = ReadRequest("", ASSET, DIGEST, 1, sidecar=version.sidecar)
         assert NodeClient.from_directory(old.home).verify_input(read).admitted
-        for form in ("prov", "in-toto"):
+        for export_format in ("prov", "in-toto"):
             export = (
                 "lineage",
                 "export",
                 ASSET,
                 "--format",
-                form,
+                export_format,
                 "--out",
-                tmp_path / form,
+                tmp_path / export_format,
                 "--home",
                 new.home,
             )
@@ -107,11 +107,11 @@ def test_released_node_and_verifier_accept_workload_observations(released_enviro
         for number, (member, asset) in enumerate(((new, ASSET), (new, "plain/b"), (old, "plain/b"))):
             bundle = tmp_path / f"{number}.bundle"
             member.run_command("lineage", "export", asset, "--out", bundle)
-            verify = ("verify", bundle, "--roots", roots, "--json")
+            verify_command = ("verify", bundle, "--roots", roots, "--json")
             output = subprocess.check_output(
-                [*COMITY, *verify], env=released_environment, timeout=TOOL_TIMEOUT_S
+                [*COMITY, *verify_command], env=released_environment, timeout=TOOL_TIMEOUT_S
             )
             assert json.loads(output)["level"] == "re-judged"
             assert "workloads" not in json.loads(output)
-            (row,) = run_comity(*verify).json["workloads"]
+            (row,) = run_comity(*verify_command).json["workloads"]
             assert (row["actuation"], row["subject"]) == (version.actuation, RUNS)

@@ -33,8 +33,8 @@ def main() -> None:
     pages = [Path("README.md"), *sorted(Path("docs").rglob("*.md"))]
     # Decision records of older releases tell what was true when they were written.
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages if "adr" not in page.parts)
-    with create_short_temp_dir() as place:
-        routes = build_route_surface(trio.run(fetch_openapi_document, place))
+    with create_short_temp_dir() as directory:
+        routes = build_route_surface(trio.run(fetch_openapi_document, directory))
     surface = (
         build_command_surface()
         | build_json_surface()

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import comity
-from comity.node.access_checks import condition_table as clearance
+from comity.node.access_checks import condition_table
 from comity.node.access_checks.request import Remedy, UnmetCondition
 from comity.node.client import CodedReason, MaterializationRequest, NodeError, StartRequest
 from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
@@ -45,105 +45,107 @@ STANDING = ("owner-policy", "publish", "--consent", "*=standing:30")
 
 
 @pytest.fixture
-def here():
-    with run_study_harness() as running:
-        yield running
+def study_harness():
+    with run_study_harness() as harness:
+        yield harness
 
 
 @pytest.fixture
-def asked(monkeypatch):
+def key_requests(monkeypatch):
     """The requests of partners, each with a function that puts it to the writer again."""
-    seen = []
-    answer = sealing_keys.handle_peer_key_request
+    requests = []
+    original_handler = sealing_keys.handle_peer_key_request
 
-    def for_peer(core, home, request):
-        seen.append((request, lambda changed: answer(core, home, changed)))
-        return answer(core, home, request)
+    def record_request(core, home, request):
+        requests.append((request, lambda changed: original_handler(core, home, changed)))
+        return original_handler(core, home, request)
 
-    monkeypatch.setattr(sealing_keys, "handle_peer_key_request", for_peer)
-    return seen
+    monkeypatch.setattr(sealing_keys, "handle_peer_key_request", record_request)
+    return requests
 
 
-def refusal(asked, **changes) -> str:
+def get_refusal(key_requests, **changes) -> str:
     """Why the writer refuses the last request now; empty if it gives the keys."""
-    request, ask = asked[-1]
-    said = ask(msgspec.structs.replace(request, **changes))
-    return "" if isinstance(said, KeysFrame) else f"{said.code}: {said.detail}"
+    request, resend = key_requests[-1]
+    response = resend(msgspec.structs.replace(request, **changes))
+    return "" if isinstance(response, KeysFrame) else f"{response.code}: {response.detail}"
 
 
 @pytest.mark.quick
-def test_permit_gets_only_its_input_keys_and_none_after_adverse_record(here, asked):
-    study = create_sealed_study(here)
+def test_permit_gets_only_its_input_keys_and_none_after_adverse_record(study_harness, key_requests):
+    study = create_sealed_study(study_harness)
     north = study.north
     institute = study.institute
     old = study.release(1)
     _ = study.release(2)
-    got = fetch_decryption_keys(institute, institute.step("pooled", RELEASED))
-    assert {each.asset for each in got} == {RELEASED}
-    assert refusal(asked) == ""
+    keys = fetch_decryption_keys(institute, institute.step("pooled", RELEASED))
+    assert {key.asset for key in keys} == {RELEASED}
+    assert get_refusal(key_requests) == ""
     assert len(north.list_records("study", "share_release")) == 1
-    assert "does not list the requested version" in refusal(asked, versions=(bytes.fromhex(old),))
-    assert "was not signed by the node" in refusal(asked, recipient=KeyUnwrapper().public)
-    assert "has no valid permit" in refusal(asked, permit=bytes(32))
+    assert "does not list the requested version" in get_refusal(key_requests, versions=(bytes.fromhex(old),))
+    assert "was not signed by the node" in get_refusal(key_requests, recipient=KeyUnwrapper().public)
+    assert "has no valid permit" in get_refusal(key_requests, permit=bytes(32))
     assert fetch_decryption_keys(institute, institute.step("pooled")) == {}
     with pytest.raises(NodeError, match=f"Only {NORTH} can run checks"):
         institute.bridge.fetch_keys(
-            KeysRequest(Recipient(KeyUnwrapper().public), to_check=asked[0][0].versions[0].hex())
+            KeysRequest(Recipient(KeyUnwrapper().public), to_check=key_requests[0][0].versions[0].hex())
         )
 
     # The writer's own step cannot record a version under the seal of another.
-    answer = north.step("released")
-    own = KeyUnwrapper()
+    response = north.step("released")
+    unwrapper = KeyUnwrapper()
     started = north.bridge.start_output(
-        StartRequest(answer.intent, "released", recipient=Recipient(own.public))
+        StartRequest(response.intent, "released", recipient=Recipient(unwrapper.public))
     )
-    form = MaterializationRequest(answer.intent, started.start, "released", "0" * 64, 1, "text/csv")
-    for seal, code in ((next(iter(got)).seal, "form_invalid"), (b"", "store_not_sealing")):
+    request = MaterializationRequest(response.intent, started.start, "released", "0" * 64, 1, "text/csv")
+    for seal, code in ((next(iter(keys)).seal, "form_invalid"), (b"", "store_not_sealing")):
         with pytest.raises(NodeError) as raised:
-            north.bridge.record_materialization(replace(form, seal=seal))
+            north.bridge.record_materialization(replace(request, seal=seal))
         assert raised.value.code == code
 
     (credential,) = (
-        each for each in institute.reader().list_credentials() if each["member"] == institute.name
+        credential
+        for credential in institute.reader().list_credentials()
+        if credential["member"] == institute.name
     )
     institute.comity("credential", "revoke", credential["credential"])
     wait_until_truthy(lambda: north.list_records("study", "revocation"))
-    assert refusal(asked).startswith("adverse_held")
+    assert get_refusal(key_requests).startswith("adverse_held")
 
 
-def test_keys_are_denied_after_invalidation_stricter_rule_or_missing_release(here, asked):
-    study = create_sealed_study(here)
+def test_keys_are_denied_after_invalidation_stricter_rule_or_missing_release(study_harness, key_requests):
+    study = create_sealed_study(study_harness)
     north = study.north
     institute = study.institute
-    both = [study.north, study.institute]
+    members = [study.north, study.institute]
     version = study.release()
     assert study.read_as_institute().equals(build_marked_table())
     north.comity("verification", "publish", version, "--failed")
-    assert refusal(asked)
+    assert get_refusal(key_requests)
 
     study.release(2)
     permitted = institute.step("pooled", RELEASED)
     assert fetch_decryption_keys(institute, permitted)
-    here.change_policy("study", both, SEALED_POLICY, build_asset_rule("pooled", REFUSED))
-    assert refusal(asked).startswith("permit_expired")
+    study_harness.change_policy("study", members, SEALED_POLICY, build_asset_rule("pooled", REFUSED))
+    assert get_refusal(key_requests).startswith("permit_expired")
     with pytest.raises(NodeError, match="members or policies have changed"):
         fetch_decryption_keys(institute, permitted)
 
-    here.change_policy(
-        "study", both, SEALED_POLICY + f'[[releases]]\ndata_class = "health"\nrecipients = ["{NORTH}"]\n'
+    study_harness.change_policy(
+        "study", members, SEALED_POLICY + f'[[releases]]\ndata_class = "health"\nrecipients = ["{NORTH}"]\n'
     )
     with pytest.raises(comity.ReadRefused, match=f"{NORTH} refused to provide the key"):
         study.read_as_institute()
-    here.change_policy("study", both, SEALED_POLICY)
+    study_harness.change_policy("study", members, SEALED_POLICY)
     assert study.read_as_institute().equals(build_marked_table(2))
     north.comity(*STANDING)
-    assert refusal(asked).startswith("permit_expired")
+    assert get_refusal(key_requests).startswith("permit_expired")
 
 
-def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(here, asked, caplog):
-    south = here.member(SOUTH)
-    east = here.member(EAST)
-    study = create_sealed_study(here, SEALED_POLICY, "", south, east)
+def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(study_harness, key_requests, caplog):
+    south = study_harness.member(SOUTH)
+    east = study_harness.member(EAST)
+    study = create_sealed_study(study_harness, SEALED_POLICY, "", south, east)
     north = study.north
     institute = study.institute
     north.comity(*STANDING)
@@ -156,22 +158,24 @@ def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(here, as
     assert f"s for {NORTH} to provide the keys" in caplog.text
     # The writer has not voted on this permit.
     permitted = institute.step("summary", RELEASED)
-    here.start(north)
-    here.wait_until_connected(institute, "study")
+    study_harness.start(north)
+    study_harness.wait_until_connected(institute, "study")
     assert fetch_decryption_keys(institute, permitted)
 
-    north.comity("coalition", "dismiss", institute.name, "--out", here.place / "next.toml")
+    north.comity("coalition", "dismiss", institute.name, "--out", study_harness.place / "next.toml")
     for member in (south, east, institute):
-        member.comity("coalition", "sign", here.place / "next.toml")
+        member.comity("coalition", "sign", study_harness.place / "next.toml")
     for member in (north, south, east):
-        member.comity("coalition", "join", here.place / "next.toml")
-    wait_until_truthy(lambda: refusal(asked))
+        member.comity("coalition", "join", study_harness.place / "next.toml")
+    wait_until_truthy(lambda: get_refusal(key_requests))
     with pytest.raises(comity.StepError):
         study.read_as_institute(wait_max_s=0.0)
 
 
-def test_many_partitions_use_one_key_request_and_expired_permit_is_renewed(here, asked, monkeypatch):
-    study = create_sealed_study(here)
+def test_many_partitions_use_one_key_request_and_expired_permit_is_renewed(
+    study_harness, key_requests, monkeypatch
+):
+    study = create_sealed_study(study_harness)
     names = [f"p{number}" for number in range(12)]
     with comity.step(
         outputs=[comity.Asset("released", partition=p) for p in names],
@@ -179,29 +183,31 @@ def test_many_partitions_use_one_key_request_and_expired_permit_is_renewed(here,
     ) as step:
         for number, name in enumerate(names):
             step.write("released", build_marked_table(number), partition=name)
-    lapsed = set()
+    expired_permits = set()
 
-    def first_has_lapsed(request):
+    def expire_first_permit(request):
         for core, _, permit in request.permits if request.use == "own_key" else ():
-            lapsed.update(() if lapsed else [permit.id])
-            yield from [UnmetCondition(CodedReason("permit_expired"), core)] * (permit.id in lapsed)
+            expired_permits.update(() if expired_permits else [permit.id])
+            yield from [UnmetCondition(CodedReason("permit_expired"), core)] * (permit.id in expired_permits)
 
-    row = clearance.ConditionRow(first_has_lapsed, Remedy.NEW_DECISION, {})
-    monkeypatch.setattr(clearance, "CONDITION_TABLE", (row, *clearance.CONDITION_TABLE))
-    inputs = [comity.Asset(RELEASED, partition=each) for each in names]
+    row = condition_table.ConditionRow(expire_first_permit, Remedy.NEW_DECISION, {})
+    monkeypatch.setattr(condition_table, "CONDITION_TABLE", (row, *condition_table.CONDITION_TABLE))
+    inputs = [comity.Asset(RELEASED, partition=name) for name in names]
     with comity.step(inputs=inputs, outputs=["pooled"], **study.build_step_options(study.institute)) as step:
         assert len(step.read(RELEASED)) == 3 * len(names)
-    assert [(len(each.versions), each.permit in lapsed) for each, _ in asked] == [(len(names), False)]
+    assert [(len(request.versions), request.permit in expired_permits) for request, _ in key_requests] == [
+        (len(names), False)
+    ]
 
 
-def test_only_attested_process_gets_keys_at_tier_two(here, asked, monkeypatch):
+def test_only_attested_process_gets_keys_at_tier_two(study_harness, key_requests, monkeypatch):
     rule = build_asset_rule(
         "pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2"
     )
-    study = create_sealed_study(here, SEALED_POLICY, rule)
+    study = create_sealed_study(study_harness, SEALED_POLICY, rule)
     institute = study.institute
     tpm = FakeTpm()
-    root = here.place / "root.crt"
+    root = study_harness.place / "root.crt"
     study.release()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)
@@ -216,14 +222,14 @@ def test_only_attested_process_gets_keys_at_tier_two(here, asked, monkeypatch):
 
     step = run_copy_step(RELEASED, "pooled", **study.build_step_options(institute))
     assert institute.get_latest_version("pooled")["governance"]["tier"] == 2
-    assert refusal(asked) == ""
-    assert "only to the process that was attested" in refusal(asked, attested=bytes(64))
+    assert get_refusal(key_requests) == ""
+    assert "only to the process that was attested" in get_refusal(key_requests, attested=bytes(64))
     with pytest.raises(NodeError, match="only to the process that was attested"):
         fetch_decryption_keys(institute, institute.bridge.get_step(step.intent))
 
 
-def test_key_release_records_from_non_writer_are_ignored(here, monkeypatch):
-    study = create_sealed_study(here)
+def test_key_release_records_from_non_writer_are_ignored(study_harness, monkeypatch):
+    study = create_sealed_study(study_harness)
     for_step = sealing_keys.prepare_input_keys
     version = bytes.fromhex(study.release())
     study.read_as_institute()
@@ -243,10 +249,10 @@ def test_key_release_records_from_non_writer_are_ignored(here, monkeypatch):
     assert study.list_key_holders() == before
 
 
-def test_file_with_same_plaintext_is_readable_unless_its_version_is_invalidated(here):
+def test_file_with_same_plaintext_is_readable_unless_its_version_is_invalidated(study_harness):
     """Only before the fifth edition. From it on, no two sealed versions have the same digest."""
     with use_founding_edition(Edition.FOURTH):
-        study = create_sealed_study(here)
+        study = create_sealed_study(study_harness)
     north = study.north
     copied = study.shared / f"{RELEASED}.parquet"
     first = study.release()

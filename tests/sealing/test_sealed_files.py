@@ -41,16 +41,16 @@ KEY = HEADING.derive_key(SECRET)
 CHUNK = 16_384
 
 
-def sealed(data: bytes) -> bytes:
+def seal_bytes(data: bytes) -> bytes:
     file = io.BytesIO()
     create_sealing_writer(data, hashlib.sha256(data).hexdigest(), HEADING, KEY)(file)
     return file.getvalue()
 
 
 def test_chunked_decryption_matches_wycheproof_vectors():
-    if not (named := os.environ.get("COMITY_SEALING_VECTORS")):
+    if not (vectors_path := os.environ.get("COMITY_SEALING_VECTORS")):
         pytest.skip("COMITY_SEALING_VECTORS names no file")
-    suite = json.loads(Path(named).read_text())
+    suite = json.loads(Path(vectors_path).read_text())
     cases = [case for group in suite["testGroups"] for case in group["tests"]]
     assert len(cases) == suite["numberOfTests"] > 0
     for case in cases:
@@ -67,7 +67,7 @@ def test_chunked_decryption_matches_wycheproof_vectors():
                 decrypt_chunks(PATH, [data], key, context, len(data))
 
 
-def chunked(data: bytes, salt: bytes) -> list[bytes]:
+def encrypt_chunks(data: bytes, salt: bytes) -> list[bytes]:
     """Header and chunks of Cobblestone-256 (c2sp.org/chunked-encryption), from HMAC and AES-GCM alone."""
     info = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0" + salt + HEADING.to_bytes()
     derived = hmac.digest(KEY, info + b"\1", "sha512")
@@ -83,7 +83,7 @@ def chunked(data: bytes, salt: bytes) -> list[bytes]:
 @pytest.mark.parametrize("order", ["0", "01", "012", "013", "0213", "01123", "01233"])
 def test_chunks_decrypt_only_when_complete_and_in_order(order):
     data = Random(1).randbytes(2 * CHUNK)
-    parts = chunked(data, bytes(24))
+    parts = encrypt_chunks(data, bytes(24))
     assert decrypt_chunks(PATH, parts, KEY, HEADING.to_bytes(), len(data)).data == data
     with pytest.raises(FileError, match="truncated or modified"):
         decrypt_chunks(PATH, [parts[int(number)] for number in order], KEY, HEADING.to_bytes(), 4 * CHUNK)
@@ -102,8 +102,8 @@ def test_key_derivation_from_header_matches_specification():
     body = msgpack.packb({"asset": "north.example/released", "partition": "2026", "seal": seal})
     first = b"comity sealed 1\n" + len(body).to_bytes(2) + body
     assert hmac.digest(SECRET, first, "sha256") == KEY
-    assert sealed(b"rows").startswith(first)
-    assert sealed(b"rows").endswith(hashlib.sha256(b"rows").digest() + (4).to_bytes(8))
+    assert seal_bytes(b"rows").startswith(first)
+    assert seal_bytes(b"rows").endswith(hashlib.sha256(b"rows").digest() + (4).to_bytes(8))
 
 
 @pytest.mark.parametrize(
@@ -111,29 +111,34 @@ def test_key_derivation_from_header_matches_specification():
 )
 def test_file_has_specified_ciphertext_and_decrypts(size):
     data = Random(size).randbytes(size)
-    file = sealed(data)
+    file = seal_bytes(data)
     ciphertext = file[len(HEADING.to_bytes()) : -40]
-    assert ciphertext == b"".join(chunked(data, salt=ciphertext[:24]))
+    assert ciphertext == b"".join(encrypt_chunks(data, salt=ciphertext[:24]))
     assert parse_sealed_file(PATH, file).decrypt(KEY).data == data
 
 
 def test_truncated_or_modified_file_fails_to_decrypt():
-    whole = sealed(b"rows" * 8)
-    random = Random(1)
-    changed = [whole[:end] for end in range(len(MAGIC), len(whole))] + [
-        whole + b"\0",
-        whole[:-40] + b"x" + whole[-40:],
+    sealed_data = seal_bytes(b"rows" * 8)
+    rng = Random(1)
+    changed = [sealed_data[:end] for end in range(len(MAGIC), len(sealed_data))] + [
+        sealed_data + b"\0",
+        sealed_data[:-40] + b"x" + sealed_data[-40:],
     ]
-    places = range(len(MAGIC), len(whole))
-    changed += [whole[:at] + bytes([whole[at] ^ random.randrange(1, 256)]) + whole[at + 1 :] for at in places]
-    changed += [MAGIC + random.randbytes(random.randrange(200)) for _ in range(500)]
+    offsets = range(len(MAGIC), len(sealed_data))
+    changed += [
+        sealed_data[:offset]
+        + bytes([sealed_data[offset] ^ rng.randrange(1, 256)])
+        + sealed_data[offset + 1 :]
+        for offset in offsets
+    ]
+    changed += [MAGIC + rng.randbytes(rng.randrange(200)) for _ in range(500)]
     for content in changed:
         with pytest.raises(FileError, match="truncated or modified"):
             parse_sealed_file(PATH, content).decrypt(KEY)
 
 
 def test_oversized_file_is_rejected_on_write_and_read(monkeypatch):
-    file = parse_sealed_file(PATH, sealed(b"rows"))
+    file = parse_sealed_file(PATH, seal_bytes(b"rows"))
     monkeypatch.setattr(sealed_files, "FILE_BYTES_MAX", 3)
     with pytest.raises(FileError, match="Partition the asset"):
         file.decrypt(KEY)

@@ -8,6 +8,6 @@ from study_coalitions import run_study_harness
 
 
 @pytest.fixture
-def here():
-    with run_study_harness() as running:
-        yield running
+def study_harness():
+    with run_study_harness() as harness:
+        yield harness

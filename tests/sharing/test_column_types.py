@@ -59,10 +59,10 @@ def select_json(document, more=""):
 
 
 @pytest.mark.slow
-def test_partner_receives_categories_and_json_unchanged(here, tmp_path):
+def test_partner_receives_categories_and_json_unchanged(study_harness, tmp_path):
     policy = build_policy_toml({"*/released": 'outgoing\nkeep = ["tags"]', "*/**": "open"})
     personal = '[column_classes]\npersonal = ["*email"]\n'
-    study = create_shared_study(here, policy.replace("[[assets]]", personal + "[[assets]]", 1))
+    study = create_shared_study(study_harness, policy.replace("[[assets]]", personal + "[[assets]]", 1))
     for kind in (pl.Categorical, pl.Enum(["south", "north"])):
         frame = pl.DataFrame({"tags": pl.Series(TAGS, dtype=pl.List(kind))})
         study.release(frame.with_columns(email=pl.lit(SECRET)))
@@ -86,10 +86,10 @@ def test_list_loses_the_categories_of_withheld_rows(check, library, kind):
     value = {"polars": frame, "arrow": table, "pandas": table.to_pandas(types_mapper=pd.ArrowDtype)}[library]
     permit = replace(PERMIT, obligations=[CodedReason("without_flagged", {"column": "refused"})])
     assert check(serialize_table(restrict_table(value, permit).table, "parquet"), permit) == ""
-    kept = pa.table(restrict_table(value, permit, preserve_type=True).value)
-    assert kept["tags"].to_pylist() == [["north"]]
-    with pa.ipc.new_stream(sink := io.BytesIO(), kept.schema) as writer:
-        writer.write_table(kept)
+    restricted_table = pa.table(restrict_table(value, permit, preserve_type=True).value)
+    assert restricted_table["tags"].to_pylist() == [["north"]]
+    with pa.ipc.new_stream(sink := io.BytesIO(), restricted_table.schema) as writer:
+        writer.write_table(restricted_table)
     assert SECRET.encode() not in sink.getvalue()
 
 

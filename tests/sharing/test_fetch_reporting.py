@@ -51,17 +51,17 @@ def copy_records(study):
     return [body.parameters for body in bodies if is_delivered_by_node(body)]
 
 
-def report(study, name, *words):
+def build_report(study, name, *arguments):
     """The rows about copies, and the page, of a report that verifies."""
     folder = study.here.place / name
-    study.north.run_for_output("audit", "--out", folder, *words)
+    study.north.run_for_output("audit", "--out", folder, *arguments)
     command("verify", folder)
     rows = [row for row in read_decision_rows(folder) if not (row["asked_at"] or row["change"])]
     return rows, (folder / "report.html").read_text()
 
 
 @pytest.fixture
-def call_clinic(here, monkeypatch):
+def call_clinic(study_harness, monkeypatch):
     """Return a function that awaits `function(service)` in the clinic's node, for the coalition that it loaded last."""
     initialize = CoalitionService.__init__
     services = {}
@@ -71,7 +71,7 @@ def call_clinic(here, monkeypatch):
         services[core.identity.member] = service
 
     monkeypatch.setattr(CoalitionService, "__init__", initialize_and_save)
-    return lambda function: trio.from_thread.run(function, services[NORTH], trio_token=here._token)
+    return lambda function: trio.from_thread.run(function, services[NORTH], trio_token=study_harness._token)
 
 
 async def compute_overview(service):
@@ -79,13 +79,13 @@ async def compute_overview(service):
 
 
 @pytest.fixture
-def exits(call_clinic):
+def list_recipients(call_clinic):
     """Return a function that lists the recipients of copies in the clinic's overview."""
     return lambda: [row["to"] for row in call_clinic(compute_overview)["left"] if row["how"] == "copy"]
 
 
-def test_overview_gives_only_the_real_cause_of_a_withheld_copy(here, call_clinic):
-    study = create_shared_study(here)
+def test_overview_gives_only_the_real_cause_of_a_withheld_copy(study_harness, call_clinic):
+    study = create_shared_study(study_harness)
     partition = comity.Asset("released", partition="a")
     study.release(1, partition)
     study.north.comity("share", "released", "--stop", "--partition", "a")
@@ -94,8 +94,8 @@ def test_overview_gives_only_the_real_cause_of_a_withheld_copy(here, call_clinic
     assert (stop["stage"], [cause["code"] for cause in stop["causes"]]) == ("copy", ["asset_not_shared"])
 
 
-def test_decision_list_marks_a_permit_that_was_narrowed(here, call_clinic):
-    north, _ = create_clinic_and_institute(here, build_asset_rule("released", SMALL_GROUPS))
+def test_decision_list_marks_a_permit_that_was_narrowed(study_harness, call_clinic):
+    north, _ = create_clinic_and_institute(study_harness, build_asset_rule("released", SMALL_GROUPS))
     north.make("secret_patients")
     north.step("released", "secret_patients")
     rows = call_clinic(lambda service: service.call(build_decided_view, service.core))["rows"]
@@ -103,13 +103,13 @@ def test_decision_list_marks_a_permit_that_was_narrowed(here, call_clinic):
 
 
 def assert_no_copy_is_due(*texts):
-    for words in ("sensor", "copy_approved", "next run", "no longer blocked", "Remove the copy"):
-        assert words not in " ".join(" ".join(texts).split())
+    for phrase in ("sensor", "copy_approved", "next run", "no longer blocked", "Remove the copy"):
+        assert phrase not in " ".join(" ".join(texts).split())
 
 
 @pytest.mark.quick
-def test_uses_shows_fetched_tables_with_latest_fetch_time(here, monkeypatch):
-    study = create_shared_study(here)
+def test_uses_shows_fetched_tables_with_latest_fetch_time(study_harness, monkeypatch):
+    study = create_shared_study(study_harness)
     clock = ShiftedClock(monkeypatch)
     study.release(1)
     study.read()
@@ -130,8 +130,8 @@ def test_uses_shows_fetched_tables_with_latest_fetch_time(here, monkeypatch):
     assert "received copies" not in text
 
 
-def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
-    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+def test_approved_result_counts_as_copy_only_once_fetched(study_harness, list_recipients):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
     officer = study.create_release_officer()
     north = study.north
     study.release(1)
@@ -141,9 +141,9 @@ def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
     assert_no_copy_is_due(
         approved, north.run_for_output("why", "released"), north.run_for_output("release", "list")
     )
-    assert north.comity("uses", "released")["copies"] == exits() == []
+    assert north.comity("uses", "released")["copies"] == list_recipients() == []
     assert "cannot be recalled" not in north.run_for_output("release", "show", "released")
-    rows, page = report(study, "before", "--template", "gdpr-30")
+    rows, page = build_report(study, "before", "--template", "gdpr-30")
     assert sorted(row["outcome"] for row in rows) == ["may_fetch", "result_approved", "result_waits"]
     assert "Rows for copies sent to other members: 0." in page
     assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" not in page
@@ -152,18 +152,18 @@ def test_approved_result_counts_as_copy_only_once_fetched(here, exits):
         study.read()
     assert sorted("permit" in record for record in copy_records(study)) == [False, True]
     (copy,) = north.comity("uses", "released")["copies"]
-    assert (copy["fetched"], len(copy["approved_by"]), exits()) == (True, 1, [INSTITUTE])
+    assert (copy["fetched"], len(copy["approved_by"]), list_recipients()) == (True, 1, [INSTITUTE])
     assert "cannot be recalled" in north.run_for_output("release", "show", "released")
-    rows, page = report(study, "after", "--template", "gdpr-30")
+    rows, page = build_report(study, "after", "--template", "gdpr-30")
     (row,) = (row for row in rows if row["outcome"] == "copied")
     assert (row["recipient"], row["classes_left"], len(row["approved_by"])) == (INSTITUTE, ["health"], 1)
     assert f"The node at {NORTH} sent the table {NORTH}/released to a step run by {INSTITUTE}." in row["text"]
     assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" in page
 
 
-def test_released_result_can_be_refetched_after_approval_expires(here, monkeypatch):
+def test_released_result_can_be_refetched_after_approval_expires(study_harness, monkeypatch):
     """The ids of records are random, so several partitions try both orders of the release and the fetch."""
-    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
     clock = ShiftedClock(monkeypatch)
     keys = list("abcdefgh")
     outputs = [comity.Asset("released", partition=key) for key in keys]
@@ -180,40 +180,42 @@ def test_released_result_can_be_refetched_after_approval_expires(here, monkeypat
             step.write("pooled", step.read(f"{NORTH}/released"))
 
 
-def test_result_with_maximum_number_of_approvals_can_be_fetched(here):
-    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+def test_result_with_maximum_number_of_approvals_can_be_fetched(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
     (row,) = study.north.comity("release", "list")
     # All approvals arrive while the node has no file to release.
-    folder = (study.north.home / "shared").rename(here.place / "away")
+    folder = (study.north.home / "shared").rename(study_harness.place / "away")
     sign_approvals(study, row, LISTED_APPROVALS_MAX)
     folder.rename(study.north.home / "shared")
-    here.restart(study.north)
-    here.wait_until_connected(study.institute, "study")
+    study_harness.restart(study.north)
+    study_harness.wait_until_connected(study.institute, "study")
     wait_until_truthy(study.institute.bridge.list_partner_assets)
     assert study.read().equals(build_marked_table(1))
     assert [len(record) for record in copy_records(study)] == [16, 16]
 
 
 def sign_approvals(study, row, count):
-    held = CredentialHolder.create(study.north, "person").issue_credential(
+    holder = CredentialHolder.create(study.north, "person").issue_credential(
         "--class", "officer", "--action", "approve", "--asset", "*/**"
     )
-    hand = create_signing_context(NodeDirectory(study.north.home).list_coalitions()[0])
-    author = hand.load_holder_identity(held.key, hand.load_credential(held.credential))
+    signing_context = create_signing_context(NodeDirectory(study.north.home).list_coalitions()[0])
+    author = signing_context.load_holder_identity(
+        holder.key, signing_context.load_credential(holder.credential)
+    )
     version = bytes.fromhex(row["version"])
     digest = bytes.fromhex(row["digest"])
     for number in range(count):
-        hand.deliver(
+        signing_context.deliver(
             sign_version_release_approval(author, version, digest, INSTITUTE, now() + 3_600 + number, now()),
             None,
         )
 
 
-def test_withdrawal_lists_recipient_but_no_copy_to_delete(here):
-    obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
+def test_withdrawal_lists_recipient_but_no_copy_to_delete(study_harness):
+    obligation = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
     study = create_shared_study(
-        here, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obliges}')
+        study_harness, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obligation}')
     )
     people = comity.Asset("drafts/no", subject="name")
     run_source_step(people, pd.DataFrame({"name": ["Bo"]}), **study.build_step_options(study.north))
@@ -224,12 +226,12 @@ def test_withdrawal_lists_recipient_but_no_copy_to_delete(here):
 
     old = wait_until_truthy(lambda: study.north.comity("uses", "released", "--made")["out_of_date"])[0]
     assert (old["asset"], old["had"], old["copied"]) == (f"{NORTH}/released", [INSTITUTE, NORTH], 0)
-    _, page = report(study, "report", "--outcome", "copied")
+    _, page = build_report(study, "report", "--outcome", "copied")
     assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>no known copies</td>" in page
 
 
-def test_shared_asset_never_prompts_to_create_or_remove_copy(here):
-    study = create_shared_study(here, UNSEALED_POLICY + RELEASE, "", here.member(SOUTH))
+def test_shared_asset_never_prompts_to_create_or_remove_copy(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + RELEASE, "", study_harness.member(SOUTH))
     north = study.north
     study.release()
     approved = study.create_release_officer()("approve", "released", "--to", INSTITUTE)
@@ -237,13 +239,15 @@ def test_shared_asset_never_prompts_to_create_or_remove_copy(here):
     assert_no_copy_is_due(approved, north.run_for_output("why", "released"), north.run_for_output("waiting"))
 
     study.read()
-    site = here.write_policy_files("stricter", UNSEALED_POLICY + RELEASE.replace('"*"', f'"{SOUTH}"'))
+    site = study_harness.write_policy_files(
+        "stricter", UNSEALED_POLICY + RELEASE.replace('"*"', f'"{SOUTH}"')
+    )
     text = north.run_for_output("policy", "publish", site / "policy.toml", "--out", site / "epoch.toml")
     assert_no_copy_is_due(text)
 
 
-def test_stopped_share_leaves_no_pending_copy(here):
-    study = create_shared_study(here, UNSEALED_POLICY + RELEASE)
+def test_stopped_share_leaves_no_pending_copy(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + RELEASE)
     study.release()
     study.north.comity("share", "released", "--stop")
     study.create_release_officer()("approve", "released", "--to", INSTITUTE)
@@ -251,31 +255,31 @@ def test_stopped_share_leaves_no_pending_copy(here):
 
 
 @pytest.mark.parametrize("text", [UNSEALED_POLICY, SEALED_POLICY], ids=["clear", "sealed"])
-def test_officer_previews_older_results_and_diffs_from_node_files(here, text):
+def test_officer_previews_older_results_and_diffs_from_node_files(study_harness, text):
     """The node's settings name no store."""
-    study = create_shared_study(here, text + EACH_VERSION, agents_data=(), agents_results="")
+    study = create_shared_study(study_harness, text + EACH_VERSION, agents_data=(), agents_results="")
     back_up_node(study.north)
     officer = study.create_release_officer()
     study.release(101)
     officer("approve", "released", "--yes")
     wait_until_truthy(lambda: copy_records(study))
-    older = study.release(202)
+    older_version = study.release(202)
     _ = study.release(303)
 
-    rows, changes = officer("show", older).split("Changes since the last released version")
+    rows, changes = officer("show", older_version).split("Changes since the last released version")
     assert "202" in rows.partition("First rows")[2]
     assert "202" in changes
     (path,) = (study.north.home / "shared").rglob("2-*")
     path.write_bytes(next((study.north.home / "shared").rglob("3-*")).read_bytes())
     with pytest.raises(AssertionError, match="no readable file"):
-        officer("show", older)
+        officer("show", older_version)
 
 
-def test_pseudonymized_copy_is_reported_as_personal_data(here):
+def test_pseudonymized_copy_is_reported_as_personal_data(study_harness):
     study = create_shared_study(
-        here, build_policy_toml({"*/released": 'health\npseudonymize = ["name"]', "*/**": "open"})
+        study_harness, build_policy_toml({"*/released": 'health\npseudonymize = ["name"]', "*/**": "open"})
     )
     study.release(1)
     study.read()
-    (row,), _ = report(study, "personal", "--class", "personal")
+    (row,), _ = build_report(study, "personal", "--class", "personal")
     assert row["classes"] == row["classes_left"] == ["health", "personal"]

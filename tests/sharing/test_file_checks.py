@@ -83,8 +83,8 @@ def test_small_groups_and_flagged_rows_are_rejected(check):
     groups = [CodedReason("min_group_rows", {"column": "ward", "rows": 2})]
     assert check(to_csv(GOOD), is_full=False, obligations=groups).code == "staged_rows_not_permitted"
     assert check(to_csv(pd.concat([GOOD] * 2, ignore_index=True)), obligations=groups).checked
-    flagged = [CodedReason("without_flagged", {"column": "days"})]
-    assert check(to_parquet(GOOD), obligations=flagged).code == "staged_values_not_permitted"
+    obligations = [CodedReason("without_flagged", {"column": "days"})]
+    assert check(to_parquet(GOOD), obligations=obligations).code == "staged_values_not_permitted"
 
 
 @pytest.mark.parametrize("separator", ";\t|")
@@ -105,11 +105,11 @@ def test_documented_limits(check):
 
 @pytest.mark.parametrize("encode", [to_parquet, to_csv])
 def test_damaged_file_with_an_extra_column_is_never_accepted(check, encode):
-    random = Random(99)
+    rng = Random(99)
     data = encode(GOOD.assign(email=ADDRESS))
     for _ in range(100):
-        damaged = bytearray(data)
-        damaged[random.randrange(len(data))] = random.randrange(256)
-        result = check(bytes(damaged))
+        damaged_data = bytearray(data)
+        damaged_data[rng.randrange(len(data))] = rng.randrange(256)
+        result = check(bytes(damaged_data))
         assert result.code
         assert ADDRESS not in result.message

@@ -98,8 +98,8 @@ def encode_number(number):
 def replace_in_footer(data, old, new):
     """Replace the last occurrence of some bytes in the footer, and correct the footer's length."""
     body, _ = split_footer(data)
-    before, found, after = data[len(body) : -8].rpartition(old)
-    assert found
+    before, separator, after = data[len(body) : -8].rpartition(old)
+    assert separator
     footer = before + new + after
     return body + footer + len(footer).to_bytes(4, "little") + b"PAR1"
 
@@ -117,8 +117,8 @@ def test_honest_file_is_accepted_until_it_has_leftovers(check, tmp_path, writer)
     # The second file's footer refers to the first file's identical pages.
     assert check(data + data) == REJECTED
     body, _ = split_footer(data)
-    padded = data[len(body) : -8] + SECRET.encode()
-    assert check(body + padded + len(padded).to_bytes(4, "little") + b"PAR1") == REJECTED
+    padded_footer = data[len(body) : -8] + SECRET.encode()
+    assert check(body + padded_footer + len(padded_footer).to_bytes(4, "little") + b"PAR1") == REJECTED
 
 
 @pytest.mark.parametrize("position", range(3))
@@ -130,18 +130,18 @@ def test_row_group_that_the_footer_omits_is_found_before_between_and_after_the_o
     for _ in range(3):
         parts.append(data[start : start + decode_struct(data[start:])[1]])
         start += len(parts[-1])
-    kept = b"".join(part for number, part in enumerate(parts) if number != position)
-    assert check(replace_in_footer(data, b"\x3c" + b"".join(parts), b"\x2c" + kept)) == REJECTED
+    remaining_bytes = b"".join(part for number, part in enumerate(parts) if number != position)
+    assert check(replace_in_footer(data, b"\x3c" + b"".join(parts), b"\x2c" + remaining_bytes)) == REJECTED
 
 
 def test_lengths_in_the_footer_cannot_cover_leftovers(check):
     column = TABLE.select(["days"])
-    indexed = to_parquet(column, **PAGE_INDEX)
+    indexed_file = to_parquet(column, **PAGE_INDEX)
     plain = to_parquet(column)
-    (index_chunk,) = split_footer(indexed)[1][4][0][1]
+    (index_chunk,) = split_footer(indexed_file)[1][4][0][1]
     (chunk,) = split_footer(plain)[1][4][0][1]
     lengths = (
-        (indexed, b"\x16" + encode_number(index_chunk[4] * 2) + b"\x15", index_chunk[5]),
+        (indexed_file, b"\x16" + encode_number(index_chunk[4] * 2) + b"\x15", index_chunk[5]),
         (plain, b"\x16" + encode_number(chunk[3][6] * 2) + b"\x16", chunk[3][7]),
     )
     for data, prefix, length in lengths:
@@ -187,19 +187,19 @@ def with_entry(key, value):
 
 
 def build_stale_files():
-    wide = FRAME.assign(**{SECRET: 1})
-    annotated = FRAME.copy()
-    annotated.attrs["patient"] = SECRET
+    wide_frame = FRAME.assign(**{SECRET: 1})
+    annotated_frame = FRAME.copy()
+    annotated_frame.attrs["patient"] = SECRET
     numbered = pa.Table.from_pandas(
         FRAME.set_axis(pd.RangeIndex(1_001, 1_061, name="days")).drop(columns="days")
     )
     other = pa.schema([("ward", pa.string())])
     return {
-        "dropped column": write_without(wide, SECRET),
-        "dropped index": write_without(wide.set_index(SECRET), SECRET),
+        "dropped column": write_without(wide_frame, SECRET),
+        "dropped index": write_without(wide_frame.set_index(SECRET), SECRET),
         "name of an index": with_entry("pandas", {"index_columns": [SECRET]}),
         "name of the labels": to_parquet(FRAME.rename_axis(columns=SECRET)),
-        "attributes": to_parquet(annotated),
+        "attributes": to_parquet(annotated_frame),
         "unknown pandas entry": with_entry("pandas", {SECRET: None}),
         "original name": edit_pandas_metadata(name=SECRET),
         "dropped field": edit_pandas_metadata(numpy_type="struct<email: string>[pyarrow]"),
@@ -253,8 +253,8 @@ def test_harmless_differences_in_pandas_metadata_are_accepted(check):
     pivot = FRAME.dropna().pivot_table(columns="ward", values="days").reset_index(drop=True)
     assert check(to_parquet(pivot), columns=["north", "south", "ward"]) == ""
     assert check(write_without(FRAME.iloc[[2, 0, 1]], "__index_level_0__")) == ""
-    zoned = pa.Table.from_pandas(FRAME.assign(days=pd.Timestamp("2026-01-01", tz="Europe/Berlin")))
-    assert check(to_parquet(zoned.set_column(1, "days", TABLE["days"]))) == ""
+    zoned_table = pa.Table.from_pandas(FRAME.assign(days=pd.Timestamp("2026-01-01", tz="Europe/Berlin")))
+    assert check(to_parquet(zoned_table.set_column(1, "days", TABLE["days"]))) == ""
 
 
 def test_every_entry_that_comity_stores_is_accepted_under_a_permit_that_changes_nothing(check):

@@ -32,9 +32,9 @@ pytestmark = pytest.mark.slow_file
 FORWARDED = f"{INSTITUTE}/released"
 
 
-def start(here, text=UNSEALED_POLICY, *others, **options):
-    south = here.member(SOUTH)
-    study = create_shared_study(here, text, "", south, *others, **options)
+def start(harness, text=UNSEALED_POLICY, *others, **options):
+    south = harness.member(SOUTH)
+    study = create_shared_study(harness, text, "", south, *others, **options)
     study.institute.comity("share", "released")
     return study, south
 
@@ -70,10 +70,10 @@ def list_obstacles(study, version, member=SOUTH):
 @pytest.mark.parametrize(
     "text", [pytest.param(UNSEALED_POLICY, marks=pytest.mark.quick), SEALED_POLICY], ids=["clear", "sealed"]
 )
-def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monkeypatch, text):
+def test_excluded_member_gets_derived_data_only_after_owner_approval(study_harness, monkeypatch, text):
     # The list must arrive with the rows, and not only with the next poll.
     monkeypatch.setattr("comity.node.api.partner_terms.POLL_INTERVAL_S", 3_600)
-    study, south = start(here, text)
+    study, south = start(study_harness, text)
     for member in (study.north, study.institute, south) if text == SEALED_POLICY else ():
         back_up_node(member)
     study.release()
@@ -91,31 +91,33 @@ def test_excluded_member_gets_derived_data_only_after_owner_approval(here, monke
     assert (delivery["asset"], delivery["to"], delivery["versions"]) == (FORWARDED, SOUTH, 1)
     assert f"{INSTITUTE} forwarded derived data to {SOUTH}" in study.north.run_for_output("uses", "released")
 
-    start_web_ui(here, study.north)
+    start_web_ui(study_harness, study.north)
     rows = {row["recipient"]: row for row in fetch_overview(study.north)["disclosures"]}
-    (forwarded,) = rows[SOUTH]["details"]
+    (forwarded_detail,) = rows[SOUTH]["details"]
     (copy,) = rows[INSTITUTE]["details"]
-    assert (forwarded["how"], forwarded["via"], forwarded["derived_from"]) == (
+    assert (forwarded_detail["how"], forwarded_detail["via"], forwarded_detail["derived_from"]) == (
         "forward",
         INSTITUTE,
         [RELEASED],
     )
-    assert (forwarded["basis"], forwarded["columns"]) == (delivery["basis"], copy["columns"])
-    assert forwarded["allowed"][0]["copy_approved_by"] == [NORTH]
+    assert (forwarded_detail["basis"], forwarded_detail["columns"]) == (delivery["basis"], copy["columns"])
+    assert forwarded_detail["allowed"][0]["copy_approved_by"] == [NORTH]
     assert [(grant["change"], grant["to"]) for grant in copy["allowed"][0]["granted"]] == [
         ("added", INSTITUTE)
     ]
 
 
-def test_forwarded_pseudonym_is_not_listed_as_unmasked(here):
+def test_forwarded_pseudonym_is_not_listed_as_unmasked(study_harness):
     entries = {f"{NORTH}/released": 'open\npseudonymize = ["name"]', "*/**": "open"}
     personal = '[column_classes]\npersonal = ["name", "days"]\n'
-    study, south = start(here, build_policy_toml(entries).replace("[[assets]]", personal + "[[assets]]", 1))
+    study, south = start(
+        study_harness, build_policy_toml(entries).replace("[[assets]]", personal + "[[assets]]", 1)
+    )
     study.north.comity("share", "released", "--to", SOUTH)
     study.release()
     forward(study)
     assert try_read(study, south) == ""
-    start_web_ui(here, study.north)
+    start_web_ui(study_harness, study.north)
 
     def list_forwards():
         return [row for row in fetch_overview(study.north)["disclosures"] if row["how"] == ["forward"]]
@@ -133,9 +135,11 @@ def list_awaited_recipients(member):
 
 
 @pytest.mark.parametrize("recipients", [(), (SOUTH,), (SOUTH, NORTH)], ids=["all", "hidden", "visible"])
-def test_owner_is_told_that_a_forward_awaits_its_consent(here, recipients):
-    east = here.member(EAST)
-    study = create_shared_study(here, UNSEALED_POLICY, "", south := here.member(SOUTH), east)
+def test_owner_is_told_that_a_forward_awaits_its_consent(study_harness, recipients):
+    east = study_harness.member(EAST)
+    study = create_shared_study(
+        study_harness, UNSEALED_POLICY, "", south := study_harness.member(SOUTH), east
+    )
     study.institute.comity("share", "released", *(word for name in recipients for word in ("--to", name)))
     study.release()
     forward(study)
@@ -150,8 +154,8 @@ def test_owner_is_told_that_a_forward_awaits_its_consent(here, recipients):
     wait_until_truthy(lambda: try_read(study, south) == "")
 
 
-def test_forward_stops_waiting_when_it_is_withdrawn_or_needs_no_consent(here):
-    study = create_shared_study(here, UNSEALED_POLICY, "", here.member(SOUTH))
+def test_forward_stops_waiting_when_it_is_withdrawn_or_needs_no_consent(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY, "", study_harness.member(SOUTH))
     study.release()
     forward(study)
     for member, options, expected in (
@@ -170,18 +174,18 @@ def test_forward_stops_waiting_when_it_is_withdrawn_or_needs_no_consent(here):
     wait_until_truthy(lambda: f'"recipients":["{SOUTH}"]' not in path.read_text())
 
 
-@pytest.mark.parametrize("waived", ["staging", "released"])
-def test_waiver_removes_forwarding_restriction(here, waived):
-    study, south = start(here)
+@pytest.mark.parametrize("is_waived", ["staging", "released"])
+def test_waiver_removes_forwarding_restriction(study_harness, is_waived):
+    study, south = start(study_harness)
     study.release()
-    study.north.comity("waive", "--asset", f"{INSTITUTE}/{waived}")
+    study.north.comity("waive", "--asset", f"{INSTITUTE}/{is_waived}")
     wait_until_truthy(lambda: study.institute.comity("transition", "list"))
     forward(study)
     assert try_read(study, south) == ""
 
 
-def test_restriction_follows_owners_current_recipient_list(here):
-    study, _ = start(here)
+def test_restriction_follows_owners_current_recipient_list(study_harness):
+    study, _ = start(study_harness)
     study.release()
     version = forward(study)
     for options, is_blocked in (
@@ -195,14 +199,14 @@ def test_restriction_follows_owners_current_recipient_list(here):
         assert bool(list_obstacles(study, version)) == is_blocked
 
 
-def test_sharing_again_without_recipients_warns_that_the_restriction_is_gone(here):
-    study, _ = start(here)
+def test_sharing_again_without_recipients_warns_that_the_restriction_is_gone(study_harness):
+    study, _ = start(study_harness)
     outputs = [study.north.run_for_output("share", "released") for _ in range(2)]
     assert ["removed the restriction" in " ".join(output.split()) for output in outputs] == [True, False]
 
 
-def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(here):
-    study, south = start(here)
+def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(study_harness):
+    study, south = start(study_harness)
     study.release()
     forward(study)
     run_source_step("released", build_marked_table(), **study.build_step_options(study.institute))
@@ -213,22 +217,22 @@ def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(here):
     assert try_read(study, south) == ""
 
 
-def test_share_from_an_earlier_release_is_unchanged(here):
-    study, south = start(here, shares=False)
+def test_share_from_an_earlier_release_is_unchanged(study_harness):
+    study, south = start(study_harness, shares=False)
     (study.north.home / "shares.json").write_text(
         f'[{{"asset":"{RELEASED}","to":["{INSTITUTE}"],"since":1}}]'
     )
-    here.restart(study.north)
+    study_harness.restart(study.north)
     for member in (study.north, study.institute, south):
-        here.wait_until_connected(member, "study")
+        study_harness.wait_until_connected(member, "study")
     study.release()
     forward(study)
     assert try_read(study, south) == ""
 
 
-def test_approved_recipient_cannot_forward_data_further(here):
-    east = here.member(EAST)
-    study, south = start(here, UNSEALED_POLICY, east)
+def test_approved_recipient_cannot_forward_data_further(study_harness):
+    east = study_harness.member(EAST)
+    study, south = start(study_harness, UNSEALED_POLICY, east)
     study.release()
     version = forward(study)
     study.north.comity("release", "approve", FORWARDED, "--to", SOUTH)
@@ -239,8 +243,8 @@ def test_approved_recipient_cannot_forward_data_further(here):
     assert f"{NORTH} must first run" in try_read(study, east, f"{SOUTH}/released")
 
 
-def test_restricted_data_is_not_copied_to_common_exchange(here, tmp_path):
-    study, _ = start(here)
+def test_restricted_data_is_not_copied_to_common_exchange(study_harness, tmp_path):
+    study, _ = start(study_harness)
     study.release()
     run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute))
     store = comity.Files(study.institute.home / "data", exchange=tmp_path / "exchange", publish=["released"])
@@ -253,8 +257,8 @@ def test_restricted_data_is_not_copied_to_common_exchange(here, tmp_path):
     assert f"--to {SOUTH}" in list_obstacles(study, version, "*")[0]
 
 
-def test_rows_appended_by_an_earlier_run_stay_restricted(here):
-    study, south = start(here)
+def test_rows_appended_by_an_earlier_run_stay_restricted(study_harness):
+    study, south = start(study_harness)
     study.release()
     batches = []
     history = comity.Asset(
@@ -268,8 +272,8 @@ def test_rows_appended_by_an_earlier_run_stay_restricted(here):
     assert f"{NORTH} must first run" in try_read(study, south)
 
 
-def test_excluded_member_gets_no_pooled_query_result(here):
-    study, south = start(here, UNSEALED_POLICY + pooling_study.TERMS.format("visits"))
+def test_excluded_member_gets_no_pooled_query_result(study_harness):
+    study, south = start(study_harness, UNSEALED_POLICY + pooling_study.TERMS.format("visits"))
     study.release(pooling_study.build_visits_table(cardiology=40))
     run_copy_step(RELEASED, "staging", **study.build_step_options(study.institute))
     pooling_study.offer_table(study.institute, south, "visits", study.institute.home / "data/staging.parquet")
@@ -285,10 +289,10 @@ def test_excluded_member_gets_no_pooled_query_result(here):
     )
 
 
-def test_member_of_other_coalition_is_excluded_without_revealing_owner(here):
-    study = create_shared_study(here)
-    east = here.member(EAST)
-    other = here.create_coalition(
+def test_member_of_other_coalition_is_excluded_without_revealing_owner(study_harness):
+    study = create_shared_study(study_harness)
+    east = study_harness.member(EAST)
+    other = study_harness.create_coalition(
         "other",
         [study.institute, east],
         build_policy_toml({f"{INSTITUTE}/released": "health", f"{EAST}/**": "health"}),
@@ -304,73 +308,73 @@ def test_member_of_other_coalition_is_excluded_without_revealing_owner(here):
     assert "--to '*' --coalition study" in list_obstacles(study, version, EAST)[0]
 
 
-def test_restriction_survives_pruning_and_a_restart_while_the_owner_is_offline(here):
-    study, _ = start(here)
+def test_restriction_survives_pruning_and_a_restart_while_the_owner_is_offline(study_harness):
+    study, _ = start(study_harness)
     for number in range(3):
         study.release(number)
         version = forward(study)
     study.north.stop()
-    prune_decisions(here, study.institute)
+    prune_decisions(study_harness, study.institute)
     assert f"{NORTH} must first run" in list_obstacles(study, version)[0]
 
 
 @pytest.mark.parametrize("loss", ["restore", "damage"])
-def test_lost_recipient_lists_block_copies_until_owner_reconnects(here, loss):
-    study, _ = start(here, shares=False)
+def test_lost_recipient_lists_block_copies_until_owner_reconnects(study_harness, loss):
+    study, _ = start(study_harness, shares=False)
     study.north.comity("share", "released")
     study.release()
     version = forward(study)
-    saved = back_up_node(study.institute)
+    backup = back_up_node(study.institute)
     study.north.comity("share", "released", "--stop", "--to", SOUTH)
     study.north.stop()
     if loss == "restore":
-        restore_node(here, study.institute, saved)
+        restore_node(study_harness, study.institute, backup)
     else:
         study.institute.stop()
         (study.institute.home / "partner-shares.json").write_text("{")
-        here.start(study.institute)
+        study_harness.start(study.institute)
     assert "this node lost that owner's recipient lists" in list_obstacles(study, version)[0]
-    here.start(study.north)
+    study_harness.start(study.north)
     wait_until_truthy(lambda: "must first run" in list_obstacles(study, version)[0])
 
 
-def test_owners_unconfirmed_restore_does_not_remove_restriction(here):
-    study, _ = start(here, shares=False)
+def test_owners_unconfirmed_restore_does_not_remove_restriction(study_harness):
+    study, _ = start(study_harness, shares=False)
     study.north.comity("share", "released")
     study.release()
-    saved = back_up_node(study.north)
+    backup = back_up_node(study.north)
     study.north.comity("share", "released", "--stop", "--to", SOUTH)
     version = forward(study)
-    restore_node(here, study.north, saved)
+    restore_node(study_harness, study.north, backup)
     for member in (study.north, study.institute):
-        here.wait_until_connected(member, "study")
+        study_harness.wait_until_connected(member, "study")
     study.institute.bridge.list_partner_assets()
     assert list_obstacles(study, version)
 
 
-def test_read_is_refused_if_recipient_list_cannot_be_stored(here):
-    study = create_shared_study(here, shares=False)
+def test_read_is_refused_if_recipient_list_cannot_be_stored(study_harness):
+    study = create_shared_study(study_harness, shares=False)
     study.institute.bridge.list_partner_assets()
-    note = study.institute.home / "partner-shares.json"
-    note.unlink()
-    note.mkdir()
+    shares_file = study.institute.home / "partner-shares.json"
+    shares_file.unlink()
+    shares_file.mkdir()
     study.north.comity("share", "released", "--to", INSTITUTE)
     study.release()
     with pytest.raises(comity.ReadRefused, match="Could not fetch and store the share terms"):
         study.read(wait_max_s=2.0)
 
 
-def test_share_terms_are_paginated(here, monkeypatch):
+def test_share_terms_are_paginated(study_harness, monkeypatch):
     monkeypatch.setattr("comity.node.core.share_listing.PARTITIONING_BYTES_MAX", 1)
-    study = create_shared_study(here)
+    study = create_shared_study(study_harness)
     for name in "abc":
         study.north.comity("share", name)
     study.institute.bridge.list_partner_assets()
     assert study.institute.run_for_output("share").count("is shared with you") == 4
 
 
-def test_share_listing_truncates_columns_of_wide_table(here):
-    study = create_shared_study(here)
+def test_share_listing_truncates_columns_of_wide_table(study_harness):
+    study = create_shared_study(study_harness)
     study.release(pd.DataFrame({f"c{number}": [1] for number in range(200)}))
     assert "c19 and 180 more" in study.north.run_for_output("share")
     assert len(study.north.comity("share")[0]["columns"]) == 200
@@ -379,7 +383,7 @@ def test_share_listing_truncates_columns_of_wide_table(here):
 @pytest.mark.parametrize(
     ("release", "warning"), [("0.4.0", "cannot fetch"), ("0.5.0", "ignores the recipient list")]
 )
-def test_share_warns_about_recipients_on_older_releases(here, monkeypatch, release, warning):
+def test_share_warns_about_recipients_on_older_releases(study_harness, monkeypatch, release, warning):
     monkeypatch.setattr("comity.node.core.feed_cursors.__version__", release)
-    study = create_shared_study(here)
+    study = create_shared_study(study_harness)
     assert wait_until_truthy(lambda: warning in study.north.run_for_output("share"))

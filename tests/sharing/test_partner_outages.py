@@ -46,23 +46,23 @@ def wait_until_unavailable(study):
 
 
 @pytest.mark.quick
-def test_failed_check_at_partner_fails_only_dependent_step(here):
-    study = create_shared_study(here)
+def test_failed_check_at_partner_fails_only_dependent_step(study_harness):
+    study = create_shared_study(study_harness)
     study.north.bridge.record_check(CheckRequest("released", study.release(), "positive", passed=False))
     assert "observation_failed" in wait_until_unavailable(study)
     assert "positive" in run_project(study)
     assert study.institute.bridge.list_partner_assets() == []
 
 
-def test_invalidation_at_partner_fails_only_dependent_step(here):
-    study = create_shared_study(here)
+def test_invalidation_at_partner_fails_only_dependent_step(study_harness):
+    study = create_shared_study(study_harness)
     study.north.comity("invalidate", study.release(), "--check", "wrong")
     assert wait_until_unavailable(study)
     assert "quarantine" in run_project(study)
 
 
-def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
-    study = create_shared_study(here)
+def test_stopped_share_is_reported_before_a_step_fails(study_harness, caplog):
+    study = create_shared_study(study_harness)
     study.release()
     wait_until_truthy(lambda: f"{RELEASED} is shared with you" in study.institute.run_for_output("share"))
     study.north.comity("share", "released", "--stop")
@@ -72,8 +72,8 @@ def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
     assert "does not share" in run_project(study)
 
 
-def test_never_listed_partner_asset_gets_placeholder(here, caplog):
-    assert "materialize the asset in a governed step" in run_project(create_shared_study(here))
+def test_never_listed_partner_asset_gets_placeholder(study_harness, caplog):
+    assert "materialize the asset in a governed step" in run_project(create_shared_study(study_harness))
     assert f"placeholder for {RELEASED}" in caplog.text
 
 
@@ -85,10 +85,10 @@ def test_placeholder_is_replaced_by_asset_merged_later(tmp_path):
     assert merged.resolve_asset_graph().get(later.key).description == "merged later"
 
 
-def test_partner_outage_and_dismissal_fail_only_dependent_step(here):
-    others = [here.member(SOUTH), here.member(EAST)]
-    study = create_shared_study(here, UNSEALED_POLICY, "", *others)
-    draft = here.place / "next.toml"
+def test_partner_outage_and_dismissal_fail_only_dependent_step(study_harness):
+    others = [study_harness.member(SOUTH), study_harness.member(EAST)]
+    study = create_shared_study(study_harness, UNSEALED_POLICY, "", *others)
+    draft = study_harness.place / "next.toml"
     study.release()
     load_uncached(study)
     study.north.stop()
@@ -100,6 +100,6 @@ def test_partner_outage_and_dismissal_fail_only_dependent_step(here):
     for member in (study.institute, *others):
         member.comity("coalition", "join", draft)
     for member in (study.institute, *others):
-        here.wait_until_connected(member, "study")
+        study_harness.wait_until_connected(member, "study")
     assert "no longer a member" in wait_until_unavailable(study)
     assert f"{NORTH} to rejoin the coalition" in run_project(study)

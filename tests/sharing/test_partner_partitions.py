@@ -49,11 +49,11 @@ _NUMBERS = count()
 
 @pytest.fixture(scope="module")
 def study():
-    with run_study_harness() as here:
-        running = create_shared_study(here, shares=False)
+    with run_study_harness() as harness:
+        study = create_shared_study(harness, shares=False)
         for name, definition in SOURCES.items():
-            write(running, name, definition, definition.get_partition_keys())
-        yield running
+            write(study, name, definition, definition.get_partition_keys())
+        yield study
 
 
 def write(study, name, definition, keys, **options):
@@ -132,11 +132,11 @@ class KeyLoader(dg.IOManager):
     ],
 )
 def test_mapping_loads_the_same_partitions_as_within_one_project(study, name, definition, mapping, key, size):
-    own = [
+    definitions = [
         dg.AssetSpec([NORTH, name], partitions_def=SOURCES[name]),
         define_reader(name, definition, mapping),
     ]
-    expected = run(dg.Definitions(assets=own, resources={"io_manager": KeyLoader()}), key)
+    expected = run(dg.Definitions(assets=definitions, resources={"io_manager": KeyLoader()}), key)
     assert len(expected) == size
     assert run(define_project(study, define_reader(name, definition, mapping)), key) == expected
 
@@ -173,9 +173,9 @@ def test_incomplete_window_fails_and_triggers_no_run_unless_allowed(study):
     strict = define_reader("gaps", WEEKLY)
     assert "no valid version of partition 2024-02-10" in run(define_project(study, strict), days[0])
     assert request_runs(strict) == []
-    lenient = define_reader("gaps", WEEKLY, metadata={"allow_missing_partitions": True})
-    assert run(define_project(study, lenient), days[0]) == days[:5]
-    assert request_runs(lenient) == [days[0]]
+    lenient_reader = define_reader("gaps", WEEKLY, metadata={"allow_missing_partitions": True})
+    assert run(define_project(study, lenient_reader), days[0]) == days[:5]
+    assert request_runs(lenient_reader) == [days[0]]
     write(study, "gaps", DAILY, days[5:])
     assert request_runs(strict) == [days[0]]
 
@@ -207,14 +207,14 @@ def test_dynamic_keys_are_sent_in_order_and_only_once_materialized(study):
 
 def test_dynamic_dimension_is_mapped_once_the_reader_declares_it(study):
     sites = dg.DynamicPartitionsDefinition(name="sites")
-    by_day = dg.MultiPartitionsDefinition({"day": DAILY, "site": sites})
+    multi_partitions = dg.MultiPartitionsDefinition({"day": DAILY, "site": sites})
     with dg.DagsterInstance.ephemeral() as instance:
         instance.add_dynamic_partitions("sites", ["b", "a"])
         write(study, "by_site", sites, ["b", "a"], instance=instance)
-        project = define_project(study, define_reader("by_site", by_day))
+        project = define_project(study, define_reader("by_site", multi_partitions))
         assert "dg.AssetSpec(" in run(project, "2024-02-01|a", instance)
         declared = dg.AssetSpec([NORTH, "by_site"], partitions_def=sites)
-        project = define_project(study, declared, define_reader("by_site", by_day))
+        project = define_project(study, declared, define_reader("by_site", multi_partitions))
         assert run(project, "2024-02-01|a", instance) == ["a"]
 
 
@@ -261,24 +261,24 @@ def test_reader_can_declare_an_unknown_partitioning(study):
     assert run(define_project(study, declared, define_reader(name, DAILY, LAST_THREE)), days[2]) == days
 
 
-def test_truncated_listing_is_not_read_as_all_partitions(here, monkeypatch):
+def test_truncated_listing_is_not_read_as_all_partitions(study_harness, monkeypatch):
     monkeypatch.setattr("comity.node.derived_state.published_assets.PARTNER_SLOTS_MAX", 1)
-    study = create_shared_study(here, shares=False)
+    study = create_shared_study(study_harness, shares=False)
     reader = define_reader(write_by_script(study, ["a", "b"]), None)
     assert "only 1 of them could be listed" in run(define_project(study, reader), None)
 
 
-def test_reader_caches_partitioning_and_follows_writer_changes(here):
-    study = create_shared_study(here, shares=False)
+def test_reader_caches_partitioning_and_follows_writer_changes(study_harness):
+    study = create_shared_study(study_harness, shares=False)
     write(study, "released", DAILY, ["2024-02-01", "2024-02-02"])
     study.north.comity("share", "released", "--stop")
     study.north.comity("share", "released")
     partner_assets(study.institute.home)
     study.north.stop()
-    here.restart(study.institute)
+    study_harness.restart(study.institute)
     assert [spec.partitions_def for spec in partner_assets(study.institute.home)] == [DAILY]
-    here.start(study.north)
+    study_harness.start(study.north)
     for member in (study.north, study.institute):
-        here.wait_until_connected(member, "study")
+        study_harness.wait_until_connected(member, "study")
     study.release()
     assert [spec.partitions_def for spec in partner_assets(study.institute.home)] == [None]

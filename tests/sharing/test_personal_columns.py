@@ -28,14 +28,16 @@ def extract_entry(message):
 
 
 @pytest.mark.parametrize("own_class", ["outgoing", "internal"])
-def test_suggested_entries_allow_the_column_in_an_upload_and_a_derived_table(here, tmp_path, own_class):
-    study = create_shared_study(here, POLICY, PERSONAL_RULE)
-    uploaded = []
+def test_suggested_entries_allow_the_column_in_an_upload_and_a_derived_table(
+    study_harness, tmp_path, own_class
+):
+    study = create_shared_study(study_harness, POLICY, PERSONAL_RULE)
+    uploads = []
     own_entry = '\n[[assets]]\npattern = "*/{}"\ndata_class = "{}"\n'
-    here.create_coalition(
+    study_harness.create_coalition(
         "clinic", [study.north], POLICY + own_entry.format("upload", own_class), PERSONAL_RULE
     )
-    here.create_coalition(
+    study_harness.create_coalition(
         "lab",
         [study.institute],
         POLICY.partition("\n[[assets]]")[0] + own_entry.format("derived", "internal"),
@@ -48,7 +50,7 @@ def test_suggested_entries_allow_the_column_in_an_upload_and_a_derived_table(her
 
     @dg.asset
     def upload(released: pd.DataFrame) -> None:
-        uploaded.extend(released.columns)
+        uploads.extend(released.columns)
 
     @dg.asset(ins={"rows": dg.AssetIn([NORTH, "released"])})
     def derived(rows: pd.DataFrame) -> pd.DataFrame:
@@ -66,8 +68,8 @@ def test_suggested_entries_allow_the_column_in_an_upload_and_a_derived_table(her
 
     refusal, _ = get_step_failure(materialize(study.north, released, upload, wait_max_s=20.0), "upload")
     columns, warnings = derive()
-    assert (uploaded, columns) == ([], ["days", "weeks"])
+    assert (uploads, columns) == ([], ["days", "weeks"])
     policy = POLICY + extract_entry(refusal) + extract_entry(warnings)
-    here.change_policy("study", [study.north, study.institute], policy, PERSONAL_RULE)
+    study_harness.change_policy("study", [study.north, study.institute], policy, PERSONAL_RULE)
     assert materialize(study.north, released, upload, wait_max_s=20.0).success
-    assert (sorted(uploaded), derive()[0]) == (["days", "name"], ["days", "name", "weeks"])
+    assert (sorted(uploads), derive()[0]) == (["days", "name"], ["days", "name", "weeks"])

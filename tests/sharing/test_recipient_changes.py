@@ -33,11 +33,11 @@ pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("recipient_changes"
 
 @pytest.fixture(scope="module")
 def harness():
-    with run_study_harness() as here:
-        members = [here.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
+    with run_study_harness() as study_harness:
+        members = [study_harness.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
         policy = UNSEALED_POLICY + '\n[[assets]]\npattern = "*/lists/*"\ndata_class = "internal"\n'
-        here.create_coalition("study", members, policy)
-        yield here, members[0]
+        study_harness.create_coalition("study", members, policy)
+        yield study_harness, members[0]
 
 
 @pytest.fixture
@@ -64,9 +64,9 @@ def read_grants(member, asset):
 
 
 def restart(harness):
-    here, north = harness
+    study_harness, north = harness
     north.stop()
-    here.start(north)
+    study_harness.start(north)
 
 
 def fail_with(error):
@@ -185,14 +185,14 @@ def test_verify_rejects_a_recipient_that_the_node_did_not_sign(harness, north, t
 
 
 def test_changes_survive_pruning_and_a_restore(harness, north):
-    here = harness[0]
+    study_harness = harness[0]
     update(north, "lists/kept", INSTITUTE)
     backup = back_up_node(north)
     update(north, "lists/kept", SOUTH)
-    restore_node(here, north, backup)
+    restore_node(study_harness, north, backup)
     assert read_grants(north, "lists/kept") == {INSTITUTE: ["added"]}
     north.step("lists/step")
     before = north.list_records("study", "observation")
-    prune_decisions(here, north)
-    kept = {record.id for record in north.list_records("study", "observation")}
-    assert {record.id for record in before if RECIPIENT_SUBJECT in record.header.subject} <= kept
+    prune_decisions(study_harness, north)
+    observation_ids = {record.id for record in north.list_records("study", "observation")}
+    assert {record.id for record in before if RECIPIENT_SUBJECT in record.header.subject} <= observation_ids

@@ -48,8 +48,8 @@ def get_status(study):
 
 
 @pytest.mark.parametrize("top", ["", 'sealed = ["outgoing"]\n'])
-def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
-    study = create_shared_study(here, top + build_policy(), check_shares="required")
+def test_bad_files_are_rejected_and_partner_keeps_previous_version(study_harness, top):
+    study = create_shared_study(study_harness, top + build_policy(), check_shares="required")
     back_up_node(study.north)
     study.release(GOOD.assign(email=ADDRESS, name="Ann", id=[1001, 1002]))
     previous = study.read()
@@ -73,17 +73,17 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(here, top):
     assert (study.list_shared_generations(), get_status(study)[0]) == ([], None)
 
 
-def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
-    study = create_shared_study(here, build_policy("open"), check_shares="basic")
-    early = DirectWrite(study.north.bridge)
-    wide = to_parquet(GOOD.assign(email=ADDRESS))
-    early.upload(wide)
+def test_record_must_describe_the_file_that_its_own_attempt_uploaded(study_harness):
+    study = create_shared_study(study_harness, build_policy("open"), check_shares="basic")
+    early_write = DirectWrite(study.north.bridge)
+    wide_file = to_parquet(GOOD.assign(email=ADDRESS))
+    early_write.upload(wide_file)
     # Only the organization's own coalition closes the export.
-    here.create_coalition("home", [study.north], build_policy())
+    study_harness.create_coalition("home", [study.north], build_policy())
     write = DirectWrite(study.north.bridge)
-    write.fields = early.fields
+    write.fields = early_write.fields
     assert get_error_code(write.record) == "share_check_failed"
-    assert get_error_code(write.upload, wide) == "staged_column_not_permitted"
+    assert get_error_code(write.upload, wide_file) == "staged_column_not_permitted"
 
     write.upload(to_parquet(GOOD)).upload(to_parquet(GOOD))
     for claim in ({"columns": ["ward"]}, {"rows": 1, "columns": []}, {"media_type": "text/csv"}, {"size": 1}):
@@ -103,32 +103,38 @@ def test_record_must_describe_the_file_that_its_own_attempt_uploaded(here):
     assert list_read_errors(study) == ["fetch_refused"]
 
 
-def test_earlier_permit_does_not_outlast_a_stricter_allowlist(here):
-    study = create_shared_study(here, build_policy("open"))
+def test_earlier_permit_does_not_outlast_a_stricter_allowlist(study_harness):
+    study = create_shared_study(study_harness, build_policy("open"))
     DirectWrite(study.north.bridge, columns=list(GOOD)).upload(to_parquet(GOOD.assign(ward=ADDRESS))).record()
     write = DirectWrite(study.north.bridge)
-    here.change_policy("study", [study.north, study.institute], build_policy(f"open\nkeep = {list(GOOD)}"))
+    study_harness.change_policy(
+        "study", [study.north, study.institute], build_policy(f"open\nkeep = {list(GOOD)}")
+    )
     assert (list_read_errors(study), get_status(study)) == (["fetch_refused"], ("none", ["warning"]))
     write.upload(to_parquet(GOOD.assign(email=ADDRESS))).record()
     assert study.list_shared_generations() == ["1"]
 
     DirectWrite(study.north.bridge).upload(to_parquet(GOOD)).record(columns=[], rows=0)
     assert study.read().equals(GOOD)
-    here.change_policy("study", [study.north, study.institute], build_policy('open\nkeep = ["ward"]'))
+    study_harness.change_policy(
+        "study", [study.north, study.institute], build_policy('open\nkeep = ["ward"]')
+    )
     assert list_read_errors(study) == ["fetch_refused"]
 
 
-def test_required_check_withholds_earlier_files_and_uses_only_the_nodes_harmless_values(here, monkeypatch):
-    study = create_shared_study(here, build_policy(), check_shares="basic")
-    noted = GOOD.assign(ward=ADDRESS)
-    DirectWrite(study.north.bridge).upload(to_parquet(noted)).record()
+def test_required_check_withholds_earlier_files_and_uses_only_the_nodes_harmless_values(
+    study_harness, monkeypatch
+):
+    study = create_shared_study(study_harness, build_policy(), check_shares="basic")
+    leaking_frame = GOOD.assign(ward=ADDRESS)
+    DirectWrite(study.north.bridge).upload(to_parquet(leaking_frame)).record()
     assert get_status(study) == ("basic", ["ok"])
 
     update_node_config(study.north, check_shares="required", shares_harmless=(ADDRESS,))
-    here.restart(study.north)
+    study_harness.restart(study.north)
     assert (list_read_errors(study), get_status(study)) == (["fetch_refused"], ("basic", ["warning"]))
-    DirectWrite(study.north.bridge).upload(to_parquet(noted)).record()
-    assert study.read().equals(noted)
+    DirectWrite(study.north.bridge).upload(to_parquet(leaking_frame)).record()
+    assert study.read().equals(leaking_frame)
 
     monkeypatch.setattr(SharedFileStore, "can_check", property(lambda _: False))
     write = DirectWrite(study.north.bridge)
@@ -137,9 +143,9 @@ def test_required_check_withholds_earlier_files_and_uses_only_the_nodes_harmless
 
 
 @pytest.mark.parametrize("top", ["", 'sealed = ["outgoing"]\n'])
-def test_reader_rejects_unrecorded_columns_from_a_node_that_cannot_check(here, monkeypatch, top):
+def test_reader_rejects_unrecorded_columns_from_a_node_that_cannot_check(study_harness, monkeypatch, top):
     monkeypatch.setattr(SharedFileStore, "can_check", False)
-    study = create_shared_study(here, top + build_policy(), check_shares="basic")
+    study = create_shared_study(study_harness, top + build_policy(), check_shares="basic")
     back_up_node(study.north)
     for name in ("extra column to_parquet", "extra column to_csv", "named index to_parquet"):
         DirectWrite(study.north.bridge).upload(build_bad_files()[name][0]).record()
@@ -149,8 +155,8 @@ def test_reader_rejects_unrecorded_columns_from_a_node_that_cannot_check(here, m
     assert get_status(study) == ("none", ["warning", "warning"])
 
 
-def test_reader_rejects_unrecorded_columns_in_an_exchange(here, tmp_path):
-    study = create_shared_study(here, build_policy(), shares=False)
+def test_reader_rejects_unrecorded_columns_in_an_exchange(study_harness, tmp_path):
+    study = create_shared_study(study_harness, build_policy(), shares=False)
     data = build_bad_files()["extra column to_parquet"][0]
     response = DirectWrite(study.north.bridge).upload(data).record()
     (folder := tmp_path / "exchange" / study.north.name).mkdir(parents=True)
@@ -160,8 +166,8 @@ def test_reader_rejects_unrecorded_columns_in_an_exchange(here, tmp_path):
     assert list_read_errors(study, store=store) == ["columns_not_as_signed"]
 
 
-def test_index_that_a_projects_store_drops_is_still_shared(here):
-    study = create_shared_study(here, build_policy('outgoing\nkeep = ["ward", "days"]'))
+def test_index_that_a_projects_store_drops_is_still_shared(study_harness):
+    study = create_shared_study(study_harness, build_policy('outgoing\nkeep = ["ward", "days"]'))
     stored = []
     asset = comity.Asset(
         "released",
@@ -174,13 +180,13 @@ def test_index_that_a_projects_store_drops_is_still_shared(here):
     assert study.read().equals(GOOD[["ward", "days"]])
 
 
-def test_exports_without_listed_columns_are_checked(here):
+def test_exports_without_listed_columns_are_checked(study_harness):
     entries = {
         "*/any": 'outgoing\nkeep = ["*"]',
         "*/dropped": 'open\ndrop = ["email"]',
         "*/released": "outgoing",
     }
-    study = create_shared_study(here, 'closed = ["outgoing"]\n' + build_policy_toml(entries))
+    study = create_shared_study(study_harness, 'closed = ["outgoing"]\n' + build_policy_toml(entries))
     file = to_parquet(GOOD.assign(email=ADDRESS))
     codes = []
     for name in ("any", "dropped", "released"):
@@ -201,9 +207,9 @@ def pause_check(write):
         process._process.send_signal(signal.SIGSTOP)
         started.put(process._process)
 
-    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as threads:
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as executor:
         patch.setattr(JobProcess, "start", start_and_suspend)
-        outcome = threads.submit(get_error_code, write.upload, to_parquet(GOOD))
+        outcome = executor.submit(get_error_code, write.upload, to_parquet(GOOD))
         process = started.get(timeout=30)
         try:
             yield process.pid, outcome
@@ -211,15 +217,15 @@ def pause_check(write):
             process.send_signal(signal.SIGCONT)
 
 
-def test_interrupted_check_exposes_nothing_and_votes_continue(here):
-    study = create_shared_study(here, build_policy(), check_shares="required")
+def test_interrupted_check_exposes_nothing_and_votes_continue(study_harness):
+    study = create_shared_study(study_harness, build_policy(), check_shares="required")
     write = DirectWrite(study.north.bridge)
     with pause_check(write) as (pid, outcome):
         assert study.institute.step("other").outcome == "execute"
         os.kill(pid, signal.SIGKILL)
         assert outcome.result() == "share_check_failed"
     with pause_check(write) as (_, outcome):
-        here.restart(study.north)
+        study_harness.restart(study.north)
         assert outcome.result()
     assert [path.suffix for path in (study.north.home / "shared").glob("*/*/*")] == [".part"]
 

@@ -38,8 +38,8 @@ def get_check(study):
     return study.north.comity("why", "released", "--coalition", "study", status=None).get("share_check")
 
 
-def test_worker_shares_only_checked_files_and_the_audit_report_agrees(here, tmp_path):
-    study = create_shared_study(here, POLICY, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+def test_worker_shares_only_checked_files_and_the_audit_report_agrees(study_harness, tmp_path):
+    study = create_shared_study(study_harness, POLICY, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     worker, outsider = (
         NodeClient.from_worker_access(
             read_worker_access(study.north.comity("worker", "issue", name, "--asset", name)["variables"])
@@ -60,15 +60,21 @@ def test_worker_shares_only_checked_files_and_the_audit_report_agrees(here, tmp_
     rows = read_decision_rows(tmp_path / "report")
     assert sorted(row["outcome"] for row in rows if not row["asked_at"]) == ["copied", "recipient_changed"]
     assert (
-        len([each for each in study.north.list_records("study", "actuation") if each.header.member == NORTH])
+        len(
+            [
+                record
+                for record in study.north.list_records("study", "actuation")
+                if record.header.member == NORTH
+            ]
+        )
         == 1
     )
     assert not any(ADDRESS.encode() in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
 
 
-def test_table_that_an_agent_writes_is_checked_before_it_is_shared(here):
+def test_table_that_an_agent_writes_is_checked_before_it_is_shared(study_harness):
     study = create_shared_study(
-        here, build_policy_toml({"*/released": 'open\nkeep = ["ward"]', "*/**": "open"})
+        study_harness, build_policy_toml({"*/released": 'open\nkeep = ["ward"]', "*/**": "open"})
     )
     study.release(RAW, "people")
     agent = create_agent(study.north, "--read", "**", "--asset", "**")
@@ -120,13 +126,13 @@ def list_check_processes(node):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="The test finds the node's subprocess in /proc.")
 def test_node_that_is_killed_during_a_check_serves_nothing_unchecked():
-    with run_process_studies() as here, ThreadPoolExecutor() as threads:
-        institute = here.member(INSTITUTE, "--listen", f"127.0.0.1:{find_free_ports(1)[0]}")
-        study = SharedStudy(here, north := here.member(NORTH), institute)
-        here.create_coalition("study", [institute, north], POLICY)
+    with run_process_studies() as harness, ThreadPoolExecutor() as executor:
+        institute = harness.member(INSTITUTE, "--listen", f"127.0.0.1:{find_free_ports(1)[0]}")
+        study = SharedStudy(harness, north := harness.member(NORTH), institute)
+        harness.create_coalition("study", [institute, north], POLICY)
         north.comity("share", "released")
         write = DirectWrite(north.bridge)
-        outcome = threads.submit(get_error_code, write.upload, to_parquet(RAW))
+        outcome = executor.submit(get_error_code, write.upload, to_parquet(RAW))
         (pid,) = wait_until_truthy(lambda: list_check_processes(north))
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -137,8 +143,8 @@ def test_node_that_is_killed_during_a_check_serves_nothing_unchecked():
         assert outcome.result() not in ("", "staged_column_not_permitted")
         assert [path.suffix for path in (north.home / "shared").glob("*/*/*")] == [".part"]
 
-        here.start(north)
-        here.wait_until_connected(north, "study")
+        harness.start(north)
+        harness.wait_until_connected(north, "study")
         write.client = north.bridge
         write.record()
         assert (list_read_errors(study), get_check(study)) == (["shared_file_missing"], None)

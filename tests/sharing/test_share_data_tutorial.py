@@ -35,20 +35,20 @@ with comity.step(outputs=["partner_export"]) as step:
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_nine_documented_commands_lead_to_verified_read(monkeypatch):
     invite, join, share = _parse_console_block(re.search(r"```console\n(.*?)```", PAGE, re.DOTALL)[1])
-    in_dagster, in_script = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[:2]
+    dagster_code, script_code = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[:2]
     typed = []
-    with create_short_temp_dir() as place, ExitStack() as stack:
+    with create_short_temp_dir() as directory, ExitStack() as stack:
 
-        def variables(who):
-            return build_clean_environment(COMITY_HOME=str(place / who / "home"))
+        def build_environment(organization):
+            return build_clean_environment(COMITY_HOME=str(directory / organization / "home"))
 
-        def start(who, command):
+        def start(organization, command):
             typed.append(command)
             errors = DEVNULL if "node start" in command else PIPE
             process = ComityProcess(
                 shlex.split(command)[1:],
-                variables(who),
-                folder=place / who,
+                build_environment(organization),
+                folder=directory / organization,
                 stdin=DEVNULL,
                 stdout=PIPE,
                 stderr=errors,
@@ -57,43 +57,55 @@ def test_nine_documented_commands_lead_to_verified_read(monkeypatch):
             stack.callback(process.kill)
             return process
 
-        def ended(process):
+        def wait_for_output(process):
             output, errors = process.communicate(timeout=90)
             assert process.returncode == 0, output + errors
             return output
 
-        def script(who, text):
+        def run_script(organization, text):
             typed.append("python step.py")
-            (place / who / "step.py").write_text(text)
-            subprocess.run([sys.executable, "step.py"], cwd=place / who, env=variables(who), check=True)
+            (directory / organization / "step.py").write_text(text)
+            subprocess.run(
+                [sys.executable, "step.py"],
+                cwd=directory / organization,
+                env=build_environment(organization),
+                check=True,
+            )
 
-        def trusting(other):
-            key = read_node_card(NodeDirectory(place / other / "home")).organization_key.value.hex()
+        def build_trust_options(other):
+            key = read_node_card(NodeDirectory(directory / other / "home")).organization_key.value.hex()
             return f"--expect-key {key} --automation data-steward --json"
 
-        for who, address in (("institute", f"127.0.0.1:{find_free_ports(1)[0]}"), ("clinic", "none")):
-            (place / who).mkdir()
-            ended(start(who, f"comity init {who}.example --address {address} --closed"))
-            assert "is ready" in start(who, "comity node start").stdout.readline()
-        inviting = start(invite.who, f"{invite.command} {trusting('clinic')}")
-        code = json.loads(inviting.stdout.readline())["code"]
-        ended(start(join.who, f"{join.command.replace('CODE', code)} {trusting('institute')}"))
-        ended(inviting)
-        share.require_shown(ended(start(share.who, share.command)))
-        script("clinic", EXPORT)
-        script("institute", in_script)
+        for organization, address in (
+            ("institute", f"127.0.0.1:{find_free_ports(1)[0]}"),
+            ("clinic", "none"),
+        ):
+            (directory / organization).mkdir()
+            wait_for_output(
+                start(organization, f"comity init {organization}.example --address {address} --closed")
+            )
+            assert "is ready" in start(organization, "comity node start").stdout.readline()
+        invite_process = start(invite.who, f"{invite.command} {build_trust_options('clinic')}")
+        code = json.loads(invite_process.stdout.readline())["code"]
+        wait_for_output(
+            start(join.who, f"{join.command.replace('CODE', code)} {build_trust_options('institute')}")
+        )
+        wait_for_output(invite_process)
+        share.assert_output_matches(wait_for_output(start(share.who, share.command)))
+        run_script("clinic", EXPORT)
+        run_script("institute", script_code)
         assert len(typed) == 9
-        assert pd.read_parquet(place / "institute/data/survival.parquet").to_dict("list") == {
+        assert pd.read_parquet(directory / "institute/data/survival.parquet").to_dict("list") == {
             "ward": ["n"],
             "days": [5.5],
         }
 
-        monkeypatch.chdir(place / "institute")
-        monkeypatch.setenv("COMITY_HOME", str(place / "institute/home"))
+        monkeypatch.chdir(directory / "institute")
+        monkeypatch.setenv("COMITY_HOME", str(directory / "institute/home"))
         file = Path("definitions.py").absolute()
-        file.write_text(in_dagster)
+        file.write_text(dagster_code)
         names = {"__file__": str(file), "__name__": "definitions"}
-        exec(compile(in_dagster, file, "exec"), names)  # noqa: S102
+        exec(compile(dagster_code, file, "exec"), names)  # noqa: S102
         with dg.instance_for_test() as instance:
             result = (
                 names["defs"].resolve_implicit_global_asset_job_def().execute_in_process(instance=instance)

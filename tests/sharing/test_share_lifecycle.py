@@ -24,16 +24,18 @@ pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("share_lifecycle")]
 
 @pytest.fixture(scope="module")
 def study():
-    with run_study_harness() as here:
-        running = create_shared_study(here, shares=False, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
-        here.create_coalition("home", [running.institute], UNSEALED_POLICY)
-        yield running
+    with run_study_harness() as harness:
+        study = create_shared_study(
+            harness, shares=False, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}"
+        )
+        harness.create_coalition("home", [study.institute], UNSEALED_POLICY)
+        yield study
 
 
 @pytest.fixture
 def instance():
-    with dg.DagsterInstance.ephemeral() as opened:
-        yield opened
+    with dg.DagsterInstance.ephemeral() as dagster_instance:
+        yield dagster_instance
 
 
 def define(name, definition=None):
@@ -85,33 +87,35 @@ def count_files(study, name):
 
 
 def test_wiped_partition_is_reported_stopped_skipped_and_resumed(study, instance, caplog):
-    wiped = "-it's $HOME 100%"
-    definition = dg.StaticPartitionsDefinition([wiped, "b"])
+    wiped_key = "-it's $HOME 100%"
+    definition = dg.StaticPartitionsDefinition([wiped_key, "b"])
     study.north.comity("share", "sales")
-    assert run(study, instance, define("sales", definition), partition=wiped) == []
+    assert run(study, instance, define("sales", definition), partition=wiped_key) == []
     instance.wipe_assets([dg.AssetKey("sales")])
-    assert run(study, instance, define("sales", definition), partition=wiped) == []
+    assert run(study, instance, define("sales", definition), partition=wiped_key) == []
     instance.wipe_assets([dg.AssetKey("sales")])
     (command,) = run(study, instance, define("sales", definition), partition="b")
     assert count_files(study, "sales") == 3
-    assert study.north.comity(*command)[0]["stopped_partitions"] == {wiped: "stopped"}
+    assert study.north.comity(*command)[0]["stopped_partitions"] == {wiped_key: "stopped"}
     assert (count_files(study, "sales"), read(study, "sales")) == (1, ["b"])
     assert len(study.institute.get_latest_version("total", "study")["inputs"]) == 1
 
-    both = dg.SpecificPartitionsPartitionMapping([wiped, "b"])
-    assert read(study, "sales", partition_mapping=both) == "asset_not_shared"
-    assert read(study, "sales", partition_mapping=both, metadata={"allow_missing_partitions": True}) == ["b"]
+    partition_mapping = dg.SpecificPartitionsPartitionMapping([wiped_key, "b"])
+    assert read(study, "sales", partition_mapping=partition_mapping) == "asset_not_shared"
+    assert read(
+        study, "sales", partition_mapping=partition_mapping, metadata={"allow_missing_partitions": True}
+    ) == ["b"]
     sensor = partner_sensor(
         "new", watch=[f"{NORTH}/sales"], job=dg.define_asset_job("all"), home=study.institute.home
     )
     assert [request.partition_key for request in sensor(dg.build_sensor_context()).run_requests] == ["b"]
 
-    version = study.release(pd.DataFrame({"key": [wiped]}), comity.Asset("sales", partition=wiped))
+    version = study.release(pd.DataFrame({"key": [wiped_key]}), comity.Asset("sales", partition=wiped_key))
     study.north.comity(*shlex.split(caplog.text.split("`comity ")[-1].partition("`")[0]))
     study.north.comity("invalidate", version, "--check", "wrong")
     assert (count_files(study, "sales"), read(study, "sales")) == (1, ["b"])
-    assert run(study, instance, define("sales", definition), partition=wiped) == []
-    assert read(study, "sales") == [wiped, "b"]
+    assert run(study, instance, define("sales", definition), partition=wiped_key) == []
+    assert read(study, "sales") == [wiped_key, "b"]
 
 
 def test_deleted_dynamic_key_is_reported_unless_a_script_wrote_the_partition(study, instance):
@@ -193,31 +197,33 @@ def test_invalid_request_or_older_node_changes_nothing(study, monkeypatch):
         [],
     ):
         study.north.comity("share", *arguments, "--stop", "--partition", "a", status=2)
-    post = NodeClient._post
-    monkeypatch.setattr(NodeClient, "_post", lambda self, path, *rest: post(self, f"{path}-unknown", *rest))
+    original_post = NodeClient._post
+    monkeypatch.setattr(
+        NodeClient, "_post", lambda self, path, *rest: original_post(self, f"{path}-unknown", *rest)
+    )
     assert "pgrade" in study.north.run_for_output("share", "kept", "--stop", "--partition", "a", status=2)
     assert count_files(study, "kept") == 1
 
 
-def test_stop_applies_per_coalition_and_survives_restart_and_restore(here):
-    study = create_shared_study(here)
-    south = here.member(SOUTH)
-    here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
+def test_stop_applies_per_coalition_and_survives_restart_and_restore(study_harness):
+    study = create_shared_study(study_harness)
+    south = study_harness.member(SOUTH)
+    study_harness.create_coalition("region", [study.north, south], UNSEALED_POLICY)
     study.north.comity("share", "released", "--to", SOUTH)
     study.release(7, comity.Asset("released", partition="a"))
     study.north.comity("share", "released", "--stop", "--partition", "a", "--coalition", "study")
-    here.restart(study.north)
+    study_harness.restart(study.north)
     assert (fetch(study, "a"), fetch(study, "a", south)) == (["asset_not_shared"], 7)
     study.north.comity("share", "released", "--stop", "--partition", "a")
     assert (fetch(study, "a", south), study.list_shared_generations()) == (["asset_not_shared"], [])
-    restore_node(here, study.north, back_up_node(study.north))
+    restore_node(study_harness, study.north, back_up_node(study.north))
     assert [share["stopped_partitions"] for share in study.north.comity("share")] == [{"a": "stopped"}] * 2
 
 
-def test_stop_follows_a_share_that_moves_to_another_coalition(here):
-    study = create_shared_study(here)
-    south = here.member(SOUTH)
-    here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
+def test_stop_follows_a_share_that_moves_to_another_coalition(study_harness):
+    study = create_shared_study(study_harness)
+    south = study_harness.member(SOUTH)
+    study_harness.create_coalition("region", [study.north, south], UNSEALED_POLICY)
     study.release(7, comity.Asset("released", partition="a"))
     study.north.comity("share", "released", "--stop", "--partition", "a")
     study.north.comity("share", "released", "--stop")
@@ -226,8 +232,8 @@ def test_stop_follows_a_share_that_moves_to_another_coalition(here):
     assert fetch(study, "a", south) == ["asset_not_shared"]
 
 
-def test_stop_covers_released_and_pending_results(here):
-    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+def test_stop_covers_released_and_pending_results(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
     officer = study.create_release_officer()
     asset = comity.Asset("released", partition="a")
     study.release(1, asset)
@@ -241,9 +247,9 @@ def test_stop_covers_released_and_pending_results(here):
     assert (fetch(study, "a"), study.list_shared_generations()) == (["asset_not_shared"], [])
 
 
-def test_reader_in_two_coalitions_skips_only_partitions_that_both_have_stopped(here):
-    study = create_shared_study(here)
-    here.create_coalition("region", [study.north, study.institute], UNSEALED_POLICY)
+def test_reader_in_two_coalitions_skips_only_partitions_that_both_have_stopped(study_harness):
+    study = create_shared_study(study_harness)
+    study_harness.create_coalition("region", [study.north, study.institute], UNSEALED_POLICY)
     study.north.comity("share", "released", "--coalition", "region")
     for days, partition in enumerate("abcd"):
         study.release(days + 1, comity.Asset("released", partition=partition))

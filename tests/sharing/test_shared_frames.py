@@ -16,8 +16,8 @@ from study_coalitions import build_policy_toml
 
 
 @pytest.mark.slow
-def test_frames_arrive_unchanged(here, tmp_path):
-    study = create_shared_study(here)
+def test_frames_arrive_unchanged(study_harness, tmp_path):
+    study = create_shared_study(study_harness)
     for name in ("qcut", "ordered integers", "UUIDs", "groupby months", "pivot of two values"):
         study.release(FRAMES[name])
         assert_frames_identical(study.read(), FRAMES[name])
@@ -38,10 +38,12 @@ def test_frames_arrive_unchanged(here, tmp_path):
 
 
 @pytest.mark.slow
-def test_dagster_shares_an_export_without_its_withheld_index_level(here, tmp_path):
+def test_dagster_shares_an_export_without_its_withheld_index_level(study_harness, tmp_path):
     entries = {"*/released": 'outgoing\nkeep = ["*"]', "*/**": "open"}
     study = create_shared_study(
-        here, build_policy_toml(entries, more='[column_classes]\npersonal = ["sex"]\n'), PERSONAL_RULE
+        study_harness,
+        build_policy_toml(entries, more='[column_classes]\npersonal = ["sex"]\n'),
+        PERSONAL_RULE,
     )
     by_sex = STAYS.pivot_table("cost", ["sex", pd.qcut(STAYS.days, 2)], "year", observed=True)
     cases = [(by_sex, by_sex.droplevel("sex").rename_axis(columns=None)), (FRAMES["describe"],) * 2]

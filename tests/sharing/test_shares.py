@@ -38,44 +38,44 @@ from study_coalitions import (
 pytestmark = pytest.mark.slow_file
 
 
-def refusal(work, *arguments, **options) -> comity.StepError:
+def expect_step_error(work, *arguments, **options) -> comity.StepError:
     with pytest.raises(comity.StepError) as caught:
         work(*arguments, **options)
     return caught.value
 
 
-def given(study) -> list[ShareRelease]:
+def list_releases(study) -> list[ShareRelease]:
     return [
         body for body in map(decode_body, study.north.list_records("study", "share_release")) if body.files
     ]
 
 
-def after_ranges(monkeypatch, count, act):
+def run_after_ranges(monkeypatch, count, action):
     """Act once, in the reader's step, when it has got so many ranges."""
-    note = fetching.SharedInput._report_progress
+    original_report_progress = fetching.SharedInput._report_progress
     seen = []
 
-    def noting(self, size):
-        note(self, size)
+    def report_progress(self, size):
+        original_report_progress(self, size)
         seen.append(size)
         if len(seen) == count:
-            act()
+            action()
 
-    monkeypatch.setattr(fetching.SharedInput, "_report_progress", noting)
+    monkeypatch.setattr(fetching.SharedInput, "_report_progress", report_progress)
 
 
 @pytest.mark.quick
-def test_share_starts_with_next_version_and_stops_immediately(here):
-    study = create_shared_study(here, shares=False)
+def test_share_starts_with_next_version_and_stops_immediately(study_harness):
+    study = create_shared_study(study_harness, shares=False)
     study.release(1)
-    error = refusal(study.read)
+    error = expect_step_error(study.read)
     assert (error.codes, error.retryable) == (["asset_not_shared"], False)
 
     text = study.north.run_for_output("share", "released")
     assert "Exported columns: name, days, and any columns added later" in text
     assert "starts with the next version" in text
-    assert refusal(study.read).codes == ["shared_file_missing"]
-    assert given(study) == []
+    assert expect_step_error(study.read).codes == ["shared_file_missing"]
+    assert list_releases(study) == []
 
     version = study.release(2)
     assert study.read().equals(build_marked_table(2))
@@ -91,42 +91,46 @@ def test_share_starts_with_next_version_and_stops_immediately(here):
 
     assert "no longer shared" in study.north.run_for_output("share", "released", "--stop")
     assert study.list_shared_generations() == []
-    assert refusal(study.read).codes == ["asset_not_shared"]
-    here.restart(study.north)
+    assert expect_step_error(study.read).codes == ["asset_not_shared"]
+    study_harness.restart(study.north)
     assert study.north.comity("share") == []
 
 
-def test_own_asset_named_like_partner_asset_fails_without_waiting(here, tmp_path):
-    north = here.member(NORTH)
-    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
-    place = {"home": north.home, "store": tmp_path}
-    run_source_step(f"{NORTH}/v2.0/orders", **place)
-    error = refusal(comity.step(inputs=["v2.0/orders"], outputs=["next"], wait_max_s=1, **place).__enter__)
+def test_own_asset_named_like_partner_asset_fails_without_waiting(study_harness, tmp_path):
+    north = study_harness.member(NORTH)
+    study_harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+    options = {"home": north.home, "store": tmp_path}
+    run_source_step(f"{NORTH}/v2.0/orders", **options)
+    error = expect_step_error(
+        comity.step(inputs=["v2.0/orders"], outputs=["next"], wait_max_s=1, **options).__enter__
+    )
     assert f"Refer to it with your own domain: {NORTH}/v2.0/orders" in str(error)
     assert not error.retryable
 
 
-def test_share_rejects_non_partners_patterns_and_other_members_assets(here):
-    north = create_shared_study(here, build_policy_toml({"*/released": "health"}), shares=False).north
-    for words, told in (
+def test_share_rejects_non_partners_patterns_and_other_members_assets(study_harness):
+    north = create_shared_study(
+        study_harness, build_policy_toml({"*/released": "health"}), shares=False
+    ).north
+    for arguments, message in (
         (("released", "--to", SOUTH), "not a partner"),
         (("released", "--to", NORTH), "not a partner"),
         (("relased",), "does not cover"),
         (("*",), "pattern"),
         ((f"{INSTITUTE}/released",), "Only the member that writes an asset"),
     ):
-        assert told in north.run_for_output("share", *words, status=2)
+        assert message in north.run_for_output("share", *arguments, status=2)
     assert "not shared with anyone" in north.run_for_output("share", "released", "--stop", status=1)
     assert north.comity("share") == []
 
 
-def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
-    south = here.member(SOUTH)
-    study = create_shared_study(here, UNSEALED_POLICY, "", south)
+def test_fetch_requires_recipient_with_permit_for_version(study_harness, monkeypatch):
+    south = study_harness.member(SOUTH)
+    study = create_shared_study(study_harness, UNSEALED_POLICY, "", south)
     study.north.comity("share", "drafts/other")
     version = study.release()
     other = study.release(asset="drafts/other")
-    assert refusal(study.read, south).codes == ["asset_not_shared"]
+    assert expect_step_error(study.read, south).codes == ["asset_not_shared"]
     assert [row.asset for row in south.bridge.list_partner_assets() if row.shared] == [
         f"{NORTH}/drafts/other"
     ]
@@ -140,46 +144,48 @@ def test_fetch_requires_recipient_with_permit_for_version(here, monkeypatch):
         )
 
     # Another member's node names the institute's permit.
-    own = south.step("pooled", RELEASED)
+    south_step = south.step("pooled", RELEASED)
     request = fetches.build_file_request
     study.north.comity("share", "released", "--to", SOUTH)
     share_client.fetch_file_range(study.institute.bridge, FetchRangeRequest(permitted.intent, [version]))
     with monkeypatch.context() as patch:
-        stolen = FileRangeRequest(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
+        stolen_request = FileRangeRequest(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
         patch.setattr(
-            fetches, "build_file_request", lambda *arguments: request(*arguments)._replace(message=stolen)
+            fetches,
+            "build_file_request",
+            lambda *arguments: request(*arguments)._replace(message=stolen_request),
         )
         with pytest.raises(NodeError, match="a different member"):
-            share_client.fetch_file_range(south.bridge, FetchRangeRequest(own.intent, [version]))
-    assert [body.permit.hex() for body in given(study)] == [permitted.permit]
+            share_client.fetch_file_range(south.bridge, FetchRangeRequest(south_step.intent, [version]))
+    assert [body.permit.hex() for body in list_releases(study)] == [permitted.permit]
 
 
-def test_fetch_is_recorded_per_permit_and_access_is_checked_per_range(here, monkeypatch):
-    study = create_shared_study(here)
+def test_fetch_is_recorded_per_permit_and_access_is_checked_per_range(study_harness, monkeypatch):
+    study = create_shared_study(study_harness)
     rows = build_large_table(9)
     study.release(rows)
     for _ in range(2):
         assert study.read().equals(rows)
-    assert len({body.permit for body in given(study)}) == len(given(study)) == 2
+    assert len({body.permit for body in list_releases(study)}) == len(list_releases(study)) == 2
 
     monkeypatch.setattr(fetching, "CONCURRENT_RANGES", 1)
-    after_ranges(monkeypatch, 2, lambda: study.north.comity("share", "released", "--stop"))
-    assert refusal(study.read).codes == ["asset_not_shared"]
+    run_after_ranges(monkeypatch, 2, lambda: study.north.comity("share", "released", "--stop"))
+    assert expect_step_error(study.read).codes == ["asset_not_shared"]
 
 
-def test_modified_shared_file_is_rejected(here):
-    study = create_shared_study(here)
+def test_modified_shared_file_is_rejected(study_harness):
+    study = create_shared_study(study_harness)
     study.release(1)
     study.release(2)
     first, second = sorted(path for path in (study.north.home / "shared").rglob("*") if path.is_file())
     second.write_bytes(first.read_bytes())
-    assert refusal(study.read).codes == ["content_changed"]
+    assert expect_step_error(study.read).codes == ["content_changed"]
     second.write_bytes(bytes(100_000))
-    assert "is sending 100,000 bytes" in str(refusal(study.read))
+    assert "is sending 100,000 bytes" in str(expect_step_error(study.read))
 
 
-def test_node_retains_two_versions_and_deletes_invalidated_ones(here):
-    study = create_shared_study(here)
+def test_node_retains_two_versions_and_deletes_invalidated_ones(study_harness):
+    study = create_shared_study(study_harness)
     versions = [study.release(number) for number in range(1, 5)]
     assert study.list_shared_generations() == ["3", "4"]
     study.north.comity("invalidate", versions[3], "--check", "wrong")
@@ -188,112 +194,116 @@ def test_node_retains_two_versions_and_deletes_invalidated_ones(here):
     assert study.read().equals(build_marked_table(3))
 
 
-def test_step_requests_new_permit_when_permitted_version_is_superseded(here, monkeypatch):
-    study = create_shared_study(here)
+def test_step_requests_new_permit_when_permitted_version_is_superseded(study_harness, monkeypatch):
+    study = create_shared_study(study_harness)
     study.release(1)
     listed = share_client.list_partner_files
     calls = []
 
-    def late(*arguments):
+    def list_files_late(*arguments):
         if not calls:
             calls.extend(map(study.release, (2, 3)))
         return listed(*arguments)
 
-    monkeypatch.setattr(share_client, "list_partner_files", late)
+    monkeypatch.setattr(share_client, "list_partner_files", list_files_late)
     assert study.read().equals(build_marked_table(3))
     assert study.institute.reader().get_lineage("pooled")["actuations"][0]["inputs"] == [calls[-1]]
 
 
-def test_transfer_renews_permit_that_expires_midway(here, monkeypatch):
-    study = create_shared_study(here)
+def test_transfer_renews_permit_that_expires_midway(study_harness, monkeypatch):
+    study = create_shared_study(study_harness)
     rows = build_large_table(7)
     clock = ShiftedClock(monkeypatch)
     study.release(rows)
-    after_ranges(monkeypatch, 1, lambda: setattr(clock, "second", 700))
+    run_after_ranges(monkeypatch, 1, lambda: setattr(clock, "second", 700))
     assert study.read().equals(rows)
-    assert len({body.permit for body in given(study)}) == 2
+    assert len({body.permit for body in list_releases(study)}) == 2
 
 
-def test_transfer_resumes_after_writer_restart_and_logs_progress(here, monkeypatch, caplog):
-    study = create_shared_study(here)
+def test_transfer_resumes_after_writer_restart_and_logs_progress(study_harness, monkeypatch, caplog):
+    study = create_shared_study(study_harness)
     rows = build_large_table(9)
     study.release(rows)
     monkeypatch.setattr(fetching, "PROGRESS_EVERY_S", 0.0)
-    after_ranges(monkeypatch, 2, lambda: here.restart(study.north))
+    run_after_ranges(monkeypatch, 2, lambda: study_harness.restart(study.north))
     with caplog.at_level(logging.WARNING, "comity"):
         assert study.read(wait_max_s=30).equals(rows)
     assert f"Fetching {RELEASED}: 4 of 9 MB" in caplog.text
 
 
-def test_offline_writer_and_broken_transfer_raise_retryable_errors(here, monkeypatch):
-    prefetch = fetching.SharedInput.prefetch
+def test_offline_writer_and_broken_transfer_raise_retryable_errors(study_harness, monkeypatch):
+    original_prefetch = fetching.SharedInput.prefetch
 
     def prefetch_with_short_wait(self, partition):
         # The same setting limits the wait for votes, which can be long on a busy machine.
         self.lifecycle.wait_max_s = 1
-        prefetch(self, partition)
+        original_prefetch(self, partition)
 
     monkeypatch.setattr(fetching.SharedInput, "prefetch", prefetch_with_short_wait)
-    study = create_shared_study(here)
+    study = create_shared_study(study_harness)
     study.release(build_large_table(9))
     with monkeypatch.context() as patch:
-        after_ranges(patch, 1, study.north.stop)
-        error = refusal(study.read, wait_max_s=60)
+        run_after_ranges(patch, 1, study.north.stop)
+        error = expect_step_error(study.read, wait_max_s=60)
     assert (error.codes, error.retryable, error.outcome) == (["transfer_broken"], True, "unavailable")
     assert not (study.institute.home / "data/pooled.parquet").exists()
 
-    here.start(study.north)
-    here.wait_until_connected(study.institute, "study")
+    study_harness.start(study.north)
+    study_harness.wait_until_connected(study.institute, "study")
     listed = share_client.list_partner_files
     monkeypatch.setattr(
-        share_client, "list_partner_files", lambda *given: (study.north.stop(), listed(*given))[1]
+        share_client, "list_partner_files", lambda *args: (study.north.stop(), listed(*args))[1]
     )
-    error = refusal(study.read, wait_max_s=60)
+    error = expect_step_error(study.read, wait_max_s=60)
     assert (error.codes, error.retryable) == (["writer_offline"], True)
 
 
 @pytest.mark.parametrize("store", ["data", "data/own.duckdb", "saved"])
-def test_exceeding_quota_preserves_previous_version(here, store):
-    study = create_shared_study(here, shares_bytes_max=3_000_000)
-    saved = []
+def test_exceeding_quota_preserves_previous_version(study_harness, store):
+    study = create_shared_study(study_harness, shares_bytes_max=3_000_000)
+    saved_tables = []
     options = {"store": study.north.home / store}
     if store == "saved":
-        asset = comity.Asset("released", load=lambda: saved[-1], save=saved.append, write_mode="overwrite")
+        asset = comity.Asset(
+            "released", load=lambda: saved_tables[-1], save=saved_tables.append, write_mode="overwrite"
+        )
         options = {"asset": asset}
     study.release(1, **options)
-    error = refusal(study.release, build_large_table(5), **options)
+    error = expect_step_error(study.release, build_large_table(5), **options)
     assert (error.codes, error.retryable) == (["shares_full"], False)
     assert "shares_bytes_max" in str(error)
-    assert (study.list_shared_generations(), len(saved) <= 1) == (["1"], True)
+    assert (study.list_shared_generations(), len(saved_tables) <= 1) == (["1"], True)
     assert study.read().equals(build_marked_table(1))
     study.release(build_large_table(2.5), **options)
     assert study.read().equals(build_large_table(2.5))
 
 
-def test_csv_and_duckdb_stores_share_only_permitted_rows(here):
+def test_csv_and_duckdb_stores_share_only_permitted_rows(study_harness):
     study = create_shared_study(
-        here,
+        study_harness,
         rules=build_asset_rule(
             "released", '@mode("restrict") @reason("low") @obliges("min_count(column=days, least=3)")'
         ),
     )
-    own = study.north.home
-    for store in (comity.Files(own / "data/csv", format="csv"), own / "data/own.duckdb"):
+    north_home = study.north.home
+    for store in (comity.Files(north_home / "data/csv", format="csv"), north_home / "data/own.duckdb"):
         study.release(5, store=store)
         assert study.read().to_dict("list") == {"name": [MARKER, "Cy"], "days": [5, 8]}
 
 
-def test_large_duckdb_table_transfers_intact(here):
-    study = create_shared_study(here)
+def test_large_duckdb_table_transfers_intact(study_harness):
+    study = create_shared_study(study_harness)
     rows = build_large_table(70)
     study.release(rows, store=study.north.home / "data/own.duckdb")
     assert study.read().equals(rows)
 
 
-def test_appended_version_is_not_shared_and_fix_is_logged(here, caplog):
-    study = create_shared_study(here)
-    saved = []
-    asset = comity.Asset("released", load=lambda: pd.concat(saved, ignore_index=True), save=saved.append)
+def test_appended_version_is_not_shared_and_fix_is_logged(study_harness, caplog):
+    study = create_shared_study(study_harness)
+    saved_tables = []
+    asset = comity.Asset(
+        "released", load=lambda: pd.concat(saved_tables, ignore_index=True), save=saved_tables.append
+    )
     study.release(1, asset)
     assert study.read().equals(build_marked_table(1))
     study.release(2, asset)
@@ -303,20 +313,20 @@ def test_appended_version_is_not_shared_and_fix_is_logged(here, caplog):
         in study.north.run_for_output("share")
     )
     assert study.list_shared_generations() == ["1"]
-    assert refusal(study.read).codes == ["shared_file_missing"]
+    assert expect_step_error(study.read).codes == ["shared_file_missing"]
 
 
-def test_many_partitions_are_fetched_in_few_requests(here, monkeypatch):
-    study = create_shared_study(here)
+def test_many_partitions_are_fetched_in_few_requests(study_harness, monkeypatch):
+    study = create_shared_study(study_harness)
     keys = [f"p{number:02}" for number in range(40)]
     outputs = [comity.Asset("released", partition=key) for key in keys]
     with comity.step(outputs=outputs, **study.build_step_options(study.north)) as step:
         for number, key in enumerate(keys):
             step.write("released", build_marked_table(number), partition=key)
-    ask = CoalitionService.send_file_request
+    original_send = CoalitionService.send_file_request
     requests = []
     monkeypatch.setattr(
-        CoalitionService, "send_file_request", lambda *given: (requests.append(1), ask(*given))[1]
+        CoalitionService, "send_file_request", lambda *args: (requests.append(1), original_send(*args))[1]
     )
     with study.open_reading_step(*(comity.Asset(RELEASED, partition=key) for key in reversed(keys))) as step:
         assert list(step.read(RELEASED).days[::3]) == list(reversed(range(40)))
@@ -325,8 +335,8 @@ def test_many_partitions_are_fetched_in_few_requests(here, monkeypatch):
     assert len(study.institute.bridge.list_partner_assets()) == 40
 
 
-def test_preview_version_is_not_shared(here):
-    study = create_shared_study(here)
+def test_preview_version_is_not_shared(study_harness):
+    study = create_shared_study(study_harness)
     study.release(1)
     study.north.comity("preview", "start", "pr-1", "--class", "data-steward")
     study.release(2, credential="preview/pr-1")
@@ -334,45 +344,45 @@ def test_preview_version_is_not_shared(here):
     assert study.read().equals(build_marked_table(1))
 
 
-def test_fetch_is_refused_until_release_is_approved(here, caplog):
+def test_fetch_is_refused_until_release_is_approved(study_harness, caplog):
     release = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
-    study = create_shared_study(here, UNSEALED_POLICY + release)
+    study = create_shared_study(study_harness, UNSEALED_POLICY + release)
     assert "requires approval from an officer" in study.north.run_for_output("share")
     study.release()
     assert "requires approval from an officer" in caplog.text
     assert "requires approval from an officer" in study.north.run_for_output("why", "released")
-    error = refusal(study.read)
-    assert (error.codes, given(study)) == (["fetch_refused"], [])
+    error = expect_step_error(study.read)
+    assert (error.codes, list_releases(study)) == (["fetch_refused"], [])
     study.create_release_officer()("approve", "released", "--to", INSTITUTE, "--yes")
     assert "Missing" not in study.north.run_for_output("share")
     assert study.read().equals(build_marked_table())
 
 
 @pytest.mark.parametrize("text", [UNSEALED_POLICY, SEALED_POLICY], ids=["clear", "sealed"])
-def test_result_becomes_readable_after_approval_without_sensor(here, text):
-    study = create_shared_study(here, text + EACH_VERSION)
+def test_result_becomes_readable_after_approval_without_sensor(study_harness, text):
+    study = create_shared_study(study_harness, text + EACH_VERSION)
     back_up_node(study.north)
     officer = study.create_release_officer()
 
-    def readable():
+    def list_readable_generations():
         return [row.generation for row in study.institute.bridge.list_partner_assets()]
 
     study.release(1)
-    assert (readable(), given(study)) == ([], [])
+    assert (list_readable_generations(), list_releases(study)) == ([], [])
     officer("approve", "released", "--yes")
-    wait_until_truthy(lambda: readable() == [1])
+    wait_until_truthy(lambda: list_readable_generations() == [1])
     for number in (2, 3, 4):
         study.release(number)
     assert study.read().equals(build_marked_table(1))
     assert study.list_shared_generations() == ["1", "2", "3", "4"]
     officer("approve", "released", "--yes")
-    wait_until_truthy(lambda: readable() == [4])
+    wait_until_truthy(lambda: list_readable_generations() == [4])
     assert study.read().equals(build_marked_table(4))
     wait_until_truthy(lambda: study.list_shared_generations() == ["3", "4"])
 
 
-def test_missing_file_is_not_retryable_while_newer_result_awaits_approval(here):
-    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+def test_missing_file_is_not_retryable_while_newer_result_awaits_approval(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
     study.create_release_officer()("approve", "released", "--yes")
     wait_until_truthy(study.institute.bridge.list_partner_assets)
@@ -380,25 +390,25 @@ def test_missing_file_is_not_retryable_while_newer_result_awaits_approval(here):
         if file.is_file():
             file.unlink()
     study.release(2)
-    error = refusal(study.read)
+    error = expect_step_error(study.read)
     assert (error.codes, error.retryable) == (["shared_file_missing"], False)
     assert "--coalition study" in study.north.run_for_output("share")
 
 
-def test_next_version_is_readable_after_per_version_approval_is_disabled(here):
-    study = create_shared_study(here, UNSEALED_POLICY + EACH_VERSION)
+def test_next_version_is_readable_after_per_version_approval_is_disabled(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
     study.release(1)
     study.create_release_officer()("approve", "released", "--yes")
     wait_until_truthy(study.institute.bridge.list_partner_assets)
     study.release(2)
     study.north.comity("invalidate", "released", "--check", "wrong")
-    here.change_policy("study", [study.north, study.institute], UNSEALED_POLICY)
+    study_harness.change_policy("study", [study.north, study.institute], UNSEALED_POLICY)
     study.release(3)
     assert study.read().equals(build_marked_table(3))
 
 
-def test_attested_version_does_not_reference_unsigned_shared_file(here, monkeypatch):
-    study = create_shared_study(here)
+def test_attested_version_does_not_reference_unsigned_shared_file(study_harness, monkeypatch):
+    study = create_shared_study(study_harness)
     sign = materializations.iter_permitted_partitions
 
     def attested(*arguments):
@@ -413,23 +423,23 @@ def test_attested_version_does_not_reference_unsigned_shared_file(here, monkeypa
     assert study.list_shared_generations() == []
 
 
-def test_sealed_version_stays_encrypted_in_node_storage(here):
-    study = create_shared_study(here)
+def test_sealed_version_stays_encrypted_in_node_storage(study_harness):
+    study = create_shared_study(study_harness)
     study.release(1)
     back_up_node(study.north)
-    here.change_policy("study", [study.north, study.institute], SEALED_POLICY)
+    study_harness.change_policy("study", [study.north, study.institute], SEALED_POLICY)
     wait_until_truthy(lambda: study.list_shared_generations() == [])
-    assert refusal(study.read).codes == ["fetch_refused"]
+    assert expect_step_error(study.read).codes == ["fetch_refused"]
     study.release(2)
     assert study.list_shared_generations() == ["2"]
     assert [data[:13] for data in read_all_files(study.north.home / "shared").values()] == [b"comity sealed"]
     assert study.read().equals(build_marked_table(2))
 
 
-def test_withdrawal_deletes_shared_files(here):
-    obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
+def test_withdrawal_deletes_shared_files(study_harness):
+    obligation = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
     study = create_shared_study(
-        here, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obliges}')
+        study_harness, rules=build_asset_rule("released", f'@mode("restrict") @reason("no") {obligation}')
     )
 
     def withdraw(*names):
@@ -444,18 +454,18 @@ def test_withdrawal_deletes_shared_files(here):
     assert list(study.read().name) == [MARKER, "Cy"]
     withdraw("Bo", MARKER)
     wait_until_truthy(lambda: study.list_shared_generations() == [])
-    refusal(study.read, wait_max_s=0)
+    expect_step_error(study.read, wait_max_s=0)
     assert study.north.bridge.list_out_of_date_versions("exchange") == []
     study.release()
     assert list(study.read().name) == ["Cy"]
 
 
-def test_restored_share_is_blocked_until_restore_is_confirmed(here):
-    study = create_shared_study(here)
+def test_restored_share_is_blocked_until_restore_is_confirmed(study_harness):
+    study = create_shared_study(study_harness)
     study.release(1)
-    restore_node(here, study.north, back_up_node(study.north))
+    restore_node(study_harness, study.north, back_up_node(study.north))
     assert study.list_shared_generations() == []
-    here.wait_until_connected(study.north, "study")
+    study_harness.wait_until_connected(study.north, "study")
     assert "restore --confirm" in study.north.run_for_output("share")
     study.north.comity(
         "credential",
@@ -469,7 +479,7 @@ def test_restored_share_is_blocked_until_restore_is_confirmed(here):
         "data-steward",
     )
     study.release(2)
-    error = refusal(study.read)
+    error = expect_step_error(study.read)
     assert (error.codes, "restore" in str(error)) == (["fetch_refused"], False)
     output = study.north.run_for_output("node", "restore", "--confirm")
     assert f"released, shared with {INSTITUTE}. To stop sharing" in output
@@ -477,14 +487,14 @@ def test_restored_share_is_blocked_until_restore_is_confirmed(here):
     assert study.read().equals(build_marked_table(2))
 
 
-def test_shares_are_per_coalition_and_stop_applies_to_all(here):
-    study = create_shared_study(here)
-    south = here.member(SOUTH)
-    here.create_coalition("home", [study.north], UNSEALED_POLICY)
-    here.create_coalition("region", [study.north, south], UNSEALED_POLICY)
+def test_shares_are_per_coalition_and_stop_applies_to_all(study_harness):
+    study = create_shared_study(study_harness)
+    south = study_harness.member(SOUTH)
+    study_harness.create_coalition("home", [study.north], UNSEALED_POLICY)
+    study_harness.create_coalition("region", [study.north, south], UNSEALED_POLICY)
     assert "--coalition" in study.north.run_for_output("share", "released", status=2)
     study.release(1)
-    assert refusal(study.read, south).codes == ["asset_not_shared"]
+    assert expect_step_error(study.read, south).codes == ["asset_not_shared"]
     study.north.comity("share", "released", "--to", SOUTH)
     assert [share["coalition"] for share in study.north.comity("share")] == ["study", "region"]
     assert study.read(south).equals(study.read())
@@ -495,21 +505,21 @@ def test_shares_are_per_coalition_and_stop_applies_to_all(here):
     assert study.list_shared_generations() == []
 
 
-def test_workers_write_and_read_only_within_token_scope(here, monkeypatch):
-    study = create_shared_study(here, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+def test_workers_write_and_read_only_within_token_scope(study_harness, monkeypatch):
+    study = create_shared_study(study_harness, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     rows = build_large_table(5)
     update_node_config(study.institute, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
-    here.restart(study.institute)
-    here.wait_until_connected(study.institute, "study")
+    study_harness.restart(study.institute)
+    study_harness.wait_until_connected(study.institute, "study")
 
-    def become(member, name, asset):
+    def use_worker_identity(member, name, asset):
         for variable, value in member.comity("worker", "issue", name, "--asset", asset)["variables"].items():
             monkeypatch.setenv(variable, value)
 
     monkeypatch.delenv("COMITY_HOME", raising=False)
-    become(study.north, "writer", "released")
+    use_worker_identity(study.north, "writer", "released")
     version = study.release(rows, home=None)
-    become(study.institute, "reader", "pooled")
+    use_worker_identity(study.institute, "reader", "pooled")
     assert study.read(home=None).equals(rows)
 
     intent = study.institute.step("other", RELEASED).intent
@@ -517,11 +527,11 @@ def test_workers_write_and_read_only_within_token_scope(here, monkeypatch):
         share_client.fetch_file_range(step._lifecycle.client, FetchRangeRequest(intent, [version]))
 
 
-def test_shared_asset_requires_entry_under_closed_policy(here):
+def test_shared_asset_requires_entry_under_closed_policy(study_harness):
     study = create_shared_study(
-        here, 'closed = ["outgoing"]\n' + build_policy_toml({"*/**": "internal"}), shares=False
+        study_harness, 'closed = ["outgoing"]\n' + build_policy_toml({"*/**": "internal"}), shares=False
     )
     study.release(asset="stays")
     assert "policy review --coalition study" in study.north.run_for_output("share", "stays")
-    assert "appears to be an export" in str(refusal(study.release, asset="stays"))
+    assert "appears to be an export" in str(expect_step_error(study.release, asset="stays"))
     assert study.list_shared_generations() == []

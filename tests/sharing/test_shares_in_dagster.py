@@ -36,10 +36,10 @@ def run(member, *assets, **options):
 
 def read(study, kind=pd.DataFrame, partners=None, metadata=None, resources=None):
     """The clinic's table as an asset of the institute gets it; the failure if it gets none."""
-    got = []
+    received_tables = []
 
     def pooled(clinic):
-        got.append(clinic)
+        received_tables.append(clinic)
         return build_marked_table()
 
     pooled.__annotations__ = {"clinic": kind}
@@ -48,12 +48,12 @@ def read(study, kind=pd.DataFrame, partners=None, metadata=None, resources=None)
     definitions = dg.Definitions(assets=[*partners, asset], resources=resources)
     governed = govern(definitions, home=study.institute.home, wait_max_s=5.0, code_root=study.institute.home)
     result = governed.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
-    return got[0] if result.success else get_step_failure(result, "pooled")
+    return received_tables[0] if result.success else get_step_failure(result, "pooled")
 
 
 @pytest.mark.quick
-def test_table_from_any_io_manager_is_read_without_io_manager(here, tmp_path):
-    study = create_shared_study(here, CLOSED)
+def test_table_from_any_io_manager_is_read_without_io_manager(study_harness, tmp_path):
+    study = create_shared_study(study_harness, CLOSED)
     managers = [
         dg.FilesystemIOManager(base_dir=str(tmp_path / "pickles")),
         DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb")),
@@ -79,8 +79,8 @@ def test_table_from_any_io_manager_is_read_without_io_manager(here, tmp_path):
     ],
     ids=["index", "polars", "lazy", "arrow"],
 )
-def test_each_table_type_transfers_intact(here, value, tmp_path):
-    study = create_shared_study(here)
+def test_each_table_type_transfers_intact(study_harness, value, tmp_path):
+    study = create_shared_study(study_harness)
     is_polars = isinstance(value(), (pl.DataFrame, pl.LazyFrame))
     kind = (
         pytest.importorskip("dagster_polars").PolarsParquetIOManager if is_polars else dg.FilesystemIOManager
@@ -92,13 +92,13 @@ def test_each_table_type_transfers_intact(here, value, tmp_path):
     assert read(study).to_dict("list") == build_marked_table().to_dict("list")
 
 
-def test_withheld_columns_left_empty_in_database_are_not_shared(here, tmp_path):
-    study = create_shared_study(here)
+def test_withheld_columns_left_empty_in_database_are_not_shared(study_harness, tmp_path):
+    study = create_shared_study(study_harness)
     resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
     assert run(
         study.north, dg.asset(name="released")(lambda: build_marked_table(1)), resources=resources
     ).success
-    here.change_policy("study", [study.north, study.institute], CLOSED)
+    study_harness.change_policy("study", [study.north, study.institute], CLOSED)
     assert run(
         study.north, dg.asset(name="released")(lambda: build_marked_table(2)), resources=resources
     ).success
@@ -107,16 +107,16 @@ def test_withheld_columns_left_empty_in_database_are_not_shared(here, tmp_path):
     assert read(study).to_dict("list") == {"days": [2, 0, 8]}
 
 
-def test_non_table_value_materializes_but_is_reported_as_not_shared(here):
-    study = create_shared_study(here)
+def test_non_table_value_materializes_but_is_reported_as_not_shared(study_harness):
+    study = create_shared_study(study_harness)
     result = run(study.north, dg.asset(name="released")(lambda: {"model": 1}))
     (cause,) = get_materialization_metadata(result)["released"]["comity/not_copied"]
     assert cause["code"] == "shared_file_missing"
     assert read(study)[1]["comity/causes"][0]["code"] == "shared_file_missing"
 
 
-def test_multi_partition_table_is_split_and_sensor_sees_each_partition(here, tmp_path):
-    study = create_shared_study(here)
+def test_multi_partition_table_is_split_and_sensor_sees_each_partition(study_harness, tmp_path):
+    study = create_shared_study(study_harness)
     rows = build_marked_table().astype({"days": str})
 
     @dg.asset(
@@ -143,28 +143,30 @@ def test_multi_partition_table_is_split_and_sensor_sees_each_partition(here, tmp
     ]
 
 
-def test_reader_prefers_exchange_and_falls_back_to_share(here, tmp_path):
-    study = create_shared_study(here)
+def test_reader_prefers_exchange_and_falls_back_to_share(study_harness, tmp_path):
+    study = create_shared_study(study_harness)
     exchange = str(tmp_path / "exchange")
-    reading = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "institute"), exchange=exchange)}
+    reader_resources = {
+        "io_manager": GovernedFilesIOManager(base=str(tmp_path / "institute"), exchange=exchange)
+    }
     for number, publish in enumerate(([], ["released"])):
         manager = GovernedFilesIOManager(base=str(tmp_path / "north"), exchange=exchange, publish=publish)
         released = dg.asset(name="released")(lambda: build_marked_table(number))  # noqa: B023
         assert run(study.north, released, resources={"io_manager": manager}).success
         partners = partner_assets(study.institute.home, exchange=exchange)
-        assert read(study, partners=partners, resources=reading).equals(build_marked_table(number))
+        assert read(study, partners=partners, resources=reader_resources).equals(build_marked_table(number))
     assert len(study.north.list_records("study", "share_release")) == 1
 
 
-def test_definitions_load_after_share_stops_and_while_nodes_are_down(here, tmp_path):
-    study = create_shared_study(here)
+def test_definitions_load_after_share_stops_and_while_nodes_are_down(study_harness, tmp_path):
+    study = create_shared_study(study_harness)
     study.release()
-    own = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
-    assert read(study, resources=own).equals(build_marked_table())
-    by_hand = [dg.AssetSpec([NORTH, "released"], metadata={"comity/asset": RELEASED})]
-    assert read(study, partners=by_hand).equals(build_marked_table())
+    own_resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
+    assert read(study, resources=own_resources).equals(build_marked_table())
+    manual_specs = [dg.AssetSpec([NORTH, "released"], metadata={"comity/asset": RELEASED})]
+    assert read(study, partners=manual_specs).equals(build_marked_table())
     study.north.comity("share", "released", "--stop")
-    assert "does not share" in read(study, resources=own)[0]
+    assert "does not share" in read(study, resources=own_resources)[0]
     for member in (study.north, study.institute):
         member.stop()
         assert [spec.metadata["comity/shared"] for spec in partner_assets(study.institute.home)] == [True]
@@ -172,9 +174,9 @@ def test_definitions_load_after_share_stops_and_while_nodes_are_down(here, tmp_p
 
 @pytest.mark.parametrize(("is_closed", "metadata"), [(True, {}), (False, {"comity/subject": "days"})])
 def test_partner_receives_returned_column_names_if_database_uses_uppercase(
-    here, tmp_path, is_closed, metadata
+    study_harness, tmp_path, is_closed, metadata
 ):
-    study = create_shared_study(here, CLOSED) if is_closed else create_shared_study(here)
+    study = create_shared_study(study_harness, CLOSED) if is_closed else create_shared_study(study_harness)
     with duckdb.connect(tmp_path / "own.duckdb") as connection:
         connection.execute("CREATE SCHEMA public; CREATE TABLE public.released (NAME TEXT, DAYS BIGINT)")
     released = dg.asset(name="released", metadata=metadata)(lambda: build_marked_table(2)[["days", "name"]])

@@ -38,12 +38,12 @@ MIDDLE_BYTES = 3 * FILE_RANGE_BYTES // 2
 
 
 @dataclass
-class Relayed(SharedStudy):
+class RelayedStudy(SharedStudy):
     relay: ProcessMember
     reader_host: Host
     network: IsolatedNetwork
 
-    def until_connected(self) -> None:
+    def wait_until_connected(self) -> None:
         for member in (self.north, self.institute):
             self.here.wait_until_connected(member, "study")
 
@@ -56,7 +56,7 @@ class Relayed(SharedStudy):
         return rows
 
     @contextmanager
-    def half_read(self, wait_s: float = 1.0) -> Generator[Future[pd.DataFrame]]:
+    def pause_mid_transfer(self, wait_s: float = 1.0) -> Generator[Future[pd.DataFrame]]:
         """Begin a step, and yield in the middle of its transfer. The rest trickles until the block ends."""
         host = self.reader_host
         with (
@@ -64,14 +64,16 @@ class Relayed(SharedStudy):
             self.network.throttle_after(host, MIDDLE_BYTES + FILE_RANGE_BYTES // 8),
         ):
             before = host.count_received_bytes()
-            reading = thread.submit(self.read_waiting, wait_s)
-            wait_until_truthy(lambda: reading.done() or host.count_received_bytes() - before > MIDDLE_BYTES)
-            assert not reading.done(), reading.result()
-            yield reading
+            read_future = thread.submit(self.read_waiting, wait_s)
+            wait_until_truthy(
+                lambda: read_future.done() or host.count_received_bytes() - before > MIDDLE_BYTES
+            )
+            assert not read_future.done(), read_future.result()
+            yield read_future
 
-    def require_broken(self, reading: Future[pd.DataFrame], *causes: str) -> None:
+    def require_broken(self, read_future: Future[pd.DataFrame], *causes: str) -> None:
         """The step has failed for a cause that may pass, and has not used a part of the table."""
-        error = reading.exception(WITHIN_S)
+        error = read_future.exception(WITHIN_S)
         assert isinstance(error, comity.ReadRefused), error
         assert (error.codes, error.retryable) == (["transfer_broken"], True), error
         assert any(cause in str(error) for cause in causes), error
@@ -79,10 +81,10 @@ class Relayed(SharedStudy):
         assert not (self.institute.home / "data/pooled.parquet").exists()
 
 
-def relayed_study(here: ProcessStudyHarness, network: IsolatedNetwork) -> Relayed:
+def create_relayed_study(harness: ProcessStudyHarness, network: IsolatedNetwork) -> RelayedStudy:
     proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
     command = build_tinyproxy_command(
-        here.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
+        harness.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
     )
     network.start(network.bridge.wrap_command(*command), "Accepting connections")
     writer_host = network.add_host()
@@ -91,17 +93,17 @@ def relayed_study(here: ProcessStudyHarness, network: IsolatedNetwork) -> Relaye
     writer_host.enable_firewall(only_to=network.bridge)
     reader_host.enable_firewall()
     relay_host.enable_firewall(port=PORT)
-    writer = here.member(NORTH, network=writer_host.network, HTTPS_PROXY=proxy)
+    writer = harness.member(NORTH, network=writer_host.network, HTTPS_PROXY=proxy)
     update_node_config(writer, proxy=proxy.replace(f":{PASSWORD}", ""), proxy_password_file="proxy.password")
     (writer.home / "proxy.password").touch(0o600)
     (writer.home / "proxy.password").write_text(PASSWORD)
-    reader = here.member(INSTITUTE, network=reader_host.network)
-    relay = here.member(SOUTH, "--listen", f"{relay_host.address}:{PORT}", network=relay_host.network)
-    here.create_coalition("study", [relay, writer, reader], UNSEALED_POLICY)
-    return Relayed(here, writer, reader, relay, reader_host, network)
+    reader = harness.member(INSTITUTE, network=reader_host.network)
+    relay = harness.member(SOUTH, "--listen", f"{relay_host.address}:{PORT}", network=relay_host.network)
+    harness.create_coalition("study", [relay, writer, reader], UNSEALED_POLICY)
+    return RelayedStudy(harness, writer, reader, relay, reader_host, network)
 
 
-def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytest.MonkeyPatch) -> None:
+def release_across_a_kill(study: RelayedStudy, rows: pd.DataFrame, monkeypatch: pytest.MonkeyPatch) -> None:
     """Kill the writer's node during the second part of a file. The step continues after the restart."""
     send = sharing.upload_file_part
     is_sending = Event()
@@ -114,20 +116,20 @@ def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytes
 
     monkeypatch.setattr(sharing, "upload_file_part", send_part)
     with ThreadPoolExecutor(1) as thread:
-        releasing = thread.submit(study.release, rows)
-        assert is_sending.wait(WITHIN_S), releasing
+        release_future = thread.submit(study.release, rows)
+        assert is_sending.wait(WITHIN_S), release_future
         study.north.stop()
         assert [path.suffix for path in (study.north.home / "shared").glob("*/*/*")] == [".part"]
         assert study.institute.bridge.list_partner_assets() == []
         study.here.start(study.north)
-        releasing.result(WITHIN_S)
+        release_future.result(WITHIN_S)
     assert study.list_shared_generations() == ["1"]
-    study.until_connected()
+    study.wait_until_connected()
 
 
 def test_transfer_via_enabled_relay_recovers_from_link_cut_and_node_kills(monkeypatch):
-    with IsolatedNetwork() as network, run_process_studies() as here:
-        study = relayed_study(here, network)
+    with IsolatedNetwork() as network, run_process_studies() as harness:
+        study = create_relayed_study(harness, network)
         rows = build_large_table(7)
         study.north.comity("share", "released", "--to", INSTITUTE)
         release_across_a_kill(study, rows, monkeypatch)
@@ -139,26 +141,26 @@ def test_transfer_via_enabled_relay_recovers_from_link_cut_and_node_kills(monkey
         assert study.reader_host.count_received_bytes() - before < FILE_RANGE_BYTES // 8
         assert "relay_tables = true" in study.north.run_for_output("share")
         update_node_config(study.relay, relay_tables=True)
-        here.restart(study.relay)
+        harness.restart(study.relay)
         wait_until_truthy(lambda: "relay_tables" not in study.north.run_for_output("share"))
-        study.until_connected()
+        study.wait_until_connected()
 
         for victim in (study.north, study.relay):
-            with study.half_read() as reading:
+            with study.pause_mid_transfer() as read_future:
                 victim.stop()
-            study.require_broken(reading, f"The node at {NORTH} is not connected")
-            here.start(victim)
-            study.until_connected()
+            study.require_broken(read_future, f"The node at {NORTH} is not connected")
+            harness.start(victim)
+            study.wait_until_connected()
 
-        with study.half_read() as reading, network.disconnect(study.reader_host):
-            study.require_broken(reading, f"The node at {NORTH} is not connected")
-        study.until_connected()
+        with study.pause_mid_transfer() as read_future, network.disconnect(study.reader_host):
+            study.require_broken(read_future, f"The node at {NORTH} is not connected")
+        study.wait_until_connected()
 
         # A step waits for its own node, and continues.
-        with study.half_read(WITHIN_S) as reading:
+        with study.pause_mid_transfer(WITHIN_S) as read_future:
             study.institute.stop()
-            here.start(study.institute)
-        assert reading.result().equals(rows)
+            harness.start(study.institute)
+        assert read_future.result().equals(rows)
         for member, counter in ((study.north, "received"), (study.institute, "sent")):
             metrics = member.reader()._request_bytes("GET", "/metrics", None).decode()
             assert f'comity_requests_{counter}_total{{kind="files",result="answered"}}' in metrics

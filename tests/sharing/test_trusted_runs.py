@@ -47,12 +47,12 @@ def trust():
         yield lambda member: TrustedWorkload(member.home, issuer, "--class", "officer")
 
 
-def create_members(here, coalition, names, policy=UNSEALED_POLICY, rules=""):
+def create_members(harness, coalition, names, policy=UNSEALED_POLICY, rules=""):
     members = [
-        create_query_member(here, name, workers_listen=f"127.0.0.1:{port}")
+        create_query_member(harness, name, workers_listen=f"127.0.0.1:{port}")
         for name, port in zip(names, find_free_ports(len(names)), strict=True)
     ]
-    here.create_coalition(coalition, members, policy, rules)
+    harness.create_coalition(coalition, members, policy, rules)
     return members
 
 
@@ -75,12 +75,14 @@ def find_credential(member, subject):
 
 
 def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issuer_outage(
-    here, trust, monkeypatch
+    study_harness, trust, monkeypatch
 ):
     monkeypatch.setattr("comity.node.workloads.issuer_keys.FETCH_INTERVAL_S_MIN", 1)
-    north, institute = create_members(here, "study", [NORTH, INSTITUTE], SEALED_POLICY, ONLY_WORKLOADS)
-    here.create_coalition("home", [north], SEALED_POLICY, ONLY_WORKLOADS)
-    north.comity("node", "backup", here.place / "north.backup")
+    north, institute = create_members(
+        study_harness, "study", [NORTH, INSTITUTE], SEALED_POLICY, ONLY_WORKLOADS
+    )
+    study_harness.create_coalition("home", [north], SEALED_POLICY, ONLY_WORKLOADS)
+    north.comity("node", "backup", study_harness.place / "north.backup")
     north.comity("share", "released", "--to", INSTITUTE, "--coalition", "study")
     writer = trust(north)
     reader = trust(institute)
@@ -89,7 +91,7 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
     attempts = []
 
     def end_outage_once_noticed():
-        wait_until_truthy(lambda: any(line["event"] == "issuer_unreachable" for line in here.lines))
+        wait_until_truthy(lambda: any(line["event"] == "issuer_unreachable" for line in study_harness.lines))
         issuer.is_down = False
 
     def define_assets():
@@ -109,7 +111,7 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
                 issuer.add_key()
                 writer.rotate_tokens()
                 reader.rotate_tokens()
-                here.restart(north)
+                study_harness.restart(north)
                 threading.Thread(target=end_outage_once_noticed).start()
             return patients
 
@@ -124,9 +126,9 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
         return rows.to_dict("list")
 
     run_assets(writer, north, define_assets(), "1")
-    here.wait_until_connected(institute, "study")
+    study_harness.wait_until_connected(institute, "study")
     assert fetch("1") == build_marked_table(1).to_dict("list")
-    here.change_policy("study", [north, institute], WITHOUT_NAMES, ONLY_WORKLOADS)
+    study_harness.change_policy("study", [north, institute], WITHOUT_NAMES, ONLY_WORKLOADS)
     run_assets(writer, north, define_assets(), "2")
     assert fetch("2") == {"days": [2, 0, 8]}
     assert attempts == ["1", "1", "2"]
@@ -134,8 +136,8 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
     assert north.step("released").outcome == "refuse"
 
 
-def test_launcher_loads_partner_assets_and_evaluates_the_partner_sensor(here, trust):
-    study = SharedStudy(here, *create_members(here, "study", [NORTH, INSTITUTE]))
+def test_launcher_loads_partner_assets_and_evaluates_the_partner_sensor(study_harness, trust):
+    study = SharedStudy(study_harness, *create_members(study_harness, "study", [NORTH, INSTITUTE]))
     study.north.comity("share", "released", "--to", INSTITUTE)
     study.release()
     workload = trust(study.institute)
@@ -155,14 +157,16 @@ def test_launcher_loads_partner_assets_and_evaluates_the_partner_sensor(here, tr
     assert pd.read_parquet(study.institute.home / "data/pooled.parquet").equals(build_marked_table())
 
 
-def test_copy_sensor_fails_as_a_launcher_and_works_as_a_separate_workload(here, trust):
-    north, institute = create_members(here, "study", [NORTH, INSTITUTE], UNSEALED_POLICY + EACH_VERSION)
+def test_copy_sensor_fails_as_a_launcher_and_works_as_a_separate_workload(study_harness, trust):
+    north, institute = create_members(
+        study_harness, "study", [NORTH, INSTITUTE], UNSEALED_POLICY + EACH_VERSION
+    )
     workload = trust(north)
-    exchange = here.place / "exchange"
+    exchange = study_harness.place / "exchange"
     store = {"exchange": str(exchange), "publish": ["released"]}
     run_assets(workload, north, [dg.asset(name="released")(lambda: build_marked_table(1))], **store)
     assert not find_unencrypted_files(exchange)
-    SharedStudy(here, north, institute).create_release_officer()("approve", "released", "--yes")
+    SharedStudy(study_harness, north, institute).create_release_officer()("approve", "released", "--yes")
     with workload.act_as(LAUNCHER):
         (sensor,) = load_definitions(north, [], **store).sensors
         with pytest.raises(dg.Failure, match="separate workload"):
@@ -174,8 +178,8 @@ def test_copy_sensor_fails_as_a_launcher_and_works_as_a_separate_workload(here, 
     assert find_unencrypted_files(exchange)
 
 
-def test_agent_that_connects_with_a_workloads_token_has_only_its_own_authority(here, trust):
-    (north,) = create_members(here, "home", [NORTH], rules=ONLY_WORKLOADS)
+def test_agent_that_connects_with_a_workloads_token_has_only_its_own_authority(study_harness, trust):
+    (north,) = create_members(study_harness, "home", [NORTH], rules=ONLY_WORKLOADS)
     workload = trust(north)
     agent = create_agent(north, "--read", "**", "--asset", "**")
     with workload.act_as():
@@ -187,8 +191,10 @@ def test_agent_that_connects_with_a_workloads_token_has_only_its_own_authority(h
     assert workload.create_client().submit_step(north.build_step_request("released")).outcome == "execute"
 
 
-def test_pooled_query_belongs_to_the_workload_that_submitted_it(here, trust):
-    north, institute = create_members(here, "study", [NORTH, INSTITUTE], build_pooling_policy("visits"))
+def test_pooled_query_belongs_to_the_workload_that_submitted_it(study_harness, trust):
+    north, institute = create_members(
+        study_harness, "study", [NORTH, INSTITUTE], build_pooling_policy("visits")
+    )
     offer_table(north, institute, "visits", build_visits_table(a=30))
     workload = trust(institute)
     request = PooledQueryRequest("visits", TOTAL_SQL.format("visits"))
@@ -207,10 +213,10 @@ def test_pooled_query_belongs_to_the_workload_that_submitted_it(here, trust):
         )
 
 
-def test_workload_with_a_revoked_credential_cannot_use_a_persons_permit(here, trust):
-    (north,) = create_members(here, "home", [NORTH])
+def test_workload_with_a_revoked_credential_cannot_use_a_persons_permit(study_harness, trust):
+    (north,) = create_members(study_harness, "home", [NORTH])
     client = trust(north).create_client()
-    file = here.place / "ticket"
+    file = study_harness.place / "ticket"
     person = CredentialHolder.create(north, "person").issue_credential("--asset", "**")
     signer = ("--key", person.key, "--credential", person.credential)
     north.comity("ticket", *signer, "--job", "job", "--asset", "released", "--out", file)
@@ -220,9 +226,9 @@ def test_workload_with_a_revoked_credential_cannot_use_a_persons_permit(here, tr
         client.start_output(StartRequest(permitted.intent, "released"))
 
 
-def test_preview_does_not_become_the_default_where_only_a_workload_runs_in_production(here, trust):
-    north = create_query_member(here, NORTH, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
-    site = here.write_policy_files("home", UNSEALED_POLICY)
+def test_preview_does_not_become_the_default_where_only_a_workload_runs_in_production(study_harness, trust):
+    north = create_query_member(study_harness, NORTH, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+    site = study_harness.write_policy_files("home", UNSEALED_POLICY)
     files = (
         "--card",
         north.home / "card.toml",
@@ -233,7 +239,7 @@ def test_preview_does_not_become_the_default_where_only_a_workload_runs_in_produ
     )
     north.comity("coalition", "new", "--name", "home", *files, "--out", site / "home.toml")
     north.comity("coalition", "join", site / "home.toml")
-    here.start(north)
+    study_harness.start(north)
     client = trust(north).create_client()
     north.comity("preview", "start", "pr-1", "--class", "data-steward")
     assert client.submit_step(north.build_step_request("released")).outcome == "execute"

@@ -14,10 +14,10 @@ from comity.protocol.serialization.encoding import decode
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _read_once() -> Iterator[None]:
+def _cached_record_verification() -> Iterator[None]:
     """Cache record decoding and verification, which make up most of the work and are the same for every member."""
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(verification_module, "verify_signature", cache(verification_module.verify_signature))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(verification_module, "verify_signature", cache(verification_module.verify_signature))
         for module in (envelope_module, records_module):
-            patched.setattr(module, "decode", cache(decode))
+            patch.setattr(module, "decode", cache(decode))
         yield

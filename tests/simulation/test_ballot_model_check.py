@@ -20,12 +20,12 @@ from comity.attestation.state_machines.ballots import BallotChoice, MemberBallot
 pytestmark = pytest.mark.slow
 
 EPOCHS = (b"X", b"Y")
-NOTHING = b""
+NO_EPOCH = b""
 
 Rule = Callable[[MemberBallotState, BallotChoice, frozenset[BallotChoice]], bool]
 
 
-class Stand(NamedTuple):
+class MemberState(NamedTuple):
     """The epoch that one member has prepared, and committed, in each ballot."""
 
     prepared: tuple[bytes, ...]
@@ -33,14 +33,16 @@ class Stand(NamedTuple):
 
     def said(self) -> MemberBallotState:
         commits = [BallotChoice(ballot, epoch) for ballot, epoch in enumerate(self.committed) if epoch]
-        spoken = [b for b, both in enumerate(zip(self.prepared, self.committed, strict=True)) if any(both)]
-        return MemberBallotState(max(spoken, default=-1), max(commits, default=None))
+        active_ballots = [
+            b for b, epochs in enumerate(zip(self.prepared, self.committed, strict=True)) if any(epochs)
+        ]
+        return MemberBallotState(max(active_ballots, default=-1), max(commits, default=None))
 
 
-Stands = tuple[Stand, ...]
+SystemState = tuple[MemberState, ...]
 
 
-class Walk:
+class ModelChecker:
     """All states that honest members can reach, the nearest first.
 
     Args:
@@ -56,114 +58,130 @@ class Walk:
         honest: int = 3,
         quorum: int = compute_quorum_size(4),
     ) -> None:
-        self.start: Stands = (Stand((NOTHING,) * ballots, (NOTHING,) * ballots),) * honest
+        self.start: SystemState = (MemberState((NO_EPOCH,) * ballots, (NO_EPOCH,) * ballots),) * honest
         self.choices = [BallotChoice(ballot, epoch) for ballot in range(ballots) for epoch in EPOCHS]
         self.needed = quorum - (4 - honest)
         self.rules = {"prepares": prepares, "commits": commits}
-        self.next_of = cache(self._next_of)
+        self.list_successors = cache(self._list_successors)
 
-    def _next_of(self, stand: Stand, prepared: frozenset[BallotChoice]) -> list[tuple[str, Stand]]:
+    def _list_successors(
+        self, member_state: MemberState, prepared: frozenset[BallotChoice]
+    ) -> list[tuple[str, MemberState]]:
         """All that one member may say next."""
-        found: list[tuple[str, Stand]] = []
+        successors: list[tuple[str, MemberState]] = []
         for (verb, rule), choice in (
             (item, choice) for item in self.rules.items() for choice in self.choices
         ):
             part = verb == "commits"
-            if not stand[part][choice.ballot] and rule(stand.said(), choice, prepared):
-                told = list(stand[part])
-                told[choice.ballot] = choice.epoch
-                after = Stand(stand.prepared, tuple(told)) if part else Stand(tuple(told), stand.committed)
-                found.append((f"{verb} {choice.epoch.decode()} in ballot {choice.ballot}", after))
-        return found
+            if not member_state[part][choice.ballot] and rule(member_state.said(), choice, prepared):
+                epochs = list(member_state[part])
+                epochs[choice.ballot] = choice.epoch
+                after = (
+                    MemberState(member_state.prepared, tuple(epochs))
+                    if part
+                    else MemberState(tuple(epochs), member_state.committed)
+                )
+                successors.append((f"{verb} {choice.epoch.decode()} in ballot {choice.ballot}", after))
+        return successors
 
-    def _with_quorum(self, stands: Stands, part: int) -> frozenset[BallotChoice]:
+    def _with_quorum(self, system_state: SystemState, part: int) -> frozenset[BallotChoice]:
         return frozenset(
             choice
             for choice in self.choices
-            if sum(stand[part][choice.ballot] == choice.epoch for stand in stands) >= self.needed
+            if sum(member_state[part][choice.ballot] == choice.epoch for member_state in system_state)
+            >= self.needed
         )
 
-    def after(self, stands: Stands) -> Iterator[tuple[str, Stands]]:
-        prepared = self._with_quorum(stands, 0)
-        for index, stand in enumerate(stands):
-            for step, told in self.next_of(stand, prepared):
-                yield f"member {index} {step}", (*stands[:index], told, *stands[index + 1 :])
+    def after(self, system_state: SystemState) -> Iterator[tuple[str, SystemState]]:
+        prepared = self._with_quorum(system_state, 0)
+        for index, member_state in enumerate(system_state):
+            for step, next_state in self.list_successors(member_state, prepared):
+                yield (
+                    f"member {index} {step}",
+                    (*system_state[:index], next_state, *system_state[index + 1 :]),
+                )
 
-    def is_fork(self, stands: Stands) -> bool:
-        return len({choice.epoch for choice in self._with_quorum(stands, 1)}) > 1
+    def is_fork(self, system_state: SystemState) -> bool:
+        return len({choice.epoch for choice in self._with_quorum(system_state, 1)}) > 1
 
-    def go(self) -> tuple[int, list[str]]:
+    def search(self) -> tuple[int, list[str]]:
         """The number of states, and the shortest way to a fork; empty if there is none."""
-        before: dict[Stands, Stands | None] = {(first := alike(self.start)): None}
+        predecessors: dict[SystemState, SystemState | None] = {(first := canonicalize(self.start)): None}
         layer = [first]
         while layer:
-            following: list[Stands] = []
-            for stands in layer:
-                for _, reached in self.after(stands):
-                    same = alike(reached)
-                    if same in before:
+            next_layer: list[SystemState] = []
+            for system_state in layer:
+                for _, successor in self.after(system_state):
+                    canonical_state = canonicalize(successor)
+                    if canonical_state in predecessors:
                         continue
-                    before[same] = stands
-                    if self.is_fork(same):
-                        return len(before), self._way(same, before)
-                    following.append(same)
-            layer = following
-        return len(before), []
+                    predecessors[canonical_state] = system_state
+                    if self.is_fork(canonical_state):
+                        return len(predecessors), self._trace_fork(canonical_state, predecessors)
+                    next_layer.append(canonical_state)
+            layer = next_layer
+        return len(predecessors), []
 
-    def _way(self, fork: Stands, before: dict[Stands, Stands | None]) -> list[str]:
+    def _trace_fork(
+        self, fork: SystemState, predecessors: dict[SystemState, SystemState | None]
+    ) -> list[str]:
         """The steps to a fork, in which each member and epoch keeps its name."""
-        marks = [fork]
-        while (earlier := before[marks[-1]]) is not None:
-            marks.append(earlier)
-        stands, steps = self.start, list[str]()
-        for mark in reversed(marks[:-1]):
-            step, stands = next(found for found in self.after(stands) if alike(found[1]) == mark)
+        path = [fork]
+        while (earlier := predecessors[path[-1]]) is not None:
+            path.append(earlier)
+        system_state, steps = self.start, list[str]()
+        for path_state in reversed(path[:-1]):
+            step, system_state = next(
+                successor
+                for successor in self.after(system_state)
+                if canonicalize(successor[1]) == path_state
+            )
             steps.append(step)
         return steps
 
 
 @cache
-def swapped(stand: Stand) -> Stand:
+def swap_epochs(member_state: MemberState) -> MemberState:
     """The same with the two epochs exchanged."""
-    other = {NOTHING: NOTHING, EPOCHS[0]: EPOCHS[1], EPOCHS[1]: EPOCHS[0]}
-    return Stand(*(tuple(other[epoch] for epoch in part) for part in stand))
+    other = {NO_EPOCH: NO_EPOCH, EPOCHS[0]: EPOCHS[1], EPOCHS[1]: EPOCHS[0]}
+    return MemberState(*(tuple(other[epoch] for epoch in part) for part in member_state))
 
 
-def alike(stands: Stands) -> Stands:
+def canonicalize(system_state: SystemState) -> SystemState:
     """One state for all that differ only in the names of members and epochs."""
-    return min(tuple(sorted(stands)), tuple(sorted(map(swapped, stands))))
+    return min(tuple(sorted(system_state)), tuple(sorted(map(swap_epochs, system_state))))
 
 
 def test_no_reachable_state_chooses_two_epochs() -> None:
-    states, fork = Walk(ballots=3).go()
+    states, fork = ModelChecker(ballots=3).search()
     assert not fork, "\n".join(fork)
     assert states > 10_000, "the members hardly said anything"
 
 
-def commits_below(
+def may_commit_in_lower_ballot(
     statements: MemberBallotState, choice: BallotChoice, prepared: frozenset[BallotChoice]
 ) -> bool:
     """Without the rule about lower ballots."""
     return may_commit(statements._replace(last=-1), choice, prepared)
 
 
-def forgets_its_lock(
+def may_prepare_without_lock(
     statements: MemberBallotState, choice: BallotChoice, prepared: frozenset[BallotChoice]
 ) -> bool:
     return may_prepare(statements._replace(lock=None), choice, prepared)
 
 
 @pytest.mark.parametrize(
-    ("weaker", "steps"),
+    ("weakened_checker", "steps"),
     [
-        (Walk(2, commits=commits_below, honest=4), 12),
-        (Walk(2, prepares=forgets_its_lock), 8),
-        (Walk(2, quorum=compute_quorum_size(4) - 1), 4),
+        (ModelChecker(2, commits=may_commit_in_lower_ballot, honest=4), 12),
+        (ModelChecker(2, prepares=may_prepare_without_lock), 8),
+        (ModelChecker(2, quorum=compute_quorum_size(4) - 1), 4),
     ],
     ids=["lower ballots, and no liar", "no lock", "a quorum less by one"],
 )
-def test_weakened_ballot_rule_allows_fork(weaker: Walk, steps: int) -> None:
+def test_weakened_ballot_rule_allows_fork(weakened_checker: ModelChecker, steps: int) -> None:
     """The shortest way to the fork is printed, so that a reader can follow it."""
-    _, fork = weaker.go()
+    _, fork = weakened_checker.search()
     print("\n".join(fork))  # noqa: T201  # pytest shows it with -s, or if the number of steps differs
     assert len(fork) == steps

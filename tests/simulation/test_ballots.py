@@ -13,11 +13,11 @@ from random import Random
 
 import pytest
 
-from ballot_simulation import FAULT_PERIOD_S, BallotSimulation, build_ballot_world
+from ballot_simulation import FAULT_PERIOD_S, BallotSimulation, build_ballot_coalition
 from comity.attestation.authority import epochs as epochs_module
 from comity.attestation.authority.epochs import compute_fault_tolerance
 from comity.attestation.state_machines import next_epoch as succession_module
-from comity.attestation.state_machines import record_set as holdings_module
+from comity.attestation.state_machines import record_set as record_set_module
 from comity.node.core import peer_requests as answering_module
 from comity.node.core.core import CoalitionCore
 from comity.node.core.next_epoch import EpochChooser
@@ -27,68 +27,74 @@ pytestmark = pytest.mark.slow_file
 
 SEEDS = range(30)
 THOROUGH_SEEDS = 1_000
-FURTHER = pytest.mark.thorough("test_ballots.py has other seeds of this test")
-RECOVERY_SEEDS = [pytest.param(seed, marks=[FURTHER] if seed % 3 else []) for seed in range(12)]
+THOROUGH_ONLY = pytest.mark.thorough("test_ballots.py has other seeds of this test")
+RECOVERY_SEEDS = [pytest.param(seed, marks=[THOROUGH_ONLY] if seed % 3 else []) for seed in range(12)]
 BACK_S = 10.0
 """Seconds after the storm in which everybody comes back."""
 CHOSEN_S = 60.0
 """Seconds within which a signed draft is chosen once messages get through."""
 
 
-def told(seed: int) -> BallotSimulation:
+def build_simulation(seed: int) -> BallotSimulation:
     """Up to f members lie or are silent. Quorums sign a draft every few seconds, often with rivals."""
-    choice = Random(seed)
+    rng = Random(seed)
     size = 7 if seed % 20 == 9 else 4
-    world = build_ballot_world(size)
-    members = sorted(world.members)[:size]
-    faulty = choice.sample(members, compute_fault_tolerance(size))
-    kinds = [choice.choice(("lies", "is silent", "")) for _ in faulty]
-    liars = frozenset(name for name, kind in zip(faulty, kinds, strict=True) if kind == "lies")
-    silent = frozenset(name for name, kind in zip(faulty, kinds, strict=True) if kind == "is silent")
-    apart = frozenset(choice.sample(sorted({*members} - {*faulty}), 2 * choice.randint(0, 1)))
+    coalition = build_ballot_coalition(size)
+    members = sorted(coalition.members)[:size]
+    faulty_members = rng.sample(members, compute_fault_tolerance(size))
+    kinds = [rng.choice(("lies", "is silent", "")) for _ in faulty_members]
+    byzantine_members = frozenset(
+        name for name, kind in zip(faulty_members, kinds, strict=True) if kind == "lies"
+    )
+    silent_members = frozenset(
+        name for name, kind in zip(faulty_members, kinds, strict=True) if kind == "is silent"
+    )
+    disconnected_pair = frozenset(rng.sample(sorted({*members} - {*faulty_members}), 2 * rng.randint(0, 1)))
     # A restored node first reads the records of all others.
-    restores = not silent and not apart
-    loses_keys = choice.random() < 0.5
-    town = BallotSimulation(
+    restores = not silent_members and not disconnected_pair
+    loses_keys = rng.random() < 0.5
+    simulation = BallotSimulation(
         seed,
-        world=world,
-        liars=liars,
-        silent=silent,
-        apart=apart,
+        memory_coalition=coalition,
+        byzantine_members=byzantine_members,
+        silent=silent_members,
+        apart=disconnected_pair,
         restores=restores,
         loses_keys=loses_keys,
     )
-    at = 0.0
-    while (at := at + choice.uniform(3.0, 13.0)) < FAULT_PERIOD_S:
-        town.schedule_after(at, lambda: town.propose_drafts(choice.choice((1, 2, 2, 3))))
-    return town
+    timestamp = 0.0
+    while (timestamp := timestamp + rng.uniform(3.0, 13.0)) < FAULT_PERIOD_S:
+        simulation.schedule_after(timestamp, lambda: simulation.propose_drafts(rng.choice((1, 2, 2, 3))))
+    return simulation
 
 
-def weather(seed: int) -> BallotSimulation:
+def run_simulation(seed: int) -> BallotSimulation:
     """One run to its end, and the conditions that it has to meet."""
-    town = told(seed)
+    simulation = build_simulation(seed)
     try:
-        town.run(FAULT_PERIOD_S + BACK_S)
-        town.check_epochs()
-        number = town.find_newest_epoch().number
-        town.propose_drafts(rivals=2)
-        while behind := town.list_lagging_members(number):
-            assert town.now < FAULT_PERIOD_S + BACK_S + CHOSEN_S, f"{behind} know no epoch after the storm"
-            town.run(town.now + 1.0)
-        town.check_epochs()
-        town.count("epochs")
+        simulation.run(FAULT_PERIOD_S + BACK_S)
+        simulation.check_epochs()
+        number = simulation.find_newest_epoch().number
+        simulation.propose_drafts(draft_count=2)
+        while lagging_members := simulation.list_lagging_members(number):
+            assert simulation.now < FAULT_PERIOD_S + BACK_S + CHOSEN_S, (
+                f"{lagging_members} know no epoch after the storm"
+            )
+            simulation.run(simulation.now + 1.0)
+        simulation.check_epochs()
+        simulation.count("epochs")
     except Exception as exc:
         exc.add_note(f"weather({seed}) repeats it")
         raise
-    return town
+    return simulation
 
 
 def test_epochs_never_fork_and_next_epoch_is_chosen_under_faults(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: each fault has to happen, too."""
     counts: Counter[str] = Counter()
-    wanted = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
-    for seed in range(wanted) if wanted else SEEDS:
-        counts.update(weather(seed).counts)
+    seed_count = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
+    for seed in range(seed_count) if seed_count else SEEDS:
+        counts.update(run_simulation(seed).counts)
     changes = ("joined", "dismissed", "renewed")
     faults = ("kill", "power", "disk", "restored", "lost", "deaf", "parted")
     assert all(counts[what] >= 2 for what in changes + faults), counts
@@ -97,23 +103,23 @@ def test_epochs_never_fork_and_next_epoch_is_chosen_under_faults(*, thorough: bo
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
 def test_coalition_chooses_epoch_after_nodes_replace_their_keys(seed: int) -> None:
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
-    choice = Random(seed)
-    size = choice.choice((4, 5, 7))
-    town = BallotSimulation(seed, world=build_ballot_world(size), restores=False)
-    town.run(FAULT_PERIOD_S + BACK_S)
-    members = sorted(town.find_newest_epoch().members)
-    for name in choice.sample(members, choice.randint(len(members) - 1, len(members))):
-        page = choice.choice(("lost-key", "stolen-key", "restore"))
-        town.rotate_node_key(name, keeps=False)
-        town.crash_node(name, "kill")
+    rng = Random(seed)
+    size = rng.choice((4, 5, 7))
+    simulation = BallotSimulation(seed, memory_coalition=build_ballot_coalition(size), restores=False)
+    simulation.run(FAULT_PERIOD_S + BACK_S)
+    members = sorted(simulation.find_newest_epoch().members)
+    for name in rng.sample(members, rng.randint(len(members) - 1, len(members))):
+        page = rng.choice(("lost-key", "stolen-key", "restore"))
+        simulation.rotate_node_key(name, keeps=False)
+        simulation.crash_node(name, "kill")
         if page == "restore":
-            town.restore_backup(name)
-        town.run(town.now + choice.uniform(1.0, 4 * BACK_S))
-    number = town.find_newest_epoch().number
-    town.propose_drafts()
-    town.run(town.now + CHOSEN_S)
-    assert not town.list_lagging_members(number)
-    town.check_epochs()
+            simulation.restore_backup(name)
+        simulation.run(simulation.now + rng.uniform(1.0, 4 * BACK_S))
+    number = simulation.find_newest_epoch().number
+    simulation.propose_drafts()
+    simulation.run(simulation.now + CHOSEN_S)
+    assert not simulation.list_lagging_members(number)
+    simulation.check_epochs()
 
 
 @pytest.mark.quick
@@ -121,24 +127,26 @@ def test_coalition_chooses_epoch_after_nodes_replace_their_keys(seed: int) -> No
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
 def test_coalition_chooses_epoch_after_clocks_ran_ahead(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""
-    choice = Random(seed)
-    town = BallotSimulation(seed, world=build_ballot_world(choice.choice((4, 5, 7))), restores=False)
-    town.run(FAULT_PERIOD_S + BACK_S)
-    members = sorted(town.find_newest_epoch().members)
-    for name in choice.sample(members, choice.randint(1, len(members))):
-        town.set_clock(name, choice.choice((100, 10_000, 2_000_000)))
-    number = town.find_newest_epoch().number
-    town.propose_drafts(rivals=2)
-    town.run(town.now + choice.uniform(1.0, 3 * BACK_S))
+    rng = Random(seed)
+    simulation = BallotSimulation(
+        seed, memory_coalition=build_ballot_coalition(rng.choice((4, 5, 7))), restores=False
+    )
+    simulation.run(FAULT_PERIOD_S + BACK_S)
+    members = sorted(simulation.find_newest_epoch().members)
+    for name in rng.sample(members, rng.randint(1, len(members))):
+        simulation.set_clock(name, rng.choice((100, 10_000, 2_000_000)))
+    number = simulation.find_newest_epoch().number
+    simulation.propose_drafts(draft_count=2)
+    simulation.run(simulation.now + rng.uniform(1.0, 3 * BACK_S))
     for name in members:
-        town.set_clock(name, 0)
-    town.run(town.now + 2 * CHOSEN_S)
-    assert not town.list_lagging_members(number)
-    town.check_epochs()
+        simulation.set_clock(name, 0)
+    simulation.run(simulation.now + 2 * CHOSEN_S)
+    assert not simulation.list_lagging_members(number)
+    simulation.check_epochs()
 
 
 def test_simulation_is_deterministic_for_seed() -> None:
-    traces = [weather(seed).trace for seed in (3, 3, 4)]
+    traces = [run_simulation(seed).trace for seed in (3, 3, 4)]
     assert traces[0] == traces[1] != traces[2]
 
 
@@ -155,7 +163,7 @@ def planted_commits_below(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def planted_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_missing_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members that forget which epoch they have committed."""
     original = succession_module.may_prepare
     monkeypatch.setattr(
@@ -165,64 +173,64 @@ def planted_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def planted_small_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_small_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quorum less by one."""
     monkeypatch.setattr(epochs_module, "compute_quorum_size", lambda members: 2 * members // 3)
 
 
-def planted_former_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_stale_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quorum that stays the same when the number of members changes."""
-    original = holdings_module.verify_successor
+    original = record_set_module.verify_successor
     monkeypatch.setattr(
-        holdings_module,
+        record_set_module,
         "verify_successor",
         lambda current, *rest: replace(original(current, *rest), quorum=current.quorum),
     )
 
 
-def planted_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_withheld_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members that do not tell a dismissed one of the epochs after its last."""
     monkeypatch.setattr(
         answering_module, "_build_epochs_page", lambda core, _: PageFrame(core.store.incarnation, 0)
     )
 
 
-def planted_quick_restoration(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_premature_restoration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Restored nodes that speak before they have read what they had said."""
     monkeypatch.setattr(EpochChooser, "_has_complete_ballot_history", lambda *_: True)
 
 
-def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_send_before_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     """Statements that leave a node before they are on its disk."""
     original = CoalitionCore.publish
     monkeypatch.setattr(
         CoalitionCore,
         "publish",
-        lambda core, records, **named: original(core, records, **{**named, "durable": False}),
+        lambda core, records, **kwargs: original(core, records, **{**kwargs, "durable": False}),
     )
 
 
 @pytest.mark.parametrize(
-    ("plant", "seed"),
+    ("inject_bug", "seed"),
     [
         (planted_commits_below, 2),
-        (planted_no_lock, 3),
-        (planted_small_quorum, 0),
-        (planted_former_quorum, 0),
-        (planted_silence, 14),
-        (planted_quick_restoration, 22),
-        (planted_slow_disk, 0),
+        (inject_missing_lock, 3),
+        (inject_small_quorum, 0),
+        (inject_stale_quorum, 0),
+        (inject_withheld_epochs, 14),
+        (inject_premature_restoration, 22),
+        (inject_send_before_flush, 0),
     ],
 )
 def test_injected_bugs_are_detected(
-    plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
+    inject_bug: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`seed` is tried first: it has found the fault before. Any of those that always run may find it."""
-    plant(monkeypatch)
+    inject_bug(monkeypatch)
     with pytest.raises(AssertionError):
-        all_of(seed, *SEEDS)
+        run_all_seeds(seed, *SEEDS)
 
 
-def all_of(*seeds: int) -> None:
+def run_all_seeds(*seeds: int) -> None:
     for seed in seeds:
-        weather(seed)
+        run_simulation(seed)

@@ -36,7 +36,7 @@ def _repeatable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 1_000.0)
 
 
-def check_cosigned_whole(member: SimulatedMember, witnesses: list[SimulatedMember]) -> None:
+def check_fully_cosigned(member: SimulatedMember, witnesses: list[SimulatedMember]) -> None:
     log = member.core.log
     leaves = member.list_leaves()
     rows = {row.witness: row for row in log.list_cosignatures()}
@@ -54,61 +54,67 @@ def check_cosigned_whole(member: SimulatedMember, witnesses: list[SimulatedMembe
     assert len(member.store.find_all(CheckpointRow, log.origin)) <= 3
 
 
-def check(here: WitnessSimulation) -> None:
-    forked = here.find_forked_members()
-    back = here.set_back
-    assert forked <= {back.name, here.liar.name}
-    assert not here.plain.core.is_disk_reverted
-    assert not here.restored.core.is_disk_reverted
+def check(simulation: WitnessSimulation) -> None:
+    forked_members = simulation.find_forked_members()
+    reverted_member = simulation.set_back
+    assert forked_members <= {reverted_member.name, simulation.liar.name}
+    assert not simulation.plain.core.is_disk_reverted
+    assert not simulation.restored.core.is_disk_reverted
     # A checkpoint may have been lost on its way, so only those count that a witness holds.
     rows = (
-        row for each in here.members for row in each.store.find_all(CosignedCheckpointRow, back.peer.name)
+        row
+        for member in simulation.members
+        for row in member.store.find_all(CosignedCheckpointRow, reverted_member.peer.name)
     )
-    held = [parse_checkpoint(parse_note(row.note)) for row in rows]
+    checkpoints = [parse_checkpoint(parse_note(row.note)) for row in rows]
     is_known = any(
-        IncrementalMerkleTree(back.list_leaves()[: each.size]).compute_root() != each.root for each in held
+        IncrementalMerkleTree(reverted_member.list_leaves()[: checkpoint.size]).compute_root()
+        != checkpoint.root
+        for checkpoint in checkpoints
     )
-    assert back.core.is_disk_reverted or not (is_known or back.warned)
-    proved = [
-        {get_member_id(shown.certificate.node) for _, shown in list_log_fork_proofs(each.core)}
-        for each in here.members
+    assert reverted_member.core.is_disk_reverted or not (is_known or reverted_member.warned)
+    proven_members = [
+        {get_member_id(proof.certificate.node) for _, proof in list_log_fork_proofs(member.core)}
+        for member in simulation.members
     ]
-    assert all(each == proved[0] for each in proved)
-    assert {here.liar.name} <= proved[0] <= forked
-    running = [each for each in here.members if not each.core.is_disk_reverted]
-    for member in running:
+    assert all(members == proven_members[0] for members in proven_members)
+    assert {simulation.liar.name} <= proven_members[0] <= forked_members
+    running_members = [member for member in simulation.members if not member.core.is_disk_reverted]
+    for member in running_members:
         assert not member.core.record_set.accusations.find_double_voters(member.core.record_set.epoch)
-        check_cosigned_whole(member, [each for each in running if each is not member])
-    here.counts["stopped"] += back.core.is_disk_reverted
-    here.counts["forked"] += back.name in forked
-    here.counts["lost"] += bool(list_control_records(here.restored.store, "records_lost"))
+        check_fully_cosigned(member, [peer for peer in running_members if peer is not member])
+    simulation.counts["stopped"] += reverted_member.core.is_disk_reverted
+    simulation.counts["forked"] += reverted_member.name in forked_members
+    simulation.counts["lost"] += bool(list_control_records(simulation.restored.store, "records_lost"))
 
 
-async def weather(seed: int) -> Counter[str]:
-    here = WitnessSimulation(seed)
+async def run_simulation(seed: int) -> Counter[str]:
+    simulation = WitnessSimulation(seed)
     async with trio.open_nursery() as nursery:
-        await here.run_fault_phase(nursery)
+        await simulation.run_fault_phase(nursery)
         await sleep_virtual_time(30)
-        await here.send_forked_checkpoints()
+        await simulation.send_forked_checkpoints()
         await sleep_virtual_time(CALM_S)
-        check(here)
-        before = [each.store._snapshot_tables() for each in here.members]
+        check(simulation)
+        before = [member.store._snapshot_tables() for member in simulation.members]
         await sleep_virtual_time(130)
-        assert [each.store._snapshot_tables() for each in here.members] == before, (
+        assert [member.store._snapshot_tables() for member in simulation.members] == before, (
             "an idle member stored something"
         )
         nursery.cancel_scope.cancel()
-    return here.counts
+    return simulation.counts
 
 
 def test_only_nodes_that_lost_records_stop_and_only_real_forks_are_proved(*, thorough: bool) -> None:
     counts: Counter[str] = Counter()
     for seed in range(int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else SEEDS))):
         try:
-            with capture_logs() as logged:
-                counts += trio.run(weather, seed, clock=trio.testing.MockClock(autojump_threshold=0))
-            assert {each["event"] for each in logged if each["log_level"] == "error"} <= {"store_set_back"}
+            with capture_logs() as log_entries:
+                counts += trio.run(run_simulation, seed, clock=trio.testing.MockClock(autojump_threshold=0))
+            assert {event["event"] for event in log_entries if event["log_level"] == "error"} <= {
+                "store_set_back"
+            }
         except Exception as exc:
             exc.add_note(f"the seed is {seed}")
             raise
-    assert all(counts[each] for each in ("power", "lie", "stopped", "forked", "lost")), counts
+    assert all(counts[counter] for counter in ("power", "lie", "stopped", "forked", "lost")), counts

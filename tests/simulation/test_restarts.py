@@ -26,62 +26,62 @@ THOROUGH_SEEDS = 96
 """An ordinary run includes each seed that is listed with a planted fault."""
 
 
-def told(seed: int, storm: FaultRates | None = None) -> CrashSimulation:
+def build_simulation(seed: int, fault_rates: FaultRates | None = None) -> CrashSimulation:
     """Everybody makes something, and wants what is refused, and what is disputed meanwhile."""
-    town = CrashSimulation(seed, storm or FaultRates())
-    for index, name in enumerate(sorted(town.world.members)):
-        for at, asset in (
+    simulation = CrashSimulation(seed, fault_rates or FaultRates())
+    for index, name in enumerate(sorted(simulation.memory_coalition.members)):
+        for timestamp, asset in (
             (0.0, "plain/a"),
             (20.0, "plain/b"),
             (40.0, "plain/disputed"),
             (60.0, "forbidden/a"),
         ):
-            town.schedule_step(name, asset, at + index)
-        for at in (41.0, 45.0, 50.0, 60.0):
-            town.dispute(name, at + index)
-    return town
+            simulation.schedule_step(name, asset, timestamp + index)
+        for timestamp in (41.0, 45.0, 50.0, 60.0):
+            simulation.dispute(name, timestamp + index)
+    return simulation
 
 
-def is_over(town: CrashSimulation) -> bool:
+def is_over(simulation: CrashSimulation) -> bool:
     """Whether all that is right is made, all that is wrong refused, and everybody is back."""
-    names = set(town.world.members)
-    made = {(name, asset) for name in names for asset in ("plain/a", "plain/b")}
+    names = set(simulation.memory_coalition.members)
+    expected_outputs = {(name, asset) for name in names for asset in ("plain/a", "plain/b")}
     return (
-        made <= town.made
-        and {(name, "forbidden/a") for name in names} <= town.refused
-        and None not in town.cores.values()
+        expected_outputs <= simulation.made
+        and {(name, "forbidden/a") for name in names} <= simulation.refused
+        and None not in simulation.cores.values()
     )
 
 
-def weather(seed: int) -> CrashSimulation:
+def run_simulation(seed: int) -> CrashSimulation:
     """One run, to its end, and what must hold of it."""
-    town = told(seed)
+    simulation = build_simulation(seed)
     try:
-        town.run_until(lambda: is_over(town), DEADLINE_S)
-        town.check()
-        town.check_slots()
-        assert is_over(town), f"after the storm only {town.made} and refused {town.refused}"
-        assert not {name for name, asset in town.made if asset == "forbidden/a"}
+        simulation.run_until(lambda: is_over(simulation), DEADLINE_S)
+        simulation.check()
+        simulation.check_slots()
+        assert is_over(simulation), f"after the storm only {simulation.made} and refused {simulation.refused}"
+        assert not {name for name, asset in simulation.made if asset == "forbidden/a"}
     except Exception as exc:
         exc.add_note(f"weather({seed}) repeats it")
         raise
-    return town
+    return simulation
 
 
 def test_crashed_nodes_recover_without_contradicting_themselves(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: every fault has to happen, too."""
     counts: Counter[str] = Counter()
-    wanted = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
-    for seed in range(wanted) if wanted else SEEDS:
-        counts.update(weather(seed).counts)
+    seed_count = int(os.environ.get("COMITY_SEEDS", THOROUGH_SEEDS if thorough else 0))
+    for seed in range(seed_count) if seed_count else SEEDS:
+        counts.update(run_simulation(seed).counts)
     assert all(counts[what] >= 2 for what in ("kill", "power", "disk", "full", "deaf")), counts
 
 
 def test_simulation_is_deterministic_for_seed() -> None:
     def trace(seed: int, seconds: float) -> str:
-        town = told(seed)
-        town.run(seconds)
-        return town.trace
+        simulation = build_simulation(seed)
+        simulation.run(seconds)
+        return simulation.trace
 
     assert trace(3, 60.0) == trace(3, 60.0)
     assert trace(3, 10.0) != trace(4, 10.0)
@@ -90,13 +90,13 @@ def test_simulation_is_deterministic_for_seed() -> None:
 # Faults that are planted, to see that they are found
 
 
-def planted_no_margin(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_missing_margin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Voters and requesters that take up a t from before their process began."""
     for module in (voter_module, requester_module):
         monkeypatch.setattr(module, "START_MARGIN_S", -1_000_000)
 
 
-def planted_vote_before_storing(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_unstored_vote(monkeypatch: pytest.MonkeyPatch) -> None:
     """A vote that is sent and never stored."""
     original = CoalitionCore._apply_voter_effects
     monkeypatch.setattr(
@@ -106,36 +106,36 @@ def planted_vote_before_storing(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def planted_votes_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def inject_lost_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A store that has lost its votes whenever it is opened."""
     original = CrashableMemoryStore.recover_after_crash
 
-    def reborn(store: CrashableMemoryStore, death: CrashKind) -> CrashableMemoryStore:
-        again = original(store, death)
-        for record_id in [i for i, r in again._records.items() if _kind(r) == "vote"]:
-            del again._records[record_id]
-        return again
+    def reopen_store(store: CrashableMemoryStore, crash_kind: CrashKind) -> CrashableMemoryStore:
+        reopened_store = original(store, crash_kind)
+        for record_id in [i for i, r in reopened_store._records.items() if _get_kind(r) == "vote"]:
+            del reopened_store._records[record_id]
+        return reopened_store
 
-    monkeypatch.setattr(CrashableMemoryStore, "recover_after_crash", reborn)
+    monkeypatch.setattr(CrashableMemoryStore, "recover_after_crash", reopen_store)
 
 
-def _kind(kept: Any) -> str:
-    return str(getattr(kept, "record", kept).header.kind)
+def _get_kind(stored_record: Any) -> str:
+    return str(getattr(stored_record, "record", stored_record).header.kind)
 
 
 @pytest.mark.parametrize(
-    ("plant", "seed"),
-    [(planted_no_margin, 8), (planted_vote_before_storing, 0), (planted_votes_forgotten, 0)],
+    ("inject_bug", "seed"),
+    [(inject_missing_margin, 8), (inject_unstored_vote, 0), (inject_lost_votes, 0)],
 )
 def test_injected_bugs_are_detected(
-    plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
+    inject_bug: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`seed` is tried first: it has found the fault before. Any of those that always run may find it."""
-    plant(monkeypatch)
+    inject_bug(monkeypatch)
     with pytest.raises(AssertionError):
-        all_of(seed, *SEEDS)
+        run_all_seeds(seed, *SEEDS)
 
 
-def all_of(*seeds: int) -> None:
+def run_all_seeds(*seeds: int) -> None:
     for seed in seeds:
-        weather(seed)
+        run_simulation(seed)

@@ -55,23 +55,23 @@ from spec_examples import SPEC, find_difference, parse_example, read_example_tex
 PAGES = sorted(path.stem for path in SPEC.glob("*.md") if path.stem not in {"README", "rationale"})
 
 
-def plain(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     """A form as maps and lists, without what is at its default."""
     return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
 @cache
-def story() -> PooledScenario:
+def build_scenario() -> PooledScenario:
     return PooledScenario.build()
 
 
 @cache
 def released() -> dict[str, Any]:
     """The bodies of the decision on the first clinic's `released`, by their kinds; of the votes the requester's."""
-    held, _ = read_bundle_without_roots(story().export_lineage_bundle().to_bytes())
+    record_set, _ = read_bundle_without_roots(build_scenario().export_lineage_bundle().to_bytes())
     records: dict[str, Any] = {}
-    for record in held.values():
-        intent = held.get(getattr(record.body, "intent", b""))
+    for record in record_set.values():
+        intent = record_set.get(getattr(record.body, "intent", b""))
         if intent is None or intent.body.classes[0].asset != f"{NORTH}/released":
             continue
         if record.header.kind != "vote" or record.member == NORTH:
@@ -96,7 +96,7 @@ def test_example_notation_is_parsed_and_compared_correctly() -> None:
            h: <left out>, i: as voted, ...}
     """
     read = parse_example(text, "body")
-    real = {
+    actual = {
         "a": "one",
         "b": 7,
         "c": ["x", "y", "z"],
@@ -108,9 +108,9 @@ def test_example_notation_is_parsed_and_compared_correctly() -> None:
         "i": "as voted",
         "j": 2,
     }
-    assert find_difference(read, real) is None
+    assert find_difference(read, actual) is None
     for name in "abcdefg":
-        assert find_difference(read, {**real, name: "other"}) is not None, name
+        assert find_difference(read, {**actual, name: "other"}) is not None, name
     assert find_difference({"a": 1}, {"a": 1, "b": 2}) is not None
     assert find_difference("ab", b"\xab") is None
     assert find_difference("ac", b"\xab") is not None
@@ -120,43 +120,47 @@ def test_example_notation_is_parsed_and_compared_correctly() -> None:
 def test_vote_example_matches_real_vote() -> None:
     vote = released()["vote"]
     assert (
-        find_difference(parse_example(read_example_text("decision"), "vote    {"), plain(vote.body)) is None
+        find_difference(parse_example(read_example_text("decision"), "vote    {"), to_plain_value(vote.body))
+        is None
     )
     claim = parse_example(read_example_text("decision"), "claims: [")
-    real = plain(released()["permit"].body.claims[0])
+    actual = to_plain_value(released()["permit"].body.claims[0])
     assert claim.pop("state") == "as voted"
-    assert real.pop("state") == plain(vote.body.judgements[0].state)
-    assert find_difference(claim, real) is None
-    ask = parse_example(read_example_text("decision"), "ask     {")
-    assert ask.pop("relied")[0] == released()["ask"].body.relied[0].hex()[:8]
-    real = plain(released()["ask"].body)
-    del real["relied"]
-    assert find_difference(ask, real) is None
+    assert actual.pop("state") == to_plain_value(vote.body.judgements[0].state)
+    assert find_difference(claim, actual) is None
+    vote_request = parse_example(read_example_text("decision"), "ask     {")
+    assert vote_request.pop("relied")[0] == released()["ask"].body.relied[0].hex()[:8]
+    actual = to_plain_value(released()["ask"].body)
+    del actual["relied"]
+    assert find_difference(vote_request, actual) is None
 
 
 def test_evaluation_trace_example_matches_real_trace() -> None:
-    held, governances = read_bundle_without_roots(story().export_lineage_bundle().to_bytes())
+    record_set, governances = read_bundle_without_roots(build_scenario().export_lineage_bundle().to_bytes())
     vote = released()["vote"]
-    working = plain(evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch])).trace)
+    trace = to_plain_value(
+        evaluate_vote_request(build_vote_context(vote, record_set, governances[vote.body.epoch])).trace
+    )
     example = parse_example(read_example_text("judgement"))
-    causes = working["classes"][0]["judgement"]["outcome"].pop("causes")
-    said = example["classes"][0]["judgement"]["outcome"].pop("causes")
-    assert len(said) == 1
+    causes = trace["classes"][0]["judgement"]["outcome"].pop("causes")
+    example_causes = example["classes"][0]["judgement"]["outcome"].pop("causes")
+    assert len(example_causes) == 1
     assert f"causes: [...{len(causes)}]" in read_example_text("judgement")
-    assert find_difference(example, working) is None
+    assert find_difference(example, trace) is None
 
 
 def test_lineage_example_matches_real_records() -> None:
-    world = MemoryCoalition()
-    institute = world[INSTITUTE]
-    first = released_by(world, NORTH)
-    copy_execution_records(world, NORTH, INSTITUTE)
+    coalition = MemoryCoalition()
+    institute = coalition[INSTITUTE]
+    first = released_by(coalition, NORTH)
+    copy_execution_records(coalition, NORTH, INSTITUTE)
     intent = institute.intent("plain/pool", inputs=(first.id,))
-    pool = institute.record_materialization(obtain_permit(world, intent, institute.evidence(intent)))
-    for name, made in (("released", first), ("pool", pool)):
+    pool = institute.record_materialization(obtain_permit(coalition, intent, institute.evidence(intent)))
+    for name, materialization in (("released", first), ("pool", pool)):
         assert (
             find_difference(
-                parse_example(read_example_text("lineage"), f"    {name} "), plain(made.header.governance)
+                parse_example(read_example_text("lineage"), f"    {name} "),
+                to_plain_value(materialization.header.governance),
             )
             is None
         )
@@ -164,36 +168,41 @@ def test_lineage_example_matches_real_records() -> None:
 
 def test_delegation_example_evaluates_as_documented() -> None:
     """C1, C2 and T of credentials.md, made by the code; the finding is that of causes.md."""
-    world = MemoryCoalition()
-    institute = world[INSTITUTE]
+    coalition = MemoryCoalition()
+    institute = coalition[INSTITUTE]
     text = read_example_text("credentials")
     first, second, ticket = (parse_example(text, f"{label}  ") for label in ("C1", "C2", "T "))
     names = {}
-    for link, under in ((first, None), (second, "operator/lead")):
-        who = link["subject"].removeprefix(f"spiffe://{INSTITUTE}/")
-        granted: dict[str, Any] = {
+    for link, delegator in ((first, None), (second, "operator/lead")):
+        subject = link["subject"].removeprefix(f"spiffe://{INSTITUTE}/")
+        grants: dict[str, Any] = {
             name: tuple(link[name]) for name in ("classes", "actions", "assets", "realms")
         }
         record = institute.credential(
-            who, kind=link["subject_kind"], under=under, delegations=link["delegations"], **granted
+            subject, kind=link["subject_kind"], under=delegator, delegations=link["delegations"], **grants
         )
-        world.distribute_records(record)
-        names[who] = record
-        body = plain(decode_body(record))
+        coalition.distribute_records(record)
+        names[subject] = record
+        body = to_plain_value(decode_body(record))
         body.setdefault("delegations", 0)
         assert find_difference({**link, "key": {"...": 0}}, body) is None
     assert names["operator/lead"].header.authority is None
     assert names["agent/fitter"].header.authority == names["operator/lead"].id
-    ran = institute.ticket("agent/fitter", ["plain/**"], run=ticket["run"])
-    assert find_difference(ticket, plain(decode_body(ran))) is None
-    assert world.decide(institute.intent("plain/fit", who="agent/fitter"), (ran,)).status == "permitted"
-    other = world.decide(institute.intent("plain/other", who="agent/fitter", run="run-1"), (ran,))
+    ticket_record = institute.ticket("agent/fitter", ["plain/**"], run=ticket["run"])
+    assert find_difference(ticket, to_plain_value(decode_body(ticket_record))) is None
+    assert (
+        coalition.decide(institute.intent("plain/fit", who="agent/fitter"), (ticket_record,)).status
+        == "permitted"
+    )
+    other = coalition.decide(
+        institute.intent("plain/other", who="agent/fitter", run="run-1"), (ticket_record,)
+    )
     assert other.status == "refused"
-    (cause,) = [plain(c) for c in other.causes if c.code == "credential_bound"]
+    (cause,) = [to_plain_value(c) for c in other.causes if c.code == "credential_bound"]
     assert find_difference(parse_example(read_example_text("causes")), cause) is None
-    said = " ".join(text.split())
+    normalized_text = " ".join(text.split())
     parameters = ", ".join(f"{name}={cause['parameters'][name]}" for name in ("bound", "wanted", "subject"))
-    assert f"`credential_bound({parameters})`" in said
+    assert f"`credential_bound({parameters})`" in normalized_text
 
 
 def test_misbehavior_proof_example_matches_golden_record() -> None:
@@ -203,22 +212,23 @@ def test_misbehavior_proof_example_matches_golden_record() -> None:
     body = parse_example(text, "body")
     assert (
         find_difference(
-            {**header, "subject": [], "member": record.header.member}, {**plain(record.header), "subject": []}
+            {**header, "subject": [], "member": record.header.member},
+            {**to_plain_value(record.header), "subject": []},
         )
         is None
     )
     assert len(record.header.subject) == 2
-    real = plain(decode_body(record))
-    assert find_difference(body, real) is None
+    actual = to_plain_value(decode_body(record))
+    assert find_difference(body, actual) is None
 
 
 def test_epoch_example_matches_golden_record() -> None:
     record = build_sample_records()["epoch"]
     text = read_example_text("epochs")
-    header = plain(record.header)
+    header = to_plain_value(record.header)
     assert find_difference(parse_example(text, "header"), header) is None
     example = parse_example(text, "body")
-    body = plain(decode_body(record))
+    body = to_plain_value(decode_body(record))
     for member in example["members"]:
         assert len(member["keys"]) == 1
         del member["keys"]
@@ -236,32 +246,32 @@ def test_epoch_example_matches_golden_record() -> None:
 
 
 def test_policy_example_matches_golden_record() -> None:
-    body = plain(decode_body(build_sample_records()["policy"]))
+    body = to_plain_value(decode_body(build_sample_records()["policy"]))
     assert find_difference(parse_example(read_example_text("governance")), body) is None
 
 
 def test_step_lifecycle_example_matches_golden_records() -> None:
     """Each record names those before it that the example says, and no other kind of the example."""
-    told = build_sample_records()
+    sample_records = build_sample_records()
     rows = re.findall(r"^    (\w+) +\S", read_example_text("execution"), re.MULTILINE)
     assert rows == ["intent", "attestation", "ask", "vote", "permit", "start", "actuation", "verification"]
-    ids = {told[kind].id: kind for kind in rows}
-    named = {
+    ids = {sample_records[kind].id: kind for kind in rows}
+    expected_references = {
         "attestation": {"intent"},
         "vote": {"intent", "ask"},
         "start": {"intent", "permit"},
         "actuation": {"intent", "permit", "start"},
         "verification": {"actuation"},
     }
-    for kind, wanted in named.items():
-        data = told[kind].header_bytes + (told[kind].body_bytes or b"")
-        assert wanted <= {other for record_id, other in ids.items() if record_id in data}, kind
-    vote: Any = decode_body(told["vote"])
+    for kind, expected in expected_references.items():
+        data = sample_records[kind].header_bytes + (sample_records[kind].body_bytes or b"")
+        assert expected <= {other for record_id, other in ids.items() if record_id in data}, kind
+    vote: Any = decode_body(sample_records["vote"])
     assert vote.judgements[0].outcome.mode == "restrict"
-    intent: Any = decode_body(told["intent"])
+    intent: Any = decode_body(sample_records["intent"])
     assert (len(intent.classes[0].columns), intent.classes[0].asset) == (5, f"{GOLDEN_NORTH}/released")
-    assert told["verification"].header.outcome == "passed"
-    assert told["actuation"].header.outcome == "promoted"
+    assert sample_records["verification"].header.outcome == "passed"
+    assert sample_records["actuation"].header.outcome == "promoted"
 
 
 def test_record_kind_example_matches_kinds_table() -> None:
@@ -287,14 +297,14 @@ def test_identifier_examples_have_documented_types() -> None:
     assert len(rows) == 7
     for name, what in rows:
         msgspec.convert(name, is_a[what])
-    member, person, asset, anybodys, whole = (name for name, _ in rows[:5])
+    member, person, asset, wildcard_pattern, member_pattern = (name for name, _ in rows[:5])
     assert {get_member_id(person), get_member_id(asset)} == {member}
-    assert matches_pattern(anybodys, asset)
-    assert matches_pattern(whole, asset)
-    assert not matches_pattern(anybodys, f"{member}/other")
+    assert matches_pattern(wildcard_pattern, asset)
+    assert matches_pattern(member_pattern, asset)
+    assert not matches_pattern(wildcard_pattern, f"{member}/other")
 
 
-def policy_request(**changes: Any) -> PolicyRequest:
+def build_policy_request(**changes: Any) -> PolicyRequest:
     columns = tuple(
         ColumnFacts(name, named=name in ("time", "status")) for name in ("inst", "time", "age", "status")
     )
@@ -320,18 +330,18 @@ def test_policy_example_evaluates_to_documented_outcome() -> None:
     text = (SPEC / "policy.md").read_text(encoding="utf-8").partition("### Example\n")[2]
     rules = compile_rules(text.partition("```\n")[2].partition("```")[0])
     table = dict(re.findall(r"^\| (mode|extent|obligations|needs|causes) \| (.+) \|$", text, re.MULTILINE))
-    found = evaluate_rules(rules, policy_request())
-    assert isinstance(found, Outcome)
-    assert table["mode"] == f"*{found.mode}*"
+    evaluation = evaluate_rules(rules, build_policy_request())
+    assert isinstance(evaluation, Outcome)
+    assert table["mode"] == f"*{evaluation.mode}*"
     assert "columns 1 and 3 (`time`, `status`)" in table["extent"]
-    assert found.extent.columns == ((1, 1), (3, 3))
-    assert [plain(o) for o in found.obligations] == [
+    assert evaluation.extent.columns == ((1, 1), (3, 3))
+    assert [to_plain_value(obligation) for obligation in evaluation.obligations] == [
         {"code": "min_group_rows", "parameters": {"column": "inst", "rows": 5}}
     ]
     assert table["obligations"] == "`min_group_rows` with `column` = `inst`, `rows` = 5"
-    assert (table["needs"], found.needs) == ("none", ())
-    said = [(c.code, c.rule, dict(c.parameters)) for c in found.causes]
-    assert said == [
+    assert (table["needs"], evaluation.needs) == ("none", ())
+    actual_causes = [(c.code, c.rule, dict(c.parameters)) for c in evaluation.causes]
+    assert actual_causes == [
         ("small_groups", "small-groups", {}),
         ("column_not_needed", "minimisation", {"columns": "inst,age"}),
     ]
@@ -339,27 +349,27 @@ def test_policy_example_evaluates_to_documented_outcome() -> None:
         "`small_groups`, rule `small-groups`; `column_not_needed`, rule `minimisation`, `columns` = `inst,age`"
     )
     context = ContextFacts(purpose="study", tier=0, fresh=False, weight=0, ticket=True)
-    unapproved = evaluate_rules(rules, policy_request(context=context))
-    assert isinstance(unapproved, Outcome)
-    assert (unapproved.mode, [plain(n) for n in unapproved.needs]) == (
+    unapproved_evaluation = evaluate_rules(rules, build_policy_request(context=context))
+    assert isinstance(unapproved_evaluation, Outcome)
+    assert (unapproved_evaluation.mode, [to_plain_value(n) for n in unapproved_evaluation.needs]) == (
         "defer",
         [{"code": "approval", "parameters": {"class": "health/dpo"}}],
     )
-    assert len(unapproved.causes) == len(found.causes) + 1
-    stranger = evaluate_rules(rules, policy_request(classes=("other",)))
-    assert isinstance(stranger, Outcome)
-    assert stranger.mode == "refuse"
-    assert "no_authority" in {cause.code for cause in stranger.causes}
+    assert len(unapproved_evaluation.causes) == len(evaluation.causes) + 1
+    stranger_evaluation = evaluate_rules(rules, build_policy_request(classes=("other",)))
+    assert isinstance(stranger_evaluation, Outcome)
+    assert stranger_evaluation.mode == "refuse"
+    assert "no_authority" in {cause.code for cause in stranger_evaluation.causes}
 
 
-def bytes_of(text: str) -> list[bytes]:
+def parse_hex_blocks(text: str) -> list[bytes]:
     """The blocks of spelled bytes in a text: hexadecimal in front of what is said of it."""
-    found: list[bytes] = []
+    blocks: list[bytes] = []
     for block in re.split(r"\n\n", text):
         lines = [re.match(r" {4,}((?:[0-9a-f]{2} ?)+)(?= {2}|$)", line) for line in block.splitlines()]
         if lines and all(lines):
-            found.append(bytes.fromhex("".join(line[1] for line in lines if line)))
-    return found
+            blocks.append(bytes.fromhex("".join(line[1] for line in lines if line)))
+    return blocks
 
 
 def test_response_frame_examples_match_encoded_bytes() -> None:
@@ -369,9 +379,9 @@ def test_response_frame_examples_match_encoded_bytes() -> None:
         .partition("### 3.2 Examples\n")[2]
         .partition("\n## ")[0]
     )
-    decline, records, page = bytes_of(text)
-    wanted = bytes(range(32))
-    assert decline == frames.encode_frame(frames.DeclineFrame(code="records_missing", missing=(wanted,)))
+    decline, records, page = parse_hex_blocks(text)
+    expected = bytes(range(32))
+    assert decline == frames.encode_frame(frames.DeclineFrame(code="records_missing", missing=(expected,)))
     assert records == frames.encode_frame(frames.RecordsFrame())
     assert page == frames.encode_frame(frames.PageFrame(incarnation=bytes(range(8)), position=41))
     for data in (decline, records, page):

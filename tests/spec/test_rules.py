@@ -18,13 +18,13 @@ RULES: list[dict[str, Any]] = tomllib.loads((Path(__file__).parent / "rules.toml
 BINDING = [sentence for sentence in list_spec_sentences() if sentence.is_normative]
 
 
-def says(rule: dict[str, Any], sentence: Sentence) -> bool:
-    at = (rule["page"], rule["section"]) == (sentence.page, sentence.section)
-    return at and sentence.text.startswith(rule["says"])
+def matches_sentence(rule: dict[str, Any], sentence: Sentence) -> bool:
+    is_same_section = (rule["page"], rule["section"]) == (sentence.page, sentence.section)
+    return is_same_section and sentence.text.startswith(rule["says"])
 
 
 @cache
-def functions_of(path: str) -> frozenset[str]:
+def list_test_functions(path: str) -> frozenset[str]:
     """The test functions of a file that are collected: those at its top."""
     tree = ast.parse((TESTS / path).read_text(encoding="utf-8"))
     return frozenset(
@@ -35,21 +35,23 @@ def functions_of(path: str) -> frozenset[str]:
 
 
 def test_every_must_sentence_has_exactly_one_entry() -> None:
-    rows = {sentence: sum(says(rule, sentence) for rule in RULES) for sentence in BINDING}
+    rows = {sentence: sum(matches_sentence(rule, sentence) for rule in RULES) for sentence in BINDING}
     assert len(BINDING) > 90
-    wrong = [
+    mismatches = [
         f"{s.page}.md section {s.section}: {count} rows: {s.text}" for s, count in rows.items() if count != 1
     ]
-    assert wrong == []
+    assert mismatches == []
 
 
 def test_every_entry_matches_exactly_one_must_sentence() -> None:
-    found = [(rule["page"], rule["says"], sum(says(rule, s) for s in BINDING)) for rule in RULES]
-    assert [row for row in found if row[2] != 1] == []
+    match_counts = [
+        (rule["page"], rule["says"], sum(matches_sentence(rule, s) for s in BINDING)) for rule in RULES
+    ]
+    assert [row for row in match_counts if row[2] != 1] == []
 
 
 def test_entries_follow_specification_order() -> None:
-    order = [next(i for i, s in enumerate(BINDING) if says(rule, s)) for rule in RULES]
+    order = [next(i for i, s in enumerate(BINDING) if matches_sentence(rule, s)) for rule in RULES]
     assert order == sorted(order)
 
 
@@ -57,12 +59,12 @@ def test_entries_follow_specification_order() -> None:
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: f"{rule['page']}: {rule['says'][:40]}")
 def test_tests_listed_in_entry_exist(rule: dict[str, Any]) -> None:
     assert set(rule) == {"page", "section", "says", "shown_by"}
-    named = rule["shown_by"]
-    assert named
-    assert len(set(named)) == len(named)
-    for test in named:
+    test_names = rule["shown_by"]
+    assert test_names
+    assert len(set(test_names)) == len(test_names)
+    for test in test_names:
         path, _, name = test.partition("::")
-        assert name in functions_of(path), test
+        assert name in list_test_functions(path), test
 
 
 def test_sentence_splitter_handles_all_page_elements() -> None:
@@ -97,8 +99,8 @@ code MUST not count
 
 **Bold.** `this` MUST be.
 """
-    found = [(s.section, s.text) for s in iter_page_sentences("page", text) if s.is_normative]
-    assert found == [
+    sentences = [(s.section, s.text) for s in iter_page_sentences("page", text) if s.is_normative]
+    assert sentences == [
         ("1", "A reader MUST look."),
         ("1", "It MUST NOT, e.g. Sundays, sleep and eat."),
         ("1", "| `x` | it MUST stand |"),

@@ -45,21 +45,21 @@ def test_member_commits_once_and_only_what_quorum_prepared() -> None:
 
 @pytest.mark.parametrize(("prepared", "allowed"), [(3, False), (4, False), (5, True), (6, True), (7, False)])
 def test_lock_is_released_only_for_choice_quorum_prepared_later(prepared: int, *, allowed: bool) -> None:
-    said = MemberBallotState(6, BallotChoice(4, ONE))
-    assert may_prepare(said, BallotChoice(7, ONE), set())
-    assert may_prepare(said, BallotChoice(7, OTHER), {BallotChoice(prepared, OTHER)}) == allowed
+    state = MemberBallotState(6, BallotChoice(4, ONE))
+    assert may_prepare(state, BallotChoice(7, ONE), set())
+    assert may_prepare(state, BallotChoice(7, OTHER), {BallotChoice(prepared, OTHER)}) == allowed
 
 
 def test_member_stops_voting_after_committing_next_epoch() -> None:
-    world = MemoryCoalition(ballots=True)
-    epoch = build_next_epoch(world, START, signers=THREE, certificate="ballot")
-    world.distribute_records(*sign_ballot_commits(world, epoch, (NORTH,)))
-    tracked = world.decide(world[SOUTH].intent("patients"))
+    coalition = MemoryCoalition(ballots=True)
+    epoch = build_next_epoch(coalition, START, signers=THREE, certificate="ballot")
+    coalition.distribute_records(*sign_ballot_commits(coalition, epoch, (NORTH,)))
+    tracked = coalition.decide(coalition[SOUTH].intent("patients"))
     assert tracked.declined == {NORTH: "epoch_changing"}
     assert tracked.status == "permitted", "the other three are a quorum"
 
 
-class Watched(MemoryStore):
+class FlushTrackingStore(MemoryStore):
     """Knows which records are on disk."""
 
     def __init__(self) -> None:
@@ -74,46 +74,48 @@ class Watched(MemoryStore):
             self.flushed |= self._records.keys()
 
 
-class Voice:
+class BallotNode:
     """The node of one member, with a draft that three of four members have signed."""
 
     def __init__(self, restored_at: int = 0) -> None:
-        self.world = MemoryCoalition(ballots=True)
+        self.memory_coalition = MemoryCoalition(ballots=True)
         self.clock = ManualClock(START)
-        self.store = Watched()
+        self.store = FlushTrackingStore()
         self.store.mark_as_copy(restored_at)
-        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
-        genesis = [self.world.genesis]
+        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", self.memory_coalition[NORTH].node)
+        genesis = [self.memory_coalition.genesis]
         self.core = CoalitionCore(
             identity, self.store, self.clock, ENGINES, genesis, callbacks=DENY_ALL, catches_up=True
         )
-        self.core.admit_records(self.world.common)
+        self.core.admit_records(self.memory_coalition.common)
         self.core.epoch_chooser.add_draft(
-            build_next_epoch(self.world, START, signers=THREE, certificate="ballot")
+            build_next_epoch(self.memory_coalition, START, signers=THREE, certificate="ballot")
         )
 
-    def says(self) -> list[SignedRecord]:
+    def collect_statements(self) -> list[SignedRecord]:
         """All that it says in ballots during a turn of every member."""
-        said: list[Any] = []
-        for _ in self.world.members:
+        statements: list[Any] = []
+        for _ in self.memory_coalition.members:
             self.clock.set_now(int(self.clock.get_precise_time()) + 5)
             self.core.process_timers()
             frames = [
                 decode_request(e.frame) for e in self.core.drain_outbox() if isinstance(e, OutgoingRecords)
             ]
             offered = [r for frame in frames if isinstance(frame, OfferFrame) for r in frame.records]
-            said += [record for data in offered if (record := decode_record(data)).header.kind == "prepare"]
-            assert {record.id for record in said} <= self.store.flushed
-        return said
+            statements += [
+                record for data in offered if (record := decode_record(data)).header.kind == "prepare"
+            ]
+            assert {record.id for record in statements} <= self.store.flushed
+        return statements
 
 
 def test_ballot_statement_is_persisted_before_sending() -> None:
-    assert len(Voice().says()) == 1
+    assert len(BallotNode().collect_statements()) == 1
 
 
 def test_restored_node_skips_ballots_until_synced_with_all_members() -> None:
-    voice = Voice(restored_at=START)
-    for other in sorted(voice.world.members.keys() - {NORTH}):
-        assert not voice.says()
-        voice.core.voter.mark_synced(other)
-    assert voice.says()
+    node = BallotNode(restored_at=START)
+    for other in sorted(node.memory_coalition.members.keys() - {NORTH}):
+        assert not node.collect_statements()
+        node.core.voter.mark_synced(other)
+    assert node.collect_statements()

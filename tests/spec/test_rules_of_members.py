@@ -42,123 +42,125 @@ INSTITUTE = "institute.example"
 
 
 @pytest.fixture
-def place() -> Generator[Path]:
+def temp_dir() -> Generator[Path]:
     with create_short_temp_dir() as folder:
         yield folder
 
 
-def admitted(place: Path, by: Path, name: str, *more: str | Path, status: int = 0) -> Any:
+def draft_admission(directory: Path, author_home: Path, name: str, *more: str | Path, status: int = 0) -> Any:
     """A draft of the next epoch, with one member more, drafted and signed by the home."""
-    folder = place / name.partition(".")[0]
+    folder = directory / name.partition(".")[0]
     if not folder.exists():
-        create_member(place, name)
-    out = place / f"{by.name}-{folder.name}.toml"
-    said = run_comity(
-        *("coalition", "admit", folder / "card.toml", "--home", by, "--out", out, *more, "--json"),
+        create_member(directory, name)
+    out = directory / f"{author_home.name}-{folder.name}.toml"
+    result = run_comity(
+        *("coalition", "admit", folder / "card.toml", "--home", author_home, "--out", out, *more, "--json"),
         status=status,
     )
-    return out if status == 0 else said.json["error"]["message"]
+    return out if status == 0 else result.json["error"]["message"]
 
 
-def refusal_to_sign(home: NodeDirectory, draft: Path) -> str:
+def get_signing_error(home: NodeDirectory, draft: Path) -> str:
     refused = run_comity("coalition", "sign", draft, "--home", home.path, "--yes", "--json", status=2)
     return refused.json["error"]["message"]
 
 
 @pytest.mark.slow
-def test_member_refuses_to_sign_two_successors_of_one_epoch(place: Path) -> None:
+def test_member_refuses_to_sign_two_successors_of_one_epoch(temp_dir: Path) -> None:
     """Signing the first one again is signing once; a second is refused, and stays as it was."""
-    homes = create_coalition(place, (NORTH, SOUTH))
-    north = homes[NORTH]
-    south = homes[SOUTH]
-    first, second = (admitted(place, north.path, name) for name in (INSTITUTE, "board.example"))
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    north = node_dirs[NORTH]
+    south = node_dirs[SOUTH]
+    first, second = (draft_admission(temp_dir, north.path, name) for name in (INSTITUTE, "board.example"))
     for _ in range(2):
         run_comity("coalition", "sign", first, "--home", south.path, "--yes")
     before = second.read_text()
-    assert "only one draft of each epoch" in refusal_to_sign(south, second)
+    assert "only one draft of each epoch" in get_signing_error(south, second)
     assert second.read_text() == before
     # Nor does it draft one of its own then, by whichever command; nothing is written.
-    assert "only one draft of each epoch" in admitted(place, south.path, "board.example", status=2)
-    run_comity("policy", "template", place / "site")
-    published = ("policy", "publish", place / "site/policy.toml", "--out", place / "c.toml", "--json")
+    assert "only one draft of each epoch" in draft_admission(temp_dir, south.path, "board.example", status=2)
+    run_comity("policy", "template", temp_dir / "site")
+    published = ("policy", "publish", temp_dir / "site/policy.toml", "--out", temp_dir / "c.toml", "--json")
     refused = run_comity(*published, "--home", south.path, status=2)
     assert "only one draft of each epoch" in refused.json["error"]["message"]
-    assert not (place / "c.toml").exists()
+    assert not (temp_dir / "c.toml").exists()
     # Whose note is damaged signs nothing.
     south.signed_successors.write_text("{")
-    assert "signed-successors.json" in refusal_to_sign(south, first)
+    assert "signed-successors.json" in get_signing_error(south, first)
 
 
 @pytest.mark.slow
-def test_draft_author_refuses_to_sign_another_members_draft(place: Path) -> None:
+def test_draft_author_refuses_to_sign_another_members_draft(temp_dir: Path) -> None:
     """It may draft anew itself."""
-    homes = create_coalition(place, (NORTH, SOUTH))
-    theirs = admitted(place, homes[SOUTH].path, INSTITUTE)
-    admitted(place, homes[NORTH].path, INSTITUTE)
-    admitted(place, homes[NORTH].path, "board.example")
-    assert "only one draft of each epoch" in refusal_to_sign(homes[NORTH], theirs)
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    south_draft = draft_admission(temp_dir, node_dirs[SOUTH].path, INSTITUTE)
+    draft_admission(temp_dir, node_dirs[NORTH].path, INSTITUTE)
+    draft_admission(temp_dir, node_dirs[NORTH].path, "board.example")
+    assert "only one draft of each epoch" in get_signing_error(node_dirs[NORTH], south_draft)
 
 
-def in_the_name_of(
-    place: Path, author: NodeDirectory, signer: NodeDirectory, name: str, *, author_signs: bool
+def draft_with_author(
+    directory: Path, author: NodeDirectory, signer: NodeDirectory, name: str, *, author_signs: bool
 ) -> Path:
     """A draft of the next epoch whose header names one home as its author. It leaves no note there."""
-    held = read_coalition_file(author.coalition)
-    card = read_node_card(create_member(place, name))
-    hand = create_signing_context(author).load_organization_identity(None, held.coalition)
-    file = draft_next_epoch(held, hand, now(), cards=[card])
+    coalition_file = read_coalition_file(author.coalition)
+    card = read_node_card(create_member(directory, name))
+    identity = create_signing_context(author).load_organization_identity(None, coalition_file.coalition)
+    file = draft_next_epoch(coalition_file, identity, now(), cards=[card])
     assert file.draft is not None
     draft = add_signature(
-        file.draft, create_signing_context(signer).load_organization_identity(None, held.coalition).signer
+        file.draft,
+        create_signing_context(signer).load_organization_identity(None, coalition_file.coalition).signer,
     )
     if not author_signs:
-        others = tuple(each for each in draft.signatures if each.key != hand.signer.key_id)
+        others = tuple(signature for signature in draft.signatures if signature.key != identity.signer.key_id)
         draft = assemble_record(draft.header_bytes, draft.body_bytes, others)
-    out = place / f"by-{name}.toml"
+    out = directory / f"by-{name}.toml"
     write_coalition_file(out, dataclasses.replace(file, draft=draft))
     return out
 
 
 @pytest.mark.slow
-def test_draft_received_in_file_is_not_treated_as_own_draft(place: Path) -> None:
+def test_draft_received_in_file_is_not_treated_as_own_draft(temp_dir: Path) -> None:
     """Both name their signer as author, and are signed with its key, elsewhere. It signs the first, and no second."""
-    homes = create_coalition(place, (NORTH, SOUTH))
-    north = homes[NORTH]
-    south = homes[SOUTH]
-    one, other = (
-        in_the_name_of(place, north, south, name, author_signs=True) for name in (INSTITUTE, "board.example")
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    north = node_dirs[NORTH]
+    south = node_dirs[SOUTH]
+    first, second = (
+        draft_with_author(temp_dir, north, south, name, author_signs=True)
+        for name in (INSTITUTE, "board.example")
     )
-    run_comity("coalition", "sign", one, "--home", north.path, "--yes")
-    assert "only one draft of each epoch" in refusal_to_sign(north, other)
-    # Nor does it draft another then: that it drafted the first is what the file says.
-    assert "only one draft of each epoch" in admitted(place, north.path, "board.example", status=2)
-
-
-def test_author_can_replace_own_draft_after_signing_it_again(place: Path) -> None:
-    """What it drafted before it signs no more."""
-    north = create_coalition(place, (NORTH, SOUTH))[NORTH]
-    first = admitted(place, north.path, INSTITUTE)
     run_comity("coalition", "sign", first, "--home", north.path, "--yes")
-    second = admitted(place, north.path, "board.example")
-    assert "only one draft of each epoch" in refusal_to_sign(north, first)
+    assert "only one draft of each epoch" in get_signing_error(north, second)
+    # Nor does it draft another then: that it drafted the first is what the file says.
+    assert "only one draft of each epoch" in draft_admission(temp_dir, north.path, "board.example", status=2)
+
+
+def test_author_can_replace_own_draft_after_signing_it_again(temp_dir: Path) -> None:
+    """What it drafted before it signs no more."""
+    north = create_coalition(temp_dir, (NORTH, SOUTH))[NORTH]
+    first = draft_admission(temp_dir, north.path, INSTITUTE)
+    run_comity("coalition", "sign", first, "--home", north.path, "--yes")
+    second = draft_admission(temp_dir, north.path, "board.example")
+    assert "only one draft of each epoch" in get_signing_error(north, first)
     run_comity("coalition", "sign", second, "--home", north.path, "--yes")
 
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("command", ["sign", "admit", "publish"])
 def test_signed_successor_is_persisted_before_signature_is_written(
-    place: Path, monkeypatch: pytest.MonkeyPatch, command: str
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     """And where it cannot be kept, none does."""
-    homes = create_coalition(place, (NORTH, SOUTH))
-    south = homes[SOUTH]
-    out = place / "out.toml"
-    drafted = in_the_name_of(place, homes[NORTH], homes[NORTH], INSTITUTE, author_signs=True)
-    run_comity("policy", "template", place / "site")
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    south = node_dirs[SOUTH]
+    out = temp_dir / "out.toml"
+    draft = draft_with_author(temp_dir, node_dirs[NORTH], node_dirs[NORTH], INSTITUTE, author_signs=True)
+    run_comity("policy", "template", temp_dir / "site")
     arguments = {
-        "sign": ("coalition", "sign", drafted, "--yes"),
-        "admit": ("coalition", "admit", place / "institute/card.toml"),
-        "publish": ("policy", "publish", place / "site/policy.toml"),
+        "sign": ("coalition", "sign", draft, "--yes"),
+        "admit": ("coalition", "admit", temp_dir / "institute/card.toml"),
+        "publish": ("policy", "publish", temp_dir / "site/policy.toml"),
     }[command]
     written: list[Path] = []
 
@@ -180,78 +182,83 @@ def test_signed_successor_is_persisted_before_signature_is_written(
     assert written == [out]
 
 
-def test_draft_without_author_signature_is_rejected(place: Path) -> None:
-    homes = create_coalition(place, (NORTH, SOUTH))
-    north = homes[NORTH]
-    south = homes[SOUTH]
-    forged = in_the_name_of(place, north, south, INSTITUTE, author_signs=False)
+def test_draft_without_author_signature_is_rejected(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    north = node_dirs[NORTH]
+    south = node_dirs[SOUTH]
+    forged_draft = draft_with_author(temp_dir, north, south, INSTITUTE, author_signs=False)
     for home in (north, south):
-        assert f"lists {NORTH} as its author, but {NORTH} has not signed it" in refusal_to_sign(home, forged)
+        assert f"lists {NORTH} as its author, but {NORTH} has not signed it" in get_signing_error(
+            home, forged_draft
+        )
         assert not home.signed_successors.exists()
 
 
 @pytest.mark.slow
 def test_signed_successors_file_is_written_under_exclusive_lock(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    north = create_coalition(place, (NORTH, SOUTH))[NORTH]
-    file = read_coalition_file(admitted(place, north.path, INSTITUTE))
-    free: list[bool] = []
+    north = create_coalition(temp_dir, (NORTH, SOUTH))[NORTH]
+    file = read_coalition_file(draft_admission(temp_dir, north.path, INSTITUTE))
+    lock_availability: list[bool] = []
 
-    def writing(path: Path, data: bytes) -> None:
+    def probe_lock(path: Path, data: bytes) -> None:
         del data
         with path.with_name(f".{path.name}.lock").open() as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                free.append(False)
+                lock_availability.append(False)
             else:
-                free.append(True)
+                lock_availability.append(True)
 
-    monkeypatch.setattr(signed_successors, "write_file", writing)
+    monkeypatch.setattr(signed_successors, "write_file", probe_lock)
     signed_successors.record_signed_draft(north, NORTH, file.draft)
-    assert free == [False]
+    assert lock_availability == [False]
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_conflicting_successor_is_rejected_after_first_is_adopted(order: tuple[int, int]) -> None:
     """All signed both, which none may. A reader that has one never has the other, in whichever order they come."""
-    world = MemoryCoalition((NORTH, SOUTH))
-    both = [build_next_epoch(world, START + number) for number in (0, 1)]
-    holdings = RecordSet(ENGINES)
-    holdings.adopt_epoch(world.genesis)
-    taken, other = (both[number] for number in order)
-    assert holdings.adopt_epoch(taken).number == 1
+    coalition = MemoryCoalition((NORTH, SOUTH))
+    epochs = [build_next_epoch(coalition, START + number) for number in (0, 1)]
+    record_set = RecordSet(ENGINES)
+    record_set.adopt_epoch(coalition.genesis)
+    adopted_epoch, other = (epochs[number] for number in order)
+    assert record_set.adopt_epoch(adopted_epoch).number == 1
     with pytest.raises(VerificationError):
-        holdings.adopt_epoch(other)
-    assert [record.id for record in holdings.list_epoch_records()] == [world.genesis.id, taken.id]
-    assert not holdings.has_epoch(other.id)
+        record_set.adopt_epoch(other)
+    assert [record.id for record in record_set.list_epoch_records()] == [
+        coalition.genesis.id,
+        adopted_epoch.id,
+    ]
+    assert not record_set.has_epoch(other.id)
 
 
-def test_certificate_rejects_same_key_for_signing_and_transport(place: Path) -> None:
-    homes = create_coalition(place, (NORTH, SOUTH))
-    card = read_node_card(homes[NORTH])
+def test_certificate_rejects_same_key_for_signing_and_transport(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    card = read_node_card(node_dirs[NORTH])
     assert card.transport_key != card.node_key.value
-    author = create_signing_context(homes[NORTH]).load_organization_identity(
-        None, read_coalition_file(homes[NORTH].coalition).coalition
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(
+        None, read_coalition_file(node_dirs[NORTH].coalition).coalition
     )
-    one = dataclasses.replace(card, transport_key=card.node_key.value)
+    reused_key_card = dataclasses.replace(card, transport_key=card.node_key.value)
     with pytest.raises(ConfigError, match="same key for network transport and for signing"):
-        sign_node_certificate(author, one, START, days=1, number=9)
+        sign_node_certificate(author, reused_key_card, START, days=1, number=9)
 
 
 def test_installed_packages_are_measured_when_definitions_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a process that has loaded nothing yet.
-    anew = functools.cache(measurement.get_process_distributions.__wrapped__)
-    monkeypatch.setattr(measurement, "get_process_distributions", anew)
+    fresh_cache = functools.cache(measurement.get_process_distributions.__wrapped__)
+    monkeypatch.setattr(measurement, "get_process_distributions", fresh_cache)
     (tmp_path / "definitions.py").write_text("a = 1\n")
     govern(dg.Definitions(), code_root=tmp_path)
     (tmp_path / "late-1.0.dist-info").mkdir()
     monkeypatch.syspath_prepend(str(tmp_path))
-    at_a_step = measure_context(measure_code(tmp_path)).distributions_count
-    assert measurement.measure_distributions(sys.path).count == at_a_step + 1
+    count_at_step = measure_context(measure_code(tmp_path)).distributions_count
+    assert measurement.measure_distributions(sys.path).count == count_at_step + 1
 
 
 def test_installed_packages_are_measured_once_per_process(

@@ -21,11 +21,11 @@ FLOOD = 10_000
 """The allowance refills while a flood lasts, so any one message of it may be taken. Only their number is certain."""
 
 
-async def admission_of_north(nursery: trio.Nursery) -> Any:
+async def create_north_admission(nursery: trio.Nursery) -> Any:
     """What a node that knows two others looks at further."""
-    road = TransportHarness("noise", nursery)
+    transport = TransportHarness("noise", nursery)
     north, south, east = [
-        await road.start(name, echo_payload, topic=TOPIC) for name in ("north", "south", "east")
+        await transport.start(name, echo_payload, topic=TOPIC) for name in ("north", "south", "east")
     ]
     north.transport.set_peers([south.peer, east.peer])
     south.transport.set_peers([north.peer])
@@ -36,7 +36,7 @@ async def admission_of_north(nursery: trio.Nursery) -> Any:
     return get_gossip(north)._admission
 
 
-def message_of(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
+def build_message(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
     return rpc_pb2.Message(
         from_id=derive_peer_id(derive_public_key(author)).to_bytes(),
         data=bytes(size),
@@ -48,7 +48,7 @@ def message_of(author: str, topics: list[str], size: int) -> rpc_pb2.Message:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("author", "topics", "size", "taken"),
+    ("author", "topics", "size", "is_accepted"),
     [
         ("south", [TOPIC], NOTICE_BYTES_MAX, True),
         ("south", [TOPIC], NOTICE_BYTES_MAX + 1, False),
@@ -63,30 +63,32 @@ async def test_only_member_messages_on_gossip_topic_are_accepted(
     author: str,
     topics: list[str],
     size: int,
-    taken: bool,  # noqa: FBT001
+    is_accepted: bool,  # noqa: FBT001
 ) -> None:
     """What is not taken is neither verified, nor told to anybody, nor forwarded."""
-    admission = await admission_of_north(nursery)
-    assert admission.is_well_formed(message_of(author, topics, size)) is taken
+    admission = await create_north_admission(nursery)
+    assert admission.is_well_formed(build_message(author, topics, size)) is is_accepted
 
 
 @pytest.mark.slow
 async def test_flooding_author_is_rate_limited_without_affecting_others(nursery: trio.Nursery) -> None:
     """It is the author that is counted, whoever forwards its words."""
-    admission = await admission_of_north(nursery)
-    flood = [admission.try_acquire_author_quota(message_of("south", [TOPIC], 10)) for _ in range(FLOOD)]
-    assert flood[0]
-    assert sum(flood) < FLOOD / 2
-    assert admission.try_acquire_author_quota(message_of("east", [TOPIC], 10))
+    admission = await create_north_admission(nursery)
+    quota_results = [
+        admission.try_acquire_author_quota(build_message("south", [TOPIC], 10)) for _ in range(FLOOD)
+    ]
+    assert quota_results[0]
+    assert sum(quota_results) < FLOOD / 2
+    assert admission.try_acquire_author_quota(build_message("east", [TOPIC], 10))
 
 
 async def test_flooding_forwarder_is_rate_limited_without_affecting_others(nursery: trio.Nursery) -> None:
     """What is not signed by its author is counted against the forwarder, and against nobody else."""
-    admission = await admission_of_north(nursery)
+    admission = await create_north_admission(nursery)
     south = derive_peer_id(derive_public_key("south"))
     east = derive_peer_id(derive_public_key("east"))
-    flood = [admission.try_acquire_forwarder_quota(south) for _ in range(FLOOD)]
-    assert flood[0]
-    assert sum(flood) < FLOOD / 2
+    quota_results = [admission.try_acquire_forwarder_quota(south) for _ in range(FLOOD)]
+    assert quota_results[0]
+    assert sum(quota_results) < FLOOD / 2
     assert admission.try_acquire_forwarder_quota(east)
-    assert admission.try_acquire_author_quota(message_of("south", [TOPIC], 10))
+    assert admission.try_acquire_author_quota(build_message("south", [TOPIC], 10))

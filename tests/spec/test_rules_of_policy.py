@@ -41,35 +41,42 @@ from spec_sentences import list_spec_sentences
 PERMIT = '@id("a") permit (principal, action, resource);'
 
 
-def forbidden_ranges() -> list[tuple[int, int]]:
+def read_forbidden_ranges() -> list[tuple[int, int]]:
     """The code points that policy.md section 2.2 lists, as first and last."""
-    (said,) = [
+    (sentence,) = [
         s.text
         for s in list_spec_sentences()
         if s.page == "policy" and "A rule text MUST NOT contain any of" in s.text
     ]
-    listed = said.partition(";")[0]
-    found = re.findall(r"U\+([0-9A-F]{4,6})(?: to U\+([0-9A-F]{4,6}))?", listed)
-    return [(int(first, 16), int(last or first, 16)) for first, last in found]
+    listed = sentence.partition(";")[0]
+    matches = re.findall(r"U\+([0-9A-F]{4,6})(?: to U\+([0-9A-F]{4,6}))?", listed)
+    return [(int(first, 16), int(last or first, 16)) for first, last in matches]
 
 
-def codes_of(text: str) -> set[str]:
+def list_problem_codes(text: str) -> set[str]:
     return {problem.code for problem in split_rule_statements(text).problems}
 
 
 @pytest.mark.slow
 def test_exactly_the_listed_characters_are_forbidden() -> None:
     """At the edges of each range, and outside of strings and comments as well as inside."""
-    ranges = forbidden_ranges()
+    ranges = read_forbidden_ranges()
     assert len(ranges) >= 15
-    forbidden = {point for first, last in ranges for point in range(first, last + 1)}
-    edges = {point for first, last in ranges for point in (first - 1, first, last, last + 1) if point >= 0}
-    for point in sorted(edges - {0x0D}):
-        said = codes_of(f"// {chr(point)} \n{PERMIT}")
-        assert said == ({"character_forbidden"} if point in forbidden else set()), f"U+{point:04X}"
-    assert codes_of(PERMIT.replace("a", "a\u200b")) == {"character_forbidden"}
-    assert codes_of(f"{PERMIT}\r\n") == set()
-    assert codes_of(f"// \r{PERMIT}") == {"character_forbidden"}
+    forbidden_points = {code_point for first, last in ranges for code_point in range(first, last + 1)}
+    edges = {
+        code_point
+        for first, last in ranges
+        for code_point in (first - 1, first, last, last + 1)
+        if code_point >= 0
+    }
+    for code_point in sorted(edges - {0x0D}):
+        codes = list_problem_codes(f"// {chr(code_point)} \n{PERMIT}")
+        assert codes == ({"character_forbidden"} if code_point in forbidden_points else set()), (
+            f"U+{code_point:04X}"
+        )
+    assert list_problem_codes(PERMIT.replace("a", "a\u200b")) == {"character_forbidden"}
+    assert list_problem_codes(f"{PERMIT}\r\n") == set()
+    assert list_problem_codes(f"// \r{PERMIT}") == {"character_forbidden"}
 
 
 @pytest.mark.parametrize(
@@ -86,11 +93,11 @@ def test_exactly_the_listed_characters_are_forbidden() -> None:
 def test_has_keyword_is_allowed_only_after_dot(condition: str, allowed: bool) -> None:  # noqa: FBT001
     """Found before any parser that recurses sees the text; a string or another word is none."""
     text = f'@id("a") permit (principal, action, resource) when {{ {condition} }};'
-    assert ("operator_unsupported" in codes_of(text)) is not allowed
+    assert ("operator_unsupported" in list_problem_codes(text)) is not allowed
 
 
 @pytest.mark.parametrize(
-    ("parameters", "sound"),
+    ("parameters", "is_valid"),
     [
         ("rows=1", True),
         ("rows=5, column=inst", True),
@@ -104,49 +111,51 @@ def test_has_keyword_is_allowed_only_after_dot(condition: str, allowed: bool) ->
         ("column=inst", False),
     ],
 )
-def test_min_group_rows_requires_rows_and_accepts_optional_column(parameters: str, sound: bool) -> None:  # noqa: FBT001
+def test_min_group_rows_requires_rows_and_accepts_optional_column(parameters: str, is_valid: bool) -> None:  # noqa: FBT001
     text = (
         '@id("a") @mode("restrict") @reason("r") '
         f'@obliges("min_group_rows({parameters})") '
         'forbid (principal, action == Action::"materialize", resource);'
     )
-    assert ("obligation_malformed" in {problem.code for problem in lint_rules(text)}) is not sound
+    assert ("obligation_malformed" in {problem.code for problem in lint_rules(text)}) is not is_valid
 
 
 def test_owner_policy_rules_are_validated_on_arrival() -> None:
     """One rule that breaks a rule is enough; the record is not held, and counts for nothing."""
-    world = MemoryCoalition((NORTH, SOUTH))
-    sound = world[SOUTH].owner_policy(rules=PERMIT)
-    broken = world[SOUTH].owner_policy(2, rules=PERMIT + PERMIT)
-    holdings = world[NORTH].holdings
-    admission = holdings.admit([sound, broken])
-    assert [record.id for record in admission.admitted] == [sound.id]
+    coalition = MemoryCoalition((NORTH, SOUTH))
+    valid_policy = coalition[SOUTH].owner_policy(rules=PERMIT)
+    invalid_policy = coalition[SOUTH].owner_policy(2, rules=PERMIT + PERMIT)
+    record_set = coalition[NORTH].record_set
+    admission = record_set.admit([valid_policy, invalid_policy])
+    assert [record.id for record in admission.admitted] == [valid_policy.id]
     assert [(record.id, type(problem)) for record, problem in admission.rejected] == [
-        (broken.id, DecodeError)
+        (invalid_policy.id, DecodeError)
     ]
-    assert holdings.get(broken.id) is None
+    assert record_set.get(invalid_policy.id) is None
 
 
 def test_epoch_with_invalid_policy_has_no_governance() -> None:
     """The policy came before the epoch that names it, when it bound nobody and nobody looked at it."""
-    world = MemoryCoalition((NORTH, SOUTH))
-    north = world[NORTH]
-    bad = build_policy_body(rules=RULES + "nonsense")
-    record = sign_with_own_salt(north.owner, "policy", bad)
-    world.distribute_records(record)
-    tracked = world.decide(north.intent("plain/a"))
+    coalition = MemoryCoalition((NORTH, SOUTH))
+    north = coalition[NORTH]
+    invalid_policy = build_policy_body(rules=RULES + "nonsense")
+    record = sign_with_own_salt(north.owner, "policy", invalid_policy)
+    coalition.distribute_records(record)
+    tracked = coalition.decide(north.intent("plain/a"))
     assert tracked.status == "permitted"
     for name in (NORTH, SOUTH):
-        world[name].holdings.adopt_epoch(build_next_epoch(world, START, policies=(hash_body(bad),)))
-        assert world[name].holdings.get_governance() is None
-    ask = north.holdings.get(tracked.ask.id)
-    assert ask is not None
-    other = world[NORTH].node.create_record("ask", _at(ask.body, START + 1), START + 1)
-    effects = world[SOUTH].voter.handle(START + 1, VoteRequestArrived(other, (tracked.intent.record,)))
+        coalition[name].record_set.adopt_epoch(
+            build_next_epoch(coalition, START, policies=(hash_body(invalid_policy),))
+        )
+        assert coalition[name].record_set.get_governance() is None
+    vote_request = north.record_set.get(tracked.ask.id)
+    assert vote_request is not None
+    other = coalition[NORTH].node.create_record("ask", _replace_time(vote_request.body, START + 1), START + 1)
+    effects = coalition[SOUTH].voter.handle(START + 1, VoteRequestArrived(other, (tracked.intent.record,)))
     assert [effect.code for effect in effects if isinstance(effect, SendDecline)] == ["governance_missing"]
 
 
-def _at(body: Any, t: int) -> Any:
+def _replace_time(body: Any, t: int) -> Any:
     return msgspec.structs.replace(body, t=t)
 
 
@@ -160,17 +169,17 @@ class Diagnostics:
 
 
 @dataclass
-class Answer:
+class EngineResponse:
     """An answer of the engine."""
 
     decision: Any
     diagnostics: Diagnostics
 
 
-def answer_with(monkeypatch: pytest.MonkeyPatch, answers: list[Answer]) -> None:
+def stub_engine_responses(monkeypatch: pytest.MonkeyPatch, responses: list[EngineResponse]) -> None:
     """Let the engine's library give these answers to every request."""
     engine = SimpleNamespace(
-        Entities=cedarpy.Entities, is_authorized_batch=lambda requests, *_: answers * len(requests)
+        Entities=cedarpy.Entities, is_authorized_batch=lambda requests, *_: responses * len(requests)
     )
     monkeypatch.setattr(policy_engine, "_cedarpy", engine)
 
@@ -179,31 +188,34 @@ RULE = '@id("a") permit (principal, action, resource) when { context.tier > 0 };
 
 
 @pytest.mark.parametrize(
-    ("answer", "code"),
+    ("response", "code"),
     [
-        (Answer(cedarpy.Decision.NoDecision, Diagnostics()), "policy_no_decision"),
-        (Answer(cedarpy.Decision.Allow, Diagnostics()), "policy_no_decision"),
-        (Answer(cedarpy.Decision.Deny, Diagnostics(["policy0"], [], {"policy0": "a"})), "policy_no_decision"),
-        (Answer(cedarpy.Decision.Deny, Diagnostics([], ["recursion limit reached"])), "policy_stack"),
-        (Answer(cedarpy.Decision.Deny, Diagnostics([], ["integer overflow"])), "policy_rule_error"),
+        (EngineResponse(cedarpy.Decision.NoDecision, Diagnostics()), "policy_no_decision"),
+        (EngineResponse(cedarpy.Decision.Allow, Diagnostics()), "policy_no_decision"),
         (
-            Answer(cedarpy.Decision.Allow, Diagnostics(["policy0"], [], {"policy0": "b"})),
+            EngineResponse(cedarpy.Decision.Deny, Diagnostics(["policy0"], [], {"policy0": "a"})),
+            "policy_no_decision",
+        ),
+        (EngineResponse(cedarpy.Decision.Deny, Diagnostics([], ["recursion limit reached"])), "policy_stack"),
+        (EngineResponse(cedarpy.Decision.Deny, Diagnostics([], ["integer overflow"])), "policy_rule_error"),
+        (
+            EngineResponse(cedarpy.Decision.Allow, Diagnostics(["policy0"], [], {"policy0": "b"})),
             "policy_engine_failed",
         ),
     ],
 )
 def test_cedar_error_or_missing_decision_yields_fault(
-    answer: Answer, code: str, monkeypatch: pytest.MonkeyPatch
+    response: EngineResponse, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Never an outcome: neither a refusal nor a permission rests on such an answer."""
     rules = compile_rules(RULE)
 
-    answer_with(monkeypatch, [answer])
+    stub_engine_responses(monkeypatch, [response])
     assert evaluate_rules(rules, REQUEST) == PolicyFault(code)
 
 
 def test_cedar_returning_too_few_results_yields_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer_with(monkeypatch, [])
+    stub_engine_responses(monkeypatch, [])
     assert evaluate_rules(compile_rules(RULE), REQUEST) == PolicyFault("policy_no_decision")
 
 
@@ -219,13 +231,13 @@ def test_evaluation_reports_all_causes_even_after_refusal() -> None:
         forbid (principal, action == Action::"include", resource);
         """
     )
-    found = evaluate_rules(rules, REQUEST)
-    assert isinstance(found, Outcome)
+    evaluation = evaluate_rules(rules, REQUEST)
+    assert isinstance(evaluation, Outcome)
     assert REQUEST.columns
-    assert (found.mode, {need.code for need in found.needs}) == (OutcomeKind.REFUSE, {"approval"})
+    assert (evaluation.mode, {need.code for need in evaluation.needs}) == (OutcomeKind.REFUSE, {"approval"})
     # What nothing permits is told of the class, and of its columns.
-    named = Counter(cause.code for cause in found.causes)
-    assert named == {"no": 1, "later": 1, "column": 1, "no_authority": 2, "extent_empty": 1}
+    code_counts = Counter(cause.code for cause in evaluation.causes)
+    assert code_counts == {"no": 1, "later": 1, "column": 1, "no_authority": 2, "extent_empty": 1}
 
 
 def test_stack_size_meets_specified_minimum() -> None:

@@ -34,12 +34,16 @@ BOUNDS = {
 }
 
 
-def of_size(kind: str, size: int) -> SignedRecord:
+def build_record_of_size(kind: str, size: int) -> SignedRecord:
     """The golden record of a kind with an unknown field, so that its body has so many bytes."""
     record = build_sample_records()[kind]
     body: Any = decode_value(record.body_bytes or b"", BODY_BYTES_MAX)
-    room = size - len(encode({**body, "zzz": bytes(70_000)})) + 70_000
-    data = pack({**body, "zzz": bytes(room)}) if room > 65_535 else pack({**body, "zzz": bytes(room + 2)})
+    padding_size = size - len(encode({**body, "zzz": bytes(70_000)})) + 70_000
+    data = (
+        pack({**body, "zzz": bytes(padding_size)})
+        if padding_size > 65_535
+        else pack({**body, "zzz": bytes(padding_size + 2)})
+    )
     assert len(data) == size
     header = msgspec.structs.replace(record.header, body=build_body_reference(data))
     header_bytes = encode_header(header)
@@ -51,8 +55,8 @@ def of_size(kind: str, size: int) -> SignedRecord:
 @pytest.mark.parametrize("kind", BOUNDS)
 def test_body_size_limit_is_enforced_per_record_kind(kind: str) -> None:
     """The largest is read; one byte more is not, whoever signed it."""
-    largest = of_size(kind, BOUNDS[kind])
-    assert isinstance(decode_body(largest), largest.kind.form)
+    largest_record = build_record_of_size(kind, BOUNDS[kind])
+    assert isinstance(decode_body(largest_record), largest_record.kind.form)
     if BOUNDS[kind] < BODY_BYTES_MAX:
         with pytest.raises(DecodeError):
-            decode_body(of_size(kind, BOUNDS[kind] + 1))
+            decode_body(build_record_of_size(kind, BOUNDS[kind] + 1))

@@ -1,5 +1,5 @@
 """Provides each test with a single-organization node."""
 
-from step_fixtures import bench, home, node, place, quiet_dagster
+from step_fixtures import exec_workspace, home, node, quiet_dagster, temp_dir
 
-__all__ = ["bench", "home", "node", "place", "quiet_dagster"]
+__all__ = ["exec_workspace", "home", "node", "quiet_dagster", "temp_dir"]

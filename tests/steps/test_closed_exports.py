@@ -59,34 +59,34 @@ when { resource.column_class == "personal" && context.tier < 3 && resource.asset
 """
 
 
-def closed(entries, more=CLASSES):
+def build_closed_policy(entries, more=CLASSES):
     return 'closed = ["outgoing"]\n' + build_policy_toml(
         {f"*/{name}": lines for name, lines in entries.items()}, more=more
     )
 
 
-def keeping(*columns, more=""):
+def build_keep_entry(*columns, more=""):
     return f"outgoing\nkeep = {list(columns)}\n{more}"
 
 
-MANY = [f"measure_{number}" for number in range(40)]
+MANY_COLUMNS = [f"measure_{number}" for number in range(40)]
 ENTRIES = {
-    "long_list": keeping(*MANY),
-    "wards": keeping("id", "ward", more='withhold = ["holder"]'),
-    "taken": keeping("id"),
-    "narrow": keeping("id", "ward"),
-    "wide": keeping("id", "ward"),
+    "long_list": build_keep_entry(*MANY_COLUMNS),
+    "wards": build_keep_entry("id", "ward", more='withhold = ["holder"]'),
+    "taken": build_keep_entry("id"),
+    "narrow": build_keep_entry("id", "ward"),
+    "wide": build_keep_entry("id", "ward"),
     "open": "outgoing\nkeep = ['*']",
-    "renamed": keeping("id", "login"),
-    "masked": keeping("id", more='mask = { login = "hidden" }'),
-    "copy_masked": keeping("id", "contact", more='mask = { holder = "hidden" }'),
-    "by_class": keeping("id", "login", more='pseudonymize = ["class:personal"]'),
-    "personal": keeping("id", more='keep_personal = ["login"]'),
-    "conditional": keeping("id", more='keep_personal = ["holder"]'),
-    "plain": keeping("id", "login", more='plain = ["login"]'),
-    "only_personal": keeping("holder"),
-    "remarks": keeping("id", "remark"),
-    "pivot": keeping("*", more='mask = { login = "hidden" }'),
+    "renamed": build_keep_entry("id", "login"),
+    "masked": build_keep_entry("id", more='mask = { login = "hidden" }'),
+    "copy_masked": build_keep_entry("id", "contact", more='mask = { holder = "hidden" }'),
+    "by_class": build_keep_entry("id", "login", more='pseudonymize = ["class:personal"]'),
+    "personal": build_keep_entry("id", more='keep_personal = ["login"]'),
+    "conditional": build_keep_entry("id", more='keep_personal = ["holder"]'),
+    "plain": build_keep_entry("id", "login", more='plain = ["login"]'),
+    "only_personal": build_keep_entry("holder"),
+    "remarks": build_keep_entry("id", "remark"),
+    "pivot": build_keep_entry("*", more='mask = { login = "hidden" }'),
     "shipped/**": "outgoing",
     "old_export": "internal",
     "**": "internal",
@@ -95,9 +95,9 @@ ENTRIES = {
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with run_warehouse_clinic(closed(ENTRIES), PERSONAL_RULE + FOR_AGENTS) as north:
+    with run_warehouse_clinic(build_closed_policy(ENTRIES), PERSONAL_RULE + FOR_AGENTS) as north:
         write(north, "people", PEOPLE)
-        make(north, "staged", "people", lambda people: people.rename(columns={"holder": "login"}))
+        derive_asset(north, "staged", "people", lambda people: people.rename(columns={"holder": "login"}))
         yield north
 
 
@@ -108,23 +108,23 @@ def write(node, name, table, inputs=(), **options):
     return pd.read_parquet(node.home / "data" / f"{name}.parquet")
 
 
-def make(node, name, source, change=lambda table: table):
+def derive_asset(node, name, source, change=lambda table: table):
     return write(node, name, change, [source])
 
 
-def refusal(node, name, source, change=lambda table: table):
+def capture_refusal(node, name, source, change=lambda table: table):
     with pytest.raises(comity.StepRefused) as caught:
-        make(node, name, source, change)
+        derive_asset(node, name, source, change)
     assert "zorb" not in str(caught.value).lower()
     return str(caught.value)
 
 
-def classes(node, asset, column):
+def list_classes(node, asset, column):
     origins = node.reader().get_explanation(asset, column)["intents"][0]["column_classes"]
     return sorted({origin["data_class"] for origin in origins})
 
 
-def states(node, asset, coalition=""):
+def get_column_states(node, asset, coalition=""):
     (export,) = (
         export
         for export in node.reader(coalition).list_exports().exports
@@ -141,15 +141,15 @@ def test_column_on_every_allowlist_is_not_undecided():
 
 def test_unlisted_column_is_withheld_and_logged_if_undecided(node, caplog):
     with caplog.at_level(logging.WARNING):
-        assert list(make(node, "wards", "people")) == ["id", "ward"]
+        assert list(derive_asset(node, "wards", "people")) == ["id", "ward"]
     assert "not in its `keep` allowlist: email. To review them, run `comity policy review`" in caplog.text
-    assert states(node, "wards") == (
+    assert get_column_states(node, "wards") == (
         "listed",
         {"id": "kept", "email": "undecided", "holder": "withheld", "ward": "kept"},
     )
 
 
-def report_rows(node, folder, *options):
+def read_report_rows(node, folder, *options):
     node.run_for_output("audit", "--out", folder, *options)
     assert command("verify", folder).status == 0
     rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
@@ -158,8 +158,8 @@ def report_rows(node, folder, *options):
 
 @pytest.mark.slow
 def test_column_is_reported_withheld_only_if_table_contained_it(node, tmp_path):
-    make(node, "narrow", "people", lambda people: people[["id", "ward"]])
-    make(node, "open", "people", lambda people: people[["id", "holder"]])
+    derive_asset(node, "narrow", "people", lambda people: people[["id", "ward"]])
+    derive_asset(node, "open", "people", lambda people: people[["id", "holder"]])
     assert "email" not in node.run_for_output("why", "narrow") + node.run_for_output("why", "open")
     assert node.run_for_output("why", "open").startswith(
         f"{NORTH}/open was written without the column holder"
@@ -171,7 +171,7 @@ def test_column_is_reported_withheld_only_if_table_contained_it(node, tmp_path):
     )
     version = node.get_latest_version("open")
     assert (version["columns_withheld"], version["columns_not_allowed"]) == (["holder"], ["email"])
-    rows = report_rows(node, tmp_path / "report")
+    rows = read_report_rows(node, tmp_path / "report")
     assert [rows[name]["columns_withheld"] for name in ("narrow", "open")] == [[], ["holder"]]
     assert "Columns withheld from the table that the step returned: holder." in rows["open"]["text"]
     assert ("personal" in rows["open"]["classes"], rows["open"]["classes_left"]) == (True, ["outgoing"])
@@ -179,7 +179,7 @@ def test_column_is_reported_withheld_only_if_table_contained_it(node, tmp_path):
 
 
 def test_record_counts_unknown_withheld_columns_without_naming_them(node, tmp_path):
-    make(node, "wide", "people", lambda people: people.assign(Zorbina=1, **{"zorb@mail.example": 2}))
+    derive_asset(node, "wide", "people", lambda people: people.assign(Zorbina=1, **{"zorb@mail.example": 2}))
     assert (
         "without the columns email, holder and without 2 columns not named in any record"
         in node.run_for_output("why", "wide")
@@ -197,8 +197,8 @@ def test_record_counts_unknown_withheld_columns_without_naming_them(node, tmp_pa
 @pytest.mark.slow
 def test_gdpr_processing_record_lists_exported_classes(node, tmp_path):
     for name in ("personal", "masked"):
-        make(node, name, "staged")
-    rows = report_rows(node, tmp_path / "report", "--template", "gdpr-30")
+        derive_asset(node, name, "staged")
+    rows = read_report_rows(node, tmp_path / "report", "--template", "gdpr-30")
     left = {name: rows[name]["classes_left"] for name in ("personal", "masked", "staged")}
     assert left == {"personal": ["outgoing", "personal"], "masked": ["outgoing"], "staged": []}
     assert "The export contains personal data." in rows["personal"]["text"]
@@ -210,9 +210,9 @@ def test_gdpr_processing_record_lists_exported_classes(node, tmp_path):
 
 @pytest.mark.slow
 def test_withheld_columns_report_excludes_refused_steps(node, tmp_path):
-    make(node, "masked", "staged")
-    refusal(node, "shipped/none", "people")
-    report_rows(node, tmp_path / "report", "--template", "ai-act-10")
+    derive_asset(node, "masked", "staged")
+    capture_refusal(node, "shipped/none", "people")
+    read_report_rows(node, tmp_path / "report", "--template", "ai-act-10")
     tables = (tmp_path / "report/report.html").read_text().split("<table")
     (withheld,) = (table.split("</table>")[0] for table in tables if "Obligations</th>" in table)
     assert f"{NORTH}/masked" in withheld
@@ -220,20 +220,20 @@ def test_withheld_columns_report_excludes_refused_steps(node, tmp_path):
 
 
 def test_approver_sees_full_allowlist_or_that_step_can_add_columns(node):
-    def written(asset, label="Data written"):
+    def read_fact(asset, label="Data written"):
         facts = node.reader().get_intent(node.step(asset, "people").intent)["facts"]
         return str(next(fact["lines"] for fact in facts if fact["label"] == label))
 
-    assert "only these columns" in written("long_list")
-    assert all(name in written("long_list") for name in MANY)
-    assert "drop every column that is not on the export's" in written("long_list", "Withheld or masked")
-    assert "the step can add columns with any name" in written("open")
-    assert "Comity does not store any columns" in written("shipped/none")
+    assert "only these columns" in read_fact("long_list")
+    assert all(name in read_fact("long_list") for name in MANY_COLUMNS)
+    assert "drop every column that is not on the export's" in read_fact("long_list", "Withheld or masked")
+    assert "the step can add columns with any name" in read_fact("open")
+    assert "Comity does not store any columns" in read_fact("shipped/none")
 
 
 def test_doctor_reports_undecided_exports_and_unread_personal_columns(node):
-    make(node, "wards", "people")
-    make(node, "old_export", "people")
+    derive_asset(node, "wards", "people")
+    derive_asset(node, "old_export", "people")
     findings = json.loads(command("node", "doctor", "--home", node.home, "--json", status=None).output)[
         "checks"
     ]
@@ -247,7 +247,7 @@ def test_doctor_reports_undecided_exports_and_unread_personal_columns(node):
 
 
 def test_export_profile_has_shapes_sources_and_classes_but_no_values(node):
-    refusal(node, "shipped/noted", "staged")
+    capture_refusal(node, "shipped/noted", "staged")
     (export,) = (export for export in node.reader().list_exports().exports if export.asset.endswith("/noted"))
     columns = {column.name: column for column in export.columns}
     assert [name for name, column in columns.items() if column.is_personal] == ["email", "login"]
@@ -257,22 +257,26 @@ def test_export_profile_has_shapes_sources_and_classes_but_no_values(node):
 
 
 def test_personal_column_renamed_upstream_is_refused_and_flagged_for_review(node):
-    assert "`login` inherits the class `personal` from north.example/" in refusal(node, "renamed", "staged")
-    assert states(node, "renamed")[1]["login"] == "undecided"
+    assert "`login` inherits the class `personal` from north.example/" in capture_refusal(
+        node, "renamed", "staged"
+    )
+    assert get_column_states(node, "renamed")[1]["login"] == "undecided"
 
 
 def test_personal_column_renamed_in_export_step_is_refused(node):
-    text = refusal(node, "renamed", "people", lambda people: people.rename(columns={"holder": "login"}))
+    text = capture_refusal(
+        node, "renamed", "people", lambda people: people.rename(columns={"holder": "login"})
+    )
     assert '`keep_personal = ["login"]`' in text
 
 
 def test_allowlisted_personal_column_may_be_absent(node):
-    assert list(make(node, "renamed", "staged", lambda staged: staged[["id"]])) == ["id"]
+    assert list(derive_asset(node, "renamed", "staged", lambda staged: staged[["id"]])) == ["id"]
     assert node.get_latest_version("renamed")["columns_withheld"] == []
 
 
 def test_export_of_only_personal_columns_is_refused_with_suggested_keys(node):
-    assert "`mask`, `keep_personal`, or `plain`" in refusal(node, "only_personal", "people")
+    assert "`mask`, `keep_personal`, or `plain`" in capture_refusal(node, "only_personal", "people")
 
 
 @pytest.mark.parametrize(
@@ -285,21 +289,23 @@ def test_export_of_only_personal_columns_is_refused_with_suggested_keys(node):
     ],
 )
 def test_entry_rule_applies_to_column_regardless_of_inherited_class(node, asset, value, classed):
-    assert re.fullmatch(value, make(node, asset, "staged").login[0])
-    assert classes(node, asset, "login") == classed
+    assert re.fullmatch(value, derive_asset(node, asset, "staged").login[0])
+    assert list_classes(node, asset, "login") == classed
 
 
 def test_copy_of_masked_column_is_masked(node):
-    stored = make(node, "copy_masked", "people", lambda people: people.rename(columns={"holder": "contact"}))
+    stored = derive_asset(
+        node, "copy_masked", "people", lambda people: people.rename(columns={"holder": "contact"})
+    )
     assert set(stored.contact) == {"hidden"}
 
 
 def test_entry_does_not_override_conditional_rule(node):
-    assert list(make(node, "conditional", "people")) == ["id"]
+    assert list(derive_asset(node, "conditional", "people")) == ["id"]
 
 
 def test_wildcard_allowlist_blocks_personal_columns_and_emails_in_names(node):
-    stored = make(node, "pivot", "staged")
+    stored = derive_asset(node, "pivot", "staged")
     assert (list(stored), set(stored.login)) == (["id", "login", "ward"], {"hidden"})
     with pytest.raises(comity.WriteRefused, match="column names contain email addresses"):
         write(node, "pivot", pd.DataFrame({"login": ["a"], "ada@mail.example": [1]}))
@@ -309,15 +315,15 @@ def test_harmless_list_exempts_only_listed_values_without_publishing(node, tmp_p
     remarks = pd.DataFrame({"id": [1, 2], "remark": ["ask Help@shop.example", "paid"]})
     with pytest.raises(comity.WriteRefused, match=r"`remark` contains 1 email address\."):
         write(node, "remarks", remarks)
-    assert states(node, "remarks")[1]["remark"] == "undecided"
-    entries = ENTRIES | {"remarks": keeping("id", "remark", more='harmless = ["help@shop.example"]')}
+    assert get_column_states(node, "remarks")[1]["remark"] == "undecided"
+    entries = ENTRIES | {"remarks": build_keep_entry("id", "remark", more='harmless = ["help@shop.example"]')}
     (tmp_path / "comity").mkdir()
-    (tmp_path / "comity/policy.toml").write_text(closed(entries))
+    (tmp_path / "comity/policy.toml").write_text(build_closed_policy(entries))
     (tmp_path / "work.py").write_text("")
     options = {"home": node.home, "code_root": tmp_path, "purpose": "study", "store": node.home / "data"}
     with comity.step(outputs=["remarks"], **options) as block:
         block.write("remarks", remarks)
-    assert states(node, "remarks")[1]["remark"] == "kept"
+    assert get_column_states(node, "remarks")[1]["remark"] == "kept"
     with (
         pytest.raises(comity.WriteRefused, match="contains 1 email address"),
         comity.step(outputs=["remarks"], **options) as block,
@@ -337,26 +343,26 @@ def test_email_in_last_batch_of_large_table_is_refused(node, monkeypatch):
 
 
 def test_node_rejects_materialization_with_column_outside_allowlist(node):
-    answer = node.step([OutputSpec("wards")])
-    (output,) = answer.outputs
-    started = node.bridge.start_output(StartRequest(answer.intent, output.asset))
-    form = MaterializationRequest(
-        answer.intent, started.start, output.asset, sha256(b"").hex(), 0, "text/csv", columns=["x"]
+    response = node.step([OutputSpec("wards")])
+    (output,) = response.outputs
+    started = node.bridge.start_output(StartRequest(response.intent, output.asset))
+    request = MaterializationRequest(
+        response.intent, started.start, output.asset, sha256(b"").hex(), 0, "text/csv", columns=["x"]
     )
     with pytest.raises(NodeError, match="does not allow the column x"):
-        node.bridge.record_materialization(form)
+        node.bridge.record_materialization(request)
 
 
 def test_suspected_export_requires_its_own_policy_entry(node):
-    assert "no policy entry says whether it is one. It has the columns id" in refusal(
+    assert "no policy entry says whether it is one. It has the columns id" in capture_refusal(
         node, "new_export", "people"
     )
-    assert states(node, "new_export")[0] == "unplaced"
-    assert len(make(node, "old_export", "people")) == len(PEOPLE)
+    assert get_column_states(node, "new_export")[0] == "unplaced"
+    assert len(derive_asset(node, "old_export", "people")) == len(PEOPLE)
 
 
 def test_unread_asset_with_personal_columns_is_listed(node):
-    make(node, "forgotten", "people")
+    derive_asset(node, "forgotten", "people")
     unread = node.reader().list_exports().unread
     assert unread[f"{NORTH}/forgotten"] == ["email", "holder"]
     assert f"{NORTH}/people" not in unread
@@ -371,7 +377,7 @@ def test_step_that_writes_file_directly_logs_warning(node, tmp_path, caplog):
     )
 
 
-def shipping(node, source, sent, *, annotated=True, name="upload", **options):
+def run_upload(node, source, sent, *, annotated=True, name="upload", **options):
     """Materialize a source, and an asset that sends it. Returns the failure of that asset, if any."""
 
     @dg.asset(name=source)
@@ -383,15 +389,15 @@ def shipping(node, source, sent, *, annotated=True, name="upload", **options):
 
     upload.__annotations__ = {"return": None} if annotated else {}
     prefix = {} if "group_name" in options else {"key_prefix": "shipped"}
-    sending = dg.asset(name=name, ins={"given": dg.AssetIn(source)}, **prefix, **options)(upload)
-    result = materialize_governed(node, [table, sending])
-    return "" if result.success else get_step_failure(result, sending.op.name)[0]
+    upload_asset = dg.asset(name=name, ins={"given": dg.AssetIn(source)}, **prefix, **options)(upload)
+    result = materialize_governed(node, [table, upload_asset])
+    return "" if result.success else get_step_failure(result, upload_asset.op.name)[0]
 
 
 @pytest.mark.parametrize("annotated", [True, False])
 def test_step_may_send_closed_export_without_returning_table(node, annotated, tmp_path):
     sent = []
-    assert not shipping(node, "wards", sent, annotated=annotated)
+    assert not run_upload(node, "wards", sent, annotated=annotated)
     assert list(sent[0]) == ["id", "ward"]
     assert node.get_latest_version("shipped/upload")["columns"] == []
     assert "shipped/upload: no table" in node.run_for_output("why", "shipped/upload")
@@ -404,13 +410,13 @@ def test_step_may_send_closed_export_without_returning_table(node, annotated, tm
 def test_step_sending_non_closed_input_is_refused_before_start_with_fix(node, source, monkeypatch):
     monkeypatch.setitem(globals(), "PEOPLE", PEOPLE.assign(login="x"))
     sent = []
-    text = shipping(node, source, sent, name=f"of_{source}")
+    text = run_upload(node, source, sent, name=f"of_{source}")
     assert f"may read only closed exports, but this one reads {source}. Split it into two assets" in text
     assert not sent
 
 
 def test_unannotated_step_returning_none_gets_no_record(node):
-    assert "The function ran" in shipping(node, "internal_table", [], annotated=False, name="late")
+    assert "The function ran" in run_upload(node, "internal_table", [], annotated=False, name="late")
     with pytest.raises(NotFoundError):
         node.get_latest_version("shipped/late")
 
@@ -444,7 +450,7 @@ def test_undeclared_export_warns_if_its_external_write_has_no_reader(node, tmp_p
     def copied(between: pd.DataFrame) -> pd.DataFrame:
         return between
 
-    def warnings(policy_text):
+    def collect_warnings(policy_text):
         (tmp_path / "comity/policy.toml").write_text(policy_text)
         assets = [between, sheet, copied]
         resources = {"bucket": S3Files()}
@@ -454,22 +460,24 @@ def test_undeclared_export_warns_if_its_external_write_has_no_reader(node, tmp_p
             code_root=CODE,
             purpose="study",
         )
-        with dg.DagsterInstance.ephemeral() as instance, pytest.MonkeyPatch.context() as patched:
-            patched.setattr(exports, "read_project_policies", lambda _: read_project_policies(tmp_path))
+        with dg.DagsterInstance.ephemeral() as instance, pytest.MonkeyPatch.context() as patch:
+            patch.setattr(exports, "read_project_policies", lambda _: read_project_policies(tmp_path))
             result = dg.materialize(assets, resources=resources, instance=instance)
             lines = (entry.user_message for entry in instance.all_logs(result.run_id))
             return sorted(line for line in lines if "is not declared as an export" in line)
 
-    in_bucket, in_file = warnings(closed(ENTRIES))
+    bucket_warning, file_warning = collect_warnings(build_closed_policy(ENTRIES))
     assert re.search(
         r"copied is not declared as an export, .*: the IO manager bucket\..*`own_writes = \[\"bucket\"\]`",
-        in_bucket,
+        bucket_warning,
     )
     assert re.search(
-        r"sheet is not declared as an export, .*: to_csv in test_closed_exports.py:\d+\.", in_file
+        r"sheet is not declared as an export, .*: to_csv in test_closed_exports.py:\d+\.", file_warning
     )
-    assert not warnings(closed(ENTRIES | {"**": 'internal\nown_writes = ["to_csv", "bucket"]'}))
-    assert not warnings(build_policy_toml({"*/**": "internal"}))
+    assert not collect_warnings(
+        build_closed_policy(ENTRIES | {"**": 'internal\nown_writes = ["to_csv", "bucket"]'})
+    )
+    assert not collect_warnings(build_policy_toml({"*/**": "internal"}))
 
 
 def test_export_reruns_after_receiver_removes_file(node):
@@ -488,51 +496,59 @@ def test_export_reruns_after_receiver_removes_file(node):
 
 def test_asset_group_name_marks_asset_as_suspected_export(node):
     sent = []
-    assert "but no policy entry" in shipping(node, "wards", sent, name="grouped", group_name="exports")
+    assert "but no policy entry" in run_upload(node, "wards", sent, name="grouped", group_name="exports")
     assert not sent
 
 
 @pytest.mark.slow
 def test_open_export_warns_and_narrower_allowlist_outdates_its_version(caplog):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition(
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition(
             "home", [north], build_policy_toml({"*/out": "outgoing", "*/**": "internal"}), PERSONAL_RULE
         )
         assert list(write(north, "out", PEOPLE)) == list(PEOPLE)
         assert "out is an open export, so every column is exported unless a rule matches it" in caplog.text
         assert "run `comity policy review`" in caplog.text
-        here.change_policy(
-            "home", [north], closed({"out": keeping("id"), "**": "internal"}, ""), PERSONAL_RULE
+        harness.change_policy(
+            "home",
+            [north],
+            build_closed_policy({"out": build_keep_entry("id"), "**": "internal"}, ""),
+            PERSONAL_RULE,
         )
         with pytest.raises(comity.InputMissing, match="Affected columns: email, holder, ward"):
-            make(north, "reader", "out")
+            derive_asset(north, "reader", "out")
         caplog.clear()
         assert list(write(north, "out", PEOPLE)) == ["id"]
         assert "open export" not in caplog.text
-        restore_node(here, north, back_up_node(north))
-        assert states(north, "out")[1]["ward"] == "undecided"
+        restore_node(harness, north, back_up_node(north))
+        assert get_column_states(north, "out")[1]["ward"] == "undecided"
 
 
 @pytest.mark.slow
 def test_exports_are_refused_until_restore_is_confirmed():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition(
-            "home", [north], closed({"wards": keeping("ward"), "**": "internal"}), PERSONAL_RULE
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition(
+            "home",
+            [north],
+            build_closed_policy({"wards": build_keep_entry("ward"), "**": "internal"}),
+            PERSONAL_RULE,
         )
-        restore_node(here, north, back_up_node(north))
+        restore_node(harness, north, back_up_node(north))
         write(north, "people", PEOPLE)
         with pytest.raises(comity.StepRefused, match="confirm the restore") as raised:
-            make(north, "wards", "people")
+            derive_asset(north, "wards", "people")
         assert raised.value.retryable
         north.comity("node", "restore", "--confirm")
-        assert list(make(north, "wards", "people")) == ["ward"]
+        assert list(derive_asset(north, "wards", "people")) == ["ward"]
 
 
 @pytest.mark.slow
 def test_wildcard_allowlist_without_classes_still_refuses_emails():
-    with run_warehouse_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(
+        build_closed_policy({"out": build_keep_entry("*")}, more=""), PERSONAL_RULE
+    ) as north:
         assert list(write(north, "out", PEOPLE.drop(columns="email"))) == ["id", "holder", "ward"]
         with pytest.raises(comity.WriteRefused, match="`email` contains 60 email addresses"):
             write(north, "out", PEOPLE)
@@ -540,16 +556,18 @@ def test_wildcard_allowlist_without_classes_still_refuses_emails():
 
 @pytest.mark.slow
 def test_suspected_export_matching_no_pattern_is_refused():
-    with run_warehouse_clinic(closed({"people": "internal"}), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(build_closed_policy({"people": "internal"}), PERSONAL_RULE) as north:
         with pytest.raises(comity.StepRefused, match=r"to_partner looks like an export \(the word"):
             write(north, "to_partner", PEOPLE)
-        assert states(north, "to_partner") == ("unplaced", {})
+        assert get_column_states(north, "to_partner") == ("unplaced", {})
         assert len(write(north, "other", PEOPLE)) == len(PEOPLE)
 
 
 @pytest.mark.slow
 def test_audit_mode_records_columns_and_withholds_nothing():
-    with run_warehouse_clinic(closed({"out": "outgoing", "**": "internal"}), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(
+        build_closed_policy({"out": "outgoing", "**": "internal"}), PERSONAL_RULE
+    ) as north:
         north.comity("audit-mode", "start", "*/**")
 
         @dg.asset
@@ -563,34 +581,36 @@ def test_audit_mode_records_columns_and_withholds_nothing():
 
 @pytest.mark.slow
 def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp_path, caplog):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        at_home = {
-            "narrower": keeping("id", more='keep_personal = ["holder"]'),
-            "shared": keeping("ID", "ward", "email", more='keep_personal = ["holder"]'),
-            "only_in_study": keeping("id"),
-            "allowed_at_home": keeping("ward", more='keep_personal = ["id"]'),
-            "allowed_in_study": keeping("id"),
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        home_entries = {
+            "narrower": build_keep_entry("id", more='keep_personal = ["holder"]'),
+            "shared": build_keep_entry("ID", "ward", "email", more='keep_personal = ["holder"]'),
+            "only_in_study": build_keep_entry("id"),
+            "allowed_at_home": build_keep_entry("ward", more='keep_personal = ["id"]'),
+            "allowed_in_study": build_keep_entry("id"),
             "**": "internal",
         }
-        here.create_coalition("home", [north], closed(at_home), PERSONAL_RULE)
+        harness.create_coalition("home", [north], build_closed_policy(home_entries), PERSONAL_RULE)
         lines = 'keep_personal = ["holder"]'
-        in_study = {
-            "narrower": keeping("id"),
-            "shared": keeping("id", more=lines),
-            "only_in_study": keeping("id", "ward"),
-            "allowed_at_home": keeping("id"),
-            "allowed_in_study": keeping("ward", more='keep_personal = ["id"]'),
-            "internal_at_home": keeping("id"),
-            "result": keeping("id", "holder", more='plain = ["holder"]'),
+        study_entries = {
+            "narrower": build_keep_entry("id"),
+            "shared": build_keep_entry("id", more=lines),
+            "only_in_study": build_keep_entry("id", "ward"),
+            "allowed_at_home": build_keep_entry("id"),
+            "allowed_in_study": build_keep_entry("ward", more='keep_personal = ["id"]'),
+            "internal_at_home": build_keep_entry("id"),
+            "result": build_keep_entry("id", "holder", more='plain = ["holder"]'),
         }
-        here.create_coalition("study", [north, institute], closed(in_study), PERSONAL_RULE)
+        harness.create_coalition(
+            "study", [north, institute], build_closed_policy(study_entries), PERSONAL_RULE
+        )
         write(north, "people", PEOPLE.drop(columns="email"))
-        assert list(make(north, "shared", "people")) == ["id", "holder"]
-        assert list(make(north, "narrower", "people")) == ["id"]
+        assert list(derive_asset(north, "shared", "people")) == ["id", "holder"]
+        assert list(derive_asset(north, "narrower", "people")) == ["id"]
         caplog.clear()
-        make(north, "only_in_study", "people", lambda people: people[["id", "ward"]])
+        derive_asset(north, "only_in_study", "people", lambda people: people[["id", "ward"]])
         assert "To review them, run `comity policy review`." in caplog.text
         for asset, options in {
             "narrower": ["", " --coalition study"],
@@ -598,7 +618,9 @@ def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp
             "allowed_in_study": [""],
             "internal_at_home": [" --coalition study"],
         }.items():
-            stop = refusal(north, asset, "people", lambda people: people.assign(id="zorb@mail.example"))
+            stop = capture_refusal(
+                north, asset, "people", lambda people: people.assign(id="zorb@mail.example")
+            )
             assert re.findall("`comity policy publish(.*?)`", stop) == options, asset
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id", "holder"]
         (tmp_path / "own.cedar").write_text(BASE_RULES + PERSONAL_RULE)
@@ -618,38 +640,46 @@ def test_allowlists_of_two_coalitions_intersect_and_owner_rule_still_applies(tmp
 
 @pytest.mark.slow
 def test_review_of_shared_policy_retains_masked_column_in_export():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        at_home = {"shared": keeping("id", more='mask = { email = "hidden" }'), "**": "internal"}
-        here.create_coalition("home", [north], closed(at_home), PERSONAL_RULE)
-        here.create_coalition(
-            "study", [north, institute], in_study := closed({"shared": "outgoing"}), PERSONAL_RULE
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        home_entries = {
+            "shared": build_keep_entry("id", more='mask = { email = "hidden" }'),
+            "**": "internal",
+        }
+        harness.create_coalition("home", [north], build_closed_policy(home_entries), PERSONAL_RULE)
+        harness.create_coalition(
+            "study",
+            [north, institute],
+            study_policy := build_closed_policy({"shared": "outgoing"}),
+            PERSONAL_RULE,
         )
         write(north, "people", PEOPLE)
-        refusal(north, "shared", "people")
-        file = here.write_policy_files("study", in_study, PERSONAL_RULE) / "policy.toml"
+        capture_refusal(north, "shared", "people")
+        file = harness.write_policy_files("study", study_policy, PERSONAL_RULE) / "policy.toml"
         review = ("policy", "review", "--check", "--policy", file, "--coalition", "study")
         (export,) = north.comity(*review, status=1)["undecided"]
         assert {column["name"]: column["decision"] for column in export["columns"]}["email"] == "mask"
-        here.change_policy(
+        harness.change_policy(
             "study",
             [north, institute],
-            closed({"shared": keeping("id", more='mask = ["email"]')}),
+            build_closed_policy({"shared": build_keep_entry("id", more='mask = ["email"]')}),
             PERSONAL_RULE,
         )
-        table = make(north, "shared", "people")
+        table = derive_asset(north, "shared", "people")
         assert list(table) == [name for name in PEOPLE if name in ("id", "email")]
         assert not set(table.email) & set(PEOPLE.email)
 
 
 @pytest.mark.slow
 def test_closed_policy_in_older_coalition_prompts_upgrade():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
         with use_founding_edition(Edition.FIFTH):
-            here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), PERSONAL_RULE)
-        site = here.write_policy_files("home", closed({"out": keeping("id")}), PERSONAL_RULE)
+            harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), PERSONAL_RULE)
+        site = harness.write_policy_files(
+            "home", build_closed_policy({"out": build_keep_entry("id")}), PERSONAL_RULE
+        )
         text = north.run_for_output("policy", "publish", "--policy", site / "policy.toml", status=2)
         assert re.search(
             r"requires a coalition upgrade: it uses `keep` or `closed`.*comity\s+coalition\s+upgrade",
@@ -677,14 +707,17 @@ def test_dbt_records_columns_in_audit_mode_and_refuses_all_personal_export(tmp_p
         project = dbt_locations.build_dbt_definitions(manifest)
         return materialize_governed(north, list(project.assets), resources=project.resources)
 
-    with run_warehouse_clinic(closed(ENTRIES), PERSONAL_RULE) as north:
+    with run_warehouse_clinic(build_closed_policy(ENTRIES), PERSONAL_RULE) as north:
         north.comity("audit-mode", "start", "*/**")
         assert run(north).success
-        assert states(north, "wards") == ("listed", {"id": "kept", "holder": "withheld", "ward": "kept"})
+        assert get_column_states(north, "wards") == (
+            "listed",
+            {"id": "kept", "holder": "withheld", "ward": "kept"},
+        )
         north.comity("audit-mode", "end", "*/**")
         result = run(north)
-        made = {event.asset_key.path[-1] for event in result.get_asset_materialization_events()}
-        assert (result.success, made) == (False, {"given", "wards"})
+        materialized_names = {event.asset_key.path[-1] for event in result.get_asset_materialization_events()}
+        assert (result.success, materialized_names) == (False, {"given", "wards"})
         assert "`mask`, `keep_personal`, or `plain`" in north.run_for_output("why", "only_personal")
         assert "only at build time" in north.run_for_output("why", "wards")
         assert "only at build time" not in north.run_for_output("why", "given")

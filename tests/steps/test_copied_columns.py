@@ -45,7 +45,7 @@ pytestmark = [
 PEOPLE = pd.DataFrame(
     {"email": [f"p{n}@mail.example" for n in range(40)], "days": [n % 7 for n in range(40)]}
 )
-WORDS = "`contact` contains the values from `email`"
+COPY_MESSAGE = "`contact` contains the values from `email`"
 CLASSED = {"*/patients": 'health\ncolumn_classes = { identifier = ["email"] }'}
 ENTRIES = {
     **CLASSED,
@@ -71,26 +71,26 @@ RULES = (
 
 
 @pytest.fixture(scope="module")
-def running():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], build_policy_toml(ENTRIES), RULES)
+def running_member():
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], build_policy_toml(ENTRIES), RULES)
         yield north
 
 
 @pytest.fixture
-def north(running, tmp_path, monkeypatch):
-    return working_at(running, tmp_path, monkeypatch)
+def north(running_member, tmp_path, monkeypatch):
+    return enter_project(running_member, tmp_path, monkeypatch)
 
 
-def working_at(member, folder, monkeypatch):
+def enter_project(member, folder, monkeypatch):
     monkeypatch.chdir(folder)
     monkeypatch.setenv("COMITY_HOME", str(member.home))
     run_source_step("patients", PEOPLE)
     return member
 
 
-def renamed(table):
+def rename_email(table):
     return table[table.days > 0].rename(columns={"email": "contact"}).reset_index(drop=True)
 
 
@@ -98,23 +98,23 @@ def with_copy(table):
     return table.assign(contact=table.email)
 
 
-def in_lake(name, **options):
+def build_lake_asset(name, **options):
     deltalake = pytest.importorskip("deltalake")
     append = partial(deltalake.write_deltalake, "lake", mode="append")
     return comity.Asset(name, load=lambda: deltalake.DeltaTable("lake"), save=append, **options)
 
 
-def export(asset, change=renamed, source="patients", **options):
+def export(asset, change=rename_email, source="patients", **options):
     with comity.step(inputs=[source], outputs=[asset], **_CODE | options) as step:
         step.write(getattr(asset, "name", asset), change(step.read(source)))
     return step
 
 
-def stored(name):
+def read_stored(name):
     return pd.read_parquet(f"data/{name}.parquet")
 
 
-def verified(member, asset, *coalition):
+def verify_bundle(member, asset, *coalition):
     member.run_for_output("lineage", "export", asset, "--out", "proof.bundle", "--force", *coalition)
     member.run_for_output("coalition", "roots", "--out", "roots.toml", "--force", *coalition)
     command_line.run_comity("verify", "proof.bundle", "--roots", "roots.toml")
@@ -122,19 +122,19 @@ def verified(member, asset, *coalition):
 
 def test_renamed_column_is_withheld_and_node_stores_no_values(north, caplog):
     step = export("out/a", run="renaming")
-    assert (list(stored("out/a")), step.versions[0].columns_withheld) == (["days"], ("contact",))
-    assert WORDS in caplog.text
+    assert (list(read_stored("out/a")), step.versions[0].columns_withheld) == (["days"], ("contact",))
+    assert COPY_MESSAGE in caplog.text
     for question in ("out/a", "out/a.contact", "renaming"):
-        assert WORDS in north.run_for_output("why", question).splitlines()[0]
+        assert COPY_MESSAGE in north.run_for_output("why", question).splitlines()[0]
     assert "was withheld" in north.run_for_output("why", "out/a.contact")
     assert not any(b"@mail.example" in data for data in read_all_files(north.home).values())
-    verified(north, "out/a")
+    verify_bundle(north, "out/a")
 
 
 @pytest.mark.usefixtures("north")
 def test_copy_retains_class_in_downstream_steps():
     export("own/cleaned", lambda table: table.assign(login=table.pop("email").str.upper()))
-    assert list(stored("own/cleaned")) == ["days", "login"]
+    assert list(read_stored("own/cleaned")) == ["days", "login"]
     assert run_copy_step("own/cleaned", "out/b").versions[0].columns_withheld == ("login",)
 
 
@@ -166,20 +166,20 @@ def test_declared_source_and_aggregate_need_no_second_intent(north, caplog):
 @pytest.mark.parametrize("asset", ["out/daily", "own/by_name"])
 def test_empty_table_reuses_copies_detected_in_previous_run(asset):
     columns = export(asset).versions[0].columns
-    assert export(asset, lambda table: renamed(table[:0])).versions[0].columns == columns
+    assert export(asset, lambda table: rename_email(table[:0])).versions[0].columns == columns
     assert "contact" in export(asset, lambda table: table.assign(contact="desk")).versions[0].columns
-    assert set(stored(asset).contact) == {"desk"}
+    assert set(read_stored(asset).contact) == {"desk"}
 
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
 def test_existing_copy_in_lake_fails_empty_append_and_pruning(north, name, columns):
-    asset = in_lake(name, columns=columns)
-    run_source_step(asset, renamed(PEOPLE))
+    asset = build_lake_asset(name, columns=columns)
+    run_source_step(asset, rename_email(PEOPLE))
     for rows in (40, 0):
         with pytest.raises(comity.StepRefused, match="contact"):
-            export(asset, lambda table, rows=rows: renamed(table[:rows]))
+            export(asset, lambda table, rows=rows: rename_email(table[:rows]))
     assert "contact" in north.run_for_output(
         "node", "prune", "--snapshots", "lake", "--asset", name, status=1
     )
@@ -196,24 +196,26 @@ def test_known_copy_stays_withheld_with_single_short_or_null_value():
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("columns", [None, ["days"]])
 def test_copy_in_unnamed_index_is_refused(columns):
-    saved = []
-    asset = comity.Asset("out/indexed", columns=columns, load=lambda: saved[-1], save=saved.append)
+    saved_tables = []
+    asset = comity.Asset(
+        "out/indexed", columns=columns, load=lambda: saved_tables[-1], save=saved_tables.append
+    )
     with pytest.raises(comity.StepRefused, match="index contains the values of `email`"):
         export(asset, lambda table: table.set_index("email").rename_axis(None))
-    assert not saved
+    assert not saved_tables
 
 
 @pytest.mark.quick
 def test_second_permit_with_lower_threshold_counts_as_wider():
-    def permit(least):
+    def build_permit(least):
         terms = [CodedReason("min_count", {"column": "n", "at_least": least})]
         return PermittedOutput("a/b", "", "restrict", [], all_columns=True, obligations=terms)
 
-    assert [is_less_restrictive(permit(least), permit(5)) for least in (5, 2)] == [False, True]
+    assert [is_less_restrictive(build_permit(least), build_permit(5)) for least in (5, 2)] == [False, True]
 
 
 def test_why_warns_column_may_have_been_renamed_before_classification(north):
-    run_source_step("own/raw", renamed(PEOPLE))
+    run_source_step("own/raw", rename_email(PEOPLE))
     run_copy_step("own/raw", "out/wildcard")
     assert "may still be present under another name" in north.run_for_output("why", "out/wildcard.email")
     export("out/wildcard")
@@ -228,15 +230,15 @@ def test_listed_copy_that_bypasses_mask_logs_warning(north, caplog):
 
 
 def test_copy_is_masked_or_pseudonymized_like_its_source(north):
-    for change in (renamed, with_copy):
+    for change in (rename_email, with_copy):
         export("own/by_name", change)
-        assert set(stored("own/by_name").contact) == {"hidden"}
+        assert set(read_stored("own/by_name").contact) == {"hidden"}
     assert "was masked" in north.run_for_output("why", "own/by_name.contact")
     export("own/by_name")
-    assert f"has no column named email. {WORDS}" in north.run_for_output("why", "own/by_name.email")
-    verified(north, "own/by_name")
+    assert f"has no column named email. {COPY_MESSAGE}" in north.run_for_output("why", "own/by_name.email")
+    verify_bundle(north, "own/by_name")
     export(comity.Asset("own/by_class", columns=["email", "contact"]), with_copy)
-    table = stored("own/by_class")
+    table = read_stored("own/by_class")
     assert table.contact.equals(table.email)
     assert table.contact.str.startswith("p_").all()
 
@@ -244,31 +246,31 @@ def test_copy_is_masked_or_pseudonymized_like_its_source(north):
 @pytest.mark.usefixtures("north")
 @pytest.mark.parametrize("columns", [None, ["remark"]])
 def test_partial_copy_is_refused_in_export_and_classified_internally(columns):
-    def remarks(table):
+    def build_remarks(table):
         return pd.DataFrame({"remark": [table.email[3], *(f"note {n}" for n in range(30))], "days": 1})
 
     for _ in range(2):
         with pytest.raises(comity.StepRefused, match="`remark` contains some values from `email`") as refusal:
-            export(comity.Asset("out/remarks", columns=columns and [*columns, "days"]), remarks)
+            export(comity.Asset("out/remarks", columns=columns and [*columns, "days"]), build_remarks)
     assert refusal.value.codes == ["column_copied"]
     assert not read_all_files("data/out")
-    export("own/remarks", remarks)
+    export("own/remarks", build_remarks)
     assert run_copy_step("own/remarks", "out/d").versions[0].columns == ("days",)
 
 
 @pytest.mark.usefixtures("north")
 def test_copies_are_detected_in_every_output_and_store_of_step():
-    saved = []
+    saved_tables = []
     outputs = [
         "out/first",
-        comity.Asset("out/saved", load=lambda: saved[-1], save=saved.append),
+        comity.Asset("out/saved", load=lambda: saved_tables[-1], save=saved_tables.append),
         comity.Asset("out/db", store="a.duckdb"),
     ]
     with comity.step(inputs=["patients"], outputs=outputs, **_CODE) as step:
         table = step.read("patients")
         step.write("out/first", table[["days"]])
-        step.write("out/saved", renamed(table))
-        step.write("out/db", pa.table(renamed(table)).to_reader())
+        step.write("out/saved", rename_email(table))
+        step.write("out/db", pa.table(rename_email(table)).to_reader())
     assert [(version.columns, version.rows) for version in step.versions] == [
         (("days",), rows) for rows in (34, 40, 34)
     ]
@@ -284,13 +286,13 @@ def test_directly_written_table_containing_copy_is_refused(rows_max, monkeypatch
             pytest.raises(comity.StepRefused, match="contact") as refusal,
             comity.step(inputs=["patients"], outputs=[asset], **_CODE) as step,
         ):
-            engine.from_df(renamed(step.read("patients"))).create("rows")
-    assert WORDS in str(refusal.value)
+            engine.from_df(rename_email(step.read("patients"))).create("rows")
+    assert COPY_MESSAGE in str(refusal.value)
 
 
 def test_record_references_input_version_read_despite_newer_version(north):
     read = north.get_latest_version("patients")["actuation"]
-    export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and renamed(table))
+    export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and rename_email(table))
     assert north.get_latest_version("out/late")["inputs"] == [read]
 
 
@@ -298,17 +300,19 @@ def test_why_includes_latest_of_intents_submitted_in_same_second(north):
     for _ in range(8):
         step = export("out/often")
         newest = north.bridge.submit_step(north.build_step_request("out/often", "patients")).intent
-        told = {row["intent"]["intent"] for row in north.reader().get_explanation("out/often")["intents"]}
-        assert {step.intent, newest} <= told
+        explained_intents = {
+            row["intent"]["intent"] for row in north.reader().get_explanation("out/often")["intents"]
+        }
+        assert {step.intent, newest} <= explained_intents
 
 
 @pytest.mark.quick
 def test_follow_up_intent_must_have_same_run_and_outputs(north):
-    form = north.build_step_request("out/mine", "patients")
-    first = north.bridge.submit_step(form).intent
+    request = north.build_step_request("out/mine", "patients")
+    first = north.bridge.submit_step(request).intent
     for other in (
-        replace(form, run="another"),
-        north.build_step_request("out/others", "patients", run=form.run),
+        replace(request, run="another"),
+        north.build_step_request("out/others", "patients", run=request.run),
     ):
         with pytest.raises(NodeError, match="follows"):
             north.bridge.submit_step(replace(other, follows=first))
@@ -320,14 +324,14 @@ def test_rerun_resumes_deferred_second_intent(north):
     errors = []
     for _ in range(3):
         with pytest.raises(comity.StepDeferred) as deferral:
-            export("out/approved", lambda table: works.append(1) or renamed(table), wait_max_s=0.3)
+            export("out/approved", lambda table: works.append(1) or rename_email(table), wait_max_s=0.3)
         errors.append(deferral.value)
         if len(errors) != 2:
             approve(deferral.value.intent)
             assert north.bridge.get_step(deferral.value.intent, 30).permit
     assert errors[0].intent != errors[1].intent == errors[2].intent
     assert (works, read_all_files("data/out")) == ([1], {})
-    assert WORDS in str(errors[1])
+    assert COPY_MESSAGE in str(errors[1])
     step = export("out/approved")
     assert (step.intent, step.versions[0].columns) == (errors[1].intent, ("days",))
 
@@ -344,7 +348,7 @@ def test_exec_output_is_checked_for_copies_from_input_file(north):
     run("first.toml", "--", "sh", "-c", 'cp rows.txt "$COMITY_OUTPUT_A"')
     run("next.toml", "--", "sh", "copy.sh")
     assert list(pd.read_csv("b.csv")) == ["days"]
-    assert WORDS in north.run_for_output("why", "out/command")
+    assert COPY_MESSAGE in north.run_for_output("why", "out/command")
     Path("copy.sh").write_text(
         '(echo contact; seq -f "note %g" 30; echo p1@mail.example) > "$COMITY_OUTPUT_B"'
     )
@@ -353,7 +357,7 @@ def test_exec_output_is_checked_for_copies_from_input_file(north):
     assert "not started" not in refusal.output + refusal.errors
 
 
-def materialized(manager, *assets):
+def materialize_assets(manager, *assets):
     @dg.asset
     def patients() -> pd.DataFrame:
         return PEOPLE
@@ -368,36 +372,36 @@ def test_copies_are_withheld_in_dagster_assets_graphs_and_multi_assets(north, is
 
     @dg.asset(key=["out", "declared"], metadata={"dagster/column_schema": schema})
     def declared(patients: pd.DataFrame):
-        return dg.Output(renamed(patients), metadata={"preview": patients.to_csv()})
+        return dg.Output(rename_email(patients), metadata={"preview": patients.to_csv()})
 
     @dg.graph_asset(key=["out", "graph"])
     def graph(patients):
-        return dg.op(name="passed")(lambda table: table)(dg.op(renamed)(patients))
+        return dg.op(name="passed")(lambda table: table)(dg.op(rename_email)(patients))
 
     outs = {name: dg.AssetOut(key=["out", name]) for name in ("parent", "child")}
     deps = {"parent": {dg.AssetKey("patients")}, "child": {dg.AssetKey(["out", "parent"])}}
 
     @dg.multi_asset(outs=outs, internal_asset_deps=deps)
     def both(patients: pd.DataFrame):
-        return patients[["days"]], renamed(patients)
+        return patients[["days"]], rename_email(patients)
 
     manager = GovernedFilesIOManager(base="data") if is_own else dg.FilesystemIOManager(base_dir="data")
-    result = materialized(manager, declared, graph, both)
+    result = materialize_assets(manager, declared, graph, both)
     for name in ("declared", "graph", "child"):
-        assert list(stored(f"out/{name}") if is_own else pd.read_pickle(f"data/out/{name}")) == ["days"]  # noqa: S301
+        assert list(read_stored(f"out/{name}") if is_own else pd.read_pickle(f"data/out/{name}")) == ["days"]  # noqa: S301
     assert "@mail.example" not in str(result.all_events)
     assert (
         north.get_latest_version("out/parent")["actuation"] in north.get_latest_version("out/child")["inputs"]
     )
-    verified(north, "out/child")
+    verify_bundle(north, "out/child")
 
 
 def test_class_is_masked_in_output_without_declared_columns(north):
     export("own/open", lambda table: table.assign(contact=table.email, email_x="other"))
-    assert set(stored("own/open").drop(columns="days").to_numpy().flat) == {"not shown"}
+    assert set(read_stored("own/open").drop(columns="days").to_numpy().flat) == {"not shown"}
     for column in ("contact", "email_x", "days"):
         assert ("was masked" in north.run_for_output("why", f"own/open.{column}")) == (column != "days")
-    verified(north, "own/open")
+    verify_bundle(north, "own/open")
     export("own/open", lambda table: table[["days"]])
     assert "with no column in the class identifier to mask" in north.run_for_output("why", "own/open")
 
@@ -414,8 +418,8 @@ def test_pseudonymized_class_is_not_hashed_again_downstream(is_own):
         return hashed
 
     manager = GovernedFilesIOManager(base="data") if is_own else dg.FilesystemIOManager(base_dir="data")
-    materialized(manager, hashed, hashed_again)
-    read = stored if is_own else lambda name: pd.read_pickle(f"data/{name}")  # noqa: S301
+    materialize_assets(manager, hashed, hashed_again)
+    read = read_stored if is_own else lambda name: pd.read_pickle(f"data/{name}")  # noqa: S301
     assert read("own/hashed").email.str.startswith("p_").all()
     assert read("own/hashed").equals(read("own/hashed_again"))
 
@@ -423,7 +427,7 @@ def test_pseudonymized_class_is_not_hashed_again_downstream(is_own):
 @pytest.mark.quick
 def test_class_is_masked_in_lake_table(north):
     for _ in range(2):
-        export(in_lake("own/open_lake"))
+        export(build_lake_asset("own/open_lake"))
     assert set(pd.read_parquet("lake").contact) == {"not shown"}
     north.run_for_output("node", "prune", "--snapshots", "lake", "--asset", "own/open_lake")
 
@@ -441,8 +445,8 @@ def test_class_is_masked_in_sql_query():
 
 
 def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
         for name, column, code in (("home", "email", "pseudonym"), ("study", "days", "fixed")):
             entries = {
                 "*/patients": f'health\ncolumn_classes = {{ {name} = ["{column}"] }}',
@@ -451,20 +455,20 @@ def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
             rules = '@id("all") permit(principal, action, resource);' + build_asset_rule(
                 "own/*", MASKED.format(f"{code}(class={name})")
             )
-            here.create_coalition(name, [north], build_policy_toml(entries), rules)
-        working_at(north, tmp_path, monkeypatch)
+            harness.create_coalition(name, [north], build_policy_toml(entries), rules)
+        enter_project(north, tmp_path, monkeypatch)
         run_copy_step("patients", "own/a")
         run_copy_step("own/a", "own/b")
-        assert stored("own/a").email.str.startswith("p_").all()
-        assert stored("own/a").days.isna().all()
-        assert stored("own/a").email.equals(stored("own/b").email)
-        verified(north, "own/b", "--coalition", "study")
+        assert read_stored("own/a").email.str.startswith("p_").all()
+        assert read_stored("own/a").days.isna().all()
+        assert read_stored("own/a").email.equals(read_stored("own/b").email)
+        verify_bundle(north, "own/b", "--coalition", "study")
 
 
 @pytest.mark.quick
 def test_withheld_small_groups_over_two_columns_are_reported(north):
     export("own/pairs", lambda table: table.assign(sex=[*"fm"] * 20))
-    assert len(stored("own/pairs")) == 36
+    assert len(read_stored("own/pairs")) == 36
     assert "fewer than 3 rows, grouped by days and sex" in north.run_for_output("why", "own/pairs")
     assert "days, sex  4     5 / f, 6 / m" in north.run_for_output("withheld", "own/pairs")
 
@@ -473,9 +477,9 @@ def test_withheld_small_groups_over_two_columns_are_reported(north):
 def test_copy_in_directly_written_file_inherits_class(north):
     @dg.asset(key=["own", "placed"], metadata={"comity/data": "placed.parquet"})
     def placed(patients: pd.DataFrame) -> None:
-        renamed(patients).to_parquet("placed.parquet")
+        rename_email(patients).to_parquet("placed.parquet")
 
-    materialized(GovernedFilesIOManager(base="data"), placed)
+    materialize_assets(GovernedFilesIOManager(base="data"), placed)
     assert "class identifier" in north.run_for_output("why", "own/placed.contact")
 
 
@@ -483,20 +487,20 @@ def test_sealed_output_with_filter_list_gets_keys_for_second_intent(tmp_path, mo
     rules = NO_NAMES + build_asset_rule(
         "out/sealed", MASKED.format("without_listed(column=days, list=own/list)")
     )
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition(
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition(
             "home", [north], 'sealed = ["health", "released"]\n' + build_policy_toml(ENTRIES), rules
         )
         back_up_node(north)
-        working_at(north, tmp_path, monkeypatch)
+        enter_project(north, tmp_path, monkeypatch)
         run_source_step(comity.Asset("own/list", subject="days"), pd.DataFrame({"days": [1, 2, 3, 4, 5]}))
-        export("out/sealed", lambda table: here.restart(north) or renamed(table))
+        export("out/sealed", lambda table: harness.restart(north) or rename_email(table))
         run_copy_step("out/sealed", "own/opened")
-        assert stored("own/opened").to_dict("list") == {"days": [6] * 5}
+        assert read_stored("own/opened").to_dict("list") == {"days": [6] * 5}
         north.run_for_output("audit", "--out", "report")
-        for words in ("the step returned: contact.", "contact is a copy of email"):
-            assert words in Path("report/decisions.jsonl").read_text()
+        for phrase in ("the step returned: contact.", "contact is a copy of email"):
+            assert phrase in Path("report/decisions.jsonl").read_text()
         command_line.run_comity("verify", "report", "--roots", "report/roots.toml")
 
 
@@ -508,10 +512,10 @@ def test_audit_mode_flags_unclassified_columns_by_their_values(north):
 
     north.comity("observe", "start", "own/audit/**")
     export("own/audit/script", lambda table: table.assign(x=table.email))
-    materialized(GovernedFilesIOManager(base="data"), audited)
+    materialize_assets(GovernedFilesIOManager(base="data"), audited)
     assert [gap["columns"] for gap in north.comity("observe", "report")["left_open"]] == [["line"], ["x"]]
     assert "x (its values look like email addresses)" in north.run_for_output("observe", "report")
-    assert list(stored("own/audit/script")) == ["email", "days", "x"]
+    assert list(read_stored("own/audit/script")) == ["email", "days", "x"]
     assert not any(
         re.search(rb"30 ?1234567", data)
         for name, data in read_all_files(north.home).items()
@@ -523,33 +527,35 @@ def test_audit_mode_flags_unclassified_columns_by_their_values(north):
 def test_cross_coalition_copy_is_withheld_but_only_warns_before_fifth_edition(
     edition, tmp_path, monkeypatch, caplog
 ):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        partner = here.member(INSTITUTE)
-        here.create_coalition("home", [north], build_policy_toml({**CLASSED, "*/**": "internal"}))
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        partner = harness.member(INSTITUTE)
+        harness.create_coalition("home", [north], build_policy_toml({**CLASSED, "*/**": "internal"}))
         with use_founding_edition(edition):
-            here.create_coalition(
+            harness.create_coalition(
                 "study", [north, partner], build_policy_toml({"*/out/**": "released"}), NO_NAMES
             )
-        working_at(north, tmp_path, monkeypatch)
+        enter_project(north, tmp_path, monkeypatch)
         for asset in ("out/open", comity.Asset("out/declared", columns=["contact", "days"])):
             assert ("contact" in export(asset).versions[0].columns) == (edition is Edition.FOURTH)
         assert ("comity coalition upgrade --coalition study" in caplog.text) == (edition is Edition.FOURTH)
-        assert WORDS in north.run_for_output("why", "out/open")
+        assert COPY_MESSAGE in north.run_for_output("why", "out/open")
         assert not any(b"email" in record.to_bytes() for record in north.list_records("study", "intent"))
-        verified(north, "out/open", "--coalition", "study")
+        verify_bundle(north, "out/open", "--coalition", "study")
         with pytest.raises(comity.InputMissing, match="was materialized after the step read it"):
-            export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and renamed(table))
+            export("out/late", lambda table: run_source_step("patients", PEOPLE[:5]) and rename_email(table))
 
 
 @pytest.mark.usefixtures("north")
 def test_known_copy_survives_fillna_and_mask_applies_to_upstream_copy():
     export("own/twice", with_copy)
     run_copy_step("own/twice", "own/by_name")
-    assert set(stored("own/by_name").contact) == {"hidden"}
+    assert set(read_stored("own/by_name").contact) == {"hidden"}
     export("out/filled")
     run_source_step("patients", pd.DataFrame({"email": ["ab", "cd", None], "days": 1}))
-    assert export("out/filled", lambda table: renamed(table).fillna("-")).versions[0].columns == ("days",)
+    assert export("out/filled", lambda table: rename_email(table).fillna("-")).versions[0].columns == (
+        "days",
+    )
 
 
 @pytest.mark.quick
@@ -558,25 +564,25 @@ def test_known_copy_survives_fillna_and_mask_applies_to_upstream_copy():
     ("rule", "sources"), [("", {}), ("", {"contact": ["email"]}), ("fixed(columns=email)", {})]
 )
 def test_pruning_detects_copy_withheld_by_later_policy(rule, sources, tmp_path, monkeypatch):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], build_policy_toml(ENTRIES), NO_NAMES)
-        working_at(north, tmp_path, monkeypatch)
-        export(in_lake("own/lake", sources=sources))
-        pruning = ("node", "prune", "--snapshots", "lake", "--asset", "own/lake")
-        north.run_for_output(*pruning)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], build_policy_toml(ENTRIES), NO_NAMES)
+        enter_project(north, tmp_path, monkeypatch)
+        export(build_lake_asset("own/lake", sources=sources))
+        prune_arguments = ("node", "prune", "--snapshots", "lake", "--asset", "own/lake")
+        north.run_for_output(*prune_arguments)
         if rule:
-            here.change_policy(
+            harness.change_policy(
                 "home",
                 [north],
                 build_policy_toml(ENTRIES),
                 NO_NAMES + build_asset_rule("own/lake", MASKED.format(rule)),
             )
         else:
-            here.change_policy(
+            harness.change_policy(
                 "home", [north], build_policy_toml(ENTRIES | {"*/own/**": "released"}), NO_NAMES
             )
-        assert "contact" in north.run_for_output(*pruning, status=1)
+        assert "contact" in north.run_for_output(*prune_arguments, status=1)
 
 
 @pytest.mark.usefixtures("north")

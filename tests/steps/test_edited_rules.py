@@ -42,23 +42,23 @@ def edit(asset="partner_export", line=DROP):
     FILE.write_text(POLICY.replace(f'"*/{asset}"\n', f'"*/{asset}"\n{line}\n'))
 
 
-def ask(member, *assets, **changes):
+def request_step(member, *assets, **changes):
     return member.step(*assets, policies=read_project_policies(Path()), **changes)
 
 
 @pytest.fixture(scope="module")
 def members():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
         settings = north.home / "node.toml"
-        file = here.place / "policy.toml"
+        file = harness.place / "policy.toml"
         write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
         file.write_text(POLICY)
         for member in (north, institute):
-            here.create_coalition("home", [member], build_policy_toml(ENTRIES))
+            harness.create_coalition("home", [member], build_policy_toml(ENTRIES))
             member.comity("policy", "publish", "--policy", file, "--yes")
-        here.create_coalition("study", [north, institute], SHARED)
+        harness.create_coalition("study", [north, institute], SHARED)
         yield north, institute
 
 
@@ -103,15 +103,15 @@ def test_unpublished_input_class_blocks_step_that_would_drop_column(north):
     edit("patients", 'column_classes = { personal = ["name"] }')
     assert (
         "more input columns that have class personal"
-        in ask(north, "partner_export", "patients").causes[0].message
+        in request_step(north, "partner_export", "patients").causes[0].message
     )
-    assert ask(north, "partner_exports", "patients").permit
+    assert request_step(north, "partner_exports", "patients").permit
 
 
 @pytest.mark.parametrize(("line", "outcome"), [("", "ungoverned"), (DROP, "refuse")])
 def test_asset_covered_only_by_edit_is_refused_only_if_restricted(north, line, outcome):
     FILE.write_text(f'{POLICY}[[assets]]\npattern = "*/new"\ndata_class = "internal"\n{line}')
-    assert ask(north, "new").outcome == outcome
+    assert request_step(north, "new").outcome == outcome
 
 
 @pytest.mark.parametrize(
@@ -120,15 +120,15 @@ def test_asset_covered_only_by_edit_is_refused_only_if_restricted(north, line, o
 )
 def test_invalid_policy_file_blocks_steps_only_when_setting_is_enabled(north, members, text):
     FILE.write_bytes(text)
-    assert [cause.code for cause in ask(north, "patients").causes] == ["rules_not_published"]
-    answer = ask(members[1], "patients")
-    assert answer.permit
-    assert "has an error" in answer.warnings[0]
+    assert [cause.code for cause in request_step(north, "patients").causes] == ["rules_not_published"]
+    response = request_step(members[1], "patients")
+    assert response.permit
+    assert "has an error" in response.warnings[0]
 
 
 def test_node_does_not_read_policy_file_from_disk(north):
-    answer = north.step("patients", policies=[ProjectPolicyFiles(str(FILE.absolute()), {})])
-    assert "the file is missing" in answer.warnings[0]
+    response = north.step("patients", policies=[ProjectPolicyFiles(str(FILE.absolute()), {})])
+    assert "the file is missing" in response.warnings[0]
 
 
 def test_unpublished_edit_to_shared_policy_only_warns(north):
@@ -136,11 +136,11 @@ def test_unpublished_edit_to_shared_policy_only_warns(north):
     folder.mkdir()
     (folder / "policy.toml").write_text(SHARED)
     (folder / "policy.cedar").write_text(BASE)
-    assert not ask(north, "pooled").warnings
+    assert not request_step(north, "pooled").warnings
     (folder / "policy.cedar").write_text(BASE + build_asset_rule("pooled", REFUSED))
-    answer = ask(north, "pooled")
-    assert answer.permit
-    assert "publish --coalition study`" in answer.warnings[0]
+    response = request_step(north, "pooled")
+    assert response.permit
+    assert "publish --coalition study`" in response.warnings[0]
 
 
 def test_unpublished_edit_only_warns_in_audit_mode_and_previews(north):
@@ -155,12 +155,12 @@ def test_unpublished_edit_only_warns_in_audit_mode_and_previews(north):
         "data-steward",
     )
     north.comity("credential", "issue", *automation, "--realm", "preview/pr-1", "--coalition", "home")
-    preview = ask(north, "region_a", credential="preview/pr-1")
+    preview = request_step(north, "region_a", credential="preview/pr-1")
     north.comity("observe", "start", "*/region_a")
-    audited = ask(north, "region_a")
+    audited_response = request_step(north, "region_a")
     assert preview.permit
-    assert audited.in_audit_mode
-    assert preview.warnings == audited.warnings != []
+    assert audited_response.in_audit_mode
+    assert preview.warnings == audited_response.warnings != []
 
 
 def test_unpublished_edit_prevents_exec_command_from_starting(north):

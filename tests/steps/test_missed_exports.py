@@ -49,12 +49,12 @@ POLICY = format_policy(ENTRIES)
 class Project:
     """A node under a closed policy, and a project folder that contains the policy."""
 
-    def __init__(self, here, folder):
-        self.node = here.member(NORTH)
+    def __init__(self, harness, folder):
+        self.node = harness.member(NORTH)
         self.folder = folder
-        here.create_coalition("home", [self.node], POLICY, PERSONAL_RULE)
+        harness.create_coalition("home", [self.node], POLICY, PERSONAL_RULE)
         (folder / "comity").mkdir()
-        for file in here.write_policy_files("home", POLICY, PERSONAL_RULE).glob("policy.*"):
+        for file in harness.write_policy_files("home", POLICY, PERSONAL_RULE).glob("policy.*"):
             (folder / "comity" / file.name).write_text(file.read_text())
         (folder / "definitions.py").touch()
         self.review = ("policy", "review", "--policy", folder / "comity/policy.toml")
@@ -85,8 +85,8 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path):
-    with run_study_harness() as here:
-        yield Project(here, tmp_path)
+    with run_study_harness() as harness:
+        yield Project(harness, tmp_path)
 
 
 def find_unclassified(log):
@@ -160,15 +160,15 @@ def test_each_kind_of_unclassified_dagster_asset_is_reported_once(project):
 
 @pytest.mark.slow
 def test_downstream_reader_clears_warning_if_not_run_or_in_other_location(project):
-    def define_both():
+    def define_assets():
         return [define_people(), dg.asset(name="settled")(lambda people: people)]
 
     assert (
-        find_unclassified(project.materialize(define_both(), selection="people"))
+        find_unclassified(project.materialize(define_assets(), selection="people"))
         == project.list_unclassified()
         == []
     )
-    project.materialize(define_both())
+    project.materialize(define_assets())
     assert (
         find_unclassified(project.materialize([define_people()])) == project.list_unclassified() == ["people"]
     )
@@ -190,11 +190,11 @@ def test_publish_lint_and_review_list_shadowed_assets(project):
 
 
 def test_declared_exception_is_not_reported_or_listed_as_export(project):
-    lint = ("policy", "lint", project.review[-1], "--strict")
-    assert '"internal/exception"' in project.node.run_for_output(*lint, status=1)
+    lint_arguments = ("policy", "lint", project.review[-1], "--strict")
+    assert '"internal/exception"' in project.node.run_for_output(*lint_arguments, status=1)
     assert "shadow" not in project.publish({"*/out/learners": "internal/exception"})
     project.write("out/learners")
-    assert "shadow" not in project.node.run_for_output(*lint) + project.node.run_for_output(
+    assert "shadow" not in project.node.run_for_output(*lint_arguments) + project.node.run_for_output(
         *project.review, "--check"
     )
     assert not project.node.reader().list_exports().exports
@@ -296,10 +296,10 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
 
 @pytest.mark.slow
 def test_exact_entry_in_another_coalition_classifies_asset(tmp_path, caplog):
-    with run_study_harness() as here:
-        project = Project(here, tmp_path)
+    with run_study_harness() as harness:
+        project = Project(harness, tmp_path)
         shared = build_policy_toml({"*/decided": "internal", "*/joint/**": "internal"})
-        here.create_coalition("study", [project.node, here.member(INSTITUTE)], shared, PERSONAL_RULE)
+        harness.create_coalition("study", [project.node, harness.member(INSTITUTE)], shared, PERSONAL_RULE)
         for name in ("decided", "joint/people"):
             project.write(name)
         assert find_unclassified(caplog.text) == ["joint/people"]
@@ -310,11 +310,11 @@ def test_exact_entry_in_another_coalition_classifies_asset(tmp_path, caplog):
 
 @pytest.mark.slow
 def test_exec_warns_about_an_unclassified_output(project):
-    bench = ExecWorkspace(project.folder / "job", project.node.home)
+    workspace = ExecWorkspace(project.folder / "job", project.node.home)
     output = '[outputs.made]\nasset = "renamed"\nfile = "own/made.csv"\nformat = "csv"\n'
-    bench.intent.write_text(f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n{output}')
-    bench.work.write_text("import os\nopen(os.environ['COMITY_OUTPUT_MADE'], 'w').write('email\\na\\n')")
-    assert find_unclassified(bench.run().errors) == ["renamed"]
+    workspace.intent.write_text(f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n{output}')
+    workspace.work.write_text("import os\nopen(os.environ['COMITY_OUTPUT_MADE'], 'w').write('email\\na\\n')")
+    assert find_unclassified(workspace.run().errors) == ["renamed"]
 
 
 LAUNCHED = """

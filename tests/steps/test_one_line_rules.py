@@ -79,32 +79,32 @@ def write(export="", patients="", text=POLICY):
 
 
 @pytest.fixture(autouse=True)
-def in_project(tmp_path, monkeypatch):
+def project_cwd(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
-def running():
+def running_member():
     """A node for each test, because every publication lengthens the chain that the next one verifies."""
-    with run_study_harness() as here:
-        north = create_query_member(here, NORTH)
+    with run_study_harness() as harness:
+        north = create_query_member(harness, NORTH)
         (north.home / "data").mkdir()
-        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
         yield north
 
 
 @pytest.fixture
-def reader(running):
-    return create_agent(running)
+def reader(running_member):
+    return create_agent(running_member)
 
 
 @pytest.fixture
-def north(running, monkeypatch):
-    monkeypatch.setenv("COMITY_HOME", str(running.home))
-    Path("data").symlink_to(running.home / "data")
-    publish(running)
+def north(running_member, monkeypatch):
+    monkeypatch.setenv("COMITY_HOME", str(running_member.home))
+    Path("data").symlink_to(running_member.home / "data")
+    publish(running_member)
     run_source_step("patients", PEOPLE)
-    return running
+    return running_member
 
 
 def publish(member, *lines):
@@ -112,7 +112,7 @@ def publish(member, *lines):
     return member.comity("policy", "publish", "--yes")
 
 
-def exported(asset="export"):
+def read_export(asset="export"):
     run_copy_step("patients", asset)
     return pd.read_parquet(f"data/{getattr(asset, 'name', asset)}.parquet").to_dict("list")
 
@@ -121,9 +121,9 @@ def exported(asset="export"):
 def test_masked_column_is_kept_while_other_wildcard_matches_are_dropped(north, columns):
     write(MASK)
     assert "added: replace email with hidden" in north.run_for_output("policy", "publish")
-    assert exported(comity.Asset("export", columns=columns)) == USUAL | {"Email": ["hidden"] * 6}
+    assert read_export(comity.Asset("export", columns=columns)) == USUAL | {"Email": ["hidden"] * 6}
     assert "was masked: policy.toml:8 masks email" in north.run_for_output("why", "export.Email")
-    assert exported("deeper/export") == PEOPLE.to_dict("list")
+    assert read_export("deeper/export") == PEOPLE.to_dict("list")
     assert "already active" in north.run_for_output("policy", "publish")
     assert "Email" in run_copy_step("export", "later").versions[0].columns
     north.comity("audit", "--asset", "export", "--out", "report")
@@ -166,7 +166,7 @@ def test_each_one_line_rule_produces_expected_values(north, reader, restricted):
         publish(north, line)
         if "_listed" in line:
             run_source_step(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
-        table = exported()
+        table = read_export()
         assert table.get(column) == values, line
         assert "p1@mail" not in str(table), line
         if line.startswith(("without_listed", "min_group")):
@@ -176,7 +176,7 @@ def test_each_one_line_rule_produces_expected_values(north, reader, restricted):
 @pytest.mark.parametrize("line", [MASK, 'pseudonymize = ["class:personal"]'])
 def test_raw_values_in_version_predating_rule_are_unreadable(north, reader, line):
     publish(north, "", "", POLICY.replace('"*email", ', ""))
-    assert exported()["Email"] == list(PEOPLE.Email)
+    assert read_export()["Email"] == list(PEOPLE.Email)
     outdated = {
         row["asset"]: row["columns"]
         for row in publish(north, line, "", POLICY.replace("*email", "email"))["outdated"]
@@ -186,14 +186,14 @@ def test_raw_values_in_version_predating_rule_are_unreadable(north, reader, line
         with pytest.raises(ComityError, match=r"materializes it again.*Email"):
             run_copy_step("export", later)
     assert outdated[f"{NORTH}/export"] == ["Email"]
-    exported()
+    read_export()
     publish(north, line, 'drop = ["other"]', POLICY.replace("*email", "email"))
     assert "Email" in run_copy_step("export", "later").versions[0].columns
 
 
 @pytest.mark.parametrize("pattern", ["*/out/all", "*/out/**"])
 def test_row_filter_applies_to_agent_queries_immediately(north, reader, pattern):
-    exported("out/all")
+    read_export("out/all")
     run_source_step(comity.Asset("list", subject="patient_id"), PEOPLE[5:])
     publish(
         north,
@@ -226,8 +226,8 @@ def test_nine_mask_values_apply_except_to_assets_of_earlier_entries(north):
         POLICY + "[assets.mask]\n" + "".join(f"{name} = {mask}\n" for name, mask in masks.items()),
     )
     run_source_step("patients", pd.DataFrame({name: [99] for name in masks}))
-    assert exported("other") == {name: [mask] for name, mask in masks.items()}
-    assert exported() == {name: [99] for name in masks}
+    assert read_export("other") == {name: [mask] for name, mask in masks.items()}
+    assert read_export() == {name: [99] for name in masks}
 
 
 def test_masked_values_do_not_leak_through_copies_or_sql(north):
@@ -255,33 +255,33 @@ def test_publish_rejects_mask_overridden_by_inherited_class(north, has_version):
     text = POLICY.replace("export", name := f"of_{has_version}")
     upstream = 'column_classes = { personal = ["email"] }'
     if has_version:
-        exported(name)
+        read_export(name)
     write(MASK, upstream, text)
     refusal = north.run_for_output("policy", "publish", "--yes", status=2)
     assert re.search(r"policy.toml.*8.*would still be dropped.*personal from \*/patients", refusal)
     north.run_for_output("policy", "publish", "comity/policy.toml")
     north.run_for_output("coalition", "join", "next.toml")
-    assert exported(name) == USUAL
+    assert read_export(name) == USUAL
     line = re.search(r"keep = \[.*?]", refusal)[0]
     others = ", ".join(f'"{column}"' for column in USUAL)
     publish(north, f"{MASK}\n" + line.replace("...", others), upstream, text)
     run_source_step("patients", PEOPLE)
-    assert exported(name) == USUAL | {"Email": ["hidden"] * 6}
+    assert read_export(name) == USUAL | {"Email": ["hidden"] * 6}
 
 
 def test_proposed_policy_withholds_all_personal_columns_from_exports(north):
     columns = ("full_name", "postcode", "Straße", "PLZ *", "email", "segment")
-    files, notable = generate_policy_files(
+    files, notes = generate_policy_files(
         [ProjectAsset("patients", columns=columns), ProjectAsset("export", columns=("email",))], ()
     )
-    assert list(notable[0].personal) == list(columns[:-1])
+    assert list(notes[0].personal) == list(columns[:-1])
     write_missing_policy_files(
         Path("proposed"), {name: text.replace("operations", "study") for name, text in files.items()}
     )
     north.comity("policy", "publish", "--policy", "proposed/policy.toml", "--yes")
     run_source_step("patients", pd.DataFrame({name: [name] for name in columns}))
-    assert exported("exports/later") == {"segment": ["segment"]}
-    assert "export will be refused" in notable[1].describe_next_run()
+    assert read_export("exports/later") == {"segment": ["segment"]}
+    assert "export will be refused" in notes[1].describe_next_run()
     with pytest.raises(comity.StepRefused):
         run_source_step(
             comity.Asset("export", columns=["email"]), pd.DataFrame({"email": ["a@mail.example"]})
@@ -307,7 +307,7 @@ def test_publish_why_and_verify_report_columns_consistently(north, columns, left
     assert "added: drop patient_id, gone, notes, *email (except email)\n" in north.run_for_output(
         "policy", "publish", "--yes"
     )
-    exported(comity.Asset("feed", columns=columns))
+    read_export(comity.Asset("feed", columns=columns))
     assert north.comity("why", "feed")["answer"].endswith(
         "with the column email masked: several rules apply."
     )
@@ -356,13 +356,13 @@ MISTAKES = [
 
 
 def test_invalid_policy_is_not_published(north):
-    exported()
-    for old, new, words in MISTAKES:
+    read_export()
+    for old, new, message in MISTAKES:
         write(text=POLICY.replace(old, new))
-        assert re.search(words, north.run_for_output("policy", "publish", status=2)), new
+        assert re.search(message, north.run_for_output("policy", "publish", status=2)), new
     write()
     assert "already active" in north.run_for_output("policy", "publish")
-    assert exported() == USUAL
+    assert read_export() == USUAL
 
 
 def test_only_finer_generalization_or_weaker_threshold_needs_confirmation(north):
@@ -377,8 +377,8 @@ def test_only_finer_generalization_or_weaker_threshold_needs_confirmation(north)
 
 def test_only_broader_permit_rule_needs_confirmation(north):
     rules = write(text=WITH_RULES).with_suffix(".cedar")
-    narrow = BASE.replace("Asset);", 'Asset) when { context.purpose == "study" };')
-    rules.write_text(narrow + PERSONAL_RULE)
+    narrow_rules = BASE.replace("Asset);", 'Asset) when { context.purpose == "study" };')
+    rules.write_text(narrow_rules + PERSONAL_RULE)
     north.run_for_output("policy", "publish")
     rules.write_text(BASE + PERSONAL_RULE)
     assert "The rule base may permit" in north.run_for_output("policy", "publish", status=2)
@@ -391,7 +391,7 @@ def test_log_does_not_report_dropped_column_as_masked(north, caplog):
     write(text=WITH_RULES).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + masks)
     north.run_for_output("policy", "publish")
     with caplog.at_level("INFO", "comity"):
-        exported()
+        read_export()
     assert "required Comity to replace ward with x" in caplog.text
 
 
@@ -399,7 +399,7 @@ def test_log_does_not_report_misspelled_column_as_masked(north, caplog):
     write('keep = ["gone"]\nmask = { emial = "hidden", WARD = "hidden" }')
     north.run_for_output("policy", "publish", "--yes")
     with caplog.at_level("INFO", "comity"):
-        exported()
+        read_export()
     assert "replace WARD with hidden" in caplog.text
     (message,) = [message for message in caplog.messages if "emial" in message]
     assert "Email" in message
@@ -407,7 +407,7 @@ def test_log_does_not_report_misspelled_column_as_masked(north, caplog):
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "message"),
     [
         ('maks = ["a"]', "did you mean mask"),
         ('pseudonymise = ["a"]', "did you mean pseudonymize"),
@@ -422,43 +422,46 @@ def test_log_does_not_report_misspelled_column_as_masked(north, caplog):
         ('pseudonymize = ["birthday"]', "birthday"),
     ],
 )
-def test_policy_error_reports_line_number(line, words):
-    with pytest.raises(ConfigError, match=rf"policy.toml\D+8\b.*{words}"):
+def test_policy_error_reports_line_number(line, message):
+    with pytest.raises(ConfigError, match=rf"policy.toml\D+8\b.*{message}"):
         read_policy(write(line))
 
 
 @pytest.mark.quick
-def test_lint_lists_obligation_only_for_its_own_entry(running):
+def test_lint_lists_obligation_only_for_its_own_entry(running_member):
     file = write(MASK, text=POLICY.replace("internal", "outgoing"))
-    assert [row["pattern"] for row in running.comity("policy", "lint", file)["obligations"]] == ["*/export"]
+    assert [row["pattern"] for row in running_member.comity("policy", "lint", file)["obligations"]] == [
+        "*/export"
+    ]
 
 
 def test_generated_conditions_under_and_over_approximate_asset_pattern():
-    def holds(condition, asset):
-        def like(match):
+    def evaluate_condition(condition, asset):
+        def evaluate_like(match):
             return str(bool(re.fullmatch(re.escape(match[1]).replace("\\*", ".*"), asset)))
 
-        python = re.sub(r'n (?:like|==) "(.*?)"', like, condition)
-        return eval(python.replace("&&", "and").replace("||", "or").replace("!", "not "))  # noqa: S307
+        python_expression = re.sub(r'n (?:like|==) "(.*?)"', evaluate_like, condition)
+        return eval(python_expression.replace("&&", "and").replace("||", "or").replace("!", "not "))  # noqa: S307
 
     paths = [path for size in range(1, 5) for path in product("ab", repeat=size)]
     for domain, size, end in product(("*", "x.y"), range(4), ((), ("**",))):
         for parts, path in product(product("ab*", repeat=size), paths) if size or end else ():
             pattern, asset = "/".join((domain, *parts, *end)), "/".join(("x.y", *path))
-            surely, possibly = (
-                holds(write(pattern, "n"), asset) for write in (_build_strict_match, _build_inclusive_match)
+            strict_match, inclusive_match = (
+                evaluate_condition(write(pattern, "n"), asset)
+                for write in (_build_strict_match, _build_inclusive_match)
             )
-            assert surely <= matches_pattern(pattern, asset) <= possibly, (pattern, asset)
-            assert surely == possibly or (end and len(set(path)) < len(path)), (pattern, asset)
+            assert strict_match <= matches_pattern(pattern, asset) <= inclusive_match, (pattern, asset)
+            assert strict_match == inclusive_match or (end and len(set(path)) < len(path)), (pattern, asset)
 
 
 @pytest.mark.quick
 def test_publish_proposes_to_partners_and_other_policies_still_apply(monkeypatch):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
-        here.create_coalition("study", [north, institute], build_policy_toml({"*/shared": "internal"}))
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+        harness.create_coalition("study", [north, institute], build_policy_toml({"*/shared": "internal"}))
         monkeypatch.setenv("COMITY_HOME", str(north.home))
         assert publish(north, MASK)["coalition"] == "home"
         assert "your organization's internal policy" in north.run_for_output(
@@ -472,14 +475,14 @@ def test_publish_proposes_to_partners_and_other_policies_still_apply(monkeypatch
         institute.run_for_output("coalition", "sign", file)
         wait_until_truthy(lambda: north.reader("study").get_status()["epoch"] == 1)
         run_source_step("patients", PEOPLE)
-        assert exported() == USUAL
+        assert read_export() == USUAL
 
 
 @pytest.mark.quick
 def test_unsupported_rule_in_fourth_edition_coalition_prompts_upgrade():
-    with run_study_harness() as here, use_founding_edition(Edition.FOURTH):
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+    with run_study_harness() as harness, use_founding_edition(Edition.FOURTH):
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
         publish(north, 'mask = { ward = "x" }\ndrop = ["gone"]')
         write(MASK)
         assert "comity coalition upgrade" in north.run_for_output("policy", "publish", "--yes", status=2)
@@ -498,11 +501,11 @@ def test_commands_use_terminology_of_manual(north):
 
 @pytest.mark.quick
 def test_invitation_policy_is_saved_and_outputs_in_variables_are_detected():
-    founding = NewCoalitionSpec.from_options("study", ["export"], "research", [], None)
-    founding.save_generated_files(SigningOptions())
+    coalition_spec = NewCoalitionSpec.from_options("study", ["export"], "research", [], None)
+    coalition_spec.save_generated_files(SigningOptions())
     assert not Path("comity/study").exists()
     write()
-    founding.save_generated_files(SigningOptions())
+    coalition_spec.save_generated_files(SigningOptions())
     assert read_policy(Path("comity/study/policy.toml")).policy.assets[0].pattern == "*/export"
     Path("job.py").write_text('out = comity.Asset("export")\nwith comity.step(outputs=[out]):\n    pass')
     assert [table.asset for table in find_script_outputs(Path())] == ["export"]
@@ -510,12 +513,12 @@ def test_invitation_policy_is_saved_and_outputs_in_variables_are_detected():
 
 def test_flag_filter_applies_even_if_flag_column_is_dropped(north):
     publish(north, 'without_flagged = ["gone"]\ndrop = ["gone"]')
-    table = exported("export")
+    table = read_export("export")
     assert (table["ward"], "gone" in table) == (list("aabbc"), False)
 
 
 def test_why_cites_rule_that_was_active_at_decision_time(north):
     publish(north, 'drop = ["gone"]')
-    exported("export")
+    read_export("export")
     publish(north, 'drop = ["gone", "ward"]')
     assert re.search(r"because policy.toml:\d+ drops gone\.", north.run_for_output("why", "export"))

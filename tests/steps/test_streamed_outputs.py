@@ -93,25 +93,25 @@ def test_stream_is_stored_like_the_whole_table(node, tmp_path, monkeypatch, file
     with open_step(node, inputs=[comity.Asset(name, file=file)]) as step:
         assert step.read(name)["amount"].tolist()[:2] == [0.25, 0.5]
     monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 10**9)
-    write(node, name, whole := tmp_path / f"whole.{file_format}", table)
-    assert file.read_bytes() == whole.read_bytes()
+    write(node, name, unstreamed_path := tmp_path / f"whole.{file_format}", table)
+    assert file.read_bytes() == unstreamed_path.read_bytes()
 
 
 @pytest.mark.parametrize("file_format", ["csv", "parquet"])
 def test_stream_is_not_held_in_memory(node, tmp_path, monkeypatch, file_format):
     monkeypatch.setattr(parquet_batches, "ROW_GROUP_BYTES", 500_000)
-    allocated = []
+    allocations = []
 
     def iter_batches() -> Iterator[pa.RecordBatch]:
         for start in range(0, 20_000, BATCH_ROWS):
-            allocated.append(pa.total_allocated_bytes())
+            allocations.append(pa.total_allocated_bytes())
             # A new column name makes the node ask for a profile.
             yield from make_people(start, BATCH_ROWS).rename_columns(schema.names).to_batches()
 
     schema = make_people(0, 1).rename_columns({"new": f"new_{file_format}"}).schema
     stream = pa.RecordBatchReader.from_batches(schema, iter_batches())
     assert write(node, "vendor/large", tmp_path / f"large.{file_format}", stream).rows == 19_997
-    assert max(allocated) - allocated[0] < 5_000_000
+    assert max(allocations) - allocations[0] < 5_000_000
 
 
 def test_ordered_categories_are_streamed_to_a_csv_file(node, tmp_path, monkeypatch):
@@ -122,11 +122,11 @@ def test_ordered_categories_are_streamed_to_a_csv_file(node, tmp_path, monkeypat
     sizes = []
 
     def iter_batches() -> Iterator[pa.RecordBatch]:
-        yield from categorical.to_batches(BATCH_ROWS)
+        yield from categorical_table.to_batches(BATCH_ROWS)
         sizes.extend(file.stat().st_size for file in tmp_path.rglob("*") if file.is_file())
 
-    categorical = table.set_column(2, "note", ordered)
-    stream = pa.RecordBatchReader.from_batches(categorical.schema, iter_batches())
+    categorical_table = table.set_column(2, "note", ordered)
+    stream = pa.RecordBatchReader.from_batches(categorical_table.schema, iter_batches())
     write(node, "vendor/ordered", tmp_path / "a.csv", stream)
     assert sum(sizes) > 0
     write(node, "vendor/ordered", tmp_path / "b.csv", table)
@@ -187,14 +187,14 @@ def test_row_filters_and_minimum_counts_give_the_same_result_in_batches(monkeypa
         CodedReason("coarser", {"columns": "size", "step": 5}),
     ]
     permitted = build_permitted_output("t", ["n", "size"], rng.sample(obligations, rng.randint(1, 3)))
-    whole = restrict_table(table, permitted)
+    full_result = restrict_table(table, permitted)
     monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
-    streamed = restrict_table(table.to_reader(max_chunksize=rng.choice([1, 7])), permitted)
-    assert isinstance(streamed.table, batches.BatchedTable)
-    assert serialize_table(batches.collect_table(streamed.table), "parquet") == serialize_table(
-        whole.table, "parquet"
+    streamed_result = restrict_table(table.to_reader(max_chunksize=rng.choice([1, 7])), permitted)
+    assert isinstance(streamed_result.table, batches.BatchedTable)
+    assert serialize_table(batches.collect_table(streamed_result.table), "parquet") == serialize_table(
+        full_result.table, "parquet"
     )
-    assert list(streamed.withheld) == list(whole.withheld)
+    assert list(streamed_result.withheld) == list(full_result.withheld)
 
 
 def test_large_file_that_changes_after_it_was_hashed_is_not_loaded(tmp_path):

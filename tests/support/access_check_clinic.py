@@ -107,18 +107,18 @@ class AccessCheckClinic:
 
     def set_up(self, monkeypatch):
         self._install_spies(monkeypatch)
-        here = self.here
-        self.north, self.south = create_query_member(here, NORTH), here.member(SOUTH)
-        self.institute = here.member(INSTITUTE)
-        here.create_coalition("region", [self.north, self.south], REGION_POLICY)
-        here.create_coalition("home", [self.north], build_clinic_policy(), HOME_RULES)
-        recognition_entry = build_recognition_entry(here, self.north, "region", 'regional = "pooled"')
+        harness = self.here
+        self.north, self.south = create_query_member(harness, NORTH), harness.member(SOUTH)
+        self.institute = harness.member(INSTITUTE)
+        harness.create_coalition("region", [self.north, self.south], REGION_POLICY)
+        harness.create_coalition("home", [self.north], build_clinic_policy(), HOME_RULES)
+        recognition_entry = build_recognition_entry(harness, self.north, "region", 'regional = "pooled"')
         self.in_alliance = build_policy_toml(ALLIANCE_ASSET_CLASSES, more=recognition_entry)
-        self.alliance = here.create_coalition("alliance", [self.institute, self.north], self.in_alliance)
-        self.north.comity("node", "backup", here.place / "first.backup")
+        self.alliance = harness.create_coalition("alliance", [self.institute, self.north], self.in_alliance)
+        self.north.comity("node", "backup", harness.place / "first.backup")
         self.store = comity.Files(
             self.north.home / "data",
-            exchange={INSTITUTE: here.place / "shared"},
+            exchange={INSTITUTE: harness.place / "shared"},
             publish=["regional", "result"],
         )
         publish_cross_transition(self.north, "region", OTHER_COALITION_ID.hex(), "*/**")
@@ -138,18 +138,18 @@ class AccessCheckClinic:
         return self
 
     def _install_spies(self, monkeypatch):
-        begin = CoalitionService.__init__
-        ask = key_routes._fetch_keys_from_writer
+        original_init = CoalitionService.__init__
+        original_fetch_keys = key_routes._fetch_keys_from_writer
 
         def init_and_register_service(service, core, runner):
-            begin(service, core, runner)
+            original_init(service, core, runner)
             self.services[core.identity.member, core.name] = service
 
         async def record_key_request(service, writer, request):
             self.requests.append(request)
-            return await ask(service, writer, request)
+            return await original_fetch_keys(service, writer, request)
 
-        self._ask_writer = ask
+        self._ask_writer = original_fetch_keys
         monkeypatch.setattr(CoalitionService, "__init__", init_and_register_service)
         monkeypatch.setattr(key_routes, "_fetch_keys_from_writer", record_key_request)
 
@@ -187,17 +187,17 @@ class AccessCheckClinic:
             self.agreements[asset] = command(*arguments, "--json", status=None).json["record"]
             self.wait_for_record(self.agreements[asset])
 
-    def share_assets(self, *words):
+    def share_assets(self, *arguments):
         for asset in ("regional", "result"):
-            self.north.comity("share", asset, "--coalition", "alliance", *words)
+            self.north.comity("share", asset, "--coalition", "alliance", *arguments)
 
     def issue_agent_credentials(self):
         for coalition in ("home", "region", "alliance"):
             self.agent.issue_credential("--read", "regional", "--coalition", coalition)
 
-    def run_release_as_officer(self, *words, status=0):
+    def run_release_as_officer(self, *arguments, status=0):
         officer = ("--key", self.officer.key, "--credential", self.officer.credential, "--coalition", "home")
-        return command("release", *words, *officer, "--home", self.north.home, "--json", status=status)
+        return command("release", *arguments, *officer, "--home", self.north.home, "--json", status=status)
 
     def write_withdrawal_list(self, *people):
         table = pd.DataFrame({"id": ["nobody", *people]})
@@ -223,11 +223,11 @@ class AccessCheckClinic:
     @property
     def home(self):
         """The node directory paths for the clinic's own coalition."""
-        own = self.services[NORTH, "home"].core.coalition.hex()
+        home_coalition_id = self.services[NORTH, "home"].core.coalition.hex()
         return next(
             home
             for home in NodeDirectory(self.north.home).list_coalitions()
-            if own.startswith(home.coalition.parent.name)
+            if home_coalition_id.startswith(home.coalition.parent.name)
         )
 
     def advance_alliance_epoch(self):
@@ -253,8 +253,8 @@ class AccessCheckClinic:
         def find_counterpart_id(core):
             record = core.record_set.get(bytes.fromhex(version))
             return next(
-                one.id.hex()
-                for other, one in core.coalitions.find_counterpart_records(core, record)
+                counterpart.id.hex()
+                for other, counterpart in core.coalitions.find_counterpart_records(core, record)
                 if other.name == "home"
             )
 
@@ -393,8 +393,10 @@ class AccessCheckClinic:
         """
         frame = self.frames[asset]
         service = self.services[INSTITUTE, "alliance"]
-        ask = FileRangeRequest(frame.permit, frame.versions, records=frame.records)
-        response = self.run_in_event_loop(share_routes._fetch_range_from_writer, service, NORTH, ask)
+        range_request = FileRangeRequest(frame.permit, frame.versions, records=frame.records)
+        response = self.run_in_event_loop(
+            share_routes._fetch_range_from_writer, service, NORTH, range_request
+        )
         if isinstance(response, ProblemFrame):
             assert response.code not in ("shared_file_missing", "version_replaced", "transfer_broken"), (
                 response
@@ -418,7 +420,10 @@ class AccessCheckClinic:
             (request,) = core.coalitions.agent_requests.list_with_reusable_permits(
                 f"spiffe://{NORTH}/{self.agent.name}", 1
             )
-            return [held.permit.id for held in list_step_permits(core, bytes.fromhex(request.intents[0]))]
+            return [
+                step_permit.permit.id
+                for step_permit in list_step_permits(core, bytes.fromhex(request.intents[0]))
+            ]
 
         return self.call_with_core(NORTH, "alliance", list_latest_permit_ids)
 

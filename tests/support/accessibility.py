@@ -43,7 +43,8 @@ def find_accessibility_violations(
         page.set_viewport_size({"width": width, "height": 740})
         page.emulate_media(color_scheme=scheme)
         violations += [
-            f"{page.title()}, {width}, {scheme}: {each[:300]}" for each in page.evaluate(_VIOLATIONS_SCRIPT)
+            f"{page.title()}, {width}, {scheme}: {violation[:300]}"
+            for violation in page.evaluate(_VIOLATIONS_SCRIPT)
         ]
     page.emulate_media(color_scheme="light")
     if original_viewport is not None:

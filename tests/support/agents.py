@@ -66,9 +66,9 @@ def update_node_config(member: StudyMember, **settings: Any) -> None:
     write_config(path, replace(read_config(path), **settings), replace=True)
 
 
-def create_query_member(here: StudyHarness, name: str = "clinic.example", **settings: Any) -> StudyMember:
+def create_query_member(harness: StudyHarness, name: str = "clinic.example", **settings: Any) -> StudyMember:
     """Create a member whose node serves agent queries from the `data` folder in its node directory."""
-    member = here.member(name)
+    member = harness.member(name)
     update_node_config(member, **{"agents_data": ("data",), "agents_results": "results", **settings})
     return member
 
@@ -117,9 +117,11 @@ class CredentialHolder:
         return cls(member, name, key)
 
     def issue_credential(
-        self, *options: object, under: CredentialHolder | None = None, status: int = 0
+        self, *options: object, delegator: CredentialHolder | None = None, status: int = 0
     ) -> CredentialHolder:
-        parent_options = ("--under", under.credential, "--key", under.key) if under is not None else ()
+        parent_options = (
+            ("--under", delegator.credential, "--key", delegator.key) if delegator is not None else ()
+        )
         subject_options = ("--subject", self.name, "--kind", self.name.partition("/")[0])
         public = ("--public", self.key.with_suffix(".pub.json"))
         classes = () if "--class" in options else ("--class", "data-steward")
@@ -159,14 +161,14 @@ class CredentialHolder:
 
 
 def unwrap_cells(rows: Sequence[Sequence[Any]]) -> list[Any]:
-    return [tuple(each["cell"] if isinstance(each, dict) else each for each in row) for row in rows]
+    return [tuple(cell["cell"] if isinstance(cell, dict) else cell for cell in row) for row in rows]
 
 
 def create_agent(
-    member: StudyMember, *options: object, under: CredentialHolder | None = None
+    member: StudyMember, *options: object, delegator: CredentialHolder | None = None
 ) -> CredentialHolder:
     return CredentialHolder.create(member, "agent").issue_credential(
-        *(options or ("--read", "**", "--asset", "drafts/**")), under=under
+        *(options or ("--read", "**", "--asset", "drafts/**")), delegator=delegator
     )
 
 

@@ -42,8 +42,8 @@ CLASS_MAPPING = (
 class Libp2pStudyHarness(StudyHarness):
     """A variant of `StudyHarness` in which each node is a separate process and the nodes communicate over libp2p."""
 
-    def __init__(self, place: Path, stack: contextlib.ExitStack) -> None:
-        self.place = place
+    def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
+        self.place = directory
         self._stack = stack
         self._ports = iter(find_free_ports(8))
 
@@ -54,13 +54,13 @@ class Libp2pStudyHarness(StudyHarness):
         return member
 
     def start(self, member: StudyMember) -> None:
-        running = OrganizationProcess(member.name, member.home)
-        self._stack.callback(running.kill)
-        running.start()
-        running.wait_until_ready()
+        process = OrganizationProcess(member.name, member.home)
+        self._stack.callback(process.kill)
+        process.start()
+        process.wait_until_ready()
 
         def kill() -> None:
-            running.kill(signal.SIGKILL)
+            process.kill(signal.SIGKILL)
             member.stop = None
 
         member.stop = kill
@@ -68,15 +68,15 @@ class Libp2pStudyHarness(StudyHarness):
 
 @contextlib.contextmanager
 def run_libp2p_studies() -> Generator[StudyHarness]:
-    with create_short_temp_dir() as place, contextlib.ExitStack() as stack:
-        yield Libp2pStudyHarness(place, stack)
+    with create_short_temp_dir() as directory, contextlib.ExitStack() as stack:
+        yield Libp2pStudyHarness(directory, stack)
 
 
 def build_recognition_entry(
-    here: StudyHarness, member: StudyMember, coalition: str, classes: str = CLASS_MAPPING
+    harness: StudyHarness, member: StudyMember, coalition: str, classes: str = CLASS_MAPPING
 ) -> str:
     """Return a policy entry that recognizes `coalition`, using the roots exported by `member`."""
-    roots = here.place / f"{coalition}-roots.toml"
+    roots = harness.place / f"{coalition}-roots.toml"
     member.comity("coalition", "roots", "--out", roots, "--force", "--coalition", coalition)
     return f'[[recognises]]\nroots = "../{roots.name}"\ntier = 1\nclasses = {{ {classes} }}\n'
 
@@ -107,10 +107,10 @@ class Region:
         """Have every clinic except the carrier release a table, and have the carrier combine those tables."""
         for member in self.members[1:]:
             member.make("secret_released")
-        self.carrier.make("secret_pool", *(f"{each.name}/secret_released" for each in self.members[1:]))
+        self.carrier.make("secret_pool", *(f"{member.name}/secret_released" for member in self.members[1:]))
 
     def publish_cross_transitions(self, to: str, asset: str = "*/regional") -> list[str]:
-        record_ids = [publish_cross_transition(each, self.name, to, asset) for each in self.members[1:]]
+        record_ids = [publish_cross_transition(member, self.name, to, asset) for member in self.members[1:]]
         for member in self.members:
             wait_until_truthy(
                 lambda peer=member: (
@@ -137,7 +137,7 @@ class Alliance:
         """
         institute = here.member(INSTITUTE)
         entries = "".join(build_recognition_entry(here, r.carrier, r.name) for r in regions)
-        members = [institute, *(each.carrier for each in regions)]
+        members = [institute, *(region.carrier for region in regions)]
         text = build_policy_toml(ALLIANCE_ASSET_CLASSES, more=entries)
         alliance_id = here.create_coalition(
             "alliance", members, build_policy_toml(ALLIANCE_ASSET_CLASSES) if later else text, rules
@@ -148,15 +148,15 @@ class Alliance:
 
     @property
     def members(self) -> list[StudyMember]:
-        return [self.institute, *(each.carrier for each in self.regions)]
+        return [self.institute, *(region.carrier for region in self.regions)]
 
     @property
     def inputs(self) -> list[str]:
-        return [f"{each.carrier.name}/regional" for each in self.regions]
+        return [f"{region.carrier.name}/regional" for region in self.regions]
 
 
-def describe_causes(answer):
-    return {each.code: each.in_words() for each in answer.causes}
+def describe_causes(response):
+    return {cause.code: cause.in_words() for cause in response.causes}
 
 
 def find_missing_voucher_causes(member, output, *inputs):
@@ -169,14 +169,14 @@ def find_missing_voucher_causes(member, output, *inputs):
     )
 
 
-def set_up_carried_asset(here, size=2, **how):
+def set_up_carried_asset(harness, size=2, **options):
     """Create one region and an alliance, and have the region's carrier materialize `regional` in the alliance.
 
     Returns:
         The region, the alliance, and the IDs of the transitions that allow the transfer.
     """
-    north = Region.create(here, "north", size)
-    alliance = Alliance.create(here, north, **how)
+    north = Region.create(harness, "north", size)
+    alliance = Alliance.create(harness, north, **options)
     north.pool_released_data()
     transition_ids = north.publish_cross_transitions(alliance.id)
     north.carrier.make("regional", "secret_pool")

@@ -57,27 +57,27 @@ async def request_permit(
     return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))
 
 
-async def record_permitted_output(node: VirtualTimeNode, answer: StepResponse, content: bytes) -> bytes:
+async def record_permitted_output(node: VirtualTimeNode, response: StepResponse, content: bytes) -> bytes:
     """Record the start and materialization of a permitted step's only output, and return the new version's ID."""
-    assert answer.outcome == "execute", answer
-    (output,) = answer.outputs
+    assert response.outcome == "execute", response
+    (output,) = response.outputs
     started = await node.service.call(
-        lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset))
+        lambda: starts.record_start(node.core, StartRequest(response.intent, output.asset))
     )
     request = MaterializationRequest(
-        intent=answer.intent,
+        intent=response.intent,
         start=started.start,
         asset=output.asset,
         digest=sha256(content).hex(),
         size=len(content),
         media_type="text/csv",
     )
-    done = await node.service.call(lambda: materializations.record_materialization(node.core, request))
-    return bytes.fromhex(done.actuation)
+    result = await node.service.call(lambda: materializations.record_materialization(node.core, request))
+    return bytes.fromhex(result.actuation)
 
 
 async def materialize_version(
-    node: VirtualTimeNode, world: MemoryCoalition, output: str, *inputs: str, run: str = "1", **more: Any
+    node: VirtualTimeNode, coalition: MemoryCoalition, output: str, *inputs: str, run: str = "1", **more: Any
 ) -> bytes:
-    response = await request_permit(node, world, output, *inputs, run=run, **more)
+    response = await request_permit(node, coalition, output, *inputs, run=run, **more)
     return await record_permitted_output(node, response, f"{output} {run}".encode())

@@ -37,7 +37,13 @@ from memory_coalition import (
     MemoryOrganization,
     derive_test_key,
 )
-from synthetic_evidence import SyntheticEvidence, compute_fake_measurement, nitro, snp, tdx
+from synthetic_evidence import (
+    SyntheticEvidence,
+    build_nitro_evidence,
+    build_snp_evidence,
+    build_tdx_evidence,
+    compute_fake_measurement,
+)
 
 CONTEXT_KEY = derive_test_key("context")
 
@@ -53,7 +59,7 @@ def sign_reference_values(publisher: MemoryOrganization, **fields: Any) -> Signe
 
 
 def sign_challenges(
-    world: MemoryCoalition, members: Iterable[str], at: int = START, tpm: FakeTpm | None = None
+    coalition: MemoryCoalition, members: Iterable[str], timestamp: int = START, tpm: FakeTpm | None = None
 ) -> list[SignedRecord]:
     """Sign an attestation challenge on behalf of each member.
 
@@ -61,8 +67,8 @@ def sign_challenges(
     """
     tpm_id = compute_tpm_digest(*tpm.get_identity()) if tpm is not None else None
     return [
-        world[name].node.create_record(
-            "challenge", Challenge(NO_SALT, sha256(sha256(name.encode())), tpm_id), at
+        coalition[name].node.create_record(
+            "challenge", Challenge(NO_SALT, sha256(sha256(name.encode())), tpm_id), timestamp
         )
         for name in members
     ]
@@ -97,7 +103,7 @@ def build_attestation(
     by: MemoryOrganization,
     intent: bytes,
     device: Callable[[bytes], SyntheticEvidence] | None,
-    answered: Sequence[SignedRecord] = (),
+    challenges: Sequence[SignedRecord] = (),
     context: ContextMeasurement = CONTEXT,
     context_key: bytes = CONTEXT_KEY.public_key.value,
 ) -> AttestationRecords:
@@ -106,7 +112,7 @@ def build_attestation(
     `device` is called with the digest that binds the evidence to the intent. If `device` is `None`, the attestation is
     a software measurement.
     """
-    ids = tuple(each.id for each in answered)
+    ids = tuple(challenge.id for challenge in challenges)
     binding = compute_evidence_binding(intent, by.node.signer.key_id, context_key, context, ids)
     evidence = (
         device(binding)
@@ -116,8 +122,8 @@ def build_attestation(
     blob = encode(evidence.quoted) if device is not None else b""
     body = Attestation(NO_SALT, evidence.kind, intent, context, binding, context_key, ids, blob)
     files = [
-        Endorsement(NO_SALT, evidence.kind, "", each, START - YEAR, START + YEAR)
-        for each in evidence.endorsements
+        Endorsement(NO_SALT, evidence.kind, "", endorsement, START - YEAR, START + YEAR)
+        for endorsement in evidence.endorsements
     ]
     machines = {}
     if device is not None:
@@ -131,56 +137,71 @@ def build_attestation(
             "platforms": (compute_platform_digest(evidence.kind, verdict),),
             "roots": (evidence.root,),
         }
-    endorsed = [by.owner.create_record("endorsement", each, START - 60) for each in files]
-    return AttestationRecords(by.node.create_record("attestation", body, START), answered, endorsed, machines)
+    endorsement_records = [by.owner.create_record("endorsement", file, START - 60) for file in files]
+    return AttestationRecords(
+        by.node.create_record("attestation", body, START), challenges, endorsement_records, machines
+    )
 
 
-def build_signed_content_fields(asset: str, content: Content, by: Any = CONTEXT_KEY) -> dict[str, Any]:
+def build_signed_content_fields(
+    asset: str, content: Content, signing_key: Any = CONTEXT_KEY
+) -> dict[str, Any]:
     """Return the `content` and `signature` fields of a materialization record, signed by the step's context key."""
     statement = encode_output_statement(asset, "", content.digest, content.size, content.bound_by)
-    return {"content": content, "signature": by.sign(statement)}
+    return {"content": content, "signature": signing_key.sign(statement)}
 
 
-def add_device_vectors(telling: Any) -> None:
+def add_device_vectors(builder: Any) -> None:
     """Add the conformance vectors for attestation devices, challenges, and outputs signed by a context key."""
-    world = telling.world
+    coalition = builder.memory_coalition
     tpm = FakeTpm()
-    both = (NORTH, SOUTH)
-    institute = world[INSTITUTE]
+    members = (NORTH, SOUTH)
+    institute = coalition[INSTITUTE]
     content = Content(digest=sha256(b"rows"), size=4, media_type="text/csv")
 
-    def request_attested_votes(asset: str, device: Any, answered: Any = (), **machines: Any) -> Any:
-        intent = institute.intent(asset, run=f"device-{len(telling.votes)}")
-        evidence = build_attestation(institute, intent.id, device, answered)
-        values = [sign_reference_values(world[BOARD], **evidence.machines | machines)] if device else []
-        world.distribute_records(*answered, *evidence.endorsements, *values)
-        return telling.request_votes(intent, evidence.attestation)
+    def request_attested_votes(asset: str, device: Any, challenges: Any = (), **machines: Any) -> Any:
+        intent = institute.intent(asset, run=f"device-{len(builder.votes)}")
+        evidence = build_attestation(institute, intent.id, device, challenges)
+        values = [sign_reference_values(coalition[BOARD], **evidence.machines | machines)] if device else []
+        coalition.distribute_records(*challenges, *evidence.endorsements, *values)
+        return builder.request_votes(intent, evidence.attestation)
 
     for age in (60, 61):
-        request_attested_votes("plain/fresh", None, sign_challenges(world, both, START - age))
-    for opened in (both, (NORTH,)):
+        request_attested_votes("plain/fresh", None, sign_challenges(coalition, members, START - age))
+    for opened in (members, (NORTH,)):
         request_attested_votes(
-            "plain/tpm", make_tpm_quoter(tpm, opened), sign_challenges(world, both, tpm=tpm)
+            "plain/tpm", make_tpm_quoter(tpm, opened), sign_challenges(coalition, members, tpm=tpm)
         )
     request_attested_votes(
         "plain/outdated",
-        lambda nonce: snp(nonce, START, patch={0x1F0: bytes(8)}),
+        lambda nonce: build_snp_evidence(nonce, START, patch={0x1F0: bytes(8)}),
         firmware=("milan:9.0.0.0",),
     )
-    request_attested_votes("plain/tdx", lambda nonce: tdx(nonce, START))
-    request_attested_votes("plain/debug", lambda nonce: nitro(nonce, START, debug=True))
+    request_attested_votes("plain/tdx", lambda nonce: build_tdx_evidence(nonce, START))
+    request_attested_votes("plain/debug", lambda nonce: build_nitro_evidence(nonce, START, debug=True))
     for name, fields in (
         ("signed", build_signed_content_fields(f"{INSTITUTE}/plain/signed", content)),
         ("unsigned", {}),
     ):
         materialization = institute.record_materialization(
-            request_attested_votes(f"plain/{name}", lambda nonce: nitro(nonce, START)).permit.record, **fields
+            request_attested_votes(
+                f"plain/{name}", lambda nonce: build_nitro_evidence(nonce, START)
+            ).permit.record,
+            **fields,
         )
-        telling.request_votes(institute.intent(f"plain/after-{name}", inputs=(materialization.id,)))
-    if telling.edition >= Edition.FOURTH:
-        request_attested_votes("plain/hosted", lambda nonce: snp(nonce, START, patch={0xC0: b"workload"}))
+        builder.request_votes(institute.intent(f"plain/after-{name}", inputs=(materialization.id,)))
+    if builder.edition >= Edition.FOURTH:
+        request_attested_votes(
+            "plain/hosted", lambda nonce: build_snp_evidence(nonce, START, patch={0xC0: b"workload"})
+        )
         for name, patch in (("unchecked", {}), ("launched", {0x40: b"\x20", 0x1F0: bytes(8)})):
-            device = partial(snp, t=START, measurement=compute_fake_measurement(name), patch=patch)
+            device = partial(
+                build_snp_evidence, t=START, measurement=compute_fake_measurement(name), patch=patch
+            )
             request_attested_votes(f"plain/{name}", device, firmware=("alias-check", "milan:4.0.24.219"))
-        request_attested_votes("plain/configured", lambda nonce: tdx(nonce, START, patch={184: b"workload"}))
-        request_attested_votes("plain/no-level", lambda nonce: tdx(nonce, START, patch={0: bytes(16)}))
+        request_attested_votes(
+            "plain/configured", lambda nonce: build_tdx_evidence(nonce, START, patch={184: b"workload"})
+        )
+        request_attested_votes(
+            "plain/no-level", lambda nonce: build_tdx_evidence(nonce, START, patch={0: bytes(16)})
+        )

@@ -52,20 +52,22 @@ MALICIOUS_REASON = "=HYPERLINK(1); @Ada says <script>no</script>"
 POLICY = build_policy_body(releases=(Release("released", (SOUTH,), ("data-protection-officer",)),))
 
 
-async def run_cli(house: InProcessNode, *words: object, status: int | None = 0) -> CommandResult:
-    return await trio.to_thread.run_sync(lambda: run_comity(*words, "--home", house.home.path, status=status))
+async def run_cli(node: InProcessNode, *arguments: object, status: int | None = 0) -> CommandResult:
+    return await trio.to_thread.run_sync(
+        lambda: run_comity(*arguments, "--home", node.home.path, status=status)
+    )
 
 
-async def poll_until(look):
+async def poll_until(poll):
     wait = PollTimer(DEADLINE_S)
-    while not (result := await look()):
+    while not (result := await poll()):
         await wait.pause_async()
     return result
 
 
-async def request_revote(house, service, intent: str) -> None:
+async def request_revote(node, service, intent: str) -> None:
     """Request a new vote on an intent, as the node does for an agent, and wait for the members' votes."""
-    fetch_intent = partial(house.call_api, lambda client: client.get_intent(intent), "reader")
+    fetch_intent = partial(node.call_api, lambda client: client.get_intent(intent), "reader")
     request_count = (await fetch_intent())["asks"]
     await service.call(partial(service.core.retry_vote_request, bytes.fromhex(intent)))
 
@@ -80,22 +82,22 @@ def read_decision_rows(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder / "decisions.jsonl").read_text().splitlines()]
 
 
-def delete_records(house: InProcessNode, where: str, *values: object) -> None:
+def delete_records(node: InProcessNode, where: str, *values: object) -> None:
     """Delete records directly from a node's database, as anyone with access to the file could."""
-    with closing(sqlite3.connect(house.home.store)) as store, store:
+    with closing(sqlite3.connect(node.home.store)) as store, store:
         assert store.execute(f"DELETE FROM records WHERE {where}", values).rowcount
 
 
-def tamper_and_resign_report(folder: Path, house, name: str, old: str, new: str) -> Path:
+def tamper_and_resign_report(folder: Path, node, name: str, old: str, new: str) -> Path:
     """Copy a report, replace `old` with `new` once in its file `name`, and sign the copy with the node's key."""
     copy = Path(shutil.copytree(folder, folder.with_name(f"{folder.name}-{time.monotonic_ns()}")))
     text = (copy / name).read_bytes()
     assert old.encode() in text
     (copy / name).write_bytes(text.replace(old.encode(), new.encode(), 1))
-    return resign_report(copy, house)
+    return resign_report(copy, node)
 
 
-def resign_report(folder: Path, house, *, with_page: bool = False) -> Path:
+def resign_report(folder: Path, node, *, with_page: bool = False) -> Path:
     """Sign the current contents of a report folder with the node's key.
 
     If `with_page` is true, first regenerate the CSV table, the totals, and the HTML page to match the decision rows, as
@@ -104,9 +106,7 @@ def resign_report(folder: Path, house, *, with_page: bool = False) -> Path:
     statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=ReportStatement)
     for path in folder.glob("statement.*"):
         path.unlink()
-    with report_context.open_report_context(
-        create_signing_context(house.home), names=False
-    ) as report_sources:
+    with report_context.open_report_context(create_signing_context(node.home), names=False) as report_sources:
         if with_page:
             writer = ReportWriter(
                 folder, statement, report_sources.store, report_sources.history, report_sources.bundler
@@ -131,13 +131,13 @@ class AuditScenario:
     reports: int = 0
 
     async def generate_report(
-        self, *words: object, at: InProcessNode | None = None, status: int = 0
+        self, *arguments: object, node: InProcessNode | None = None, status: int = 0
     ) -> tuple[Path, Any]:
         """Run `comity audit`, and return the folder of the new report and the command's JSON output."""
         self.reports += 1
         folder = self.place / f"report-{self.reports}"
         return folder, (
-            await run_cli(at or self.north, "audit", *words, "--out", folder, "--json", status=status)
+            await run_cli(node or self.north, "audit", *arguments, "--out", folder, "--json", status=status)
         ).json
 
     async def submit_named_step(self, name: str, asset: str, *inputs: str, **changes: Any) -> Any:
@@ -150,48 +150,50 @@ class AuditScenario:
 
 
 @asynccontextmanager
-async def run_audit_scenario(place: Path, *, busy: bool = True) -> AsyncGenerator[AuditScenario]:
-    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as nodes:
-        scenario = AuditScenario(place, nodes[NORTH], nodes[SOUTH])
+async def run_audit_scenario(directory: Path, *, with_activity: bool = True) -> AsyncGenerator[AuditScenario]:
+    async with run_connected_nodes(create_coalition(directory, (NORTH, SOUTH), policy=POLICY)) as nodes:
+        scenario = AuditScenario(directory, nodes[NORTH], nodes[SOUTH])
         await publish_automation_credential(scenario.north)
         await publish_automation_credential(scenario.south)
-        if busy:
+        if with_activity:
             await _simulate_activity(scenario)
         yield scenario
 
 
-async def _simulate_activity(made: AuditScenario) -> None:
-    north = made.north
-    key = made.place / "anna.pem"
+async def _simulate_activity(scenario: AuditScenario) -> None:
+    north = scenario.north
+    key = scenario.place / "anna.pem"
     await materialize_released_asset(north)
     await materialize_and_invalidate(north)
     officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
-    await made.submit_named_step("refused", "forbidden/x")
+    await scenario.submit_named_step("refused", "forbidden/x")
     for name in ("approved", "declined", "withdrawn", "waiting"):
-        await made.submit_named_step(
+        await scenario.submit_named_step(
             name, "pooled", "patients", code=sha256(name.encode()).hex(), wait_s=UNTIL_SETTLED_S
         )
     await run_cli(
-        north, "approve", made.intents["declined"], *officer, "--yes", "--decline", MALICIOUS_REASON
+        north, "approve", scenario.intents["declined"], *officer, "--yes", "--decline", MALICIOUS_REASON
     )
     await north.call_api(
-        lambda client: client.withdraw_intent(WithdrawalRequest(made.intents["withdrawn"])), "operator"
+        lambda client: client.withdraw_intent(WithdrawalRequest(scenario.intents["withdrawn"])), "operator"
     )
-    await run_cli(north, "approve", made.intents["approved"], *officer, "--yes")
-    response = await made.submit_named_step("approved", "pooled", "patients", code=sha256(b"approved").hex())
+    await run_cli(north, "approve", scenario.intents["approved"], *officer, "--yes")
+    response = await scenario.submit_named_step(
+        "approved", "pooled", "patients", code=sha256(b"approved").hex()
+    )
     await materialize_output(north, response, b"pooled")
     await run_cli(north, "release", "approve", "released", "--to", SOUTH, *officer)
     version = (await run_cli(north, "lineage", "show", "released", "--json")).json["target"]
     await north.call_api(lambda client: client.check_release(ReleaseRequest(version, SOUTH, copying=True)))
-    theirs = await submit_step(
-        made.south, build_step_request("plain/theirs", f"{NORTH}/released", purpose="survival_study")
+    south_response = await submit_step(
+        scenario.south, build_step_request("plain/theirs", f"{NORTH}/released", purpose="survival_study")
     )
-    await materialize_output(made.south, theirs, b"theirs")
-    await submit_step(made.south, build_step_request("plain/own", purpose="survival_study"))
+    await materialize_output(scenario.south, south_response, b"theirs")
+    await submit_step(scenario.south, build_step_request("plain/own", purpose="survival_study"))
 
 
-def resign_rows(member, original, place, rows, *, with_page=True):
-    """Copy a report into `place` with other rows, sign it again as `member`, and return the copy's path."""
-    folder = shutil.copytree(original, place / "edited")
+def resign_rows(member, original, directory, rows, *, with_page=True):
+    """Copy a report into `directory` with other rows, sign it again as `member`, and return the copy's path."""
+    folder = shutil.copytree(original, directory / "edited")
     (folder / "decisions.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(rows))
     return resign_report(folder, SimpleNamespace(home=NodeDirectory(member.home)), with_page=with_page)

@@ -60,24 +60,26 @@ CLOCK_SKEW_S = 4
 
 
 @cache
-def build_ballot_world(size: int) -> MemoryCoalition:
+def build_ballot_coalition(size: int) -> MemoryCoalition:
     """Build a coalition of `size` members that uses ballots, plus one outside organization that it can admit."""
     names = tuple(f"m{number}.example" for number in range(size + 1))
-    world = MemoryCoalition(names[:size], ballots=True)
-    world.members[names[-1]] = MemoryOrganization(names[-1], world.genesis.id, world.genesis)
-    return world
+    coalition = MemoryCoalition(names[:size], ballots=True)
+    coalition.members[names[-1]] = MemoryOrganization(names[-1], coalition.genesis.id, coalition.genesis)
+    return coalition
 
 
-FAULT_RATES = FaultRates(death=0.01, power=0.5, set_back=0.0, full=0.002, deaf=3, loss=0.1)
+FAULT_RATES = FaultRates(death=0.01, power=0.5, set_back=0.0, full=0.002, broken_links=3, loss=0.1)
 
 
 def build_ballot_roster(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tuple[bytes, int]]:
     """Map each member of an epoch to its ballot key ID and the time since which epochs have listed that key."""
     roster: dict[str, tuple[bytes, int]] = {}
-    for member, own in zip(epoch.members, epoch.ballot_keys, strict=True):
+    for member, ballot_key in zip(epoch.members, epoch.ballot_keys, strict=True):
         known = before.get(member.id)
         roster[member.id] = (
-            known if known and known[0] == compute_key_id(own) else (compute_key_id(own), epoch.started)
+            known
+            if known and known[0] == compute_key_id(ballot_key)
+            else (compute_key_id(ballot_key), epoch.started)
         )
     return roster
 
@@ -100,37 +102,41 @@ class BallotSimulation(CrashSimulation):
         rolls: For each epoch and draft, its members, their ballot key IDs, and since when each key has been listed.
     """
 
-    storm: FaultRates = FAULT_RATES
-    liars: frozenset[str] = frozenset()
+    fault_rates: FaultRates = FAULT_RATES
+    byzantine_members: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()
     apart: frozenset[str] = frozenset()
     restores: bool = True
     loses_keys: bool = False
     slow: float = 0.1
     drafts: dict[bytes, dict[bytes, SignedRecord]] = field(default_factory=lambda: defaultdict(dict))
-    rolls: dict[bytes, dict[str, tuple[bytes, int]]] = field(default_factory=dict)
+    rosters: dict[bytes, dict[str, tuple[bytes, int]]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._clocks = dict.fromkeys(self.world.members, 0)
-        self._spoke: dict[tuple[str, bytes], list[tuple[int, bool, bytes]]] = {}
-        self._lies: set[tuple[Any, ...]] = set()
+        self._clocks = dict.fromkeys(self.memory_coalition.members, 0)
+        self._sent_statements: dict[tuple[str, bytes], list[tuple[int, bool, bytes]]] = {}
+        self._forged_statements: set[tuple[Any, ...]] = set()
         self._restored: set[str] = set()
-        self._at_home: dict[str, tuple[EpochDraft, ...]] = {}
+        self._local_drafts: dict[str, tuple[EpochDraft, ...]] = {}
         self.committed: dict[tuple[bytes, int, bytes], set[str]] = defaultdict(set)
-        names = sorted(self.world.members)
+        names = sorted(self.memory_coalition.members)
         self._signers: dict[str, tuple[SigningKey, ...]] = {
             name: (derive_test_key(f"{name}/node/n1"),) for name in names
         }
-        genesis = self._newest = next(iter(self.world.members.values())).holdings.epoch
-        self.rolls[genesis.id] = build_ballot_roster(genesis.body, {})
-        self._certificates = {self._signers[name][0].key_id: self.world[name].certificate for name in names}
+        genesis = self._newest = next(iter(self.memory_coalition.members.values())).record_set.epoch
+        self.rosters[genesis.id] = build_ballot_roster(genesis.body, {})
+        self._certificates = {
+            self._signers[name][0].key_id: self.memory_coalition[name].certificate for name in names
+        }
         self._joined = set(genesis.members)
-        self._lying = {name: (name, self._signers[name][0]) for name in sorted(self.liars)}
+        self._byzantine_signers = {
+            name: (name, self._signers[name][0]) for name in sorted(self.byzantine_members)
+        }
         super().__post_init__()
         self._clocks = {name: self._random.randint(-1, 1) for name in names}
         self._clocks[self._random.choice(names)] = self._random.choice((-CLOCK_SKEW_S, CLOCK_SKEW_S))
         for name, core in self.cores.items():
-            self._behind[name] = self._clocks[name]
+            self._clock_lags[name] = self._clocks[name]
             if core is not None and isinstance(core.clock, SimulatedClock):
                 core.clock.behind = self._clocks[name]
             self.cores[name] = None if name in self.silent or name not in genesis.members else core
@@ -153,26 +159,28 @@ class BallotSimulation(CrashSimulation):
 
     @property
     def is_fault_phase(self) -> bool:
-        return self._begun and self.now < FAULT_PERIOD_S
+        return self._has_started and self.now < FAULT_PERIOD_S
 
     def correct_clocks(self) -> None:
         """Do nothing, because the clocks stay skewed for the whole simulation."""
 
     def compute_quorum(self, epoch: bytes) -> int:
-        return 2 * len(self.rolls[epoch]) // 3 + 1
+        return 2 * len(self.rosters[epoch]) // 3 + 1
 
     @property
     def honest_members(self) -> list[str]:
-        return sorted(self.world.members.keys() - self.liars - self.silent)
+        return sorted(self.memory_coalition.members.keys() - self.byzantine_members - self.silent)
 
     # Nodes
 
-    def build_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
+    def build_core(self, name: str, started: int, clock_lag_s: int = 0) -> CoalitionCore:
         signer, *earlier = self._signers[name]
         # A dishonest member's node responds like any other, but takes no part in ballots. The simulation creates its
         # conflicting statements.
-        author = replace(self.world[name].node, signer=signer, authority=self._certificates[signer.key_id].id)
-        if name in self.liars:
+        author = replace(
+            self.memory_coalition[name].node, signer=signer, authority=self._certificates[signer.key_id].id
+        )
+        if name in self.byzantine_members:
             author = replace(author, signer=derive_test_key(f"{name}/other"))
         identity = NodeIdentity(name, f"spiffe://{name}/node/n1", author, previous_keys=tuple(earlier))
         clock = SimulatedClock(self.time, started, self._clocks[name])
@@ -182,20 +190,20 @@ class BallotSimulation(CrashSimulation):
             self.stores[name],
             clock,
             ENGINES,
-            (self.world.genesis, *epochs),
+            (self.memory_coalition.genesis, *epochs),
             callbacks=DENY_ALL,
             catches_up=True,
         )
-        for draft in self._at_home.get(name, ()):
+        for draft in self._local_drafts.get(name, ()):
             core.epoch_chooser.receive_peer_draft(draft.record)
         return core
 
-    def set_clock(self, name: str, ahead: int) -> None:
+    def set_clock(self, name: str, offset_s: int) -> None:
         """Set a running member's clock ahead, and have its node check the ballots immediately, as after a message."""
         core = self.cores[name]
-        self._clocks[name] = self._behind[name] = -ahead
+        self._clocks[name] = self._clock_lags[name] = -offset_s
         if core is not None and isinstance(core.clock, SimulatedClock):
-            core.clock.behind = -ahead
+            core.clock.behind = -offset_s
             self.call_node(name, CoalitionCore.process_timers)
 
     def back_up_stores(self) -> None:
@@ -204,20 +212,20 @@ class BallotSimulation(CrashSimulation):
                 self._backups[name] = self.stores[name].recover_after_crash("kill")
         self.schedule_after(BACKUP_INTERVAL_S, self.back_up_stores)
 
-    def crash_node(self, name: str, death: CrashKind) -> None:
+    def crash_node(self, name: str, crash_kind: CrashKind) -> None:
         core = self.cores[name]
         # Drafts survive a crash, because a node stores them as files in its node directory.
-        self._at_home[name] = core.epoch_chooser.drafts if core is not None else ()
-        super().crash_node(name, death)
+        self._local_drafts[name] = core.epoch_chooser.drafts if core is not None else ()
+        super().crash_node(name, crash_kind)
         is_restored = self.restores and name == self._forgets
         if is_restored:
             self.restore_backup(name)
         if self.loses_keys and name in self.honest_members and self._random.random() < KEY_LOSS_PROBABILITY:
             self.count("lost")
             self.rotate_node_key(name, keeps=False)
-        if death == "power":
+        if crash_kind == "power":
             # The store may have lost records, so a new incarnation ID makes peers read its feed from the beginning.
-            self.stores[name]._incarnation = self._lives[name].to_bytes(16)
+            self.stores[name]._incarnation = self._incarnations[name].to_bytes(16)
 
     def restore_backup(self, name: str) -> None:
         """Replace a node's store with its backup."""
@@ -225,7 +233,7 @@ class BallotSimulation(CrashSimulation):
         self._restored.add(name)
         self.stores[name] = self._backups[name].recover_after_crash("kill")
         self.stores[name].mark_as_copy(int(self.time[0]) - self._clocks[name])
-        self.stores[name]._incarnation = self._lives[name].to_bytes(16)
+        self.stores[name]._incarnation = self._incarnations[name].to_bytes(16)
 
     def restart_node(self, name: str) -> None:
         super().restart_node(name)
@@ -239,18 +247,18 @@ class BallotSimulation(CrashSimulation):
         lost.
         """
         retained_keys = self._signers[name] if keeps else ()
-        own = derive_test_key(f"{name}/node at {self.now}")
-        self._signers[name] = (own, *retained_keys)
-        first = self.world[name].certificate
-        body = msgspec.structs.replace(decode_body(first), key=own.public_key)
-        certificate = self.world[name].owner.create_record(
+        node_key = derive_test_key(f"{name}/node at {self.now}")
+        self._signers[name] = (node_key, *retained_keys)
+        first = self.memory_coalition[name].certificate
+        body = msgspec.structs.replace(decode_body(first), key=node_key.public_key)
+        certificate = self.memory_coalition[name].owner.create_record(
             "node_certificate", body, int(self.time[0]), name=first.header.name, number=int(self.now * 1_000)
         )
-        self._certificates[own.key_id] = certificate
+        self._certificates[node_key.key_id] = certificate
         if retained_keys:
             # Simulate a thief who has the old key and signs conflicting statements with it in every epoch that doesn't
             # list the key.
-            self._lying["thief"] = (name, retained_keys[0])
+            self._byzantine_signers["thief"] = (name, retained_keys[0])
 
     def start_new_members(self) -> None:
         """Start the nodes of newly admitted members, and give them the epochs that an existing member has."""
@@ -295,7 +303,7 @@ class BallotSimulation(CrashSimulation):
         """
         return self.cores[name] is not None
 
-    def send(self, source: str, target: str, act: Any, *, lives: int | None = None) -> None:
+    def send(self, source: str, target: str, action: Any, *, lives: int | None = None) -> None:
         if {source, target} == self.apart:
             return
         if self.is_fault_phase:
@@ -306,10 +314,10 @@ class BallotSimulation(CrashSimulation):
             if self._random.random() < self.slow:
                 self.schedule_after(
                     self._random.uniform(0, MESSAGE_DELAY_MAX_S),
-                    lambda: super(BallotSimulation, self).send(source, target, act, lives=lives),
+                    lambda: super(BallotSimulation, self).send(source, target, action, lives=lives),
                 )
                 return
-        super().send(source, target, act, lives=lives)
+        super().send(source, target, action, lives=lives)
 
     def pull_periodically(self, name: str, source: str) -> None:
         self.schedule_after(
@@ -320,7 +328,7 @@ class BallotSimulation(CrashSimulation):
 
     def pull(self, name: str, source: str) -> None:
         """Run one anti-entropy round, in which member `name` fetches new records from `source`."""
-        life = self._lives[name]
+        incarnation = self._incarnations[name]
         core = self.cores[name]
         if core is None or source not in core.record_set.epoch.members:
             return
@@ -329,7 +337,9 @@ class BallotSimulation(CrashSimulation):
         def serve_feed_request() -> None:
             response = self.handle_peer_request(source, frame or b"", name)
             if response is not None:
-                self.send(source, name, lambda: self.read_feed_page(name, source, response), lives=life)
+                self.send(
+                    source, name, lambda: self.read_feed_page(name, source, response), lives=incarnation
+                )
 
         if frame is not None:
             self.send(name, source, serve_feed_request)
@@ -354,7 +364,7 @@ class BallotSimulation(CrashSimulation):
         if record.header.kind not in ("prepare", "commit"):
             return
         body: Any = decode_body(record)
-        before = self._spoke.setdefault((name, body.previous), [])
+        before = self._sent_statements.setdefault((name, body.previous), [])
         if name in self._restored:
             before[:] = self._list_delivered_statements(name, body.previous)
         last = max(before, default=(-1, False, b""))
@@ -401,15 +411,17 @@ class BallotSimulation(CrashSimulation):
         """Check whether a ballot statement was signed by a valid key of a member of the epoch `previous`."""
         return self._is_valid_ballot_key(record.header.member, record.header.key, previous)
 
-    def _is_valid_ballot_key(self, name: str, own: bytes, previous: bytes) -> bool:
-        """Check whether key `own` may sign ballot statements for member `name` in the epoch `previous`.
+    def _is_valid_ballot_key(self, name: str, ballot_key: bytes, previous: bytes) -> bool:
+        """Check whether key `ballot_key` may sign ballot statements for member `name` in the epoch `previous`.
 
         The key is valid if the epoch lists it, or if the member's organization has certified it since the current
         ballot key was first listed.
         """
-        listed, since = self.rolls[previous].get(name, (b"", 0))
-        certificate = self._certificates.get(own)
-        return own == listed or (bool(listed) and certificate is not None and certificate.header.at >= since)
+        listed, since = self.rosters[previous].get(name, (b"", 0))
+        certificate = self._certificates.get(ballot_key)
+        return ballot_key == listed or (
+            bool(listed) and certificate is not None and certificate.header.at >= since
+        )
 
     def count_commit(self, record: SignedRecord) -> None:
         body: Any = decode_body(record)
@@ -420,24 +432,26 @@ class BallotSimulation(CrashSimulation):
 
     def send_conflicting_statements(self, previous: bytes, ballot: int) -> None:
         """Have each dishonest signer prepare and commit all drafts in a ballot, sending each record to some members."""
-        for (name, signer), epoch in itertools.product(self._lying.values(), sorted(self.drafts[previous])):
+        for (name, signer), epoch in itertools.product(
+            self._byzantine_signers.values(), sorted(self.drafts[previous])
+        ):
             if name in self.honest_members and self._is_valid_ballot_key(name, signer.key_id, previous):
                 # Only an honest member itself may sign with a key that is valid for it. Otherwise, the member would
                 # count as dishonest.
                 continue
             certificate = self._certificates[signer.key_id].to_bytes()
-            if (signer.key_id, previous, ballot, epoch) in self._lies:
+            if (signer.key_id, previous, ballot, epoch) in self._forged_statements:
                 continue
-            self._lies.add((signer.key_id, previous, ballot, epoch))
-            author = replace(self.world[name].node, signer=signer, authority=None)
+            self._forged_statements.add((signer.key_id, previous, ballot, epoch))
+            author = replace(self.memory_coalition[name].node, signer=signer, authority=None)
             for kind, body_type in (("prepare", Prepare), ("commit", Commit)):
                 body = body_type(NO_SALT, previous, ballot, epoch, certificate)
-                lie = author.create_record(kind, body, int(self.time[0]), subject=(epoch,))
-                self.count_commit(lie)
-                hear = partial(CoalitionCore.admit_records, records=[lie], source=name)
+                forged_record = author.create_record(kind, body, int(self.time[0]), subject=(epoch,))
+                self.count_commit(forged_record)
+                admit_forgery = partial(CoalitionCore.admit_records, records=[forged_record], source=name)
                 for other in self.honest_members:
                     if self._random.random() < 0.6:
-                        self.send(name, other, partial(self.call_node, other, hear))
+                        self.send(name, other, partial(self.call_node, other, admit_forgery))
 
     # Operator actions
 
@@ -467,16 +481,16 @@ class BallotSimulation(CrashSimulation):
             name for name, core in cores if core is not None and core.record_set.newest_epoch.id == epoch.id
         ]
 
-    def propose_drafts(self, rivals: int = 1) -> None:
-        """Create `rivals` competing drafts of the next epoch, each signed by a quorum and delivered to one member."""
+    def propose_drafts(self, draft_count: int = 1) -> None:
+        """Create `draft_count` competing drafts of the next epoch, each signed by a quorum and delivered to one member."""
         before = self.find_newest_epoch()
-        for _ in range(rivals):
+        for _ in range(draft_count):
             draft = self.build_random_draft(before)
             self.drafts[before.id][draft.id] = draft
             self.deliver_draft(before, draft)
         ballot = (int(self.time[0]) - before.body.started) // BALLOT_S
-        for ahead in range(3):
-            self.send_conflicting_statements(before.id, ballot + ahead)
+        for offset in range(3):
+            self.send_conflicting_statements(before.id, ballot + offset)
 
     def deliver_draft(self, before: EpochState, draft: SignedRecord) -> None:
         """Deliver a draft to a member that knows the preceding epoch, or retry later if no such member is running."""
@@ -489,7 +503,7 @@ class BallotSimulation(CrashSimulation):
     def build_random_draft(self, before: EpochState) -> SignedRecord:
         """Build a signed draft that may remove a member, admit an organization, do both, or replace a ballot key."""
         change = self._random.choice(CHANGES)
-        outside = sorted(self.world.members.keys() - before.members.keys())
+        outside = sorted(self.memory_coalition.members.keys() - before.members.keys())
         names = set(before.members)
         if "admit" in change and outside:
             names.add(self._random.choice(outside))
@@ -501,7 +515,7 @@ class BallotSimulation(CrashSimulation):
             names = set(before.members)
         listed = zip(before.members, before.body.ballot_keys, strict=True)
         keys = {name: self._signers[name][0].public_key for name in sorted(names)}
-        keys |= {name: own for name, own in listed if name in names}
+        keys |= {name: ballot_key for name, ballot_key in listed if name in names}
         if "renew" in change:
             name = self._random.choice(
                 sorted(before.members.keys() & self._joined & set(self.honest_members))
@@ -511,12 +525,14 @@ class BallotSimulation(CrashSimulation):
             if name in names:
                 keys[name] = self._signers[name][0].public_key
         changed = [
-            name for name, own in keys.items() if before.get_ballot_key_id(name) != compute_key_id(own)
+            name
+            for name, ballot_key in keys.items()
+            if before.get_ballot_key_id(name) != compute_key_id(ballot_key)
         ]
         signers = self._random.sample(sorted(before.members), before.quorum)
         started = max(int(self.time[0]) + self._random.randint(-2, 2), before.body.started)
         draft = build_next_epoch(
-            self.world,
+            self.memory_coalition,
             started,
             after=before.verified.record,
             signers=tuple(dict.fromkeys([*signers, *changed])),
@@ -525,7 +541,7 @@ class BallotSimulation(CrashSimulation):
             members=tuple(Member(name, (derive_test_key(name).public_key,), (name,)) for name in keys),
             ballot_keys=tuple(keys.values()),
         )
-        self.rolls[draft.id] = build_ballot_roster(decode_body(draft), self.rolls[before.id])
+        self.rosters[draft.id] = build_ballot_roster(decode_body(draft), self.rosters[before.id])
         return draft
 
     # Invariants
@@ -546,8 +562,9 @@ class BallotSimulation(CrashSimulation):
         pairs = list(itertools.pairwise(numbers[number] for number in sorted(numbers)))
         for before, after in pairs:
             assert chosen.get(before) == after, "an epoch that no quorum has committed"
-        rolls = [(self.rolls[before], self.rolls[after]) for before, after in pairs]
-        self.counts["dismissed"] = sum(bool(old.keys() - new.keys()) for old, new in rolls)
+        roster_pairs = [(self.rosters[before], self.rosters[after]) for before, after in pairs]
+        self.counts["dismissed"] = sum(bool(old.keys() - new.keys()) for old, new in roster_pairs)
         self.counts["renewed"] = sum(
-            any(old.get(name, own)[0] != own[0] for name, own in new.items()) for old, new in rolls
+            any(old.get(name, entry)[0] != entry[0] for name, entry in new.items())
+            for old, new in roster_pairs
         )

@@ -34,9 +34,9 @@ def run_helm(values: dict[str, Any], *arguments: str) -> subprocess.CompletedPro
 
 
 def render_chart(values: dict[str, Any], *options: str) -> list[dict[str, Any]]:
-    done = run_helm(values, "template", "comity", str(CHART), "-n", "comity", *options)
-    assert done.returncode == 0, done.stderr
-    return [item for item in yaml.safe_load_all(done.stdout) if item]
+    result = run_helm(values, "template", "comity", str(CHART), "-n", "comity", *options)
+    assert result.returncode == 0, result.stderr
+    return [item for item in yaml.safe_load_all(result.stdout) if item]
 
 
 def find_object(objects: list[dict[str, Any]], kind: str) -> dict[str, Any]:
@@ -94,7 +94,7 @@ class LocalPod:
             timer.pause("the pod did not pass its startup probe")
 
     def _relocate(self, text: str) -> str:
-        return re.sub(r"/(etc|run|var/lib)/comity", lambda found: f"{self.root}{found[0]}", text)
+        return re.sub(r"/(etc|run|var/lib)/comity", lambda match: f"{self.root}{match[0]}", text)
 
     def _mount(self, folder: Path, volume: dict[str, Any], config: dict[str, str]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -104,7 +104,9 @@ class LocalPod:
             subprocess.run(["chmod", "-R", "g+rwX", folder], check=True)
             return
         secrets = {
-            item["path"]: SECRET for each in source.get("sources", ()) for item in each["secret"]["items"]
+            item["path"]: SECRET
+            for projection in source.get("sources", ())
+            for item in projection["secret"]["items"]
         }
         for name, text in (secrets or config).items():
             (folder / name).unlink(missing_ok=True)
@@ -122,10 +124,10 @@ class LocalPod:
 
     def spawn(self, line: str) -> subprocess.Popen[str]:
         """Start a shell command, in which `kubectl exec` runs its command locally and passes stdin only with -i."""
-        enter = f"env -C {self.volume}"
-        line = self._relocate(line).replace("kubectl exec -i -n comity comity-0 --", enter)
+        command_prefix = f"env -C {self.volume}"
+        line = self._relocate(line).replace("kubectl exec -i -n comity comity-0 --", command_prefix)
         line = line.replace("kubectl exec -it ", "kubectl exec ")
-        line = line.replace("kubectl exec -n comity comity-0 --", f"</dev/null {enter}")
+        line = line.replace("kubectl exec -n comity comity-0 --", f"</dev/null {command_prefix}")
         assert not re.search(r"\b(kubectl|helm) ", line), line
         return subprocess.Popen(
             ["bash", "-o", "pipefail", "-c", line],

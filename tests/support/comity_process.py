@@ -43,7 +43,7 @@ class ComityProcess:
 
     def __init__(  # noqa: PLR0913  # mirrors the parameters of Popen
         self,
-        words: Sequence[str],
+        arguments: Sequence[str],
         environment: Mapping[str, str],
         *,
         stdin: int | None = None,
@@ -58,13 +58,13 @@ class ComityProcess:
     ) -> None:
         self.returncode: int | None = None
         self._pid: int | None = None
-        self._heard = threading.Lock()
+        self._exit_status_lock = threading.Lock()
         self.stdin: IO[str] | None = None
         self.stdout: IO[str] | None = None
         self.stderr: IO[str] | None = None
-        ours, theirs = os.pipe()
-        self._end = os.fdopen(ours, "rb", buffering=0)
-        handles = [theirs]
+        parent_end, child_end = os.pipe()
+        self._end = os.fdopen(parent_end, "rb", buffering=0)
+        handles = [child_end]
         child_fds = []
         for number, (name, stream_option) in enumerate(
             {"stdin": stdin, "stdout": stdout, "stderr": stderr}.items()
@@ -75,14 +75,14 @@ class ComityProcess:
             if stream_option == DEVNULL:
                 handle = os.open(os.devnull, os.O_RDWR)
             else:
-                reads, writes = os.pipe()
-                handle, mine = (reads, writes) if name == "stdin" else (writes, reads)
+                read_fd, write_fd = os.pipe()
+                handle, parent_fd = (read_fd, write_fd) if name == "stdin" else (write_fd, read_fd)
                 mode = "w" if name == "stdin" else "r"
-                setattr(self, name, os.fdopen(mine, mode, encoding="utf-8", errors="replace"))
+                setattr(self, name, os.fdopen(parent_fd, mode, encoding="utf-8", errors="replace"))
             handles.append(handle)
             child_fds.append(handle)
         request = {
-            "words": list(words),
+            "words": list(arguments),
             "environment": dict(environment),
             "folder": str(folder or Path.cwd()),
             "alone": alone,
@@ -91,7 +91,7 @@ class ComityProcess:
             "network": network,
         }
         try:
-            _send_fork_request(program, json.dumps(request).encode(), (*child_fds, theirs))
+            _send_fork_request(program, json.dumps(request).encode(), (*child_fds, child_end))
         finally:
             for handle in handles:
                 os.close(handle)
@@ -131,7 +131,7 @@ class ComityProcess:
 
         The first message is the process ID, and the second is the exit status.
         """
-        with self._heard:
+        with self._exit_status_lock:
             if self.returncode is not None or not select.select([self._end], [], [], 0)[0]:
                 return
             line = self._end.readline()
@@ -150,8 +150,8 @@ class ComityProcess:
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
-    def communicate(self, words: str = "", timeout: float | None = None) -> tuple[str, str]:
-        """Write `words` to the process's standard input, wait for it to exit, and return its stdout and stderr."""
+    def communicate(self, input_text: str = "", timeout: float | None = None) -> tuple[str, str]:
+        """Write `input_text` to the process's standard input, wait for it to exit, and return its stdout and stderr."""
         outputs = {"stdout": "", "stderr": ""}
 
         def read_stream(name: str, stream: IO[str]) -> None:
@@ -166,7 +166,7 @@ class ComityProcess:
             reader.start()
         if self.stdin is not None and not self.stdin.closed:
             with contextlib.suppress(BrokenPipeError), self.stdin:
-                self.stdin.write(words)
+                self.stdin.write(input_text)
         try:
             self.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -198,20 +198,20 @@ def _send_fork_request(program: Path, request: bytes, handles: Sequence[int]) ->
 
 @functools.cache
 def _start_fork_server(path: Path) -> socket.socket:
-    ours, theirs = socket.socketpair()
+    parent_end, child_end = socket.socketpair()
     purpose = ["tests"] if "_pytest" in sys.modules else []
-    with theirs:
+    with child_end:
         program = subprocess.Popen(
-            [sys.executable, "-P", str(path), str(theirs.fileno()), *purpose],
-            pass_fds=[theirs.fileno()],
+            [sys.executable, "-P", str(path), str(child_end.fileno()), *purpose],
+            pass_fds=[child_end.fileno()],
             stdin=DEVNULL,
             # Write bytecode caches, which benefit later programs and processes that can't write the caches themselves.
             env=SINGLE_THREADED_ENV | {"PYTHONDONTWRITEBYTECODE": ""},
         )
 
     def stop_server() -> None:
-        ours.close()
+        parent_end.close()
         program.wait()
 
     atexit.register(stop_server)
-    return ours
+    return parent_end

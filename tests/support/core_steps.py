@@ -25,9 +25,9 @@ from virtual_time_nodes import VirtualTimeNode
 CODE = sha256(b"code").hex()
 
 
-def build_step_defaults(world: MemoryCoalition, name: str) -> credentials_and_tickets.StepDefaults:
+def build_step_defaults(coalition: MemoryCoalition, name: str) -> credentials_and_tickets.StepDefaults:
     return credentials_and_tickets.StepDefaults(
-        purpose="care", credential=world[name].credentials["automation/main"][1].id
+        purpose="care", credential=coalition[name].credentials["automation/main"][1].id
     )
 
 
@@ -44,12 +44,14 @@ def build_step_request(output: str, *inputs: str, run: str = "run-1", **changes:
     return dataclasses.replace(request, **changes)
 
 
-async def submit_and_wait(node: VirtualTimeNode, world: MemoryCoalition, form: StepRequest) -> StepResponse:
-    for entry in form.inputs:
+async def submit_and_wait(
+    node: VirtualTimeNode, coalition: MemoryCoalition, request: StepRequest
+) -> StepResponse:
+    for entry in request.inputs:
         if "/" in entry.asset:
             await node.service.fetch_head(entry.asset, entry.partition)
     response = await node.service.call(
-        lambda: decisions.submit_step(node.core, form, build_step_defaults(world, node.name))
+        lambda: decisions.submit_step(node.core, request, build_step_defaults(coalition, node.name))
     )
     if response.outcome == "ungoverned":
         return response
@@ -64,18 +66,18 @@ def is_decided(node: VirtualTimeNode, intent: bytes) -> bool:
 
 
 async def record_first_output(
-    node: VirtualTimeNode, answer: StepResponse, content: bytes, columns: tuple[str, ...] = ()
+    node: VirtualTimeNode, response: StepResponse, content: bytes, columns: tuple[str, ...] = ()
 ) -> str:
     """Record the start and materialization of a permitted step's first output, and return the sidecar."""
-    output = answer.outputs[0]
+    output = response.outputs[0]
     started = await node.service.call(
-        lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset, output.partition))
+        lambda: starts.record_start(node.core, StartRequest(response.intent, output.asset, output.partition))
     )
     recorded = await node.service.call(
         lambda: materializations.record_materialization(
             node.core,
             MaterializationRequest(
-                intent=answer.intent,
+                intent=response.intent,
                 start=started.start,
                 asset=output.asset,
                 digest=sha256(content).hex(),

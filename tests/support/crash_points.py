@@ -78,13 +78,13 @@ class CrashableMemoryStore(MemoryStore):
 
     @contextmanager
     def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
-        outermost = not self._depth
+        is_outermost = not self._depth
         with super().open_batch(durable=durable):
             yield
-            if outermost:
+            if is_outermost:
                 # This crash point is inside the batch, so a crash here rolls the batch back.
                 self._boundary()
-        if outermost:
+        if is_outermost:
             if durable:
                 self._safe = self._snapshot_tables()
             self._boundary()
@@ -93,20 +93,20 @@ class CrashableMemoryStore(MemoryStore):
         if any(len(getattr(self, name)) > len(self._safe[name]) for name in ("_leaves", "_feeds")):
             self._safe = self._snapshot_tables()
 
-    def recover_after_crash(self, death: CrashKind) -> CrashableMemoryStore:
+    def recover_after_crash(self, crash_kind: CrashKind) -> CrashableMemoryStore:
         """Return the store as the next process would find it after a crash of the given kind."""
-        recovered = CrashableMemoryStore(self._boundary)
-        recovered.__dict__.update(self._safe if death == "power" else self._snapshot_tables())
-        recovered._safe = recovered._snapshot_tables()
-        recovered._copied = self._copied
-        return recovered
+        recovered_store = CrashableMemoryStore(self._boundary)
+        recovered_store.__dict__.update(self._safe if crash_kind == "power" else self._snapshot_tables())
+        recovered_store._safe = recovered_store._snapshot_tables()
+        recovered_store._copied = self._copied
+        return recovered_store
 
 
 @dataclass
 class SimulatedClock:
     """One process's view of the scenario's shared simulated time."""
 
-    seconds_: list[float]
+    shared_time: list[float]
     started: int
     behind: int = 0
 
@@ -114,10 +114,10 @@ class SimulatedClock:
         return int(self.get_precise_time())
 
     def get_precise_time(self) -> float:
-        return self.seconds_[0] - self.behind
+        return self.shared_time[0] - self.behind
 
     def monotonic(self) -> float:
-        return self.seconds_[0] - START
+        return self.shared_time[0] - START
 
 
 @dataclass
@@ -129,51 +129,51 @@ class CrashScenario:
         dies_at: The zero-based index of the crash point at which the node crashes, or `None` for no crash.
     """
 
-    world: MemoryCoalition
+    memory_coalition: MemoryCoalition
     victim: str
-    dies_at: int | None
+    crash_index: int | None
     death: CrashKind
     time: list[float] = field(default_factory=lambda: [float(START)])
     cores: dict[str, CoalitionCore] = field(default_factory=dict)
     stores: dict[str, CrashableMemoryStore] = field(default_factory=dict)
     passed: int = 0
-    died: bool = False
+    has_crashed: bool = False
     begun: bool = False
-    wakes: list[tuple[float, str]] = field(default_factory=list)
-    carried: deque[tuple[str, Any]] = field(default_factory=deque)
+    wakeups: list[tuple[float, str]] = field(default_factory=list)
+    pending_messages: deque[tuple[str, Any]] = field(default_factory=deque)
     asked: list[OutgoingVoteRequest] = field(default_factory=list)
     behind: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.auditor = RecordSet(ENGINES)
-        self.auditor.adopt_epoch(self.world.genesis)
-        self.auditor.admit(self.world.common)
-        for name in self.world.members:
+        self.auditor.adopt_epoch(self.memory_coalition.genesis)
+        self.auditor.admit(self.memory_coalition.common)
+        for name in self.memory_coalition.members:
             self.stores[name] = CrashableMemoryStore(lambda name=name: self.pass_crash_point(name))
             self.cores[name] = self.create_core(name, START - 3600)
-            self.cores[name].admit_records(self.world.common)
+            self.cores[name].admit_records(self.memory_coalition.common)
             self.cores[name].drain_outbox()
         self.begun = True
 
-    def create_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
-        member = self.world[name]
+    def create_core(self, name: str, started: int, clock_lag_s: int = 0) -> CoalitionCore:
+        member = self.memory_coalition[name]
         identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
         return CoalitionCore(
             identity,
             self.stores[name],
-            SimulatedClock(self.time, started, behind),
+            SimulatedClock(self.time, started, clock_lag_s),
             ENGINES,
-            (self.world.genesis,),
+            (self.memory_coalition.genesis,),
             callbacks=DENY_ALL,
         )
 
     def pass_crash_point(self, name: str) -> None:
         """Count a point just before or after a side effect, and crash the victim's node if this is the chosen point."""
-        if name != self.victim or not self.begun or self.died:
+        if name != self.victim or not self.begun or self.has_crashed:
             return
         self.passed += 1
-        if self.dies_at is not None and self.passed > self.dies_at:
-            self.died = True
+        if self.crash_index is not None and self.passed > self.crash_index:
+            self.has_crashed = True
             raise StoreError("no space is left") if self.death == "disk" else ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
@@ -186,23 +186,23 @@ class CrashScenario:
             return None
         for item in outgoing:
             if isinstance(item, ScheduledWakeup):
-                self.wakes.append((item.at + self.behind.get(name, 0), name))
+                self.wakeups.append((item.at + self.behind.get(name, 0), name))
             else:
-                self.carried.append((name, item))
+                self.pending_messages.append((name, item))
         return result
 
     def restart_node(self, name: str) -> None:
         """Restart a node from its store after two simulated seconds, discarding its unsent messages."""
-        self.carried = deque(entry for entry in self.carried if entry[0] != name)
-        self.wakes = [wake for wake in self.wakes if wake[1] != name]
+        self.pending_messages = deque(entry for entry in self.pending_messages if entry[0] != name)
+        self.wakeups = [wake for wake in self.wakeups if wake[1] != name]
         self.time[0] += 2
         self.stores[name] = self.stores[name].recover_after_crash(self.death)
-        behind = self.behind[name] = CLOCK_ROLLBACK_S if self.death == "set_back" else 0
-        self.cores[name] = self.create_core(name, int(self.time[0]) - behind, behind)
+        clock_lag_s = self.behind[name] = CLOCK_ROLLBACK_S if self.death == "set_back" else 0
+        self.cores[name] = self.create_core(name, int(self.time[0]) - clock_lag_s, clock_lag_s)
         # On a real node, the coalition file and anti-entropy restore the governance records.
-        self.call_node(name, lambda core: core.admit_records(self.world.common))
+        self.call_node(name, lambda core: core.admit_records(self.memory_coalition.common))
         self.call_node(name, lambda core: core.resume_intents())
-        if behind:
+        if clock_lag_s:
             self.time[0] += 3
         self.provoke_double_votes(name)
 
@@ -214,28 +214,28 @@ class CrashScenario:
                 # Don't dispute the node's own intent.
                 continue
             (intent,) = item.vote_request.header.subject
-            disputed = self.world[requester].observe(intent, "disputed")
-            self.call_node(name, lambda core, record=disputed: core.admit_records([record]))
+            dispute = self.memory_coalition[requester].observe(intent, "disputed")
+            self.call_node(name, lambda core, record=dispute: core.admit_records([record]))
             response = self.send_request(name, item.to_frame(), requester)
             if response is not None:
                 self.audit_response(response)
 
-    def run_until(self, done: Callable[[], bool]) -> None:
-        """Deliver messages until `done` returns true, and advance time whenever no message is pending."""
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        """Deliver messages until `is_done` returns true, and advance time whenever no message is pending."""
         for _ in range(STEPS_MAX):
-            if done():
+            if is_done():
                 return
-            if self.carried:
-                sender, item = self.carried.popleft()
+            if self.pending_messages:
+                sender, item = self.pending_messages.popleft()
                 self.deliver_message(sender, item)
-            elif self.wakes:
-                at, name = min(self.wakes)
-                self.wakes.remove((at, name))
-                self.time[0] = max(self.time[0], at)
+            elif self.wakeups:
+                wake_time, name = min(self.wakeups)
+                self.wakeups.remove((wake_time, name))
+                self.time[0] = max(self.time[0], wake_time)
                 self.call_node(name, lambda core: core.process_timers())
             else:
                 self.time[0] += 1
-        raise AssertionError(f"it does not come to an end: {self.victim} {self.death} at {self.dies_at}")
+        raise AssertionError(f"it does not come to an end: {self.victim} {self.death} at {self.crash_index}")
 
     def deliver_message(self, sender: str, item: Any) -> None:
         """Deliver one message to all its recipients and pass back their responses.
@@ -315,45 +315,45 @@ class CrashScenario:
             outputs=[OutputSpec(asset=asset)],
         )
         defaults = credentials_and_tickets.StepDefaults(
-            "care", self.world[name].credentials["automation/main"][1].id
+            "care", self.memory_coalition[name].credentials["automation/main"][1].id
         )
         for _ in range(20):
-            answer = self.call_node(name, lambda core: decisions.submit_step(core, request, defaults))
-            if answer is None:
+            response = self.call_node(name, lambda core: decisions.submit_step(core, request, defaults))
+            if response is None:
                 continue
-            self.run_until(lambda answer=answer: self.get_intent_status(name, answer) != "asking")
-            if self.get_intent_status(name, answer) != "permitted":
+            self.run_until(lambda response=response: self.get_intent_status(name, response) != "asking")
+            if self.get_intent_status(name, response) != "permitted":
                 self.run_until(
-                    lambda answer=answer: self.get_intent_status(name, answer) in ("permitted", "")
+                    lambda response=response: self.get_intent_status(name, response) in ("permitted", "")
                 )
-            if self.execute_step(name, answer):
+            if self.execute_step(name, response):
                 return
-        raise AssertionError(f"it is never made: {self.victim} {self.death} at {self.dies_at}")
+        raise AssertionError(f"it is never made: {self.victim} {self.death} at {self.crash_index}")
 
-    def get_intent_status(self, name: str, answer: StepResponse) -> str:
+    def get_intent_status(self, name: str, response: StepResponse) -> str:
         """Return the status of an intent, or an empty string if its node has forgotten the intent."""
-        tracked = self.cores[name].requester.get_tracked_intent(bytes.fromhex(answer.intent))
+        tracked = self.cores[name].requester.get_tracked_intent(bytes.fromhex(response.intent))
         return tracked.status if tracked is not None else ""
 
-    def execute_step(self, name: str, answer: StepResponse) -> bool:
+    def execute_step(self, name: str, response: StepResponse) -> bool:
         """Start a permitted step and record its output, and return whether the output has been materialized.
 
         If this returns false, for example because the node has forgotten the intent, the caller submits the step again.
         """
         try:
             current = self.call_node(
-                name, lambda core: decisions.resolve_step_decision(core, bytes.fromhex(answer.intent))
+                name, lambda core: decisions.resolve_step_decision(core, bytes.fromhex(response.intent))
             )
             if current is None or not current.outputs:
                 return False
             output = current.outputs[0]
             started = self.call_node(
-                name, lambda core: starts.record_start(core, StartRequest(answer.intent, output.asset, ""))
+                name, lambda core: starts.record_start(core, StartRequest(response.intent, output.asset, ""))
             )
             if started is None:
                 return False
             request = MaterializationRequest(
-                intent=answer.intent,
+                intent=response.intent,
                 start=started.start,
                 asset=output.asset,
                 partition="",
@@ -362,12 +362,12 @@ class CrashScenario:
                 size=7,
                 media_type="text/csv",
             )
-            done = self.call_node(name, lambda core: materializations.record_materialization(core, request))
+            result = self.call_node(name, lambda core: materializations.record_materialization(core, request))
         except RequestRefusedError as exc:
             # The output was materialized and recorded before the crash. The bridge would discover that on its next
             # read.
             return exc.code in ("permit_used", "slot_taken")
-        if done is None:
+        if result is None:
             return False
         # A partner sees the new version, after which its writer may crash.
         self.auditor.admit(collect_head_records(self.cores[name], output.asset, ""))

@@ -75,7 +75,7 @@ class FaultRates:
     power: float = 0.5
     set_back: float = 0.2
     full: float = 0.01
-    deaf: int = 3
+    broken_links: int = 3
     loss: float = 0.05
     replay: float = 0.3
 
@@ -85,13 +85,13 @@ class RecordObserver:
     """Tracks the records that nodes emit, and detects a signer that issues two where only one is allowed."""
 
     said: dict[tuple[Any, ...], bytes] = field(default_factory=dict)
-    twice: list[str] = field(default_factory=list)
+    conflicts: list[str] = field(default_factory=list)
     promised: dict[str, set[bytes]] = field(default_factory=dict)
 
     def observe_record(self, record: SignedRecord) -> None:
         unique_key = _get_uniqueness_key(record)
         if unique_key is not None and self.said.setdefault(unique_key, record.id) != record.id:
-            self.twice.append(
+            self.conflicts.append(
                 f"{record.header.member} says two things of one {record.header.kind}: {unique_key[1:]}"
             )
 
@@ -118,12 +118,12 @@ class CrashSimulation:
     """
 
     seed: int
-    storm: FaultRates = FaultRates()
-    world: MemoryCoalition = field(default_factory=MemoryCoalition)
+    fault_rates: FaultRates = FaultRates()
+    memory_coalition: MemoryCoalition = field(default_factory=MemoryCoalition)
     time: list[float] = field(default_factory=lambda: [float(START)])
     cores: dict[str, CoalitionCore | None] = field(default_factory=dict)
     stores: dict[str, CrashableMemoryStore] = field(default_factory=dict)
-    onlooker: RecordObserver = field(default_factory=RecordObserver)
+    observer: RecordObserver = field(default_factory=RecordObserver)
     made: set[tuple[str, str]] = field(default_factory=set)
     refused: set[tuple[str, str]] = field(default_factory=set)
     counts: dict[str, int] = field(default_factory=dict)
@@ -133,22 +133,22 @@ class CrashSimulation:
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._trace = hashlib.sha256()
-        self._lives = dict.fromkeys(self.world.members, 0)
-        self._full_until = dict.fromkeys(self.world.members, 0.0)
-        self._behind = dict.fromkeys(self.world.members, 0)
-        self._begun = False
-        self._asked: list[tuple[float, OutgoingVoteRequest]] = []
-        for name in self.world.members:
+        self._incarnations = dict.fromkeys(self.memory_coalition.members, 0)
+        self._full_until = dict.fromkeys(self.memory_coalition.members, 0.0)
+        self._clock_lags = dict.fromkeys(self.memory_coalition.members, 0)
+        self._has_started = False
+        self._sent_vote_requests: list[tuple[float, OutgoingVoteRequest]] = []
+        for name in self.memory_coalition.members:
             self.stores[name] = CrashableMemoryStore(lambda name=name: self.inject_fault(name))
             self.cores[name] = self.build_core(name, START - 3600)
-            self.call_node(name, lambda core: core.admit_records(self.world.common))
-        self._begun = True
-        names = sorted(self.world.members)
-        self._deaf: list[tuple[str, str, float, float]] = []
-        for _ in range(self.storm.deaf):
+            self.call_node(name, lambda core: core.admit_records(self.memory_coalition.common))
+        self._has_started = True
+        names = sorted(self.memory_coalition.members)
+        self._broken_links: list[tuple[str, str, float, float]] = []
+        for _ in range(self.fault_rates.broken_links):
             since = self._random.uniform(0, FAULT_PHASE_S - 30)
             source, target = self._random.sample(names, 2)
-            self._deaf.append((source, target, since, since + self._random.uniform(5, 30)))
+            self._broken_links.append((source, target, since, since + self._random.uniform(5, 30)))
         self.schedule_after(FAULT_PHASE_S, self.correct_clocks)
 
     def correct_clocks(self) -> None:
@@ -158,7 +158,7 @@ class CrashSimulation:
         nothing.
         """
         for name, core in self.cores.items():
-            self._behind[name] = 0
+            self._clock_lags[name] = 0
             if core is not None and isinstance(core.clock, SimulatedClock):
                 core.clock.behind = 0
 
@@ -170,24 +170,24 @@ class CrashSimulation:
 
     @property
     def is_fault_phase(self) -> bool:
-        return self._begun and self.now < FAULT_PHASE_S
+        return self._has_started and self.now < FAULT_PHASE_S
 
     @property
     def trace(self) -> str:
         return self._trace.hexdigest()
 
-    def schedule_after(self, seconds: float, act: Callable[[], None]) -> None:
-        heapq.heappush(self._heap, (self.time[0] + max(seconds, 0.0), next(self._order), act))
+    def schedule_after(self, seconds: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._heap, (self.time[0] + max(seconds, 0.0), next(self._order), action))
 
     def run(self, until: float) -> None:
         while self._heap and self._heap[0][0] <= START + until:
-            self.time[0], _, act = heapq.heappop(self._heap)
-            act()
+            self.time[0], _, action = heapq.heappop(self._heap)
+            action()
         self.time[0] = START + until
 
-    def run_until(self, done: Callable[[], bool], deadline: float) -> None:
-        """Advance virtual time until the fault phase is over and `done` returns true, or until `deadline`."""
-        while not (done() and not self.is_fault_phase) and self.now < deadline:
+    def run_until(self, is_done: Callable[[], bool], deadline: float) -> None:
+        """Advance virtual time until the fault phase is over and `is_done` returns true, or until `deadline`."""
+        while not (is_done() and not self.is_fault_phase) and self.now < deadline:
             self.run(min(self.now + 10.0, deadline))
 
     def count(self, what: str) -> None:
@@ -195,24 +195,24 @@ class CrashSimulation:
 
     # Nodes
 
-    def build_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
-        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", self.world[name].node)
-        clock = SimulatedClock(self.time, started, behind)
+    def build_core(self, name: str, started: int, clock_lag_s: int = 0) -> CoalitionCore:
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", self.memory_coalition[name].node)
+        clock = SimulatedClock(self.time, started, clock_lag_s)
         return CoalitionCore(
-            identity, self.stores[name], clock, ENGINES, (self.world.genesis,), callbacks=DENY_ALL
+            identity, self.stores[name], clock, ENGINES, (self.memory_coalition.genesis,), callbacks=DENY_ALL
         )
 
     def inject_fault(self, name: str) -> None:
         """Randomly inject a crash or a full disk on the node `name`, just before or after a commit or a message."""
         if not self.is_fault_phase:
             return
-        committing = bool(self.stores[name]._depth)
-        if committing and self._random.random() < self.storm.full:
+        is_committing = bool(self.stores[name]._depth)
+        if is_committing and self._random.random() < self.fault_rates.full:
             self._full_until[name] = self.time[0] + self._random.uniform(5, 30)
-        if committing and self.time[0] < self._full_until[name]:
+        if is_committing and self.time[0] < self._full_until[name]:
             self.count("full")
             raise StoreError("no space is left")
-        if self._random.random() < self.storm.death:
+        if self._random.random() < self.fault_rates.death:
             raise ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
@@ -228,39 +228,39 @@ class CrashSimulation:
             effects = core.drain_outbox()
         except ProcessKilledError:
             self.count("killed")
-            self.crash_node(name, "power" if self._random.random() < self.storm.power else "kill")
+            self.crash_node(name, "power" if self._random.random() < self.fault_rates.power else "kill")
             return None
         except StoreError:
             # A disk failure stops the node, as it does in the real service.
             self.crash_node(name, "disk")
             return None
-        life = self._lives[name]
+        incarnation = self._incarnations[name]
         for item in effects:
-            if life == self._lives[name]:
+            if incarnation == self._incarnations[name]:
                 self.dispatch_effect(name, item)
         return result
 
-    def crash_node(self, name: str, death: CrashKind) -> None:
-        self.count(death)
-        self._trace.update(f"{self.now:.3f} {name} {death}".encode())
+    def crash_node(self, name: str, crash_kind: CrashKind) -> None:
+        self.count(crash_kind)
+        self._trace.update(f"{self.now:.3f} {name} {crash_kind}".encode())
         self.cores[name] = None
-        self._lives[name] += 1
-        if death == "power":
+        self._incarnations[name] += 1
+        if crash_kind == "power":
             # Only fsynced records are guaranteed to survive a power loss. The other members' safety margin covers the
             # rest.
-            self.onlooker.promised[name] = set()
-        self.stores[name] = self.stores[name].recover_after_crash(death)
+            self.observer.promised[name] = set()
+        self.stores[name] = self.stores[name].recover_after_crash(crash_kind)
         self.schedule_after(self._random.uniform(0.5, 8.0), lambda: self.restart_node(name))
 
     def restart_node(self, name: str) -> None:
         if self.time[0] < self._full_until[name]:
             self.schedule_after(self._random.uniform(1.0, 8.0), lambda: self.restart_node(name))
             return
-        if self.is_fault_phase and self._random.random() < self.storm.set_back:
-            self._behind[name] = CLOCK_ROLLBACK_S if not self._behind[name] else 0
-        behind = self._behind[name]
-        self.cores[name] = self.build_core(name, int(self.time[0]) - behind, behind)
-        self.call_node(name, lambda core: core.admit_records(self.world.common))
+        if self.is_fault_phase and self._random.random() < self.fault_rates.set_back:
+            self._clock_lags[name] = CLOCK_ROLLBACK_S if not self._clock_lags[name] else 0
+        clock_lag_s = self._clock_lags[name]
+        self.cores[name] = self.build_core(name, int(self.time[0]) - clock_lag_s, clock_lag_s)
+        self.call_node(name, lambda core: core.admit_records(self.memory_coalition.common))
         self.call_node(name, lambda core: core.resume_intents())
         if self.is_fault_phase:
             self.provoke_conflicting_votes(name)
@@ -271,47 +271,48 @@ class CrashSimulation:
         The node receives a dispute that would change its vote, and then a replay of each recent vote request for the
         disputed intent.
         """
-        for at, item in tuple(self._asked):
+        for sent_at, item in tuple(self._sent_vote_requests):
             requester = item.vote_request.header.member
             (intent,) = item.vote_request.header.subject
             if (
-                self.time[0] - at <= REPLAY_S
+                self.time[0] - sent_at <= REPLAY_S
                 and requester != name
                 and intent in self._find_disputed_intents()
             ):
-                dispute = self.world[requester].observe(intent, "disputed")
+                dispute = self.memory_coalition[requester].observe(intent, "disputed")
                 self.call_node(name, lambda core, observation=dispute: core.admit_records([observation]))
                 self.replay(name, item.to_frame(), requester)
 
     def _find_disputed_intents(self) -> set[bytes]:
         """Return the IDs of the stored intents for a `disputed` asset, which their own organization will dispute."""
-        found: set[bytes] = set()
+        intent_ids: set[bytes] = set()
         for store in self.stores.values():
             for record in store.find_by_kind("intent"):
                 body = decode_body(record)
                 if isinstance(body, Intent) and body.classes[0].asset.endswith("/disputed"):
-                    found.add(record.id)
-        return found
+                    intent_ids.add(record.id)
+        return intent_ids
 
     # Messages
 
-    def send(self, source: str, target: str, act: Callable[[], None], *, lives: int | None = None) -> None:
-        """Deliver a message by calling `act` after a random delay, unless a network fault drops the message.
+    def send(self, source: str, target: str, action: Callable[[], None], *, lives: int | None = None) -> None:
+        """Deliver a message by calling `action` after a random delay, unless a network fault drops the message.
 
         If `lives` is given, the message is delivered only if the target has crashed exactly that many times. This
         prevents a response from reaching a later process than the one that awaits it.
         """
         if self.is_fault_phase and any(
-            (source, target) == (s, t) and since <= self.now < until for s, t, since, until in self._deaf
+            (source, target) == (s, t) and since <= self.now < until
+            for s, t, since, until in self._broken_links
         ):
             self.count("deaf")
             return
-        if self.is_fault_phase and self._random.random() < self.storm.loss:
+        if self.is_fault_phase and self._random.random() < self.fault_rates.loss:
             return
 
         def deliver() -> None:
-            if self.cores[target] is not None and lives in (None, self._lives[target]):
-                act()
+            if self.cores[target] is not None and lives in (None, self._incarnations[target]):
+                action()
 
         self.schedule_after(self._random.uniform(0.001, 0.3), deliver)
 
@@ -325,57 +326,57 @@ class CrashSimulation:
         return self.call_node(name, inject_send_fault) is not None
 
     def dispatch_effect(self, name: str, item: Any) -> None:
-        life = self._lives[name]
+        incarnation = self._incarnations[name]
         match item:
-            case ScheduledWakeup(at):
+            case ScheduledWakeup(wake_time):
 
                 def wake() -> None:
-                    if life == self._lives[name]:
+                    if incarnation == self._incarnations[name]:
                         self.call_node(name, lambda core: core.process_timers())
 
-                self.schedule_after(at + self._behind[name] - self.time[0], wake)
+                self.schedule_after(wake_time + self._clock_lags[name] - self.time[0], wake)
             case OutgoingVoteRequest():
                 self.observe_request(name, item.to_frame())
-                self._asked.append((self.time[0], item))
+                self._sent_vote_requests.append((self.time[0], item))
                 for member in item.members:
-                    if life == self._lives[name] and self.survives_send(name):
+                    if incarnation == self._incarnations[name] and self.survives_send(name):
                         self.send_vote_request(name, member, item)
             case OutgoingRecords():
                 self.observe_request(name, item.frame)
                 for member in item.members:
-                    if life == self._lives[name] and self.survives_send(name):
+                    if incarnation == self._incarnations[name] and self.survives_send(name):
                         self.send(name, member, partial(self.deliver_offer, member, item.frame, name))
             case _:
                 pass
 
     def send_vote_request(self, name: str, member: str, item: OutgoingVoteRequest) -> None:
-        life = self._lives[name]
+        incarnation = self._incarnations[name]
         frame = item.to_frame()
         if member == name:
 
             def cast_own_vote() -> None:
-                if life == self._lives[name]:
+                if incarnation == self._incarnations[name]:
                     self.call_node(name, lambda core: core.vote_on_own_request(item))
 
             self.schedule_after(0.0, cast_own_vote)
             return
 
         def deliver_request() -> None:
-            answer = self.handle_peer_request(member, frame, name)
-            if answer is not None and self.survives_send(member):
-                self.observe_response(member, answer)
-                receive = lambda core: core.receive_vote_response(member, item.vote_request.id, answer)  # noqa: E731
-                self.send(member, name, lambda: self.call_node(name, receive), lives=life)
+            response = self.handle_peer_request(member, frame, name)
+            if response is not None and self.survives_send(member):
+                self.observe_response(member, response)
+                receive = lambda core: core.receive_vote_response(member, item.vote_request.id, response)  # noqa: E731
+                self.send(member, name, lambda: self.call_node(name, receive), lives=incarnation)
 
         self.send(name, member, deliver_request)
-        if self.is_fault_phase and self._random.random() < self.storm.replay:
+        if self.is_fault_phase and self._random.random() < self.fault_rates.replay:
             self.schedule_after(self._random.uniform(0.0, REPLAY_S), lambda: self.replay(member, frame, name))
 
     def replay(self, member: str, frame: bytes, name: str) -> None:
         """Deliver a vote request again, possibly after the voter has restarted, and check its vote for conflicts."""
-        answer = self.handle_peer_request(member, frame, name)
-        if answer is not None:
-            self.observe_response(member, answer)
+        response = self.handle_peer_request(member, frame, name)
+        if response is not None:
+            self.observe_response(member, response)
 
     def deliver_offer(self, member: str, frame: bytes, sender: str) -> None:
         """Deliver unsolicited records to `member`, and discard the response."""
@@ -404,20 +405,20 @@ class CrashSimulation:
                 self.observe_sent_record(name, decode_record(data))
 
     def observe_response(self, name: str, payload: bytes) -> None:
-        answer = decode_response(payload)
-        if isinstance(answer, VoteFrame):
-            self.observe_sent_record(name, decode_record(answer.vote))
+        response = decode_response(payload)
+        if isinstance(response, VoteFrame):
+            self.observe_sent_record(name, decode_record(response.vote))
 
     def observe_sent_record(self, name: str, record: SignedRecord) -> None:
         """Report to the observer that the node `name` sent `record`, which the node must never lose or contradict."""
         self._trace.update(record.id)
-        self.onlooker.observe_record(record)
+        self.observer.observe_record(record)
         if record.header.member == name:
-            self.onlooker.promised.setdefault(name, set()).add(record.id)
+            self.observer.promised.setdefault(name, set()).add(record.id)
 
     # User actions
 
-    def schedule_step(self, name: str, asset: str, at: float) -> None:
+    def schedule_step(self, name: str, asset: str, scheduled_time: float) -> None:
         """Schedule a step that is resubmitted, as by an orchestrator, until it materializes `asset` or is refused."""
         request = StepRequest(
             orchestrator="dagster",
@@ -428,7 +429,7 @@ class CrashSimulation:
             outputs=[OutputSpec(asset=asset)],
         )
         defaults = credentials_and_tickets.StepDefaults(
-            "care", self.world[name].credentials["automation/main"][1].id
+            "care", self.memory_coalition[name].credentials["automation/main"][1].id
         )
 
         def poll_step() -> None:
@@ -441,7 +442,7 @@ class CrashSimulation:
             elif response is not None and response.outputs:
                 self.run_permitted_step(name, asset, response.intent)
 
-        self.schedule_after(at, poll_step)
+        self.schedule_after(scheduled_time, poll_step)
 
     def run_permitted_step(self, name: str, asset: str, intent: str) -> None:
         try:
@@ -453,14 +454,14 @@ class CrashSimulation:
             self.observe_stored_record(name, bytes.fromhex(started.start))
             content = sha256(f"{started.start} at {self.time[0]}".encode()).hex()
             request = MaterializationRequest(intent, started.start, asset, content, 7, "text/csv")
-            done = self.call_node(name, lambda core: materializations.record_materialization(core, request))
+            result = self.call_node(name, lambda core: materializations.record_materialization(core, request))
         except RequestRefusedError as exc:
             if exc.code in ("permit_used", "slot_taken"):
                 # The asset was materialized, but the response was lost when the node crashed.
                 self.made.add((name, asset))
             return
-        if done is not None:
-            self.observe_stored_record(name, bytes.fromhex(done.actuation))
+        if result is not None:
+            self.observe_stored_record(name, bytes.fromhex(result.actuation))
             self.made.add((name, asset))
 
     def observe_stored_record(self, name: str, record_id: bytes) -> None:
@@ -469,10 +470,10 @@ class CrashSimulation:
         Both kinds of record must survive a power loss.
         """
         (record,) = self.stores[name].get([record_id])
-        self.onlooker.observe_record(record)
-        self.onlooker.promised.setdefault(f"{name} for good", set()).add(record_id)
+        self.observer.observe_record(record)
+        self.observer.promised.setdefault(f"{name} for good", set()).add(record_id)
 
-    def dispute(self, name: str, at: float) -> None:
+    def dispute(self, name: str, scheduled_time: float) -> None:
         """Schedule a member's dispute of the intents for `disputed` assets, and deliver it to random members.
 
         The members that receive the dispute vote differently from then on.
@@ -480,32 +481,32 @@ class CrashSimulation:
 
         def publish_disputes() -> None:
             for intent in sorted(self._find_disputed_intents()):
-                dispute = self.world[name].observe(intent, "disputed")
-                for member in sorted(self.world.members):
+                dispute = self.memory_coalition[name].observe(intent, "disputed")
+                for member in sorted(self.memory_coalition.members):
                     if self._random.random() < 0.5:
                         self.call_node(
                             member, lambda core, observation=dispute: core.admit_records([observation])
                         )
 
-        self.schedule_after(at, publish_disputes)
+        self.schedule_after(scheduled_time, publish_disputes)
 
     # Invariants
 
     def check(self) -> None:
-        assert not self.onlooker.twice, self.onlooker.twice
+        assert not self.observer.conflicts, self.observer.conflicts
         permits: set[tuple[bytes, int]] = set()
         refusals: set[tuple[bytes, int]] = set()
         for name, core in self.cores.items():
             assert core is not None, f"{name} never came back"
             store = self.stores[name]
             for promise_key in (name, f"{name} for good"):
-                lost = self.onlooker.promised.get(promise_key, set()) - store.find_existing_ids(
-                    self.onlooker.promised.get(promise_key, set())
+                lost = self.observer.promised.get(promise_key, set()) - store.find_existing_ids(
+                    self.observer.promised.get(promise_key, set())
                 )
                 assert not lost, f"{name} sent what it does not hold: {len(lost)} records"
             for kind in ("vote", "ask", "start", "actuation"):
                 for record in store.find_by_kind(kind):
-                    self.onlooker.observe_record(record)
+                    self.observer.observe_record(record)
             assert core.record_set.state.list_by_kind("misbehaviour") == [], (
                 "somebody was shown to contradict itself"
             )
@@ -515,7 +516,7 @@ class CrashSimulation:
                     rounds.add((body.intent, body.t))
                     if kind == "permit":
                         check_permit(body, core.record_set)
-        assert not self.onlooker.twice, self.onlooker.twice
+        assert not self.observer.conflicts, self.observer.conflicts
         assert not permits & refusals, "a permit and a refusal of one round"
 
     def check_slots(self) -> None:

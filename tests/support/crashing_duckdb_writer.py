@@ -37,7 +37,7 @@ from comity.steps.tables import digest as table_digest
 
 RELEASED = AssetPartition(("released",))
 PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
-_used = (table_digest, duckdb_connection.require_duckdb(), __import__("pandas"))
+_preloaded = (table_digest, duckdb_connection.require_duckdb(), __import__("pandas"))
 
 
 class CrashCountdown:
@@ -46,9 +46,9 @@ class CrashCountdown:
     If `first` is given, counting starts at the first call to that function.
     """
 
-    def __init__(self, at: int, when: str, first: Callable[..., Any] | None = None) -> None:
-        self.left = at
-        self.when = when
+    def __init__(self, crash_index: int, timing: str, first: Callable[..., Any] | None = None) -> None:
+        self.left = crash_index
+        self.when = timing
         self.first = first
 
     def wrap_function(self, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -88,32 +88,34 @@ class CrashCountdown:
 
 def write_versions(path: Path, home: str, request: dict[str, Any]) -> None:
     client = NodeClient.from_directory(home)
-    at = int(request["at"])
-    when = str(request["when"])
+    crash_index = int(request["at"])
+    timing = str(request["when"])
     connect = duckdb_connection._connect
-    actuate: Any = client.record_materialization
+    record_materialization: Any = client.record_materialization
     # With several partitions, start counting when the first is recorded. Earlier crashes are the same as with a single
     # partition.
-    countdown = CrashCountdown(at, when, actuate if len(request["partitions"]) > 1 else None)
+    countdown = CrashCountdown(
+        crash_index, timing, record_materialization if len(request["partitions"]) > 1 else None
+    )
 
     def connect_with_crash(*args: Any, **kwargs: Any) -> Any:
-        if when != "moment":
+        if timing != "moment":
             return countdown.wrap_connection(connect(*args, **kwargs))
-        if at:
+        if crash_index:
             # An unhandled alarm kills the process immediately, even inside DuckDB. Reset the signal, because the child
             # inherits it as ignored or blocked if the parent set it that way.
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGALRM})
-            signal.setitimer(signal.ITIMER_REAL, at / 1e6)
+            signal.setitimer(signal.ITIMER_REAL, crash_index / 1e6)
         return connect(*args, **kwargs)
 
     duckdb_connection._connect = connect_with_crash
-    if when != "moment":
-        actuate = countdown.wrap_function(actuate)
+    if timing != "moment":
+        record_materialization = countdown.wrap_function(record_materialization)
     storage = duckdb_storage.DuckDBStorage(path, 2)
     response = StepResponse("ab" * 32, "execute")
     crashing_client: Any = SimpleNamespace(
-        record_materialization=actuate, record_discard=client.record_discard
+        record_materialization=record_materialization, record_discard=client.record_discard
     )
 
     def start_output(output: PermittedOutput) -> StartedOutput:
@@ -123,11 +125,11 @@ def write_versions(path: Path, home: str, request: dict[str, Any]) -> None:
     table = pa.table({"n": pa.array([request["number"]] * request["rows"], pa.int64())})
     versions = [
         NewVersion(
-            replace(RELEASED, partition=each),
-            start_output(replace(PERMITTED, partition=each)),
+            replace(RELEASED, partition=partition),
+            start_output(replace(PERMITTED, partition=partition)),
             storage.prepare(table),
         )
-        for each in request["partitions"]
+        for partition in request["partitions"]
     ]
     stage_versions(storage, versions)
     verify_staged_versions(storage, versions)

@@ -67,31 +67,31 @@ class CrashTrigger:
 class CrashableStore(Store):
     """The real SQLite store, with a crash point before and after each commit."""
 
-    def __init__(self, path: Path, fate: CrashTrigger) -> None:
-        self._fate = fate
+    def __init__(self, path: Path, trigger: CrashTrigger) -> None:
+        self._trigger = trigger
         self._kinds: set[str] = set()
         self._depth_of_batches = 0
         super().__init__(path)
 
     @contextmanager
     def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
-        outermost = not self._depth_of_batches
+        is_outermost = not self._depth_of_batches
         self._depth_of_batches += 1
         try:
             with super().open_batch(durable=durable):
                 yield
-                if outermost:
+                if is_outermost:
                     self._pass_crash_points("before")
         finally:
             self._depth_of_batches -= 1
-        if outermost:
+        if is_outermost:
             self._pass_crash_points("after")
             self._kinds.clear()
 
-    def _pass_crash_points(self, when: str) -> None:
+    def _pass_crash_points(self, timing: str) -> None:
         for kind in COMMITTED_KINDS:
             if kind in self._kinds:
-                self._fate.kill_if_selected(f"{when} the commit of {kind}")
+                self._trigger.kill_if_selected(f"{timing} the commit of {kind}")
 
     def _put_record(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
         if own or record.header.kind == "vote":
@@ -102,7 +102,7 @@ class CrashableStore(Store):
 class CrashableTransport(Libp2pTransport):
     """The real libp2p transport, with a crash point before each outgoing vote request and after each response."""
 
-    fate: CrashTrigger
+    trigger: CrashTrigger
     sent: Counter[bytes]
     answered: Counter[bytes]
 
@@ -111,10 +111,10 @@ class CrashableTransport(Libp2pTransport):
             return await super().request(peer, payload, timeout_s=timeout_s)
         # Count by payload, because every member receives the same frame and each vote request has a different frame.
         self.sent[payload] += 1
-        self.fate.kill_if_selected(f"before ask {self.sent[payload]}")
+        self.trigger.kill_if_selected(f"before ask {self.sent[payload]}")
         response = await super().request(peer, payload, timeout_s=timeout_s)
         self.answered[payload] += 1
-        self.fate.kill_if_selected(f"after answer {self.answered[payload]}")
+        self.trigger.kill_if_selected(f"after answer {self.answered[payload]}")
         return response
 
 
@@ -133,7 +133,7 @@ def run_crashable_node(home: Path) -> None:
     """Run the node in the directory `home` until it stops or is killed."""
     trigger = CrashTrigger(home)
 
-    def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> CrashableTransport:
+    def create_transport(node_contents: NodeDirectoryContents, handler: RequestHandler) -> CrashableTransport:
         async def handle(peer: str, payload: bytes) -> bytes:
             response = await handler(peer, payload)
             if is_vote_request(payload):
@@ -141,13 +141,13 @@ def run_crashable_node(home: Path) -> None:
             return response
 
         crashable_transport = CrashableTransport(
-            house.transport_seed,
-            (house.config.listen,),
+            node_contents.transport_seed,
+            (node_contents.config.listen,),
             handle,
             Random(),
-            security=house.config.security,
+            security=node_contents.config.security,
         )
-        crashable_transport.fate, crashable_transport.sent, crashable_transport.answered = (
+        crashable_transport.trigger, crashable_transport.sent, crashable_transport.answered = (
             trigger,
             Counter(),
             Counter(),
@@ -157,12 +157,12 @@ def run_crashable_node(home: Path) -> None:
     def report_ready(readiness: NodeReadyInfo) -> None:
         print_event(ready=os.getpid(), **{k: str(v) for k, v in asdict(readiness).items()})
 
-    house = read_node_directory(NodeDirectory(home))
-    configure_log(house.config.log_level, (home / "log").open("a", encoding="utf-8"))
+    node_contents = read_node_directory(NodeDirectory(home))
+    configure_log(node_contents.config.log_level, (home / "log").open("a", encoding="utf-8"))
 
     async def run() -> None:
         await run_node(
-            house,
+            node_contents,
             ready=report_ready,
             make_store=lambda path: CrashableStore(path, trigger),
             make_transport=create_transport,

@@ -62,14 +62,14 @@ def _connect_event_log(storage: events_in_memory.InMemoryEventLogStorage) -> Ite
 class _CachedSchema:
     """A stand-in for SQLAlchemy metadata that creates the empty tables once and copies them into new databases."""
 
-    def __init__(self, described: db.MetaData) -> None:
-        self._described = described
+    def __init__(self, metadata: db.MetaData) -> None:
+        self._metadata = metadata
         self._empty = b""
 
     def create_all(self, connection: db.Connection) -> None:
         database = connection.connection.driver_connection
         if not self._empty:
-            self._described.create_all(connection)
+            self._metadata.create_all(connection)
             self._empty = database.serialize()
             return
         with closing(sqlite3.connect(":memory:")) as empty:
@@ -80,13 +80,13 @@ class _CachedSchema:
 def _cache_migrations(read: Any) -> Any:
     cache = dict[str | None, ScriptDirectory]()
 
-    def read_once(config: Config) -> ScriptDirectory:
+    def load_cached_scripts(config: Config) -> ScriptDirectory:
         location = config.get_main_option("script_location")
         if location not in cache:
             cache[location] = read(config)
         return cache[location]
 
-    return read_once
+    return load_cached_scripts
 
 
 _engines_by_url = dict[str, db.Engine]()

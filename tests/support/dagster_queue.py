@@ -161,9 +161,9 @@ class RunQueue:
 
     def list_event_types(self, run_id: str) -> list[str]:
         return [
-            each.dagster_event.event_type_value
-            for each in self.instance.all_logs(run_id)
-            if each.dagster_event is not None
+            entry.dagster_event.event_type_value
+            for entry in self.instance.all_logs(run_id)
+            if entry.dagster_event is not None
         ]
 
     @property

@@ -112,11 +112,11 @@ def _normalize_event(value: Any) -> str:
 
 def _drop_volatile_fields(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _drop_volatile_fields(each) for key, each in value.items() if key not in _VOLATILE_KEYS}
+        return {key: _drop_volatile_fields(item) for key, item in value.items() if key not in _VOLATILE_KEYS}
     if isinstance(value, list):
         return [
-            _drop_volatile_fields(each)
-            for each in value
-            if not re.search("/comity/(dagster_bridge|steps)/", str(each)[:400])
+            _drop_volatile_fields(item)
+            for item in value
+            if not re.search("/comity/(dagster_bridge|steps)/", str(item)[:400])
         ]
     return value

@@ -65,22 +65,25 @@ class CommandRunner:
             publish = self._harness.change_policy if self._policy else self._harness.create_coalition
             publish("home", [self._node], policy)
             self._policy = policy
-        done = DbtCommand(folder, "--json", *arguments, warehouse=warehouse, COMITY_HOME=str(self._node.home))
+        command = DbtCommand(
+            folder, "--json", *arguments, warehouse=warehouse, COMITY_HOME=str(self._node.home)
+        )
         return SimpleNamespace(
-            status=done.status,
-            output=done.output,
+            status=command.status,
+            output=command.output,
             results={
-                each["unique_id"]: (each["status"], each["message"]) for each in done.artifact["results"]
+                result["unique_id"]: (result["status"], result["message"])
+                for result in command.artifact["results"]
             },
-            built={model: self._describe_model(done, name) for model, name in names.items()},
+            built={model: self._describe_model(command, name) for model, name in names.items()},
         )
 
-    def _describe_model(self, done, name):
+    def _describe_model(self, command, name):
         """Return the fields of a `ModelResult` that the command's output or the node's record has too."""
-        report = done.report["models"][name]
+        report = command.report["models"][name]
         if report["causes"]:
-            return SimpleNamespace(problem=CodedReason(report["causes"][0], message=done.messages[name]))
-        assert report["record"], done.output
+            return SimpleNamespace(problem=CodedReason(report["causes"][0], message=command.messages[name]))
+        assert report["record"], command.output
         version = self._node.get_latest_version(name)
         assert version["actuation"] == report["record"]
         return SimpleNamespace(

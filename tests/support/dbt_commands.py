@@ -22,17 +22,19 @@ class DbtCommand:
         self, folder: Path, *arguments: str, warehouse=None, program=("comity", "dbt"), **variables: str
     ):
         if warehouse is not None:
-            done = warehouse.run_comity_dbt(*arguments, cwd=folder, **variables)
+            process_result = warehouse.run_comity_dbt(*arguments, cwd=folder, **variables)
         else:
             inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
-            done = DbtProcess([*program, *arguments], env=inherited | variables, cwd=folder).read_result()
-        self.status = done.returncode
-        self.output = done.stdout.decode()
+            process_result = DbtProcess(
+                [*program, *arguments], env=inherited | variables, cwd=folder
+            ).read_result()
+        self.status = process_result.returncode
+        self.output = process_result.stdout.decode()
         # dbt catches the exceptions of its threads, and prints no traceback for them.
         assert not any(sign in self.output for sign in ("Traceback", "Unhandled error")), self.output
         file = folder / "target/run_results.json"
         self.artifact = json.loads(file.read_text()) if file.exists() else {"results": []}
-        results = {_get_node_name(each["unique_id"]): each for each in self.artifact["results"]}
+        results = {_get_node_name(result["unique_id"]): result for result in self.artifact["results"]}
         self.statuses = {name: result["status"] for name, result in results.items()}
         self.messages = {name: result["message"] for name, result in results.items()}
 

@@ -64,16 +64,16 @@ class GovernedRun:
         )
         arguments = (*arguments, "--log-format", "json", "--debug")
         if warehouse:
-            completed = warehouse.run_governed_dbt(plan, *arguments, cwd=project)
+            result = warehouse.run_governed_dbt(plan, *arguments, cwd=project)
         else:
-            completed = run_dbt(
+            result = run_dbt(
                 [*GOVERNED_DBT_COMMAND, str(plan), *arguments],
                 project,
                 DBT_PROFILES_DIR=str(project),
                 DBT_SEND_ANONYMOUS_USAGE_STATS="false",
             )
-        self.status = completed.returncode
-        self.output = completed.stdout.decode()
+        self.status = result.returncode
+        self.output = result.stdout.decode()
         self.built: dict[str, ModelResult] = ModelResultsFile(results).read_latest()
         self.results = self._parse_node_results()
 

@@ -21,43 +21,51 @@ LATER = START + 3600
 class DeferredIntents:
     """A set of the institute's intents that await approval, and whose inputs were released by two clinics."""
 
-    def __init__(self, count: int, without: str = "") -> None:
-        self.world = MemoryCoalition(publishers=(BOARD,))
-        self.institute = self.world[INSTITUTE]
-        self.inputs = tuple(materialize_released_asset(self.world, name).id for name in (NORTH, SOUTH))
-        self.lacked = self.share_lineage(without)
-        officer = self.world[SOUTH].credential(
+    def __init__(self, count: int, omitted_kind: str = "") -> None:
+        self.memory_coalition = MemoryCoalition(publishers=(BOARD,))
+        self.institute = self.memory_coalition[INSTITUTE]
+        self.inputs = tuple(
+            materialize_released_asset(self.memory_coalition, name).id for name in (NORTH, SOUTH)
+        )
+        self.lacked = self.share_lineage(omitted_kind)
+        officer = self.memory_coalition[SOUTH].credential(
             "operator/dpo",
             classes=("data-protection-officer",),
             actions=("approve",),
             assets=(f"{INSTITUTE}/**",),
         )
-        self.world.distribute_records(officer)
+        self.memory_coalition.distribute_records(officer)
         unsorted_intents = (
             self.institute.intent("pooled", inputs=self.inputs, run=f"run-{n}") for n in range(count)
         )
         self.intents = sorted(unsorted_intents, key=lambda record: record.id)
         for intent in self.intents:
-            tracked = self.world.decide(intent, (self.institute.evidence(intent),), by=INSTITUTE)
+            tracked = self.memory_coalition.decide(
+                intent, (self.institute.evidence(intent),), requester_name=INSTITUTE
+            )
             assert tracked.status in ("deferred", "held")
         self.deliver_records()
 
-    def share_lineage(self, without: str) -> list[SignedRecord]:
-        """Give the institute the lineage of its inputs, except for records of the kind `without`.
+    def share_lineage(self, omitted_kind: str) -> list[SignedRecord]:
+        """Give the institute the lineage of its inputs, except for records of the kind `omitted_kind`.
 
         Returns the omitted records.
         """
-        if not without:
+        if not omitted_kind:
             for name in (NORTH, SOUTH):
-                copy_execution_records(self.world, name, INSTITUTE)
+                copy_execution_records(self.memory_coalition, name, INSTITUTE)
             return []
-        records = [r.record for name in (NORTH, SOUTH) for r in self.world[name].holdings._execution.values()]
-        self.institute.holdings.admit([r for r in records if r.header.kind != without])
-        return [r for r in records if r.header.kind == without]
+        records = [
+            r.record
+            for name in (NORTH, SOUTH)
+            for r in self.memory_coalition[name].record_set._execution.values()
+        ]
+        self.institute.record_set.admit([r for r in records if r.header.kind != omitted_kind])
+        return [r for r in records if r.header.kind == omitted_kind]
 
     def iter_delivery_effects(self, *records: SignedRecord) -> Iterator[tuple[Effect, ...]]:
         """Deliver records to the institute, and yield its requester's effects for each event until it is idle."""
-        self.world.distribute_records(*records, only=(INSTITUTE,))
+        self.memory_coalition.distribute_records(*records, recipients=(INSTITUTE,))
         effects = self.institute.requester.handle(LATER, UpdatesArrived())
         yield effects
         while WakeAt(LATER) in effects:
@@ -70,4 +78,6 @@ class DeferredIntents:
         return [effect.ask.header.subject[0] for effect in effects if isinstance(effect, SendVoteRequest)]
 
     def list_considered_records(self) -> list[frozenset[bytes]]:
-        return [each.considered for each in self.institute.requester.list_active_intents()]
+        return [
+            tracked_intent.considered for tracked_intent in self.institute.requester.list_active_intents()
+        ]

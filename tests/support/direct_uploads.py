@@ -47,7 +47,7 @@ def build_bad_files():
     }
     categories = GOOD.astype({"ward": pd.CategoricalDtype(["north", "south", "Ann"])})
     listed = pa.ListArray.from_arrays([0, 0, 2], pa.array(categories.ward))
-    annotated = table.set_column(0, table.field(0).with_metadata({"comment": "Ann"}), table[0])
+    annotated_table = table.set_column(0, table.field(0).with_metadata({"comment": "Ann"}), table[0])
     metadata = {
         "footer": {"note": "Ann"},
         "pandas attributes": {"pandas": json.dumps({"attributes": {"note": "Ann"}})},
@@ -61,8 +61,8 @@ def build_bad_files():
             for encode in (to_parquet, to_csv)
         },
         **{
-            name: (to_parquet(table.replace_schema_metadata(each)), values, False)
-            for name, each in metadata.items()
+            name: (to_parquet(table.replace_schema_metadata(value)), values, False)
+            for name, value in metadata.items()
         },
         "range index": (to_parquet(GOOD.set_axis(pd.RangeIndex(1001, 1003, name="patient"))), column, True),
         "struct": (to_parquet(GOOD.assign(ward=[{"email": ADDRESS}] * 2)), "column_not_restrictable", True),
@@ -75,7 +75,7 @@ def build_bad_files():
         "categories": (to_parquet(categories), values, False),
         "dictionary page": (to_parquet(categories, store_schema=False), values, False),
         "categories in a list": (to_parquet(table.set_column(0, "ward", listed)), values, False),
-        "field metadata": (to_parquet(annotated), values, False),
+        "field metadata": (to_parquet(annotated_table), values, False),
         "appended file": (to_parquet(GOOD.assign(email=ADDRESS)) + to_parquet(GOOD), values, False),
         "appended file with a page index": (
             to_parquet(GOOD.assign(email=ADDRESS), write_page_index=True)

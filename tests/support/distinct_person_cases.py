@@ -29,8 +29,8 @@ def build_ward_permit(columns: str, *more: CodedReason) -> PermittedOutput:
 
 def build_visit_columns(**wards: list[Any]) -> Columns:
     """Build `ward` and `patient` columns, with one row for each patient ID that is listed for a ward."""
-    rows = [(ward, each) for ward, patients in wards.items() for each in patients]
-    return {"ward": [ward for ward, _ in rows], "patient": [each for _, each in rows]}
+    rows = [(ward, patient) for ward, patients in wards.items() for patient in patients]
+    return {"ward": [ward for ward, _ in rows], "patient": [patient for _, patient in rows]}
 
 
 VISITS_WITH_ID_VARIANTS = build_visit_columns(

@@ -19,4 +19,7 @@ def find_invalid_commands(text: str) -> list[str]:
     """
     inline_errors = (find_usage_error(line) for line in re.findall(r"`(comity [^`]+)`", text))
     block_errors = map(find_usage_error, extract_commands(text))
-    return [*filter(None, block_errors), *(each for each in inline_errors if each and "Missing" not in each)]
+    return [
+        *filter(None, block_errors),
+        *(error for error in inline_errors if error and "Missing" not in error),
+    ]

@@ -84,22 +84,22 @@ def define_returning_asset(
 
 
 def define_self_writing_asset(
-    own: StudyDatabase, table: pd.DataFrame, name: str = "t"
+    database: StudyDatabase, table: pd.DataFrame, name: str = "t"
 ) -> dg.AssetsDefinition:
     """Define the asset `released` with a function that writes `table` to the scratch database using SQL."""
 
     @dg.asset(name="released")
     def made() -> Any:
-        with duckdb.connect(str(own.scratch)) as connection:
+        with duckdb.connect(str(database.scratch)) as connection:
             connection.register("given", table)
             connection.execute("CREATE OR REPLACE TABLE t AS SELECT * FROM given")
-        return WrittenTable(own.scratch, name)
+        return WrittenTable(database.scratch, name)
 
     return made
 
 
 def read_released_asset(
-    node: FakeNode, own: StudyDatabase, annotation: Any = pd.DataFrame, **options: Any
+    node: FakeNode, database: StudyDatabase, annotation: Any = pd.DataFrame, **options: Any
 ) -> Any:
     """Run a downstream asset, and return the verified value that it reads from `released`."""
     received: list[Any] = []
@@ -117,7 +117,7 @@ def read_released_asset(
         made,
         dg.asset(consumer),
         select=["consumer"],
-        resources=own.build_resources(**options),
+        resources=database.build_resources(**options),
         unbound_writes="allow",
     )
     if not result.success:
@@ -132,15 +132,17 @@ class ReadFailedError(Exception):
         self.codes = codes
 
 
-def materialize_versions(node: FakeNode, own: StudyDatabase, *values: int, **options: Any) -> list[str]:
+def materialize_versions(node: FakeNode, database: StudyDatabase, *values: int, **options: Any) -> list[str]:
     """Materialize one version of `released` for each of `values`, and return the digests of the versions."""
     for value in values:
         assert materialize(
-            node, define_returning_asset(build_frame(n=[value] * 3)), resources=own.build_resources(**options)
+            node,
+            define_returning_asset(build_frame(n=[value] * 3)),
+            resources=database.build_resources(**options),
         ).success
     return [request.digest for request in node.materializations[-len(values) :]]
 
 
-def read_current_value(own: StudyDatabase) -> int:
-    ((value,),) = own.query("SELECT DISTINCT n FROM released")
+def read_current_value(database: StudyDatabase) -> int:
+    ((value,),) = database.query("SELECT DISTINCT n FROM released")
     return int(value)

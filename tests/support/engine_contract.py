@@ -79,10 +79,10 @@ ENGINES = {
 EVERY_ENGINE = list(parametrize_engines(*ENGINES))
 _THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
 FAST_ENGINES = list(
-    parametrize_engines(*(name for name, each in ENGINES.items() if _THOROUGH or each.examples > 1))
+    parametrize_engines(*(name for name, dialect in ENGINES.items() if _THOROUGH or dialect.examples > 1))
 )
 """The engines that are fast enough for most tests. With `COMITY_THOROUGH=1`, this includes every engine."""
-in_every_engine = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=True)
+parametrize_all_engines = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=True)
 
 
 def publish_test_query(warehouse: Warehouse, table, sql: str, permit, parts=None) -> PublishResult:

@@ -76,7 +76,7 @@ class ExecWorkspace:
     ) -> ComityProcess:
         run = command or (sys.executable, self.work)
         arguments = ["exec", "--home", self.home, "--intent", self.intent, *options, "--", *run]
-        argv = [str(each) for each in arguments]
+        argv = [str(argument) for argument in arguments]
         return ComityProcess(argv, build_clean_environment(), stdin=stdin, stdout=stdout, stderr=stderr)
 
     def run(self, *options: object, command: tuple[object, ...] = ()) -> ExecResult:

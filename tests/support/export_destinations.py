@@ -113,7 +113,7 @@ def isolate_credentials(patch: pytest.MonkeyPatch, home: Path) -> dict[str, str]
 @contextlib.contextmanager
 def open_destination(
     kind: str,
-    place: Path,
+    directory: Path,
     *,
     denied_requests: str = "",
     refusal: Callable[[dict[str, str]], int | None] | None = None,
@@ -123,16 +123,16 @@ def open_destination(
     `denied_requests` is passed to `run_sftp_server`, and `refusal` to `run_s3_server`.
     """
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
-        isolation = isolate_credentials(patch, place / "home")
+        isolation = isolate_credentials(patch, directory / "home")
         if kind == "local":
-            (place / "outbound").mkdir()
-            destination = _fill_folder(place / "outbound", "")
+            (directory / "outbound").mkdir()
+            destination = _fill_folder(directory / "outbound", "")
         elif kind == "s3":
             destination = _start_s3(stack, refusal)
         else:
             server = stack.enter_context(run_sftp_server(denied_requests))
             relay = stack.enter_context(contextlib.closing(StallingRelay(server.port)))
-            (place / "home/.ssh/known_hosts").write_text(f"[127.0.0.1]:{relay.port} {server.host_key}\n")
+            (directory / "home/.ssh/known_hosts").write_text(f"[127.0.0.1]:{relay.port} {server.host_key}\n")
             destination = _fill_folder(server.folder, f"sftp://{server.user}@127.0.0.1:{relay.port}")
             destination.variables = {"FSSPEC_SFTP_KEY_FILENAME": str(server.client_key_file)}
             destination.relay = relay

@@ -80,14 +80,14 @@ class ScriptedApiError(Exception):
         self.problem = ErrorResponse(code=code, message=message, hint=hint)
 
 
-def decide_ungoverned(form: StepRequest) -> StepResponse:
+def decide_ungoverned(request: StepRequest) -> StepResponse:
     return StepResponse(intent="", outcome="ungoverned")
 
 
-def decide_execute(form: StepRequest) -> StepResponse:
+def decide_execute(request: StepRequest) -> StepResponse:
     """Return a decision that permits everything that the step requested."""
     return StepResponse(
-        intent=compute_fake_intent_id(form),
+        intent=compute_fake_intent_id(request),
         outcome="execute",
         records_unbound=True,
         outputs=[
@@ -98,7 +98,7 @@ def decide_execute(form: StepRequest) -> StepResponse:
                 columns=list(output.columns or []),
                 all_columns=True,
             )
-            for output in form.outputs
+            for output in request.outputs
         ],
         permit="9e" * 32,
         expires=2_000_000_000,
@@ -108,20 +108,22 @@ def decide_execute(form: StepRequest) -> StepResponse:
 def make_restrict_decider(columns: list[str], *obligations: CodedReason) -> DecisionFunction:
     """Return a decision function that restricts every output to `columns` and imposes `obligations`."""
 
-    def decide(form: StepRequest) -> StepResponse:
-        response = decide_execute(form)
+    def decide(request: StepRequest) -> StepResponse:
+        response = decide_execute(request)
         outputs = [
-            replace(each, mode="restrict", columns=columns, all_columns=False, obligations=list(obligations))
-            for each in response.outputs
+            replace(
+                output, mode="restrict", columns=columns, all_columns=False, obligations=list(obligations)
+            )
+            for output in response.outputs
         ]
         return replace(response, outcome="restrict", outputs=outputs)
 
     return decide
 
 
-def decide_refuse(form: StepRequest) -> StepResponse:
+def decide_refuse(request: StepRequest) -> StepResponse:
     return StepResponse(
-        intent=compute_fake_intent_id(form),
+        intent=compute_fake_intent_id(request),
         outcome="refuse",
         causes=[
             CodedReason("purpose_not_allowed", {"purpose": "marketing"}, "p1", "the purpose is not allowed")
@@ -130,18 +132,18 @@ def decide_refuse(form: StepRequest) -> StepResponse:
     )
 
 
-def decide_defer(form: StepRequest) -> StepResponse:
+def decide_defer(request: StepRequest) -> StepResponse:
     return StepResponse(
-        intent=compute_fake_intent_id(form),
+        intent=compute_fake_intent_id(request),
         outcome="defer",
         needs=[CodedReason("approval", {"class": "health/dpo"}, "p2", "an approval by health/dpo")],
         votes={"clinic-south.example": "defer"},
     )
 
 
-def compute_fake_intent_id(form: StepRequest) -> str:
+def compute_fake_intent_id(request: StepRequest) -> str:
     """Return a fake intent ID, which is the step's name in hex so that test failures are easy to trace."""
-    return form.step.encode().hex().ljust(64, "0")[:64]
+    return request.step.encode().hex().ljust(64, "0")[:64]
 
 
 @dataclass
@@ -154,7 +156,7 @@ class FakeNode:
 
     home: Path
     decisions: dict[str, DecisionFunction | list[DecisionFunction]] = field(default_factory=dict)
-    otherwise: DecisionFunction = decide_ungoverned
+    default_decision: DecisionFunction = decide_ungoverned
     starts: list[Callable[[StartRequest], StartResponse]] = field(default_factory=list)
     published: list[PartnerAsset] = field(default_factory=list)
     calls: list[tuple[str, Any]] = field(default_factory=list)
@@ -170,21 +172,23 @@ class FakeNode:
     status: int = 200
     runs: dict[str, dict[str, StepRequest]] = field(default_factory=dict)
     """The steps of each run that was submitted for a decision before launch, by run ID and step name."""
-    remembered: list[str] = field(default_factory=list)
+    held_run_ids: list[str] = field(default_factory=list)
     """The run IDs that the node reports as held."""
     held_already: str = ""
     """The ID of the run that the node reports as already held for the same work as a recurring run."""
     stands: dict[str, Any] = field(default_factory=dict)
     """Run statuses, by run ID, that override the status derived from the run's steps."""
-    _forms: dict[str, StepRequest] = field(default_factory=dict)
+    _step_requests: dict[str, StepRequest] = field(default_factory=dict)
 
     @property
     def socket(self) -> Path:
         return self.home / "node.sock"
 
-    def list_requests(self, path: str, form: type[F]) -> list[F]:
-        """List the request bodies of type `form` that were sent to `path`."""
-        return [each for where, each in self.calls if where == path and isinstance(each, form)]
+    def list_requests(self, path: str, request_type: type[F]) -> list[F]:
+        """List the request bodies of type `request_type` that were sent to `path`."""
+        return [
+            request for where, request in self.calls if where == path and isinstance(request, request_type)
+        ]
 
     @property
     def steps(self) -> list[StepRequest]:
@@ -197,7 +201,7 @@ class FakeNode:
     @property
     def ended_runs(self) -> list[str]:
         """The IDs of the runs that were reported to the node as ended."""
-        return [form.run for form in self.list_requests("/v1/launches/ended", AbandonRunRequest)]
+        return [request.run for request in self.list_requests("/v1/launches/ended", AbandonRunRequest)]
 
     @property
     def materializations(self) -> list[MaterializationRequest]:
@@ -249,9 +253,9 @@ class FakeNode:
             raise ScriptedApiError(404, "not_found", "no partner shares a file")
         if method == "GET" and path.startswith("/v1/steps/"):
             self.calls.append((f"/v1/steps/:{query}", None))
-            return self._decide(self._forms[path.removeprefix("/v1/steps/")])
+            return self._decide(self._step_requests[path.removeprefix("/v1/steps/")])
         if method == "GET" and path == "/v1/launches/held":
-            return self.remembered
+            return self.held_run_ids
         if method == "GET" and path.partition("?")[0] == "/v1/partner-assets":
             self.calls.append((path.partition("?")[0], None))
             return self.published
@@ -262,7 +266,7 @@ class FakeNode:
             "/v1/launches/standings": (RunStatusRequest, self._list_run_statuses),
             "/v1/launches/ended": (AbandonRunRequest, self._handle_ended_run),
             "/v1/starts": (StartRequest, self._start),
-            "/v1/actuations": (MaterializationRequest, self._actuate),
+            "/v1/actuations": (MaterializationRequest, self._record_materialization),
             "/v1/discards": (DiscardRequest, self._discard),
             "/v1/publications": (PublicationRequest, self._publish),
             "/v1/refusals": (RefusalRequest, lambda _: RefusalResponse(0)),
@@ -271,50 +275,58 @@ class FakeNode:
             "/v1/reads": (ReadRequest, self._read),
             "/v1/latest-records": (
                 LatestRecordsRequest,
-                lambda form: LatestRecordsResponse([LatestRecord() for _ in form.partitions], "production"),
+                lambda request: LatestRecordsResponse(
+                    [LatestRecord() for _ in request.partitions], "production"
+                ),
             ),
             "/v1/adoption-plans": (
                 AdoptionPlanRequest,
-                lambda form: [AdoptionPlan("adopt") for _ in form.candidates],
+                lambda request: [AdoptionPlan("adopt") for _ in request.candidates],
             ),
             "/v1/inspections": (InspectionsRequest, lambda _: InspectionsResponse()),
         }
         if path not in routes or method != "POST":
             raise ScriptedApiError(404, "not_found")
         kind, handler = routes[path]
-        form: Any = msgspec.json.decode(body, type=kind)
-        self.calls.append((path, form))
-        return handler(form)
+        request: Any = msgspec.json.decode(body, type=kind)
+        self.calls.append((path, request))
+        return handler(request)
 
-    def _decide(self, form: StepRequest) -> StepResponse:
-        script = self.decisions.get(form.step, self.otherwise)
+    def _decide(self, request: StepRequest) -> StepResponse:
+        script = self.decisions.get(request.step, self.default_decision)
         if isinstance(script, list):
             script = script.pop(0) if len(script) > 1 else script[0]
-        return script(form)
+        return script(request)
 
     def _step(self, form: StepRequest) -> StepResponse:
         response = self._decide(form)
-        self._forms[response.intent] = form
+        self._step_requests[response.intent] = form
         return response
 
-    def _launch(self, form: LaunchRequest) -> LaunchResponse:
-        now = [build_step_request(form, unit) for unit in form.steps]
-        self.runs.setdefault(form.run, {}).update({each.step: each for each in now})
-        later = [self._explain(build_step_request(form, unit)) for unit in form.later]
-        held_already = self.held_already if form.recurring and form.run != self.held_already else ""
-        return LaunchResponse([self._step(each) for each in now], later, held_already)
+    def _launch(self, request: LaunchRequest) -> LaunchResponse:
+        immediate_steps = [build_step_request(request, unit) for unit in request.steps]
+        self.runs.setdefault(request.run, {}).update(
+            {step_request.step: step_request for step_request in immediate_steps}
+        )
+        later_steps = [self._explain(build_step_request(request, unit)) for unit in request.later]
+        held_run_id = self.held_already if request.recurring and request.run != self.held_already else ""
+        return LaunchResponse(
+            [self._step(step_request) for step_request in immediate_steps], later_steps, held_run_id
+        )
 
-    def _handle_ended_run(self, form: AbandonRunRequest) -> AbandonRunResponse:
-        if form.run in self.remembered:
-            self.remembered.remove(form.run)
+    def _handle_ended_run(self, request: AbandonRunRequest) -> AbandonRunResponse:
+        if request.run in self.held_run_ids:
+            self.held_run_ids.remove(request.run)
         return AbandonRunResponse([])
 
-    def _list_run_statuses(self, form: RunStatusRequest) -> list[HeldRunStatus]:
+    def _list_run_statuses(self, request: RunStatusRequest) -> list[HeldRunStatus]:
         statuses: list[HeldRunStatus] = []
-        for run in form.runs:
-            steps = {name: self._decide(each) for name, each in self.runs.get(run, {}).items()}
-            waits = any(step_response.outcome in ("defer", "held") for step_response in steps.values())
-            status: Any = "waits" if waits else "decided" if steps else "unknown"
+        for run in request.runs:
+            steps = {
+                name: self._decide(step_request) for name, step_request in self.runs.get(run, {}).items()
+            }
+            is_waiting = any(step_response.outcome in ("defer", "held") for step_response in steps.values())
+            status: Any = "waits" if is_waiting else "decided" if steps else "unknown"
             statuses.append(HeldRunStatus(run, self.stands.get(run, status), steps))
         return statuses
 
@@ -327,16 +339,16 @@ class FakeNode:
             return self.starts.pop(0)(form)
         return StartResponse("57" * 32, 1, also=[StartResponse("57" * 32, 1) for _ in form.also])
 
-    def _publish(self, form: PublicationRequest) -> GovernanceSummary:
+    def _publish(self, request: PublicationRequest) -> GovernanceSummary:
         return GovernanceSummary(1, "production", [MEMBER], "care", 0, data_classes=["health"])
 
-    def _actuate(self, form: MaterializationRequest) -> MaterializationResponse:
+    def _record_materialization(self, request: MaterializationRequest) -> MaterializationResponse:
         record_id = f"{len(self.ledger):064x}"
-        self.ledger[form.asset, form.partition] = (form.digest, record_id)
-        sidecar = json.dumps({"asset": form.asset, "digest": form.digest, "actuation": record_id})
+        self.ledger[request.asset, request.partition] = (request.digest, record_id)
+        sidecar = json.dumps({"asset": request.asset, "digest": request.digest, "actuation": record_id})
         return MaterializationResponse(record_id, base64.b64encode(sidecar.encode()).decode())
 
-    def _discard(self, form: DiscardRequest) -> DiscardResponse:
+    def _discard(self, request: DiscardRequest) -> DiscardResponse:
         return DiscardResponse("5a" * 32, "fa" * 32)
 
     def _check(self, form: CheckRequest) -> CheckResponse:

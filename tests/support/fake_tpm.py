@@ -75,10 +75,10 @@ class ManufacturerRoot:
         )
 
     def issue_endorsement_certificate(
-        self, key, maker: str = "IFX", model: str = "SLB9670", until: datetime = END
+        self, key, manufacturer: str = "IFX", model: str = "SLB9670", until: datetime = END
     ) -> bytes:
-        """Return a TPM endorsement certificate for `key`. `maker` is the TCG vendor ID, such as IFX for Infineon."""
-        values = ("id:" + maker.encode().ljust(4, b"\0").hex().upper(), model, "id:00070055")
+        """Return a TPM endorsement certificate for `key`. `manufacturer` is the TCG vendor ID, such as IFX for Infineon."""
+        values = ("id:" + manufacturer.encode().ljust(4, b"\0").hex().upper(), model, "id:00070055")
         oids = (x509.ObjectIdentifier(f"2.23.133.2.{number}") for number in (1, 2, 3))
         tpm = x509.Name([x509.NameAttribute(oid, value) for oid, value in zip(oids, values, strict=True)])
         return self._issue_certificate(
@@ -124,7 +124,7 @@ class FakeTpm:
     """
 
     name: str = "tpm"
-    maker: str = "IFX"
+    manufacturer: str = "IFX"
     model: str = "SLB9670"
     firmware: int = 0x0007_0055_0011_CB00
     root: ManufacturerRoot = ROOT
@@ -140,7 +140,7 @@ class FakeTpm:
 
     def get_identity(self) -> tuple[bytes, bytes]:
         certificate = self.root.issue_endorsement_certificate(
-            derive_private_key(f"{self.name} ek").public_key(), self.maker, self.model
+            derive_private_key(f"{self.name} ek").public_key(), self.manufacturer, self.model
         )
         point = derive_public_point(f"{self.name} ak")
         head = struct.pack(">HHI6H", 0x23, 0xB, self.attributes, 0, 0x10, 0x18, 0xB, 3, 0x10)
@@ -158,14 +158,14 @@ class FakeTpm:
             + sum(1 << number for number in self.pcrs).to_bytes(3, "little")
             + add_length_prefix(sha256(registers))
         )
-        unwrapped = (self._unwrap_secret(name, one) for one in wrapped)
+        secrets = (self._unwrap_secret(name, wrapped_secret) for wrapped_secret in wrapped)
         return HardwareEvidence(
             report=report,
             certificates=(certificate,),
             signature=self.sign_report(report),
             key=key,
             registers=registers,
-            secrets=tuple(secret for secret in unwrapped if secret is not None),
+            secrets=tuple(secret for secret in secrets if secret is not None),
         )
 
     def sign_report(self, report: bytes) -> bytes:

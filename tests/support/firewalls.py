@@ -45,8 +45,8 @@ class Host:
         """Return the number of bytes that this host has received from the bridge."""
         return int(Path(f"/proc/{self.pid}/net/dev").read_text().partition("eth0:")[2].split()[0])
 
-    def wrap_command(self, *words: str) -> list[str]:
-        return [require_tool("nsenter", "util-linux"), f"--net={self.network}", *words]
+    def wrap_command(self, *arguments: str) -> list[str]:
+        return [require_tool("nsenter", "util-linux"), f"--net={self.network}", *arguments]
 
     def enable_firewall(self, *, port: int | None = None, only_to: Host | None = None) -> None:
         """Drop new inbound connections except to `port`. With `only_to`, also drop outbound ones to other hosts."""

@@ -52,7 +52,7 @@ class Flood:
     port: int
     key: bytes
     seed: bytes = b""
-    tried: int = 0
+    attempts: int = 0
     served: int = 0
 
     async def run(self) -> None:
@@ -62,11 +62,11 @@ class Flood:
 
         async def connect_as_stranger() -> None:
             async with await connect_from(next(sources), self.port) as stream:
-                self.tried += 1
+                self.attempts += 1
                 if self.kind == "handshakes":
                     raw = RawConnection(BufferedSocket(stream), True)
-                    secured = await upgrader.upgrade_security(raw, True, derive_peer_id(self.key))
-                    await upgrader.upgrade_connection(secured, derive_peer_id(self.key))
+                    secure_connection = await upgrader.upgrade_security(raw, True, derive_peer_id(self.key))
+                    await upgrader.upgrade_connection(secure_connection, derive_peer_id(self.key))
                     self.served += 1
                 elif self.kind == "garbage":
                     await stream.send_all(_GARBAGE)
@@ -76,13 +76,13 @@ class Flood:
 
         async def send_requests_as_invitee() -> None:
             addresses = [f"/ip4/127.0.0.1/tcp/{self.port}"]
-            self.tried += 1
+            self.attempts += 1
             async with connect_to_inviter(
                 self.seed, self.key, addresses, proxy=lambda _, port: connect_from(next(sources), port)
-            ) as ask:
+            ) as send_request:
                 while True:
-                    await ask(bytes(60_000), timeout_s=10)
-                    self.tried, self.served = self.tried + 1, self.served + 1
+                    await send_request(bytes(60_000), timeout_s=10)
+                    self.attempts, self.served = self.attempts + 1, self.served + 1
 
         async def repeat_forever() -> None:
             while True:

@@ -37,9 +37,15 @@ class _CommandHandler(BaseRequestHandler):
     def handle(self) -> None:
         stdin, stdout, stderr = streams = socket.recv_fds(self.request, 1, 3)[1]
         with self.request.makefile("rb") as reader:
-            words, environment, folder, umask = json.loads(reader.readline(REQUEST_BYTES_MAX))
+            arguments, environment, folder, umask = json.loads(reader.readline(REQUEST_BYTES_MAX))
         process = ComityProcess(
-            words, environment, stdin=stdin, stdout=stdout, stderr=stderr, folder=Path(folder), umask=umask
+            arguments,
+            environment,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            folder=Path(folder),
+            umask=umask,
         )
         for stream in streams:
             os.close(stream)

@@ -48,49 +48,55 @@ _PRELOADED_MODULES: Final = (
 )
 
 
-def _serve_fork_requests(asked: socket.socket) -> list[str]:
+def _serve_fork_requests(control_socket: socket.socket) -> list[str]:
     """Fork a child for each request on the socket. Return only in a child, with the command's arguments."""
-    running: dict[int, int] = {}
-    woken, wakes = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+    children: dict[int, int] = {}
+    wakeup_read_fd, wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     # Ignore Ctrl-C. When the tests are interrupted, they stop this server by closing its socket.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    watched_fds = (asked.fileno(), woken)
+    watched_fds = (control_socket.fileno(), wakeup_read_fd)
     while True:
         select.select(watched_fds, [], [])
         with contextlib.suppress(BlockingIOError):
-            os.read(woken, 4096)
-        _report_exited_children(running)
-        if not select.select([asked], [], [], 0)[0]:
+            os.read(wakeup_read_fd, 4096)
+        _report_exited_children(children)
+        if not select.select([control_socket], [], [], 0)[0]:
             continue
-        size, handles, _, _ = socket.recv_fds(asked, 4, _STREAMS + 1)
+        size, handles, _, _ = socket.recv_fds(control_socket, 4, _STREAMS + 1)
         if not size:
             sys.exit()
         payload = b""
         request_size = int.from_bytes(size, "big")
         while request_size > len(payload):
-            payload += asked.recv(request_size - len(payload))
+            payload += control_socket.recv(request_size - len(payload))
         *streams, status_fd = handles
         child = os.fork()
         if not child:
             signal.set_wakeup_fd(-1)
             _reset_signal_handlers()
-            for handle in (asked.detach(), woken, wakes, status_fd, *running.values()):
+            for handle in (
+                control_socket.detach(),
+                wakeup_read_fd,
+                wakeup_write_fd,
+                status_fd,
+                *children.values(),
+            ):
                 os.close(handle)
             request = json.loads(payload)
             _configure_child_process(request, streams)
             return list(request["words"])
         os.write(status_fd, b"%d\n" % child)
-        running[child] = status_fd
+        children[child] = status_fd
         for handle in streams:
             os.close(handle)
 
 
-def _report_exited_children(running: dict[int, int]) -> None:
+def _report_exited_children(children: dict[int, int]) -> None:
     with contextlib.suppress(ChildProcessError):
         while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-            status_fd = running.pop(exited[0])
+            status_fd = children.pop(exited[0])
             with contextlib.suppress(BrokenPipeError):
                 os.write(status_fd, b"%d\n" % os.waitstatus_to_exitcode(exited[1]))
             os.close(status_fd)
@@ -142,7 +148,7 @@ class _ForkingPopen(subprocess.Popen[Any]):
         super().__init__(args, **options)
 
 
-def _run_command_and_exit(words: Sequence[str], environment: Mapping[str, str]) -> None:
+def _run_command_and_exit(arguments: Sequence[str], environment: Mapping[str, str]) -> None:
     """Run a `comity` command in a forked child, and exit. As in a new program, only the standard streams are open."""
     status = 1
     try:
@@ -153,7 +159,7 @@ def _run_command_and_exit(words: Sequence[str], environment: Mapping[str, str]) 
         for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_IGN)
         _replace_environment(environment)
-        status = _run_command(words)
+        status = _run_command(arguments)
     finally:
         os._exit(status)
 
@@ -205,9 +211,9 @@ def _get_root_command() -> Any:
     return get_command(app)
 
 
-def _run_command(words: Sequence[str]) -> int:
+def _run_command(arguments: Sequence[str]) -> int:
     """Run a `comity` command, and return its exit status."""
-    sys.argv = ["comity", *words]
+    sys.argv = ["comity", *arguments]
     try:
         _get_root_command()()
     except SystemExit as exc:
@@ -218,11 +224,11 @@ def _run_command(words: Sequence[str]) -> int:
     return 0
 
 
-def _run_module(words: Sequence[str]) -> int:
+def _run_module(arguments: Sequence[str]) -> int:
     """Run a module with arguments, as `python -m` does."""
-    sys.argv = list(words)
-    sys.modules.pop(words[0], None)
-    runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+    sys.argv = list(arguments)
+    sys.modules.pop(arguments[0], None)
+    runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
     return 0
 
 
@@ -241,10 +247,10 @@ if __name__ == "__main__":
         _prepare_for_tests()
     gc.freeze()
     gc.enable()
-    with socket.socket(fileno=number) as told:
-        given = _serve_fork_requests(told)
+    with socket.socket(fileno=number) as control_socket:
+        arguments = _serve_fork_requests(control_socket)
     subprocess.Popen = _ForkingPopen
     if for_tests and os.environ.get("TEST_BACKDATES_NODE_START"):
         _backdate_node_start()
     # Skip interpreter shutdown, which would touch every object and so copy the memory shared with the parent.
-    os._exit(_run_module(given[1:]) if given[:1] == ["-m"] else _run_command(given))
+    os._exit(_run_module(arguments[1:]) if arguments[:1] == ["-m"] else _run_command(arguments))

@@ -165,9 +165,9 @@ if __name__ == "__main__":
     gc.collect()
     _wait_for_threads_to_exit()
     gc.freeze()
-    with socket.socket(fileno=number) as asked:
+    with socket.socket(fileno=number) as control_socket:
         try:
-            program, *arguments = _serve_fork_requests(asked)
+            program, *arguments = _serve_fork_requests(control_socket)
         except SystemExit:
             shutil.rmtree(templates)
             raise

@@ -45,16 +45,16 @@ class GossipRecorder:
                 await self._more.wait()
 
 
-async def publish_until_received(speaker: TransportNode, ear: GossipRecorder, prefix: bytes) -> bytes:
-    """Publish numbered messages until `ear` receives one, and return that message's payload.
+async def publish_until_received(publisher: TransportNode, recorder: GossipRecorder, prefix: bytes) -> bytes:
+    """Publish numbered messages until `recorder` receives one, and return that message's payload.
 
     The gossip mesh takes a moment to form, and messages that are published before then are lost.
     """
     with trio.fail_after(DELIVERY_TIMEOUT_S):
         for number in range(1_000):
             payload = prefix + b" %d" % number
-            get_gossip(speaker).publish(payload)
+            get_gossip(publisher).publish(payload)
             with trio.move_on_after(0.25):
-                await ear.wait_for_message(payload)
+                await recorder.wait_for_message(payload)
                 return payload
     raise AssertionError("never heard")

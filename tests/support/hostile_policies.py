@@ -117,14 +117,19 @@ def main() -> None:
             continue
         raise SystemExit(f"accepted: {text[:200]}")
     # Try the smallest stack first, because the system reuses a finished thread's stack for the next thread.
-    shallow = evaluate_with_stack_size(TOO_SMALL_STACK_BYTES)
-    small = evaluate_with_stack_size(SMALL_STACK_BYTES)
-    deep = evaluate_deepest_rules("deep")
-    if deep != small or not all(isinstance(each, bytes) for each in deep):
-        raise SystemExit(f"stacks disagree: {deep} {small}")
+    too_small_stack_results = evaluate_with_stack_size(TOO_SMALL_STACK_BYTES)
+    small_stack_results = evaluate_with_stack_size(SMALL_STACK_BYTES)
+    default_stack_results = evaluate_deepest_rules("deep")
+    if default_stack_results != small_stack_results or not all(
+        isinstance(result, bytes) for result in default_stack_results
+    ):
+        raise SystemExit(f"stacks disagree: {default_stack_results} {small_stack_results}")
     # A stack that is too small may produce no outcome, but it must never produce a different outcome.
-    if not set(shallow) <= {*deep, "policy_stack"} or "policy_stack" not in shallow:
-        raise SystemExit(f"a shallow stack decides: {shallow}")
+    if (
+        not set(too_small_stack_results) <= {*default_stack_results, "policy_stack"}
+        or "policy_stack" not in too_small_stack_results
+    ):
+        raise SystemExit(f"a shallow stack decides: {too_small_stack_results}")
     # A forked child doesn't inherit the deep-stack thread, so it must create its own.
     child = os.fork()
     if child == 0:

@@ -43,21 +43,21 @@ def _is_consistent(old: int, new: int, old_root: bytes, new_root: bytes, proof: 
     while first & 1:
         first = first >> 1
         second = second >> 1
-    one = other = path[0]
+    old_hash = new_hash = path[0]
     for sibling in path[1:]:
         if not second:
             return False
         if first & 1 or first == second:
-            one = _hash_children(sibling, one)
-            other = _hash_children(sibling, other)
+            old_hash = _hash_children(sibling, old_hash)
+            new_hash = _hash_children(sibling, new_hash)
             while first and not first & 1:
                 first = first >> 1
                 second = second >> 1
         else:
-            other = _hash_children(other, sibling)
+            new_hash = _hash_children(new_hash, sibling)
         first = first >> 1
         second = second >> 1
-    return (one, other, second) == (old_root, new_root, 0)
+    return (old_hash, new_hash, second) == (old_root, new_root, 0)
 
 
 @dataclass
@@ -78,9 +78,9 @@ class HttpWitness:
     keys: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
     asked: list[tuple[str, bytes]] = field(default_factory=list)
-    lie: Callable[[str], WitnessResponse] | None = None
+    forge_response: Callable[[str], WitnessResponse] | None = None
     shown: WitnessResponse | None = None
-    drips: queue.Queue[str] = field(default_factory=queue.Queue)
+    endless_response_events: queue.Queue[str] = field(default_factory=queue.Queue)
 
     def format_verifier_key(self, kind: int = 4) -> str:
         data = bytes([kind]) + self.signer.public_key().public_bytes_raw()
@@ -101,8 +101,8 @@ class HttpWitness:
 
     def add_checkpoint(self, body: bytes) -> WitnessResponse:
         head, text, lines = body.decode().split("\n\n")
-        if self.lie is not None:
-            return self.lie(f"{text}\n")
+        if self.forge_response is not None:
+            return self.forge_response(f"{text}\n")
         (first, *proof), (origin, size, root) = head.split("\n"), text.split("\n")
         old = int(first.removeprefix("old "))
         if origin not in self.keys:
@@ -114,7 +114,9 @@ class HttpWitness:
         if old != self.get_log_size(origin):
             return 409, b"%d\n" % self.get_log_size(origin)
         old_root = b64decode(self.notes[origin].split("\n")[2]) if old else b""
-        if not _is_consistent(old, int(size), old_root, b64decode(root), [b64decode(each) for each in proof]):
+        if not _is_consistent(
+            old, int(size), old_root, b64decode(root), [b64decode(encoded_hash) for encoded_hash in proof]
+        ):
             return 422, b""
         line = self.create_cosignature(f"{text}\n")
         self.notes[origin] = f"{text}\n\n{lines}{line.decode()}"
@@ -160,11 +162,11 @@ def run_http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> G
             with contextlib.suppress(OSError):
                 self.wfile.write(body)
                 if not status:
-                    witness.drips.put("begun")
+                    witness.endless_response_events.put("begun")
                 while not status and not stopped.wait(0.01):
                     self.wfile.write(b"x")
             if not status:
-                witness.drips.put("ended")
+                witness.endless_response_events.put("ended")
 
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
             """Suppress request logging."""

@@ -63,21 +63,21 @@ class BackdatedStartClock(SystemClock):
 def create_short_temp_dir() -> Generator[Path]:
     """Yield a temporary folder with a short path, because pytest's paths can be too long for a Unix socket."""
     default_dir = tempfile.gettempdir()
-    short = default_dir if len(default_dir) <= TEMP_PATH_CHARS_MAX else "/tmp"  # noqa: S108  # `mkdtemp` creates a private folder there
-    place = Path(tempfile.mkdtemp(prefix="cy", dir=short))
+    parent_dir = default_dir if len(default_dir) <= TEMP_PATH_CHARS_MAX else "/tmp"  # noqa: S108  # `mkdtemp` creates a private folder there
+    directory = Path(tempfile.mkdtemp(prefix="cy", dir=parent_dir))
     try:
-        yield place
+        yield directory
     finally:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def fail_on_passphrase_prompt(key: Path) -> bytes:
     raise AssertionError(f"{key} is not encrypted")
 
 
-def create_member(place: Path, member: str, **changes: Any) -> NodeDirectory:
+def create_member(directory: Path, member: str, **changes: Any) -> NodeDirectory:
     """Create a node directory for a member that doesn't belong to a coalition yet."""
-    home = NodeDirectory(place / member.partition(".")[0])
+    home = NodeDirectory(directory / member.partition(".")[0])
     defaults = NodeDirectoryOptions(member=member, node="n1", listen="127.0.0.1:0", purpose="care")
     create_node_directory(
         home, NodeDirectoryOptions(**{**_to_field_dict(defaults), **changes}), fail_on_passphrase_prompt
@@ -85,8 +85,8 @@ def create_member(place: Path, member: str, **changes: Any) -> NodeDirectory:
     return home
 
 
-def _to_field_dict(wanted: NodeDirectoryOptions) -> dict[str, Any]:
-    return {name: getattr(wanted, name) for name in NodeDirectoryOptions.__slots__}
+def _to_field_dict(options: NodeDirectoryOptions) -> dict[str, Any]:
+    return {name: getattr(options, name) for name in NodeDirectoryOptions.__slots__}
 
 
 def create_signing_context(home: NodeDirectory) -> SigningContext:
@@ -98,16 +98,16 @@ def read_node_card(home: NodeDirectory) -> Card:
 
 
 def draft_test_coalition(
-    homes: Sequence[NodeDirectory],
+    node_dirs: Sequence[NodeDirectory],
     policy: Policy | None = None,
     taxonomy: Taxonomy | None = None,
     **options: Any,
 ) -> CoalitionFile:
     """Draft the first epoch of a coalition, signed only by the first member."""
-    identity = create_signing_context(homes[0]).load_organization_identity(None, None)
+    identity = create_signing_context(node_dirs[0]).load_organization_identity(None, None)
     return draft_genesis(
         "test coalition",
-        [read_node_card(home) for home in homes],
+        [read_node_card(home) for home in node_dirs],
         taxonomy or build_taxonomy_body(),
         [NamedPolicy("main", policy or build_policy_body())],
         identity,
@@ -131,13 +131,13 @@ def create_coalition(
     place: Path, members: Sequence[str] = FOUR_MEMBERS, **options: Any
 ) -> dict[str, NodeDirectory]:
     """Create a coalition that all `members` have signed and joined, and return their node directories by name."""
-    homes = {member: create_member(place, member) for member in members}
-    file = draft_test_coalition(list(homes.values()), **options)
-    for home in homes.values():
+    node_dirs = {member: create_member(place, member) for member in members}
+    file = draft_test_coalition(list(node_dirs.values()), **options)
+    for home in node_dirs.values():
         file = sign_coalition_file(file, home)
-    for home in homes.values():
+    for home in node_dirs.values():
         join_coalition(file, home)
-    return homes
+    return node_dirs
 
 
 class LocalTransport(MemoryTransport):
@@ -202,12 +202,12 @@ class NodeGroup:
 
     async def start(self, home: NodeDirectory, **options: Any) -> InProcessNode:
         """Start a node, which runs until it is stopped or the group's context exits."""
-        house = read_node_directory(home)
+        node_contents = read_node_directory(home)
         stop = trio.Event()
-        ended = trio.Event()
+        stopped_event = trio.Event()
 
-        def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
-            key = SigningKey.from_seed(house.transport_seed).public_key.value
+        def create_transport(node_contents: NodeDirectoryContents, handler: RequestHandler) -> LocalTransport:
+            key = SigningKey.from_seed(node_contents.transport_seed).public_key.value
             return LocalTransport(self.network, key, handler)
 
         async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
@@ -218,11 +218,11 @@ class NodeGroup:
                 **options,
             }
             try:
-                await run_node(house, ready=task_status.started, **arguments)
+                await run_node(node_contents, ready=task_status.started, **arguments)
             finally:
-                ended.set()
+                stopped_event.set()
 
-        return InProcessNode(home, await self.nursery.start(run), stop, ended)
+        return InProcessNode(home, await self.nursery.start(run), stop, stopped_event)
 
 
 @asynccontextmanager
@@ -235,12 +235,12 @@ async def open_node_group() -> AsyncGenerator[NodeGroup]:
 
 @asynccontextmanager
 async def run_connected_nodes(
-    homes: dict[str, NodeDirectory], *members: str
+    node_dirs: dict[str, NodeDirectory], *members: str
 ) -> AsyncGenerator[dict[str, InProcessNode]]:
     """Run the nodes of `members`, or of all members by default, and wait until they are connected and can vote."""
     async with open_node_group() as group:
-        names = members or tuple(homes)
-        nodes = {member: await group.start(homes[member]) for member in names}
+        names = members or tuple(node_dirs)
+        nodes = {member: await group.start(node_dirs[member]) for member in names}
         for node in nodes.values():
             await node.wait_for_members(len(names))
         await settle_async()

@@ -9,7 +9,7 @@ from comity.node.client.command_schemas import VerificationRequest
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.heads import list_effective_heads
 from comity.node.intents.execution import verifications
-from comity.node.views import lineage as ancestry
+from comity.node.views import lineage as lineage_views
 from comity.node.views.version_reports import list_version_reports
 from memory_coalition import INSTITUTE, NORTH, SOUTH, MemoryCoalition
 from virtual_time_nodes import VirtualTimeNode
@@ -30,7 +30,7 @@ def get_version_state(node: VirtualTimeNode, version: bytes) -> Any:
 
 
 def list_taint_marks(node: VirtualTimeNode, version: bytes) -> list[Any]:
-    (row, *_) = ancestry.build_lineage(node.core, version)["actuations"]
+    (row, *_) = lineage_views.build_lineage(node.core, version)["actuations"]
     taint_marks: list[Any] = row["marks"]
     return taint_marks
 
@@ -51,15 +51,15 @@ C = f"{SOUTH}/plain/c"
 
 
 async def materialize_chain(
-    nodes: dict[str, VirtualTimeNode], world: MemoryCoalition
+    nodes: dict[str, VirtualTimeNode], coalition: MemoryCoalition
 ) -> tuple[bytes, bytes, bytes, bytes]:
     """Materialize a chain of assets across three members, and return the IDs of the four versions.
 
     The north clinic writes `a` twice, the institute derives `b` from the second version of `a`, and the south clinic
     derives `c` from `b`.
     """
-    first = await materialize_version(nodes[NORTH], world, "plain/a")
-    second = await materialize_version(nodes[NORTH], world, "plain/a", run="2")
-    b = await materialize_version(nodes[INSTITUTE], world, "plain/b", A)
-    c = await materialize_version(nodes[SOUTH], world, "plain/c", B)
+    first = await materialize_version(nodes[NORTH], coalition, "plain/a")
+    second = await materialize_version(nodes[NORTH], coalition, "plain/a", run="2")
+    b = await materialize_version(nodes[INSTITUTE], coalition, "plain/b", A)
+    c = await materialize_version(nodes[SOUTH], coalition, "plain/c", B)
     return first, second, b, c

@@ -80,7 +80,7 @@ class JoinWalkthrough:
             if step.command.startswith(_POLLED_COMMANDS)
             else terminal.type(expected.command)
         )
-        expected.require_shown(output)
+        expected.assert_output_matches(output)
         if step.who == "contact" and (match := FINGERPRINT.search(output)):
             self._fingerprint = match[1]
         if step.command == "comity coalition list --json":
@@ -101,7 +101,7 @@ def retry_until_output_matches(step: DocumentedCommand, terminal: Terminal) -> s
     while True:
         output = terminal.type(step.command)
         try:
-            step.require_shown(output)
+            step.assert_output_matches(output)
         except AssertionError as exc:
             wait.pause(exc)
         else:

@@ -73,8 +73,8 @@ class Cluster:
 
     def wait_for_pod(self, namespace: str, pod: str, condition: str = "condition=Ready") -> None:
         """Wait until a pod exists and meets a condition of `kubectl wait`."""
-        for each in ("create", condition):
-            self.run(f"kubectl wait -n {namespace} pod/{pod} --for '{each}' --timeout {TIMEOUT_S}s")
+        for wait_condition in ("create", condition):
+            self.run(f"kubectl wait -n {namespace} pod/{pod} --for '{wait_condition}' --timeout {TIMEOUT_S}s")
 
     def build_image(self, tag: str, directory: Path) -> str:
         """Build `registry.example/TAG` from a directory's Dockerfile, and return the image's digest."""

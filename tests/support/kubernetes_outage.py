@@ -101,9 +101,9 @@ class Prometheus:
 
     def find_first_firing_time(self, alert: str, since: float) -> float:
         return min(
-            at
+            timestamp
             for series in self.get("query?query=ALERTS%5B1h%5D")["result"]
             if (series["metric"]["alertname"], series["metric"]["alertstate"]) == (alert, "firing")
-            for at, _ in series["values"]
-            if at >= since
+            for timestamp, _ in series["values"]
+            if timestamp >= since
         )

@@ -75,11 +75,11 @@ def build_visits_table(*ids: int, ward: str = "A", flagged: int = 0) -> pa.Table
     return pa.table(
         {
             "id": pa.array(ids, pa.int64()),
-            "email": pa.array([f"patient{each}@mail.example" for each in ids], pa.string()),
+            "email": pa.array([f"patient{patient_id}@mail.example" for patient_id in ids], pa.string()),
             "ward": pa.array([ward] * len(ids), pa.string()),
-            "days": pa.array([each + 10 for each in ids], pa.int64()),
-            "born": pa.array([date(1980 + each, 3, 12) for each in ids], pa.date32()),
-            "out": pa.array([each == flagged for each in ids], pa.bool_()),
+            "days": pa.array([patient_id + 10 for patient_id in ids], pa.int64()),
+            "born": pa.array([date(1980 + patient_id, 3, 12) for patient_id in ids], pa.date32()),
+            "out": pa.array([patient_id == flagged for patient_id in ids], pa.bool_()),
         }
     )
 
@@ -218,8 +218,8 @@ class LakeTable:
             file_size_in_bytes=path.stat().st_size,
         )
         deletes.spec_id = 0
-        with pytest.MonkeyPatch.context() as patched, self.load().transaction() as change:
-            patched.setattr(manifest.ManifestWriterV2, "content", lambda _: manifest.ManifestContent.DELETES)
+        with pytest.MonkeyPatch.context() as patch, self.load().transaction() as change:
+            patch.setattr(manifest.ManifestWriterV2, "content", lambda _: manifest.ManifestContent.DELETES)
             change.update_snapshot().fast_append().append_data_file(deletes).commit()
 
     def run_suggested_statement(self, statement: str) -> None:
@@ -235,7 +235,7 @@ def build_deletion_vector(row):
     data = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
     digits = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
     words = struct.unpack(">9I", data.ljust(36, b"\0"))
-    text = "".join(digits[word // 85**place % 85] for word in words for place in range(4, -1, -1))
+    text = "".join(digits[word // 85**exponent % 85] for word in words for exponent in range(4, -1, -1))
     return {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": len(data), "cardinality": 1}
 
 

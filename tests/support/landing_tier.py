@@ -87,19 +87,19 @@ def read_rules(root: Path) -> TierRules:
 def list_tests_at(root: Path, revision: str) -> set[str]:
     """Return the names of a revision's test functions. Without that revision, all tests count as recent."""
     command = ["git", "grep", "-h", "def test_", revision, "--", "tests"]
-    found = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
-    return set(re.findall(r"def (test_\w+)", found.stdout))
+    result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    return set(re.findall(r"def (test_\w+)", result.stdout))
 
 
 def select_tier(cases: Sequence[Case], durations: Mapping[str, float], rules: TierRules) -> set[str]:
     """Return the IDs of the cases in the landing tier."""
-    named = set(rules.settings.list_named_tests())
+    listed_tests = set(rules.settings.list_named_tests())
     cheap_s = rules.settings.cheap_case_s
     selected = set()
     by_function = defaultdict(list)
     for case in cases:
         seconds = durations.get(case.id)
-        if not case.is_slow or seconds is None or seconds <= cheap_s or case.id in named:
+        if not case.is_slow or seconds is None or seconds <= cheap_s or case.id in listed_tests:
             selected.add(case.id)
         if not case.is_skipped:
             by_function[case.function].append(case)

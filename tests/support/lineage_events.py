@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import jsonschema
-from openlineage.client import event_v2 as official
+from openlineage.client import event_v2 as openlineage_events
 from openlineage.client import facet_v2 as facets
 from openlineage.client.serde import Serde
 
@@ -38,14 +38,14 @@ def configure_openlineage(home: NodeDirectory, url: str, token: str = "") -> Non
 
 def validate_event(event: Any) -> Any:
     """Assert that the official OpenLineage client can rebuild `event` and its facets, and return `event`."""
-    built = official.RunEvent(
-        eventType=official.RunState(event["eventType"]),
+    built = openlineage_events.RunEvent(
+        eventType=openlineage_events.RunState(event["eventType"]),
         eventTime=event["eventTime"],
         producer=event["producer"],
-        run=official.Run(**event["run"]),
-        job=official.Job(**event["job"]),
-        inputs=[official.InputDataset(**each) for each in event["inputs"]],
-        outputs=[official.OutputDataset(**each) for each in event["outputs"]],
+        run=openlineage_events.Run(**event["run"]),
+        job=openlineage_events.Job(**event["job"]),
+        inputs=[openlineage_events.InputDataset(**dataset) for dataset in event["inputs"]],
+        outputs=[openlineage_events.OutputDataset(**dataset) for dataset in event["outputs"]],
     )
     assert Serde.to_dict(built).keys() == event.keys()
     assert _strip_schema_version(built.schemaURL) == _strip_schema_version(event["schemaURL"])
@@ -77,12 +77,12 @@ async def receive_events(endpoint: Receiver, count: int) -> list[Any]:
     return [validate_event(await endpoint.receive_json()) for _ in range(count)]
 
 
-def summarize_events(some: list[Any]) -> list[str]:
-    return [f"{each['eventType']} {each['job']['name']}" for each in some]
+def summarize_events(events: list[Any]) -> list[str]:
+    return [f"{event['eventType']} {event['job']['name']}" for event in events]
 
 
 def list_dataset_names(datasets: list[Any]) -> list[tuple[str, str]]:
-    return [(each["namespace"], each["name"]) for each in datasets]
+    return [(dataset["namespace"], dataset["name"]) for dataset in datasets]
 
 
 def get_governance_facet(event: Any) -> Any:

@@ -16,66 +16,70 @@ from memory_coalition import FOUR_MEMBERS, INSTITUTE, NORTH, SOUTH, START, YEAR,
 COLUMNS = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
 
 
-def obtain_permit(world: MemoryCoalition, intent: SignedRecord, *offered: SignedRecord) -> SignedRecord:
-    tracked = world.decide(intent, offered)
+def obtain_permit(coalition: MemoryCoalition, intent: SignedRecord, *offered: SignedRecord) -> SignedRecord:
+    tracked = coalition.decide(intent, offered)
     assert tracked.status == "permitted", (tracked.causes, tracked.needs)
     record: SignedRecord = tracked.permit.record
     return record
 
 
-def copy_execution_records(world: MemoryCoalition, source: str, target: str) -> None:
+def copy_execution_records(coalition: MemoryCoalition, source: str, target: str) -> None:
     """Copy all execution records from the member `source` to the member `target`, as a consumer would pull them."""
-    source_records = world[source].holdings
-    holdings = world[target].holdings
+    source_records = coalition[source].record_set
+    record_set = coalition[target].record_set
     records = [source_records.get(i) for i in tuple(source_records._execution)]
-    holdings.admit([r.record for r in records if r is not None])
+    record_set.admit([r.record for r in records if r is not None])
 
 
-def materialize_released_asset(world: MemoryCoalition, name: str, run: str = "run-1") -> SignedRecord:
+def materialize_released_asset(coalition: MemoryCoalition, name: str, run: str = "run-1") -> SignedRecord:
     """Have a clinic materialize `patients` and then `released`, and return the committed record for `released`."""
-    clinic = world[name]
-    patients = clinic.record_materialization(obtain_permit(world, clinic.intent("patients", run=run)))
+    clinic = coalition[name]
+    patients = clinic.record_materialization(obtain_permit(coalition, clinic.intent("patients", run=run)))
     intent = clinic.intent(
         "released", inputs=(patients.id,), columns=COLUMNS, purpose="survival_study", run=run
     )
-    return clinic.record_materialization(obtain_permit(world, intent))
+    return clinic.record_materialization(obtain_permit(coalition, intent))
 
 
-def build_genesis_roots(world: MemoryCoalition) -> Roots:
+def build_genesis_roots(coalition: MemoryCoalition) -> Roots:
     """Return coalition roots that pin the coalition's first epoch."""
-    return Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="test", made=START)
+    return Roots(
+        coalition=coalition.genesis.id, epoch_number=0, epoch=coalition.genesis.id, name="test", made=START
+    )
 
 
 @dataclass
 class PooledScenario:
     """The scenario for most bundle tests: two clinics release their data, and the institute combines it."""
 
-    world: MemoryCoalition
+    memory_coalition: MemoryCoalition
     target: SignedRecord
     refused: Any
 
     @classmethod
     def build(cls) -> PooledScenario:
-        world = MemoryCoalition(FOUR_MEMBERS)
-        institute = world[INSTITUTE]
+        coalition = MemoryCoalition(FOUR_MEMBERS)
+        institute = coalition[INSTITUTE]
         inputs = []
         for name in (NORTH, SOUTH):
-            inputs.append(materialize_released_asset(world, name).id)
-            copy_execution_records(world, name, INSTITUTE)
-        world.distribute_records(world[SOUTH].owner_policy(released=("standing", START + YEAR)))
+            inputs.append(materialize_released_asset(coalition, name).id)
+            copy_execution_records(coalition, name, INSTITUTE)
+        coalition.distribute_records(coalition[SOUTH].owner_policy(released=("standing", START + YEAR)))
         intent = institute.intent("plain/pool", inputs=tuple(inputs))
-        target = institute.record_materialization(obtain_permit(world, intent, institute.evidence(intent)))
-        refused = world.decide(institute.intent("forbidden/x", inputs=tuple(inputs), run="run-2"))
-        return cls(world, target, refused)
+        target = institute.record_materialization(
+            obtain_permit(coalition, intent, institute.evidence(intent))
+        )
+        refused = coalition.decide(institute.intent("forbidden/x", inputs=tuple(inputs), run="run-2"))
+        return cls(coalition, target, refused)
 
     def export_lineage_bundle(self) -> Bundle:
-        return export_bundle((self.target.id,), self.world[INSTITUTE].holdings)
+        return export_bundle((self.target.id,), self.memory_coalition[INSTITUTE].record_set)
 
     def export_refusal_bundle(self) -> Bundle:
-        return export_bundle((self.refused.refusal.id,), self.world[INSTITUTE].holdings)
+        return export_bundle((self.refused.refusal.id,), self.memory_coalition[INSTITUTE].record_set)
 
     def roots(self) -> Roots:
-        return build_genesis_roots(self.world)
+        return build_genesis_roots(self.memory_coalition)
 
 
 def build_crossing_input(

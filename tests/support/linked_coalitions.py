@@ -64,10 +64,10 @@ def respond_to_voucher_request(
     member: MemoryOrganization, request: VoucherRequestFrame, now: int
 ) -> PeerResponse:
     """Return the response that a member's node sends to a carrier that requests its signature for a voucher."""
-    member.holdings.admit(map(decode_record, request.records))
+    member.record_set.admit(map(decode_record, request.records))
     count = sum(len(crossing.versions) for crossing in request.crossings)
     reply = find_reason_to_decline(
-        member.holdings, request.statement, request.crossings, now
+        member.record_set, request.statement, request.crossings, now
     ) or sign_voucher_statement(member.node, request.statement, count, now)
     return (
         reply
@@ -87,7 +87,7 @@ class CarrierMember:
     @property
     def carrier(self) -> VoucherPlanner:
         above = self.upper[self.name]
-        return VoucherPlanner(self.lower[self.name].holdings, above.holdings, above.node)
+        return VoucherPlanner(self.lower[self.name].record_set, above.record_set, above.node)
 
     def build_crossing(
         self, *versions: SignedRecord, asset: str = "shared/regional"
@@ -97,19 +97,19 @@ class CarrierMember:
         The versions must share the same governance state. Returns the input as an intent lists it, and the description
         that the carrier needs to request a voucher.
         """
-        holdings = self.lower[self.name].holdings
-        upper_record_set = self.upper[self.name].holdings
+        record_set = self.lower[self.name].record_set
+        upper_record_set = self.upper[self.name].record_set
         for version in versions:
-            holdings.admit(
-                collect_verification_records(self.lower[version.header.member].holdings, version.id)
+            record_set.admit(
+                collect_verification_records(self.lower[version.header.member].record_set, version.id)
             )
-        materialization = holdings.get(versions[0].id, MaterializationRecord)
+        materialization = record_set.get(versions[0].id, MaterializationRecord)
         state = build_vouched_state(
-            holdings,
-            holdings.get_governance(),
+            record_set,
+            record_set.get_governance(),
             VerifiedInput(materialization, materialization.header.governance),
         )
-        ids = tuple(sorted(each.id for each in versions))
+        ids = tuple(sorted(version.id for version in versions))
         lower = self.lower.genesis.id
         translated_state = translate_state(
             state,
@@ -135,20 +135,20 @@ class CarrierMember:
     ) -> list[SignedRecord]:
         """Publish transitions in which `owners` allow their data into the upper coalition, or into `to` if given."""
         target = (to or self.upper).genesis.id
-        transitions = [self.lower[each].transition(asset, "cross", to=target) for each in owners]
+        transitions = [self.lower[owner].transition(asset, "cross", to=target) for owner in owners]
         self.lower.distribute_records(*transitions)
         return transitions
 
     def collect_signatures(
-        self, collection: PendingVoucher, now: int = START, down: Iterable[str] = ()
+        self, pending_voucher: PendingVoucher, now: int = START, down: Iterable[str] = ()
     ) -> PendingVoucher:
         for member in sorted(self.lower.members.keys() - set(down)):
-            request = collection.request
-            while request is not None and not collection.is_complete:
-                request = collection.handle_response(
+            request = pending_voucher.request
+            while request is not None and not pending_voucher.is_complete:
+                request = pending_voucher.handle_response(
                     member, respond_to_voucher_request(self.lower[member], request, now)
                 )
-        return collection
+        return pending_voucher
 
     def run_carrier_round(
         self, *crossings: VoucherCandidate, now: int = START, down: Iterable[str] = ()
@@ -159,12 +159,12 @@ class CarrierMember:
         """
         carrier = self.carrier
         vouchers = []
-        inspected = carrier.check_crossings(crossings, now)
+        checked_crossings = carrier.check_crossings(crossings, now)
         self.upper.distribute_records(
-            *carrier.list_unpublished_epochs(now), *carrier.build_voucher_revocations(inspected, now)
+            *carrier.list_unpublished_epochs(now), *carrier.build_voucher_revocations(checked_crossings, now)
         )
-        for collection in carrier.plan_vouchers(inspected, now):
-            if self.collect_signatures(collection, now, down).is_complete:
-                self.upper.distribute_records(*(records := carrier.assemble_voucher(collection, now)))
+        for pending_voucher in carrier.plan_vouchers(checked_crossings, now):
+            if self.collect_signatures(pending_voucher, now, down).is_complete:
+                self.upper.distribute_records(*(records := carrier.assemble_voucher(pending_voucher, now)))
                 vouchers.append(records[-1])
         return vouchers

@@ -21,7 +21,7 @@ def _load_node_identity(home, member):
     """Return a signing identity for the member's node key, and the node's certificate."""
     file = read_coalition_file(home.coalition)
     (certificate,) = (
-        each for each in file.get_records_by_kind("node_certificate") if each.header.member == member
+        record for record in file.get_records_by_kind("node_certificate") if record.header.member == member
     )
     identity = SigningIdentity(
         member, load_key(home.get_key_path(NODE_KEY)), bytes(32), certificate.id, file.coalition
@@ -35,7 +35,7 @@ def build_split_log_proof(home, member):
     notes = (
         sign_note(str(Checkpoint(origin, 99, root * 32)), origin, identity.signer) for root in (b"a", b"b")
     )
-    return build_fork_proof(*(verify_checkpoint(each.to_bytes(), [certificate]) for each in notes))
+    return build_fork_proof(*(verify_checkpoint(note.to_bytes(), [certificate]) for note in notes))
 
 
 def sign_and_store_proof(home, member, proof, *subject):

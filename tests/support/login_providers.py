@@ -25,7 +25,7 @@ SECRET = "a client's secret: 100% + more"
 
 
 @contextmanager
-def run_real_provider(back: str) -> Generator[str]:
+def run_real_provider(redirect_uri: str) -> Generator[str]:
     """Run oidc-provider, and yield its issuer URL."""
     folder = ROOT / ".venv-oidc-provider/node_modules/oidc-provider"
     if not folder.exists():
@@ -37,7 +37,7 @@ def run_real_provider(back: str) -> Generator[str]:
         folder,
         str(port),
     ]
-    with subprocess.Popen([*command, back, SECRET], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([*command, redirect_uri, SECRET], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert "listening\n" in (process.stdout or ())
             yield f"http://127.0.0.1:{port}"
@@ -103,7 +103,7 @@ def _drop_none_values(values: dict[str, Any]) -> dict[str, Any]:
 
 
 @contextmanager
-def run_fake_provider(host: str = "", place: Path = Path()) -> Generator[FakeOidcProvider]:
+def run_fake_provider(host: str = "", directory: Path = Path()) -> Generator[FakeOidcProvider]:
     """Run a fake OpenID Connect provider on loopback. If `host` is given, serve TLS under that host name."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -125,7 +125,7 @@ def run_fake_provider(host: str = "", place: Path = Path()) -> Generator[FakeOid
     server.socket.listen(64)
     port = server.server_port
     provider = FakeOidcProvider(f"https://{host}" if host else f"http://127.0.0.1:{port}", port)
-    provider.certificate = enable_tls(server, place, host) if host else None
+    provider.certificate = enable_tls(server, directory, host) if host else None
     provider.takes_codes.set()
     with serve_in_thread(server):
         yield provider

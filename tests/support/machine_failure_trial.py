@@ -91,10 +91,10 @@ UNIQUE_FIELDS_BY_KIND = {
 class Volume:
     """An ext4 file system that can simulate a move to another machine, losing its unsynced writes."""
 
-    def __init__(self, place: Path) -> None:
-        self.path = place / "volume"
-        self._image = place / "image"
-        self._replica = place / "replica"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "volume"
+        self._image = directory / "image"
+        self._replica = directory / "replica"
         self.path.mkdir()
         with self._image.open("wb") as image:
             image.truncate(IMAGE_BYTES)
@@ -215,61 +215,63 @@ class FailureTrial:
         write_card(self.home.card, replace(read_node_card(self.home), addresses=(address,)))
         self.pipe.send(self.home)
         await trio.lowlevel.wait_readable(self.pipe.fileno())
-        house = InProcessNode(self.home, self.pipe.recv(), trio.Event(), trio.Event())
-        await house.wait_for_status(lambda status: status["votes"] or status["log"]["set_back"])
-        return house
+        node = InProcessNode(self.home, self.pipe.recv(), trio.Event(), trio.Event())
+        await node.wait_for_status(lambda status: status["votes"] or status["log"]["set_back"])
+        return node
 
     def kill(self) -> None:
         self.pipe.send("kill")
         assert self.pipe.recv() == -signal.SIGKILL, "the node had ended by itself"
         self.volume.simulate_power_loss()
 
-    def run_step(self, house: InProcessNode, life: int, run: int) -> None:
+    def run_step(self, node: InProcessNode, restart_number: int, run: int) -> None:
         """Run a step as an orchestrator does. Every third step writes a forbidden asset and must be refused."""
-        client = house.create_client()
+        client = node.create_client()
         is_refused = run % 3 == 2
-        acknowledged = self.told if house.home == self.home else set()
-        asset = f"{'forbidden' if is_refused else 'plain'}/a{life}"
-        response = client.submit_step(build_step_request(asset, run=f"run-{life}-{run}", wait_s=60.0))
+        acknowledged = self.told if node.home == self.home else set()
+        asset = f"{'forbidden' if is_refused else 'plain'}/a{restart_number}"
+        response = client.submit_step(
+            build_step_request(asset, run=f"run-{restart_number}-{run}", wait_s=60.0)
+        )
         assert response.outcome == ("refuse" if is_refused else "execute"), response
         acknowledged.add(bytes.fromhex(response.intent))
         for output in response.outputs:
             started = client.start_output(StartRequest(response.intent, output.asset)).start
             acknowledged.add(bytes.fromhex(started))
             digest = sha256(started.encode()).hex()
-            done = client.record_materialization(
+            materialization = client.record_materialization(
                 MaterializationRequest(response.intent, started, output.asset, digest, 1, "text/csv")
             )
-            acknowledged.add(bytes.fromhex(done.actuation))
+            acknowledged.add(bytes.fromhex(materialization.actuation))
 
-    async def run_steps_until_killed(self, house: InProcessNode, life: int) -> None:
+    async def run_steps_until_killed(self, node: InProcessNode, restart_number: int) -> None:
         """Run steps on both the node and a partner, then kill the node while it is both a requester and a voter."""
-        killed = trio.Event()
-        worked = trio.Event()
+        killed_event = trio.Event()
+        progress_event = trio.Event()
 
-        async def run_steps(at: InProcessNode) -> None:
-            for run in takewhile(lambda _: not killed.is_set(), count()):
+        async def run_steps(target_node: InProcessNode) -> None:
+            for run in takewhile(lambda _: not killed_event.is_set(), count()):
                 try:
-                    await trio.to_thread.run_sync(self.run_step, at, life, run)
+                    await trio.to_thread.run_sync(self.run_step, target_node, restart_number, run)
                 except NodeError:
-                    if at is not house or not killed.is_set():
+                    if target_node is not node or not killed_event.is_set():
                         raise
-                    self.interrupted.append((life, run))
-                if at is house:
-                    worked.set()
+                    self.interrupted.append((restart_number, run))
+                if target_node is node:
+                    progress_event.set()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run_steps, house)
+            nursery.start_soon(run_steps, node)
             nursery.start_soon(run_steps, self.partners[SOUTH])
-            await worked.wait()
+            await progress_event.wait()
             with trio.move_on_after(self.random.uniform(0.0, KILL_DELAY_MAX_S)):
                 await trio.sleep_forever()
-            killed.set()
+            killed_event.set()
             self.kill()
 
-    async def rerun_interrupted_steps(self, house: InProcessNode) -> None:
-        for life, run in self.interrupted[-RERUN_INTERVAL:]:
-            await trio.to_thread.run_sync(self.run_step, house, life, run)
+    async def rerun_interrupted_steps(self, node: InProcessNode) -> None:
+        for restart_number, run in self.interrupted[-RERUN_INTERVAL:]:
+            await trio.to_thread.run_sync(self.run_step, node, restart_number, run)
 
     def check_nothing_lost(self) -> dict[bytes, str]:
         """Assert that the node's store still has every record that a partner or a pipeline received from the node.
@@ -284,40 +286,40 @@ class FailureTrial:
         stored = read_member_record_kinds(copy / self.home.store.name)
         sent = {
             i: kind
-            for each in self.partners.values()
-            for i, kind in read_member_record_kinds(each.home.store).items()
+            for partner in self.partners.values()
+            for i, kind in read_member_record_kinds(partner.home.store).items()
         }
         lost = [kind for i, kind in sent.items() if i not in stored]
         assert not lost, f"partners hold records that the node has lost: {lost}"
         assert self.told <= stored.keys(), "a pipeline was told of a record that the node has lost"
         return sent
 
-    async def check_final_state(self, house: InProcessNode) -> None:
+    async def check_final_state(self, running_node: InProcessNode) -> None:
         """Assert that all partners find the node, that no member reports misbehavior, and that its log is intact."""
         # The board has no address, so the node can't dial it.
-        await house.wait_for_members(4)
+        await running_node.wait_for_members(4)
         wait = PollTimer(TIMEOUT_S)
         for node in self.partners.values():
-            while house.ready.addresses[0] not in str(
-                await node.call_api(lambda it: it.get_coalition(), "reader")
+            while running_node.ready.addresses[0] not in str(
+                await node.call_api(lambda client: client.get_coalition(), "reader")
             ):
                 await wait.pause_async("a partner has not learned the new address")
         report = self.volume.path.with_name("report")
         audit = partial(command, "audit", "--out", report, "--json", "--home", self.home.path, status=None)
         summary = (await trio.to_thread.run_sync(audit)).json
         # The report also lists the partner's intents from the periods when the node was down.
-        offline = "may have been offline at the time."
-        assert all(each.endswith(offline) for each in summary["missing"]), summary["missing"]
+        offline_suffix = "may have been offline at the time."
+        assert all(message.endswith(offline_suffix) for message in summary["missing"]), summary["missing"]
         assert not summary["log"]["exceptions"], summary["log"]
-        for node in (house, *self.partners.values()):
+        for node in (running_node, *self.partners.values()):
             status = await node.call_api(lambda client: client.get_status(), "reader")
             assert not status["log"]["set_back"]
             assert not [member for member in status["members"] if member["misbehaviour"]["count"]]
 
 
-def check_no_conflicting_records(homes: list[NodeDirectory]) -> None:
+def check_no_conflicting_records(node_dirs: list[NodeDirectory]) -> None:
     ids_by_slot: dict[tuple[Any, ...], bytes] = {}
-    for home in homes:
+    for home in node_dirs:
         record_ids = [
             i for i, kind in read_member_record_kinds(home.store).items() if kind in UNIQUE_FIELDS_BY_KIND
         ]
@@ -336,58 +338,62 @@ async def run_partner(home: NodeDirectory, *, task_status: trio.TaskStatus[InPro
     await run_node(read_node_directory(home), ready=report_ready, clock=BackdatedStartClock(), stop=stop)
 
 
-async def run_trial(place: Path, seed: int, deaths: int, pipe: Connection) -> Counter[str]:
-    volume = Volume(place)
+async def run_trial(directory: Path, seed: int, crash_count: int, pipe: Connection) -> Counter[str]:
+    volume = Volume(directory)
     ports = dict(zip((NORTH, SOUTH, INSTITUTE, BOARD), (*find_free_ports(3), 0), strict=True))
-    homes = {
-        name: create_member(volume.path if name == NORTH else place, name, listen=f"127.0.0.1:{port}")
+    node_dirs = {
+        name: create_member(volume.path if name == NORTH else directory, name, listen=f"127.0.0.1:{port}")
         for name, port in ports.items()
     }
-    file = draft_test_coalition(list(homes.values()))
-    for home in homes.values():
+    file = draft_test_coalition(list(node_dirs.values()))
+    for home in node_dirs.values():
         file = sign_coalition_file(file, home)
-    for home in homes.values():
+    for home in node_dirs.values():
         join_coalition(file, home)
-    check_sync_durability(volume, homes[NORTH])
+    check_sync_durability(volume, node_dirs[NORTH])
     async with trio.open_nursery() as nursery:
-        partners = {name: await nursery.start(run_partner, homes[name]) for name in (SOUTH, INSTITUTE, BOARD)}
+        partners = {
+            name: await nursery.start(run_partner, node_dirs[name]) for name in (SOUTH, INSTITUTE, BOARD)
+        }
         for partner in partners.values():
             await partner.wait_for_status(lambda status: status["votes"] and status["reachable"] == 3)
         await publish_automation_credential(partners[SOUTH])
-        trial = FailureTrial(volume, homes[NORTH], partners, pipe, Random(seed))
-        for number in range(deaths + 1):
+        trial = FailureTrial(volume, node_dirs[NORTH], partners, pipe, Random(seed))
+        for number in range(crash_count + 1):
             with trio.fail_after(TIMEOUT_S):
-                house = await trial.start(number)
+                node = await trial.start(number)
                 if not number:
-                    await publish_automation_credential(house)
-                if number % RERUN_INTERVAL == 0 or number == deaths:
-                    await trial.rerun_interrupted_steps(house)
-                if number < deaths:
-                    await trial.run_steps_until_killed(house, number)
+                    await publish_automation_credential(node)
+                if number % RERUN_INTERVAL == 0 or number == crash_count:
+                    await trial.rerun_interrupted_steps(node)
+                if number < crash_count:
+                    await trial.run_steps_until_killed(node, number)
                 else:
-                    await trial.check_final_state(house)
+                    await trial.check_final_state(node)
                     trial.kill()
                 volume.mount_replica()
                 sent = trial.check_nothing_lost()
         for partner in partners.values():
             partner.stop.set()
-    check_no_conflicting_records(list(homes.values()))
+    check_no_conflicting_records(list(node_dirs.values()))
     return Counter(sent.values()) + Counter(interrupted=len(trial.interrupted))
 
 
 def main() -> None:
-    place = Path(sys.argv[1])
+    directory = Path(sys.argv[1])
     seed = int(sys.argv[2])
-    deaths = int(sys.argv[3])
-    ours, theirs = multiprocessing.Pipe()
+    crash_count = int(sys.argv[3])
+    parent_end, child_end = multiprocessing.Pipe()
     if not os.fork():
-        ours.close()
+        parent_end.close()
         with suppress(EOFError):
-            serve_fork_requests(theirs)
+            serve_fork_requests(child_end)
         os._exit(0)
-    theirs.close()
+    child_end.close()
     configure_log("warning", sys.stderr)
-    (place / "counts.json").write_text(json.dumps(trio.run(run_trial, place, seed, deaths, ours)))
+    (directory / "counts.json").write_text(
+        json.dumps(trio.run(run_trial, directory, seed, crash_count, parent_end))
+    )
 
 
 if __name__ == "__main__":

@@ -119,7 +119,7 @@ def derive_test_key(name: str) -> SigningKey:
 
 
 def build_policy_body(rules: str = RULES, **changes: Any) -> Policy:
-    quasi = tuple(
+    column_classes = tuple(
         ColumnClass(name=c, column_class="quasi_identifier")
         if c in ("inst", "age")
         else ColumnClass(c, "plain")
@@ -131,7 +131,7 @@ def build_policy_body(rules: str = RULES, **changes: Any) -> Policy:
         rules=rules,
         assets=(
             AssetRule("*/patients", "health"),
-            AssetRule("*/released", "released", columns=quasi, rows_by="inst"),
+            AssetRule("*/released", "released", columns=column_classes, rows_by="inst"),
             AssetRule("*/pooled", "pooled"),
             AssetRule("*/survival", "aggregate"),
             AssetRule("*/guarded", "guarded"),
@@ -175,7 +175,7 @@ class MemoryOrganization:
     owner: SigningIdentity = field(init=False)
     node: SigningIdentity = field(init=False)
     certificate: SignedRecord = field(init=False)
-    holdings: RecordSet = field(init=False)
+    record_set: RecordSet = field(init=False)
     voter: Voter = field(init=False)
     requester: Requester = field(init=False)
     credentials: dict[str, tuple[SigningIdentity, SignedRecord]] = field(default_factory=dict)
@@ -190,10 +190,10 @@ class MemoryOrganization:
 
     def reset(self, started: int = START - 3600) -> None:
         """Replace this member's record set, voter, and requester with new ones that know only the epoch."""
-        self.holdings = RecordSet({ENGINE: self.edition})
-        self.holdings.adopt_epoch(self.epoch)
-        self.voter = Voter(self.node, self.holdings, started)
-        self.requester = Requester(self.node, self.holdings, started)
+        self.record_set = RecordSet({ENGINE: self.edition})
+        self.record_set.adopt_epoch(self.epoch)
+        self.voter = Voter(self.node, self.record_set, started)
+        self.requester = Requester(self.node, self.record_set, started)
 
     def certify(self, node: str, **changes: Any) -> SignedRecord:
         body = NodeCertificate(
@@ -282,15 +282,15 @@ class MemoryOrganization:
         return self.owner.create_record("transition", msgspec.structs.replace(body, **changes), START - 300)
 
     def revoke(
-        self, subject: bytes, by: SigningIdentity | None = None, kind: str = "revocation"
+        self, subject: bytes, signer: SigningIdentity | None = None, kind: str = "revocation"
     ) -> SignedRecord:
-        return (by or self.owner).create_record(
+        return (signer or self.owner).create_record(
             kind, Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,)
         )
 
-    def suspend(self, subject: bytes, until: int, by: SigningIdentity | None = None) -> SignedRecord:
+    def suspend(self, subject: bytes, until: int, signer: SigningIdentity | None = None) -> SignedRecord:
         body = Suspension(salt=NO_SALT, reason="under_review", until=until)
-        return (by or self.owner).create_record("suspension", body, START, subject=(subject,))
+        return (signer or self.owner).create_record("suspension", body, START, subject=(subject,))
 
     def intent(
         self,
@@ -416,11 +416,11 @@ class MemoryOrganization:
 
         Returns the materialization record. If the start record covers several partitions, `last` is the last of them.
         """
-        permit_record = self.holdings.get(permit.id)
+        permit_record = self.record_set.get(permit.id)
         assert permit_record is not None
         body: Permit = permit_record.body
         claim = body.claims[index]
-        intent = self.holdings.get(body.intent)
+        intent = self.record_set.get(body.intent)
         assert intent is not None
         group: PartitionGroup = intent.body.classes[claim.index]
         item = group.items[claim.extent.items[0][0]]
@@ -468,7 +468,7 @@ class MemoryOrganization:
             realm=state.realm,
             governance=state,
         )
-        self.holdings.admit((start, record))
+        self.record_set.admit((start, record))
         return record
 
 
@@ -528,10 +528,10 @@ class MemoryCoalition:
     def __getitem__(self, name: str) -> MemoryOrganization:
         return self.members[name]
 
-    def distribute_records(self, *records: SignedRecord, only: Iterable[str] | None = None) -> None:
-        """Deliver records to all members, or to the members in `only`, and assert that none is rejected."""
-        for name in only if only is not None else self.members:
-            admission = self.members[name].holdings.admit(records)
+    def distribute_records(self, *records: SignedRecord, recipients: Iterable[str] | None = None) -> None:
+        """Deliver records to all members, or to the members in `recipients`, and assert that none is rejected."""
+        for name in recipients if recipients is not None else self.members:
+            admission = self.members[name].record_set.admit(records)
             assert not admission.rejected, admission.rejected
 
     def decide(
@@ -541,10 +541,10 @@ class MemoryCoalition:
         *,
         now: float = START,
         down: Iterable[str] = (),
-        by: str | None = None,
+        requester_name: str | None = None,
     ) -> Any:
         """Submit an intent, deliver all resulting messages immediately, and return its `TrackedIntent`."""
-        requester = self.members[by or intent.header.member].requester
+        requester = self.members[requester_name or intent.header.member].requester
         effects = requester.handle(now, IntentFiled(intent, tuple(offered)))
         self.dispatch_effects(requester, effects, now, frozenset(down))
         if down:
@@ -561,11 +561,11 @@ class MemoryCoalition:
         Returns the wake-up timers that the requester has set.
         """
         queue = list(effects)
-        wakes = []
+        wakeups = []
         while queue:
             effect = queue.pop(0)
             if isinstance(effect, WakeAt):
-                wakes.append(effect)
+                wakeups.append(effect)
             if isinstance(effect, StoreOwnRecords) or not isinstance(effect, SendVoteRequest):
                 continue
             for name in effect.members:
@@ -578,7 +578,7 @@ class MemoryCoalition:
                     elif isinstance(reply, SendDecline):
                         declined = VoterAbstained(name, reply.ask, reply.code, reply.missing)
                         queue.extend(requester.handle(now, declined))
-        return wakes
+        return wakeups
 
 
 def hash_body(body: msgspec.Struct) -> bytes:

@@ -55,7 +55,7 @@ class MemoryNetwork:
     in_transit: int = 0
     _running: dict[bytes, MemoryTransport] = field(default_factory=dict[bytes, "MemoryTransport"])
     _side: dict[bytes, int] = field(default_factory=dict[bytes, int])
-    _apart: set[frozenset[bytes]] = field(default_factory=set[frozenset[bytes]])
+    _disconnected_pairs: set[frozenset[bytes]] = field(default_factory=set[frozenset[bytes]])
 
     def partition(self, *sides: Iterable[Peer]) -> None:
         """Split the network so that nodes reach only their own side. Unlisted nodes form one additional side."""
@@ -64,11 +64,11 @@ class MemoryNetwork:
 
     def disconnect_pair(self, left: Peer, right: Peer) -> None:
         """Block the direct connection between two nodes, without affecting their other connections."""
-        self._apart.add(frozenset((left.transport_key, right.transport_key)))
+        self._disconnected_pairs.add(frozenset((left.transport_key, right.transport_key)))
         self.update_connections()
 
     def heal_partitions(self) -> None:
-        self._apart.clear()
+        self._disconnected_pairs.clear()
         self.partition()
 
     def start(self, transport: MemoryTransport) -> None:
@@ -93,18 +93,18 @@ class MemoryNetwork:
 
     def can_connect(self, left: bytes, right: bytes) -> bool:
         same_side = self._side.get(left, 0) == self._side.get(right, 0)
-        return same_side and frozenset((left, right)) not in self._apart
+        return same_side and frozenset((left, right)) not in self._disconnected_pairs
 
     def find_reachable_nodes(self, start: MemoryTransport) -> list[MemoryTransport]:
         """List the other nodes that gossip from `start` reaches, either directly or through intermediate nodes."""
-        reached = {start.key: start}
+        reachable = {start.key: start}
         waiting = [start]
         while waiting:
             for other in waiting.pop().list_neighbors():
-                if other.key not in reached:
-                    reached[other.key] = other
+                if other.key not in reachable:
+                    reachable[other.key] = other
                     waiting.append(other)
-        return [other for key, other in reached.items() if key != start.key]
+        return [other for key, other in reachable.items() if key != start.key]
 
     async def simulate_transit(self) -> bool:
         """Wait for a random one-way delay, and return whether the message arrives."""
@@ -172,7 +172,7 @@ class MemoryTransport:
         self._links: dict[PeerName, MemoryTransport] = {}
         self._calls: dict[PeerName, set[_PendingRequest]] = {}
         self._places: dict[tuple[PeerName, bool], trio.CapacityLimiter] = {}
-        self._working: dict[bytes, int] = {}
+        self._active_request_counts: dict[bytes, int] = {}
         self._presence = PresenceTracker()
         self._nursery: trio.Nursery | None = None
         self._authors = RateLimiter(trio.current_time)
@@ -303,11 +303,11 @@ class MemoryTransport:
         else:
             self._nursery.start_soon(self._serve, sender, call, payload)
 
-    def update_connections(self, running: dict[bytes, MemoryTransport]) -> None:
-        """Add and drop connections to match the `running` nodes and the current partitions. The network calls this."""
+    def update_connections(self, running_transports: dict[bytes, MemoryTransport]) -> None:
+        """Add and drop connections to match the `running_transports` nodes and the current partitions. The network calls this."""
         links: dict[PeerName, MemoryTransport] = {}
         for name, peer in self._peers.items():
-            remote = running.get(peer.transport_key)
+            remote = running_transports.get(peer.transport_key)
             if (
                 remote is not None
                 and remote.has_peer(self.key)
@@ -332,7 +332,7 @@ class MemoryTransport:
             return
         if call.is_for_files:
             outcome = await self._call_handler(self._files_handler, name, payload)
-        elif self._working.get(sender.key, 0) >= self._bounds.in_flight:
+        elif self._active_request_counts.get(sender.key, 0) >= self._bounds.in_flight:
             outcome = RequestFailureReason.BUSY
         else:
             outcome = await self._handle_counted_request(name, sender.key, payload)
@@ -342,11 +342,11 @@ class MemoryTransport:
     async def _handle_counted_request(
         self, name: PeerName, key: bytes, payload: bytes
     ) -> bytes | RequestFailureReason:
-        self._working[key] = self._working.get(key, 0) + 1
+        self._active_request_counts[key] = self._active_request_counts.get(key, 0) + 1
         try:
             return await self._call_handler(self._handler, name, payload)
         finally:
-            self._working[key] -= 1
+            self._active_request_counts[key] -= 1
 
     async def _call_handler(
         self, handler: RequestHandler, name: PeerName, payload: bytes

@@ -235,10 +235,12 @@ class MemoryStore:
             ]
 
     def _list_rows_after(
-        self, places: Iterable[int], after: int, coalition: bytes | None = None
+        self, positions: Iterable[int], after: int, coalition: bytes | None = None
     ) -> list[RecordRow]:
-        matches = self.get_by_row_numbers(sorted(row_number for row_number in places if row_number > after))
-        return [each for each in matches if coalition in (None, get_coalition_id(self._records[each.id]))]
+        matches = self.get_by_row_numbers(
+            sorted(row_number for row_number in positions if row_number > after)
+        )
+        return [entry for entry in matches if coalition in (None, get_coalition_id(self._records[entry.id]))]
 
     def index_under_subject(self, subject: bytes, record: bytes) -> None:
         with self.open_batch():
@@ -275,7 +277,7 @@ class MemoryStore:
 
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
         matches = (
-            self._places[each.id] for each in self.find_by_kind(kind, since=since, limit=len(self._records))
+            self._places[entry.id] for entry in self.find_by_kind(kind, since=since, limit=len(self._records))
         )
         return sorted(row_number for row_number in matches if row_number > after)
 
@@ -310,12 +312,12 @@ class MemoryStore:
 
     # Records by asset
 
-    def _list_table_rows(self, form: type, first: object = None) -> list[Any]:
+    def _list_table_rows(self, row_type: type, first: object = None) -> list[Any]:
         with self._lock:
             self._require_open()
             if first is not None:
-                return list(self._fetch_rows.get((form, first), ()))
-            return [row for (kind, _), rows in self._fetch_rows.items() if kind is form for row in rows]
+                return list(self._fetch_rows.get((row_type, first), ()))
+            return [row for (kind, _), rows in self._fetch_rows.items() if kind is row_type for row in rows]
 
     def find_intent_ids(
         self,
@@ -330,13 +332,13 @@ class MemoryStore:
         limit: int = QUERY_ROWS_MAX,
         by_arrival: bool = False,
     ) -> list[bytes]:
-        places = {
+        positions = {
             row.row
             for row in self._list_table_rows(OutputRow, asset)
             if run in (None, row.run) and member in (None, row.member) and row.at >= since
             if partition is None or row.first_partition <= partition <= row.last_partition
         }
-        pairs = [(row.at, row.id) for row in self._list_rows_after(places, 0, coalition)]
+        pairs = [(row.at, row.id) for row in self._list_rows_after(positions, 0, coalition)]
         pairs = sorted(pairs, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
         return [pair[1] for pair in pairs if before is None or pair < before][: None if limit < 0 else limit]
 
@@ -357,10 +359,10 @@ class MemoryStore:
         )[:limit]
 
     def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
-        places = sorted(
+        positions = sorted(
             row.row for row in self._list_table_rows(InputRow, version) if row.promoted and row.row > after
         )
-        return self.get_by_row_numbers(places[:limit])
+        return self.get_by_row_numbers(positions[:limit])
 
     def add_input(self, version: bytes, made: bytes) -> None:
         if made in self._places:
@@ -415,8 +417,8 @@ class MemoryStore:
         require_kind(record, "start")
         coalition = get_coalition_id(record)
         slots = [
-            compute_start_key(coalition, permit, asset, each, attempt)
-            for each in (partition, *other_partitions)
+            compute_start_key(coalition, permit, asset, partition_key, attempt)
+            for partition_key in (partition, *other_partitions)
         ]
         return self._put_once(slots, record, durable=True)
 
@@ -452,7 +454,7 @@ class MemoryStore:
 
     def find_all(self, row_type: type, *key: object, last: int = -1) -> list[Any]:
         newest = {astuple(row)[len(key)]: row for row in self._list_table_rows(row_type, *key)}
-        return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
+        return [newest[key] for key in sorted(newest)][-last if last > 0 else 0 :]
 
     def find_worst_inspection(self, *_: object) -> None:
         """Return no result. Tests of inspections need the SQLite store."""
@@ -522,7 +524,9 @@ class MemoryStore:
             self._require_open()
             ids = [i for kind in ("permit", "refusal") for i in self._kinds.get(kind, ())]
             headers = [self._records[i].header for i in ids]
-        return dict(Counter((each.at // DAY_S, each.kind) for each in headers if begin <= each.at < end))
+        return dict(
+            Counter((header.at // DAY_S, header.kind) for header in headers if begin <= header.at < end)
+        )
 
     def save_run(self, row: RunRow) -> None:
         with self.open_batch():

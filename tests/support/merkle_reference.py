@@ -33,7 +33,7 @@ def _compute_split_point(size: int) -> int:
 
 def compute_rfc_root(leaves: Sequence[bytes]) -> bytes:
     if len(leaves) < 2:
-        return sha256(b"".join(b"\x00" + each for each in leaves)).digest()
+        return sha256(b"".join(b"\x00" + leaf for leaf in leaves)).digest()
     k = _compute_split_point(len(leaves))
     return sha256(b"\x01" + compute_rfc_root(leaves[:k]) + compute_rfc_root(leaves[k:])).digest()
 
@@ -63,20 +63,21 @@ def make_subtree_hasher(leaves: Sequence[bytes]) -> RangeHasher:
     return lambda first, end: compute_rfc_root(leaves[first:end])
 
 
-def flip_bit(data: bytes, at: int = 0) -> bytes:
+def flip_bit(data: bytes, index: int = 0) -> bytes:
     changed = bytearray(data)
-    changed[at] ^= 1
+    changed[index] ^= 1
     return bytes(changed)
 
 
 def build_corrupted_proofs(proof: Sequence[bytes]) -> list[list[bytes]]:
     """Return variants of `proof` in which one hash is changed, omitted, repeated, or added."""
-    corrupted = [[*proof, bytes(32)], [bytes(32), *proof]]
-    for at, digest in enumerate(proof):
-        corrupted += (
-            [*proof[:at], *other, *proof[at + 1 :]] for other in ([flip_bit(digest)], [], [digest, digest])
+    corrupted_proofs = [[*proof, bytes(32)], [bytes(32), *proof]]
+    for index, digest in enumerate(proof):
+        corrupted_proofs += (
+            [*proof[:index], *other, *proof[index + 1 :]]
+            for other in ([flip_bit(digest)], [], [digest, digest])
         )
-    return corrupted
+    return corrupted_proofs
 
 
 def build_node_certificate(key: SigningKey = KEY, member: str = MEMBER) -> NodeCertificate:

@@ -43,8 +43,8 @@ def run_minio(folder, port):
             return httpx.get(f"{url}/minio/health/cluster", trust_env=False).is_success
 
     with (
-        run_proxy({}) as nowhere,
-        subprocess.Popen(command, env=settings | {"HTTPS_PROXY": nowhere.url}) as server,
+        run_proxy({}) as dead_end_proxy,
+        subprocess.Popen(command, env=settings | {"HTTPS_PROXY": dead_end_proxy.url}) as server,
     ):
         try:
             wait_until_truthy(is_ready)

@@ -37,19 +37,20 @@ def build_next_epoch(
     """Build a signed epoch that follows `after`, or follows the first epoch by default.
 
     Args:
-        changes: Fields to replace in the first epoch's body. There are two special keys: `without` lists the members
+        changes: Fields to replace in the first epoch's body. There are two special keys: `removed_members` lists the members
             that leave, and `signers` lists the members that sign if not all of them do.
     """
     founder = next(iter(world.members))
-    genesis = world[founder].holdings.epochs[world.genesis.id]
+    genesis = world[founder].record_set.epochs[world.genesis.id]
     previous = after or world.genesis
-    without = changes.pop("without", ())
+    removed_members = changes.pop("without", ())
     signers = changes.pop("signers", ())
-    members = tuple(member for member in genesis.body.members if member.id not in without)
+    members = tuple(member for member in genesis.body.members if member.id not in removed_members)
     if genesis.has_ballots:
         keys = zip(genesis.body.members, genesis.body.ballot_keys, strict=True)
         changes.setdefault(
-            "ballot_keys", tuple(ballot_key for member, ballot_key in keys if member.id not in without)
+            "ballot_keys",
+            tuple(ballot_key for member, ballot_key in keys if member.id not in removed_members),
         )
     body = msgspec.structs.replace(
         genesis.body, **{"previous": previous.id, "started": started, "members": members, **changes}
@@ -62,30 +63,30 @@ def build_next_epoch(
 
 
 def sign_ballot_commits(
-    world: MemoryCoalition, epoch: SignedRecord, members: Iterable[str], ballot: int = 0
+    coalition: MemoryCoalition, epoch: SignedRecord, members: Iterable[str], ballot: int = 0
 ) -> list[SignedRecord]:
     """Return a ballot commit record for `epoch` from the node of each of `members`."""
     successor_body: Any = decode_body(epoch)
     body = Commit(salt=NO_SALT, previous=successor_body.previous, ballot=ballot, epoch=epoch.id)
     authors = [
-        replace(world[name].node, signer=derive_test_key(f"{name}/node/n1"), authority=None)
+        replace(coalition[name].node, signer=derive_test_key(f"{name}/node/n1"), authority=None)
         for name in members
     ]
     return [author.create_record("commit", body, START, subject=(epoch.id,)) for author in authors]
 
 
-def build_world_after_ballot() -> MemoryCoalition:
+def build_coalition_after_ballot() -> MemoryCoalition:
     """Build a coalition in which three of four members have signed and committed a new epoch.
 
     The fourth member, the board, was down and doesn't know about the epoch.
     """
-    world = MemoryCoalition(ballots=True)
-    three = (NORTH, SOUTH, INSTITUTE)
-    epoch = build_next_epoch(world, START - 1, signers=three, certificate="ballot")
-    for name, organization in world.members.items():
+    coalition = MemoryCoalition(ballots=True)
+    signers = (NORTH, SOUTH, INSTITUTE)
+    epoch = build_next_epoch(coalition, START - 1, signers=signers, certificate="ballot")
+    for name, organization in coalition.members.items():
         if name != BOARD:
-            organization.holdings.adopt_epoch(epoch, commits=sign_ballot_commits(world, epoch, three))
-    return world
+            organization.record_set.adopt_epoch(epoch, commits=sign_ballot_commits(coalition, epoch, signers))
+    return coalition
 
 
 def build_bundle_after_two_ballots() -> tuple[Bundle, Roots]:
@@ -94,18 +95,18 @@ def build_bundle_after_two_ballots() -> tuple[Bundle, Roots]:
     The first ballot removes the board and admits another clinic. The second replaces the south clinic's ballot key. The
     bundle's target is a record of the new clinic.
     """
-    world = MemoryCoalition(ballots=True)
-    world.members[EAST] = MemoryOrganization(EAST, world.genesis.id, world.genesis)
-    record_set = world[NORTH].holdings
+    coalition = MemoryCoalition(ballots=True)
+    coalition.members[EAST] = MemoryOrganization(EAST, coalition.genesis.id, coalition.genesis)
+    record_set = coalition[NORTH].record_set
     names = sorted((NORTH, SOUTH, INSTITUTE, EAST))
     members = tuple(Member(name, (derive_test_key(name).public_key,), (name,)) for name in names)
     nodes = {name: f"{name}/node/n1" for name in names}
-    for started, signers, committing in (
+    for started, signers, committers in (
         (START - 2_000, (NORTH, SOUTH, INSTITUTE, EAST), (NORTH, SOUTH, INSTITUTE)),
         (START - 1_000, (SOUTH, INSTITUTE, EAST), (SOUTH, INSTITUTE, EAST)),
     ):
         epoch = build_next_epoch(
-            world,
+            coalition,
             started,
             after=record_set.epoch.verified.record,
             signers=signers,
@@ -113,9 +114,9 @@ def build_bundle_after_two_ballots() -> tuple[Bundle, Roots]:
             members=members,
             ballot_keys=tuple(derive_test_key(nodes[name]).public_key for name in names),
         )
-        record_set.adopt_epoch(epoch, commits=sign_ballot_commits(world, epoch, committing, ballot=7))
+        record_set.adopt_epoch(epoch, commits=sign_ballot_commits(coalition, epoch, committers, ballot=7))
         nodes[SOUTH] = f"{SOUTH}/node/n2"
-    target = world[EAST].owner_policy(any_=("standing", START + YEAR))
+    target = coalition[EAST].owner_policy(any_=("standing", START + YEAR))
     record_set.admit([target])
     newest = record_set.epoch
     roots = Roots(newest.coalition, newest.number, newest.id, "test", START)

@@ -12,16 +12,16 @@ TEMP_PATH_KINDS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
 @contextmanager
-def run_nginx(server: str, place: Path) -> Generator[None]:
-    """Run nginx with all its files in the folder `place`. It is listening on entry and is stopped on exit."""
+def run_nginx(server: str, directory: Path) -> Generator[None]:
+    """Run nginx with all its files in the folder `directory`. It is listening on entry and is stopped on exit."""
     program = require_tool("nginx", "nginx")
-    folders = "\n".join(f"{name}_temp_path {place}/{name};" for name in TEMP_PATH_KINDS)
-    config = place / "nginx.conf"
+    folders = "\n".join(f"{name}_temp_path {directory}/{name};" for name in TEMP_PATH_KINDS)
+    config = directory / "nginx.conf"
     config.write_text(
-        f"user root;\npid {place}/nginx.pid;\nerror_log {place}/error.log;\n"
+        f"user root;\npid {directory}/nginx.pid;\nerror_log {directory}/error.log;\n"
         f"events {{}}\nhttp {{\n{folders}\n{server}\n}}\n"
     )
-    command = (program, "-p", place, "-c", config, "-e", place / "error.log")
+    command = (program, "-p", directory, "-c", config, "-e", directory / "error.log")
     run_tool(*command, "-t")
     run_tool(*command)
     try:

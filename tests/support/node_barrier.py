@@ -50,14 +50,16 @@ def track_activity(name: str, is_busy: Callable[[], object]) -> Generator[None]:
 async def settle_async() -> None:
     """Wait until the nodes on the current event loop are settled."""
     token = trio.lowlevel.current_trio_token()
-    busy = []
+    busy_names = []
     with trio.move_on_after(HANG_S):
         while True:
-            await trio.testing.wait_all_tasks_blocked(RECHECK_S if busy else 0)
-            busy = [name for name, is_busy in _busy_checks.get(token, ()) if is_busy()]
-            if not busy:
+            await trio.testing.wait_all_tasks_blocked(RECHECK_S if busy_names else 0)
+            busy_names = [name for name, is_busy in _busy_checks.get(token, ()) if is_busy()]
+            if not busy_names:
                 return
-    raise AssertionError(f"The nodes did not settle within {HANG_S:g} s. Still busy: {busy or 'a task'}")
+    raise AssertionError(
+        f"The nodes did not settle within {HANG_S:g} s. Still busy: {busy_names or 'a task'}"
+    )
 
 
 def settle() -> None:

@@ -26,8 +26,8 @@ class ProcessMember(StudyMember):
 
 
 class ProcessStudyHarness(StudyHarness):
-    def __init__(self, place: Path, stack: ExitStack) -> None:
-        self.place = place
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.place = directory
         self._stack = stack
 
     def member(self, name: str, *options: str, network: str | None = None, **variables: str) -> ProcessMember:
@@ -67,5 +67,5 @@ class ProcessStudyHarness(StudyHarness):
 
 @contextmanager
 def run_process_studies() -> Generator[ProcessStudyHarness]:
-    with create_short_temp_dir() as place, ExitStack() as stack:
-        yield ProcessStudyHarness(place, stack)
+    with create_short_temp_dir() as directory, ExitStack() as stack:
+        yield ProcessStudyHarness(directory, stack)

@@ -102,8 +102,8 @@ class OrganizationProcess:
         self.process = None
         return status
 
-    def run_command(self, *words: str | Path, status: int = 0) -> Any:
-        return run_comity(*words, "--home", self.home, "--json", status=status).json
+    def run_command(self, *arguments: str | Path, status: int = 0) -> Any:
+        return run_comity(*arguments, "--home", self.home, "--json", status=status).json
 
     def submit_step(self, output: str, *inputs: str, wait_s: float = 10.0) -> StepResponse:
         request = StepRequest(
@@ -120,16 +120,16 @@ class OrganizationProcess:
         )
         return NodeClient.from_directory(self.home).submit_step(request)
 
-    def materialize_output(self, answer: StepResponse, subjects: SubjectSet | None = None) -> None:
-        (output,) = answer.outputs
+    def materialize_output(self, response: StepResponse, subjects: SubjectSet | None = None) -> None:
+        (output,) = response.outputs
         client = NodeClient.from_directory(self.home)
-        started = client.start_output(StartRequest(answer.intent, output.asset))
+        started = client.start_output(StartRequest(response.intent, output.asset))
         content = output.asset.encode()
         index = upload_subject_index(client, started.start, "", subjects) if subjects is not None else ""
         content_fields = sha256(content).hex(), len(content), "text/csv"
         client.record_materialization(
             MaterializationRequest(
-                answer.intent, started.start, output.asset, *content_fields, subjects=index
+                response.intent, started.start, output.asset, *content_fields, subjects=index
             )
         )
 
@@ -142,8 +142,8 @@ def run_organizations(
     names: Sequence[str] = FOUR_MEMBERS,
 ) -> Generator[dict[str, OrganizationProcess]]:
     """Create a coalition of the organizations in `names` with the CLI, and run their nodes until the context exits."""
-    with create_short_temp_dir() as place, contextlib.ExitStack() as stack:
-        members = {member: kind(member, place / member.partition(".")[0]) for member in names}
+    with create_short_temp_dir() as directory, contextlib.ExitStack() as stack:
+        members = {member: kind(member, directory / member.partition(".")[0]) for member in names}
         for organization, port in zip(members.values(), find_free_ports(len(names)), strict=True):
             run_comity(
                 "node",
@@ -159,15 +159,15 @@ def run_organizations(
             assert "gossip = true" in text
             settings.write_text(text if gossip else text.replace("gossip = true", "gossip = false"))
             stack.callback(organization.kill)
-        run_comity("policy", "template", place / "site")
-        (place / "site/policy.toml").write_text(POLICY)
-        (place / "site/policy.cedar").write_text(RULES)
-        file = place / "coalition.toml"
+        run_comity("policy", "template", directory / "site")
+        (directory / "site/policy.toml").write_text(POLICY)
+        (directory / "site/policy.cedar").write_text(RULES)
+        file = directory / "coalition.toml"
         drafter, *others = members.values()
-        cards = [word for each in members.values() for word in ("--card", each.home / "card.toml")]
+        cards = [word for member in members.values() for word in ("--card", member.home / "card.toml")]
         run_comity(
             *("coalition", "new", "--name", "study", "--home", drafter.home, "--out", file, *cards),
-            *("--taxonomy", place / "site/taxonomy.toml", "--policy", place / "site/policy.toml"),
+            *("--taxonomy", directory / "site/taxonomy.toml", "--policy", directory / "site/policy.toml"),
         )
         for organization in others:
             run_comity("coalition", "sign", file, "--home", organization.home)

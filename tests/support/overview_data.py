@@ -10,9 +10,9 @@ from web_ui_actions import enable_web_ui
 from web_ui_session import WebUiSession
 
 
-def start_web_ui(here: StudyHarness, member: StudyMember) -> None:
+def start_web_ui(harness: StudyHarness, member: StudyMember) -> None:
     enable_web_ui(NodeDirectory(member.home))
-    here.restart(member)
+    harness.restart(member)
 
 
 def fetch_overview(member: StudyMember) -> Any:

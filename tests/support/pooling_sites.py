@@ -39,30 +39,30 @@ VISITS = TableTerms(
 
 def generate_visits(seed: int, patients: int, rows: int) -> Any:
     """Generate synthetic visits from 2020 to January 2025, including rare diagnoses and missing values."""
-    random = np.random.default_rng(seed)
-    patient = np.concatenate([np.arange(patients), random.integers(patients, size=rows - patients)])
+    rng = np.random.default_rng(seed)
+    patient = np.concatenate([np.arange(patients), rng.integers(patients, size=rows - patients)])
 
     def sample_skewed_labels(prefix: str, kinds: int) -> Any:
         weights = 1 / np.arange(1, kinds + 1) ** 1.2
         names = pa.array([f"{prefix}{kind + 1:02}" for kind in range(kinds)])
-        return names.take(random.choice(kinds, rows, p=weights / weights.sum()))
+        return names.take(rng.choice(kinds, rows, p=weights / weights.sum()))
 
     def expand_to_visits(values: Any, missing: float) -> Any:
-        return pa.array(values, mask=random.random(patients) < missing).take(patient)
+        return pa.array(values, mask=rng.random(patients) < missing).take(patient)
 
     return pa.table(
         {
             "patient_id": patient,
             "ward": sample_skewed_labels("W", 8),
-            "sex": expand_to_visits(random.choice(["female", "male"], patients), 0.0004),
-            "smoker": expand_to_visits(random.choice(["never", "former", "current"], patients), 0.1),
+            "sex": expand_to_visits(rng.choice(["female", "male"], patients), 0.0004),
+            "smoker": expand_to_visits(rng.choice(["never", "former", "current"], patients), 0.1),
             "diagnosis": sample_skewed_labels("D", 40),
-            "admitted": np.datetime64("2020-01-01") + random.integers(1858, size=rows),
-            "died": random.random(rows) < 0.03,
-            "age": expand_to_visits(random.normal(58, 17, patients).clip(0, 104).astype(int), 0.002),
-            "days": random.geometric(0.18, rows),
-            "bmi": pa.array(random.normal(27, 4, rows).round(1), mask=random.random(rows) < 0.15),
-            "cost": pa.array(random.lognormal(7, 1, rows).round(2), mask=random.random(rows) < 0.01),
+            "admitted": np.datetime64("2020-01-01") + rng.integers(1858, size=rows),
+            "died": rng.random(rows) < 0.03,
+            "age": expand_to_visits(rng.normal(58, 17, patients).clip(0, 104).astype(int), 0.002),
+            "days": rng.geometric(0.18, rows),
+            "bmi": pa.array(rng.normal(27, 4, rows).round(1), mask=rng.random(rows) < 0.15),
+            "cost": pa.array(rng.lognormal(7, 1, rows).round(2), mask=rng.random(rows) < 0.01),
         }
     )
 
@@ -74,10 +74,10 @@ class Site:
 
     def __init__(self, path: Path) -> None:
         ResponseHistory.create(path)
-        memory = ResponseHistory.open(path, KEY)
-        assert memory
+        history = ResponseHistory.open(path, KEY)
+        assert history
         self.path = path
-        self.memory = memory
+        self.memory = history
         self.asked = 0
 
     def offer(
@@ -114,13 +114,13 @@ class Site:
         assert self.memory.commit_draft(str(self.asked))
         return draft.response
 
-    def query_cells(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:
-        """Run a pooled query that selects the aggregates in `figures`, and return its cells as strings, row by row."""
+    def query_cells(self, aggregates: str, where: str = "", by: str = "", **options: bool) -> list[str]:
+        """Run a pooled query that selects the aggregates in `aggregates`, and return its cells as strings, row by row."""
         clauses = f"{where and 'WHERE'} {where} {by and 'GROUP BY'} {by}"
-        answer = self.respond_to_query(
-            f"SELECT {by and f'{by},'} {figures} FROM {self.table.terms.name} {clauses}", **options
+        response = self.respond_to_query(
+            f"SELECT {by and f'{by},'} {aggregates} FROM {self.table.terms.name} {clauses}", **options
         )
-        return [format_cell(cell) for row in answer.rows for cell in row.cells]
+        return [format_cell(cell) for row in response.rows for cell in row.cells]
 
 
 @contextlib.contextmanager

@@ -57,27 +57,27 @@ def build_visits_table(**wards: int) -> pd.DataFrame:
 
 
 def create_pooling_study(
-    here: StudyHarness, text: str, at_home: str = HOME_POLICY, home_rules: str = ""
+    harness: StudyHarness, text: str, home_policy: str = HOME_POLICY, home_rules: str = ""
 ) -> list[StudyMember]:
     """Create a study coalition and return its members: the institute, the north clinic, and the south clinic.
 
     The institute and the north clinic also have single-member coalitions of their own. The south clinic does not.
     """
-    members = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
-    here.create_coalition("home", members[:1], HOME_POLICY)
-    here.create_coalition("home", members[1:2], at_home, home_rules)
-    here.create_coalition("study", members, text)
+    members = [harness.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
+    harness.create_coalition("home", members[:1], HOME_POLICY)
+    harness.create_coalition("home", members[1:2], home_policy, home_rules)
+    harness.create_coalition("study", members, text)
     return members
 
 
 def offer_table(
-    site: StudyMember, asker: StudyMember, table: str, source: pd.DataFrame | Path | str, *options: object
+    site: StudyMember, requester: StudyMember, table: str, source: pd.DataFrame | Path | str, *options: object
 ) -> Path:
-    """Offer a table for pooled queries at `site`, and wait until the requester `asker` sees the offer."""
+    """Offer a table for pooled queries at `site`, and wait until the requester `requester` sees the offer."""
     if isinstance(source, pd.DataFrame):
         source.to_csv(source := site.home.parent / f"{next(_FILES)}.csv", index=False)
     record = site.comity("offer", source, "--as", table, *options)["entry"]["offer"]
-    wait_until_truthy(lambda: record in str(asker.comity("pool", "--tables")))
+    wait_until_truthy(lambda: record in str(requester.comity("pool", "--tables")))
     return source
 
 

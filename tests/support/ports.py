@@ -24,12 +24,12 @@ def find_free_ports(count: int) -> list[int]:
 
     Other pytest-xdist workers never get the same ports, and calls that follow soon afterward don't get them either.
     """
-    tried = (
+    candidates = (
         _worker_ports[number % len(_worker_ports)]
         for number in itertools.islice(_numbers, len(_worker_ports))
     )
     ports = list(
-        itertools.islice((port for port in tried if not find_bind_problem("127.0.0.1", port)), count)
+        itertools.islice((port for port in candidates if not find_bind_problem("127.0.0.1", port)), count)
     )
     assert len(ports) == count, "too few ports are free"
     return ports

@@ -22,10 +22,10 @@ def find_pg_ctl() -> str | None:
 
     Debian doesn't put the server's programs on `PATH`, so its installation directory is searched too.
     """
-    if configured := os.environ.get("COMITY_PG_CTL"):
-        return configured
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
-    return str(debian[-1]) if debian else shutil.which("pg_ctl")
+    if configured_path := os.environ.get("COMITY_PG_CTL"):
+        return configured_path
+    debian_paths = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
+    return str(debian_paths[-1]) if debian_paths else shutil.which("pg_ctl")
 
 
 @contextmanager
@@ -42,9 +42,9 @@ def run_postgresql(zone: str, settings: str = "") -> Generator[str]:
         if run_as:
             shutil.chown(folder, "nobody")
 
-        def run_pg_ctl(*words: str) -> None:
+        def run_pg_ctl(*arguments: str) -> None:
             subprocess.run(
-                [control, *words, "--pgdata", f"{folder}/data", "--silent"],
+                [control, *arguments, "--pgdata", f"{folder}/data", "--silent"],
                 **run_as,
                 cwd=folder,
                 env={"PATH": os.environ["PATH"], "LC_ALL": "C"},

@@ -37,24 +37,24 @@ class Proxy:
 
 
 @contextmanager
-def run_proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
+def run_proxy(ports_by_address: Mapping[str, int], refusal_status: int = 0) -> Generator[Proxy]:
     """Run a mock HTTP proxy that forwards requests to servers on loopback.
 
     Args:
-        places: maps each `host:port` that the proxy recognizes to the port of a server on loopback.
-        refuses: if nonzero, the HTTP status with which the proxy rejects every request.
+        ports_by_address: maps each `host:port` that the proxy recognizes to the port of a server on loopback.
+        refusal_status: if nonzero, the HTTP status with which the proxy rejects every request.
     """
 
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
             """Suppress request logging."""
 
-        def _connect_upstream(self, place: str) -> socket.socket | None:
+        def _connect_upstream(self, address: str) -> socket.socket | None:
             proxy_state.asked.append((self.requestline, self.headers.get("Proxy-Authorization", "")))
-            if refuses or place not in places:
-                self.send_error(refuses or 502)
+            if refusal_status or address not in ports_by_address:
+                self.send_error(refusal_status or 502)
                 return None
-            return socket.create_connection(("127.0.0.1", places[place]))
+            return socket.create_connection(("127.0.0.1", ports_by_address[address]))
 
         def do_CONNECT(self) -> None:
             upstream = self._connect_upstream(self.path)
@@ -65,8 +65,8 @@ def run_proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
             self.close_connection = True
 
         def do_POST(self) -> None:
-            place, _, path = self.path.removeprefix("http://").partition("/")
-            upstream = self._connect_upstream(place)
+            address, _, path = self.path.removeprefix("http://").partition("/")
+            upstream = self._connect_upstream(address)
             if upstream is not None:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 head = f"POST /{path} HTTP/1.0\r\n{self.headers.as_string()}".replace("\n", "\r\n")
@@ -80,15 +80,15 @@ def run_proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
         yield proxy_state
 
 
-def relay_bytes(one: socket.socket, other: socket.socket) -> None:
+def relay_bytes(first: socket.socket, second: socket.socket) -> None:
     """Relay bytes between two sockets in both directions until either side closes."""
-    with other, contextlib.suppress(OSError):
+    with second, contextlib.suppress(OSError):
         while True:
-            for sender in select.select([one, other], [], [], 10)[0]:
+            for sender in select.select([first, second], [], [], 10)[0]:
                 data = sender.recv(65_536)
                 if not data:
                     return
-                (other if sender is one else one).sendall(data)
+                (second if sender is first else first).sendall(data)
 
 
 @contextmanager
@@ -122,19 +122,19 @@ def use_proxy_environment(url: str = "", **more: str) -> Generator[None]:
         yield
 
 
-def enable_tls(server: ThreadingHTTPServer, place: Path, *names: str) -> Path:
+def enable_tls(server: ThreadingHTTPServer, directory: Path, *names: str) -> Path:
     """Enable TLS on `server` with a self-signed certificate for `names`, and return the PEM file to trust.
 
     `names` can contain host names and IPv6 addresses.
     """
-    file = write_self_signed_certificate(place, *names)
+    file = write_self_signed_certificate(directory, *names)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
     server.socket = context.wrap_socket(server.socket, server_side=True)
     return file
 
 
-def write_self_signed_certificate(place: Path, *names: str, critical: bool = True) -> Path:
+def write_self_signed_certificate(directory: Path, *names: str, critical: bool = True) -> Path:
     """Write a PEM file with a new key and a self-signed certificate for `names`, and return its path.
 
     `names` can contain host names and IPv6 addresses.
@@ -142,7 +142,7 @@ def write_self_signed_certificate(place: Path, *names: str, critical: bool = Tru
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
     alt_names: list[x509.GeneralName] = [
-        x509.IPAddress(ipaddress.ip_address(each)) if ":" in each else x509.DNSName(each) for each in names
+        x509.IPAddress(ipaddress.ip_address(name)) if ":" in name else x509.DNSName(name) for name in names
     ]
     now = datetime.now(UTC)
     certificate = (
@@ -157,7 +157,7 @@ def write_self_signed_certificate(place: Path, *names: str, critical: bool = Tru
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=critical)
         .sign(key, hashes.SHA256())
     )
-    file = place / "server.pem"
+    file = directory / "server.pem"
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

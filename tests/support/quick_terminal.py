@@ -36,7 +36,7 @@ class QuickTerminal(Terminal):
         return self._fork_comity(command, stdout=PIPE, stderr=log.fileno(), alone=True)
 
     def _fork_comity(self, command: str, **streams: Any) -> ComityProcess:
-        exported = subprocess.run(
+        env_result = subprocess.run(
             self._build_shell_command("env -0"),
             cwd=self.folder,
             env=_build_terminal_environment(),
@@ -44,7 +44,7 @@ class QuickTerminal(Terminal):
             text=True,
             check=True,
         )
-        variables = dict(each.split("=", 1) for each in exported.stdout.split("\0") if each)
+        variables = dict(entry.split("=", 1) for entry in env_result.stdout.split("\0") if entry)
         return ComityProcess(
             shlex.split(command)[1:], variables, stdin=subprocess.DEVNULL, folder=self.folder, **streams
         )

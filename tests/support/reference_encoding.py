@@ -58,8 +58,8 @@ def _encode_with_header(head: Encoding, data: bytes) -> bytes:
     return head() + data
 
 
-def _pack_tagged_number(tag: int, form: str, number: int) -> bytes:
-    return bytes([tag]) + struct.pack(form, number)
+def _pack_tagged_number(tag: int, struct_format: str, number: int) -> bytes:
+    return bytes([tag]) + struct.pack(struct_format, number)
 
 
 def _list_header_encodings(
@@ -68,9 +68,9 @@ def _list_header_encodings(
     encodings: list[Encoding] = []
     if fixed is not None and length < fixed[1]:
         encodings.append(lambda: bytes([fixed[0] | length]))
-    for tag, form in wide:
-        if length < 1 << (8 * struct.calcsize(form)):
-            encodings.append(partial(_pack_tagged_number, tag, form, length))
+    for tag, struct_format in wide:
+        if length < 1 << (8 * struct.calcsize(struct_format)):
+            encodings.append(partial(_pack_tagged_number, tag, struct_format, length))
     return encodings
 
 
@@ -80,9 +80,9 @@ def _list_integer_encodings(value: int) -> list[Encoding]:
         encodings.append(lambda: struct.pack("b", value))
     unsigned = [(0xCC, ">B"), (0xCD, ">H"), (0xCE, ">I"), (0xCF, ">Q")]
     signed = [(0xD0, ">b"), (0xD1, ">h"), (0xD2, ">i"), (0xD3, ">q")]
-    for tag, form in [*unsigned, *signed] if value >= 0 else signed:
+    for tag, struct_format in [*unsigned, *signed] if value >= 0 else signed:
         try:
-            data = bytes([tag]) + struct.pack(form, value)
+            data = bytes([tag]) + struct.pack(struct_format, value)
         except struct.error:
             continue
         encodings.append(partial(bytes, data))
@@ -94,6 +94,6 @@ def list_noncanonical_variants(value: Any) -> list[tuple[int, int]]:
     return [(i, j) for i, part in enumerate(list_token_encodings(value)) for j in range(1, len(part))]
 
 
-def encode_noncanonical_variant(value: Any, part: int, spelling: int) -> bytes:
+def encode_noncanonical_variant(value: Any, part: int, variant: int) -> bytes:
     parts: Sequence[list[Encoding]] = list_token_encodings(value)
-    return b"".join(p[spelling if i == part else 0]() for i, p in enumerate(parts))
+    return b"".join(p[variant if i == part else 0]() for i, p in enumerate(parts))

@@ -59,14 +59,14 @@ class Pipeline:
             )
 
 
-def post(home: Path, route: str, form: Any) -> Any:
+def post(home: Path, route: str, body: Any) -> Any:
     """POST JSON to a node's local API without Comity's client, as a program in any language could."""
     token = (home / "tokens" / "bridge").read_text().strip()
     connection = http.client.HTTPConnection("node", timeout=60)
     with socket.socket(socket.AF_UNIX) as connection.sock:
         connection.sock.connect(str(home / "node.sock"))
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-        connection.request("POST", route, json.dumps(form), headers)
+        connection.request("POST", route, json.dumps(body), headers)
         return json.load(connection.getresponse())
 
 
@@ -99,9 +99,9 @@ class Agent:
     def _send_request(self, method, **params):
         self.asked += 1
         self._send(id=self.asked, method=method, params=params)
-        return next(each for each in map(json.loads, self.server.stdout) if each.get("id") == self.asked)[
-            "result"
-        ]
+        return next(
+            message for message in map(json.loads, self.server.stdout) if message.get("id") == self.asked
+        )["result"]
 
     def _send(self, **message):
         print(json.dumps({"jsonrpc": "2.0", **message}), file=self.server.stdin, flush=True)

@@ -44,9 +44,9 @@ VECTORS_BY_FORMAT = {
 }
 
 
-def list_phrases(form: int) -> list[str]:
+def list_phrases(format_version: int) -> list[str]:
     """Return every frozen phrase of a format, each prefixed with its section and name."""
-    sections = load_wording(form).sections
+    sections = load_wording(format_version).sections
     return [f"{section} {name}: {text}" for section in sections for name, text in sections[section].items()]
 
 
@@ -54,10 +54,12 @@ def hash_file(name: str) -> str:
     return sha256((ROOT / "node/audit" / name).read_bytes()).hexdigest()
 
 
-def list_wording(form: int) -> list[str]:
+def list_wording(format_version: int) -> list[str]:
     """Return the contents of `wording.json` for format 7 or later."""
-    digests = [f"{name} {hash_file(name)}" for name in ("page.css", f"frozen/templates_{form}.toml")]
-    return sorted([*list_phrases(form), *digests])
+    digests = [
+        f"{name} {hash_file(name)}" for name in ("page.css", f"frozen/templates_{format_version}.toml")
+    ]
+    return sorted([*list_phrases(format_version), *digests])
 
 
 def verify_vector(folder, vector):
@@ -85,10 +87,10 @@ def verify_vector(folder, vector):
 def _generate_tampered_reports(days):
     """Yield the vectors in which a report of the second day was edited and signed again."""
     node = days.clinic
-    short = days.short
+    short_report = days.short
 
     def edit_and_sign_report(*edit, with_page=True):
-        return resign_report(tamper_and_resign_report(short, node, *edit), node, with_page=with_page)
+        return resign_report(tamper_and_resign_report(short_report, node, *edit), node, with_page=with_page)
 
     yield (
         "page",
@@ -108,7 +110,7 @@ def _generate_tampered_reports(days):
         edit_and_sign_report("decisions.jsonl", '"refuse"', '"execute"'),
         {},
     )
-    (row,) = (row for row in read_decision_rows(short) if row["outcome"] == "refuse")
+    (row,) = (row for row in read_decision_rows(short_report) if row["outcome"] == "refuse")
     unproved = load_wording(CURRENT_FORMAT)("own.unproved")
     line, false_line = (
         msgspec.json.encode(row | more).decode() + "\n"
@@ -126,9 +128,9 @@ def _generate_tampered_reports(days):
         edit_and_sign_report("decisions.jsonl", line, false_line),
         {},
     )
-    (rules,) = short.glob("policies/*.cedar")
+    (rules,) = short_report.glob("policies/*.cedar")
     yield "policy", "a rule", edit_and_sign_report(f"policies/{rules.name}", "forbid", "permit"), {}
-    ((subtree, *_),) = json.loads((short / "statement.json").read_text())["log"]["subtrees"].values()
+    ((subtree, *_),) = json.loads((short_report / "statement.json").read_text())["log"]["subtrees"].values()
     yield (
         "subtree",
         "the root of a subtree",
@@ -145,14 +147,14 @@ def _generate_tampered_reports(days):
     )
 
 
-def _generate_two_day_reports(place):
-    with create_two_day_reports(place, versions=3) as days:
+def _generate_two_day_reports(directory):
+    with create_two_day_reports(directory, versions=3) as days:
         node = days.clinic
-        short = days.short
+        short_report = days.short
         yield "earlier", "the first day", days.earlier, {}
-        yield "short", "the second day", short, {"after": "earlier.zip"}
+        yield "short", "the second day", short_report, {"after": "earlier.zip"}
         yield "whole", "the second day, with all ids", days.whole, {"after": "earlier.zip"}
-        yield "short", "compared with a report that it does not name", short, {"after": "short.zip"}
+        yield "short", "compared with a report that it does not name", short_report, {"after": "short.zip"}
         yield from _generate_tampered_reports(days)
         period = ("--since", days.since)
         stopped = int(time.time())
@@ -161,21 +163,21 @@ def _generate_two_day_reports(place):
         yield (
             "deleted",
             "the store lacks a refusal",
-            node.copy(place, f"DELETE FROM records WHERE {REFUSAL_FILTER}").audit(*period, status=1)[0],
+            node.copy(directory, f"DELETE FROM records WHERE {REFUSAL_FILTER}").audit(*period, status=1)[0],
             {},
         )
-        alone = node.copy(place, DELETE_CHECKPOINTS_SQL)
-        run_comity("observe", "start", "plain/b", "--home", alone.home.path)
-        alone.run()
-        alone.add_cosignature(int(time.time()) + 20)
-        outside = alone.audit(*period)[0]
+        node_without_checkpoints = node.copy(directory, DELETE_CHECKPOINTS_SQL)
+        run_comity("observe", "start", "plain/b", "--home", node_without_checkpoints.home.path)
+        node_without_checkpoints.run()
+        node_without_checkpoints.add_cosignature(int(time.time()) + 20)
+        outside = node_without_checkpoints.audit(*period)[0]
         yield "outside", "audit mode, and only an outside key has cosigned", outside, {}
         yield "outside", "the reader names that key", outside, {"witness": str(EXTERNAL_WITNESS)}
 
 
-def _generate_month_reports(place):
+def _generate_month_reports(directory):
     async def create_reports():
-        async with run_audit_scenario(place) as m:
+        async with run_audit_scenario(directory) as m:
             return (await m.generate_report("--names", "--template", "gdpr-30"))[0], (
                 await m.generate_report("--outcome", "refuse")
             )[0]
@@ -187,45 +189,59 @@ def _generate_month_reports(place):
     yield "unsigned", "a file is changed without a new signature", refusals, {}
 
 
-def _generate_status_reports(place):
-    node, report = trio.run(create_status_report, place)
+def _generate_status_reports(directory):
+    node, report = trio.run(create_status_report, directory)
     yield "statuses", "every status, stops, and a declared recipient", report, {}
-    edited = tamper_and_resign_report(
+    edited_report = tamper_and_resign_report(
         report, node, "decisions.jsonl", '"status":"failed"', '"status":"written"'
     )
-    yield "status", "a status in all files", resign_report(edited, node, with_page=True), {}
-    hidden = write_report_without_stops(node, place / "hidden")
-    yield "stops", "stops are left out of the rows and bundles", hidden, {}
+    yield "status", "a status in all files", resign_report(edited_report, node, with_page=True), {}
+    incomplete_report = write_report_without_stops(node, directory / "hidden")
+    yield "stops", "stops are left out of the rows and bundles", incomplete_report, {}
 
 
-def _generate_delivery_reports(place):
-    with run_study_harness() as here:
-        north, institute = run_exports(here)
+def _generate_delivery_reports(directory):
+    with run_study_harness() as harness:
+        north, institute = run_exports(harness)
         node = SimpleNamespace(home=NodeDirectory(north.home))
-        report = place / "deliveries"
+        report = directory / "deliveries"
         north.comity("audit", "--template", "hipaa", "--out", report)
         yield "deliveries", "a reported upload, and one that is not confirmed", report, {}
-        institute.comity("audit", "--out", place / "partner")
-        yield "partner", "a partner's exports", place / "partner", {}
-        edited = tamper_and_resign_report(report, node, "decisions.jsonl", "hidden-bucket", "other-bucket")
-        edited = tamper_and_resign_report(edited, node, "decisions.jsonl", "hidden-bucket", "other-bucket")
-        yield "destination", "a destination in all files", resign_report(edited, node, with_page=True), {}
-        hidden = write_report_without_deliveries(north, place / "hidden")
+        institute.comity("audit", "--out", directory / "partner")
+        yield "partner", "a partner's exports", directory / "partner", {}
+        edited_report = tamper_and_resign_report(
+            report, node, "decisions.jsonl", "hidden-bucket", "other-bucket"
+        )
+        edited_report = tamper_and_resign_report(
+            edited_report, node, "decisions.jsonl", "hidden-bucket", "other-bucket"
+        )
+        yield (
+            "destination",
+            "a destination in all files",
+            resign_report(edited_report, node, with_page=True),
+            {},
+        )
+        incomplete_report = write_report_without_deliveries(north, directory / "hidden")
         yield (
             "upload",
             "an upload is left out, which is a gap",
-            resign_report(hidden, node, with_page=True),
+            resign_report(incomplete_report, node, with_page=True),
             {},
         )
         north.comity("share", "exports/pipeline")
         north.comity("share", "exports/pipeline", "--stop")
-        report = place / "recipients"
+        report = directory / "recipients"
         north.comity("audit", "--out", report)
         yield "recipients", "a recipient is added and removed", report, {}
-        edited = tamper_and_resign_report(
+        edited_report = tamper_and_resign_report(
             report, node, "decisions.jsonl", '"change":"added"', '"change":"removed"'
         )
-        yield "change", "a change of recipients in all files", resign_report(edited, node, with_page=True), {}
+        yield (
+            "change",
+            "a change of recipients in all files",
+            resign_report(edited_report, node, with_page=True),
+            {},
+        )
 
 
 def write_vectors(out):
@@ -237,11 +253,13 @@ def write_vectors(out):
         _generate_status_reports,
         _generate_delivery_reports,
     ):
-        with create_short_temp_dir() as place, capture_logs():
-            for name, change, folder, options in reports(place):
+        with create_short_temp_dir() as directory, capture_logs():
+            for name, change, folder, options in reports(directory):
                 shutil.make_archive(str(out / name), "zip", folder)
-                pin = compute_roots_fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
-                vector = {"report": f"{name}.zip", "about": change, "fingerprint": pin, **options}
+                fingerprint = compute_roots_fingerprint(
+                    parse_roots((folder / "roots.toml").read_bytes())
+                ).hex()
+                vector = {"report": f"{name}.zip", "about": change, "fingerprint": fingerprint, **options}
                 vectors.append(vector | {"result": verify_vector(out, vector)})
     for name, value in (("expected", vectors), ("wording", list_wording(CURRENT_FORMAT))):
         (out / f"{name}.json").write_text(json.dumps(value, indent=1) + "\n")

@@ -18,9 +18,9 @@ from comity.node.client import (
 )
 
 _TYPES = {
-    name: each
+    name: value
     for module in (responses, governance_responses, explanation_responses, version_responses)
-    for name, each in vars(module).items()
+    for name, value in vars(module).items()
 }
 
 READ_METHODS = [
@@ -42,22 +42,22 @@ READ_METHODS = [
 """The names of the `NodeClient` methods that read data from a node."""
 
 
-def find_type_mismatches(promised: str, value: Any) -> list[str]:
+def find_type_mismatches(declared_type: str, value: Any) -> list[str]:
     """List the extra fields, missing fields, and wrongly typed values in a response.
 
     Args:
-        promised: The expected type, written as in an annotation, or the name of a client method that returns it.
+        declared_type: The expected type, written as in an annotation, or the name of a client method that returns it.
     """
-    method = getattr(NodeClient, promised, None)
-    text = method.__annotations__["return"] if method is not None else promised
+    method = getattr(NodeClient, declared_type, None)
+    text = method.__annotations__["return"] if method is not None else declared_type
     return [
-        f"{each.instance_path}: {each.message:.300}" for each in _build_validator(text).iter_errors(value)
+        f"{error.instance_path}: {error.message:.300}" for error in _build_validator(text).iter_errors(value)
     ]
 
 
 @cache
 def _build_validator(text: str) -> Any:
-    types = [eval(each, dict(_TYPES)) for each in text.split(" | ")]  # noqa: S307  # evaluates only our own annotations
+    types = [eval(type_name, dict(_TYPES)) for type_name in text.split(" | ")]  # noqa: S307  # evaluates only our own annotations
     schemas, components = msgspec.json.schema_components(types, ref_template="#/$defs/{name}")
     for component in components.values():
         # Clients must tolerate additional fields, but this check requires every field to be declared in the type.

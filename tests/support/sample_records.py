@@ -253,12 +253,12 @@ def build_node_certificate(member: str, coalition: bytes) -> SignedRecord:
     return SampleSigner(member, member, None, coalition).write("node_certificate", body, T0 - YEAR, name="n1")
 
 
-def _add_governance_records(made: dict[str, SignedRecord], owner: SampleSigner) -> None:
+def _add_governance_records(records: dict[str, SignedRecord], owner: SampleSigner) -> None:
     consents = (
         Consent(data_class="*", mode="live"),
         Consent(data_class="health/released", mode="standing", until=T0 + YEAR),
     )
-    made["owner_policy"] = owner.write(
+    records["owner_policy"] = owner.write(
         "owner_policy", OwnerPolicy(salt=SALT, consents=consents), name="owner", number=1
     )
     credential = Credential(
@@ -275,12 +275,12 @@ def _add_governance_records(made: dict[str, SignedRecord], owner: SampleSigner) 
         purposes=("survival_study",),
         delegations=1,
     )
-    made["credential"] = owner.write("credential", credential, name="operator/7f3a")
-    made["revocation"] = owner.write(
+    records["credential"] = owner.write("credential", credential, name="operator/7f3a")
+    records["revocation"] = owner.write(
         "revocation",
         Revocation(salt=SALT, reason="key_lost", compromised_since=T0 - 100),
         T0 + 900,
-        subject=(made["credential"].id,),
+        subject=(records["credential"].id,),
     )
     values = ReferenceValues(
         salt=SALT,
@@ -288,8 +288,8 @@ def _add_governance_records(made: dict[str, SignedRecord], owner: SampleSigner) 
         code=(derive_sample_digest("code"),),
         not_after=T0 + YEAR,
     )
-    made["reference_values"] = owner.write("reference_values", values, name="pipeline", number=3)
-    made["transition"] = owner.write(
+    records["reference_values"] = owner.write("reference_values", values, name="pipeline", number=3)
+    records["transition"] = owner.write(
         "transition",
         Transition(
             salt=SALT,
@@ -302,8 +302,8 @@ def _add_governance_records(made: dict[str, SignedRecord], owner: SampleSigner) 
     )
 
 
-def _add_request_records(made: dict[str, SignedRecord], node: SampleSigner) -> None:
-    credential = made["credential"].id
+def _add_request_records(records: dict[str, SignedRecord], node: SampleSigner) -> None:
+    credential = records["credential"].id
     columns = ("inst", "time", "status", "age", "sex")
     group = PartitionGroup(
         asset=f"{NORTH}/released",
@@ -328,7 +328,7 @@ def _add_request_records(made: dict[str, SignedRecord], node: SampleSigner) -> N
         expires=T0 + 7 * 24 * 3600,
         attempts_max=3,
     )
-    made["intent"] = node.write("intent", intent)
+    records["intent"] = node.write("intent", intent)
     person = SampleSigner(NORTH, f"{NORTH}/operator/7f3a", credential, node.coalition)
     ticket = LaunchTicket(
         salt=SALT,
@@ -339,17 +339,17 @@ def _add_request_records(made: dict[str, SignedRecord], node: SampleSigner) -> N
         not_after=T0 + 3600,
         partitions=("2026-01",),
     )
-    made["launch_ticket"] = person.write("launch_ticket", ticket)
+    records["launch_ticket"] = person.write("launch_ticket", ticket)
     approval = Observation(
         salt=SALT,
         claim="approval",
-        shown=made["intent"].header.body.digest,
+        shown=records["intent"].header.body.digest,
         not_after=T0 + 3600,
         weight=50_000,
         parameters={"form": "v2", "page": 1},
     )
-    made["observation"] = person.write(
-        "observation", approval, subject=(made["intent"].id,), outcome="approved"
+    records["observation"] = person.write(
+        "observation", approval, subject=(records["intent"].id,), outcome="approved"
     )
     context = ContextMeasurement(
         python="cpython-3.11.7",
@@ -362,35 +362,38 @@ def _add_request_records(made: dict[str, SignedRecord], node: SampleSigner) -> N
     evidence = Attestation(
         salt=SALT,
         type="software",
-        intent=made["intent"].id,
+        intent=records["intent"].id,
         context=context,
         binding=derive_sample_digest("binding"),
     )
-    made["attestation"] = node.write("attestation", evidence)
-    relied = ("attestation", "credential", "launch_ticket", "observation")
-    made["ask"] = node.write(
-        "ask", build_vote_request_body(node.coalition or b"", made["intent"].id, [made[k].id for k in relied])
+    records["attestation"] = node.write("attestation", evidence)
+    relied_kinds = ("attestation", "credential", "launch_ticket", "observation")
+    records["ask"] = node.write(
+        "ask",
+        build_vote_request_body(
+            node.coalition or b"", records["intent"].id, [records[k].id for k in relied_kinds]
+        ),
     )
 
 
-def build_vote_request_body(coalition: bytes, intent: bytes, relied: list[bytes]) -> VoteRequest:
+def build_vote_request_body(coalition: bytes, intent: bytes, relied_ids: list[bytes]) -> VoteRequest:
     return VoteRequest(
         salt=SALT,
         intent=intent,
         t=T0 + 10,
         epochs=(ScopeEpoch(scope=coalition, epoch=coalition),),
-        relied=tuple(sorted(relied)),
+        relied=tuple(sorted(relied_ids)),
     )
 
 
-def build_vote_body(made: Mapping[str, SignedRecord], outcome: Outcome) -> Vote:
+def build_vote_body(records: Mapping[str, SignedRecord], outcome: Outcome) -> Vote:
     return Vote(
         salt=SALT,
-        intent=made["intent"].id,
-        ask=made["ask"].id,
+        intent=records["intent"].id,
+        ask=records["ask"].id,
         t=T0 + 10,
-        scope=made["epoch"].id,
-        epoch=made["epoch"].id,
+        scope=records["epoch"].id,
+        epoch=records["epoch"].id,
         engine=derive_sample_digest("engine"),
         expires=T0 + 610,
         judgements=(GroupEvaluation(outcome=outcome, weight=600_000, state=STATE, live=(SOUTH,)),),
@@ -398,18 +401,18 @@ def build_vote_body(made: Mapping[str, SignedRecord], outcome: Outcome) -> Vote:
     )
 
 
-def _add_decision_records(made: dict[str, SignedRecord], nodes: Mapping[str, SampleSigner]) -> None:
+def _add_decision_records(records: dict[str, SignedRecord], nodes: Mapping[str, SampleSigner]) -> None:
     north = nodes[NORTH]
     south = nodes[SOUTH]
-    made["vote"] = north.write("vote", build_vote_body(made, RESTRICTED))
-    second = south.write("vote", build_vote_body(made, RESTRICTED))
+    records["vote"] = north.write("vote", build_vote_body(records, RESTRICTED))
+    second = south.write("vote", build_vote_body(records, RESTRICTED))
     common: dict[str, Any] = {
         "salt": SALT,
-        "intent": made["intent"].id,
-        "ask": made["ask"].id,
+        "intent": records["intent"].id,
+        "ask": records["ask"].id,
         "t": T0 + 10,
-        "scope": made["epoch"].id,
-        "epoch": made["epoch"].id,
+        "scope": records["epoch"].id,
+        "epoch": records["epoch"].id,
     }
     claim = Claim(
         index=0,
@@ -419,43 +422,43 @@ def _add_decision_records(made: dict[str, SignedRecord], nodes: Mapping[str, Sam
         obligations=RESTRICTED.obligations,
         live=(SOUTH,),
     )
-    votes = tuple(sorted((made["vote"].id, second.id)))
-    made["permit"] = north.write(
+    votes = tuple(sorted((records["vote"].id, second.id)))
+    records["permit"] = north.write(
         "permit", Permit(**common, claims=(claim,), votes=votes, expires=T0 + 610), T0 + 11
     )
-    contrary = north.write("vote", build_vote_body(made, REFUSED))
-    made["misbehaviour"] = south.write(
+    refusing_vote = north.write("vote", build_vote_body(records, REFUSED))
+    records["misbehaviour"] = south.write(
         "misbehaviour",
         MisbehaviorProof(
             salt=SALT,
             rule="two_votes",
-            records=tuple(r.to_bytes() for r in sorted((made["vote"], contrary), key=lambda r: r.id)),
+            records=tuple(r.to_bytes() for r in sorted((records["vote"], refusing_vote), key=lambda r: r.id)),
         ),
         T0 + 12,
-        subject=tuple(sorted((made["vote"].id, contrary.id))),
+        subject=tuple(sorted((records["vote"].id, refusing_vote.id))),
     )
     refusing_votes = tuple(
-        sorted(nodes[m].write("vote", build_vote_body(made, REFUSED)).id for m in (NORTH, SOUTH))
+        sorted(nodes[m].write("vote", build_vote_body(records, REFUSED)).id for m in (NORTH, SOUTH))
     )
-    made["refusal"] = north.write("refusal", Refusal(**common, votes=refusing_votes), T0 + 11)
+    records["refusal"] = north.write("refusal", Refusal(**common, votes=refusing_votes), T0 + 11)
 
 
-def _add_execution_records(made: dict[str, SignedRecord], node: SampleSigner, owner: SampleSigner) -> None:
+def _add_execution_records(records: dict[str, SignedRecord], node: SampleSigner, owner: SampleSigner) -> None:
     start = Start(
         salt=SALT,
-        intent=made["intent"].id,
-        permit=made["permit"].id,
+        intent=records["intent"].id,
+        permit=records["permit"].id,
         asset=f"{NORTH}/released",
         attempt=1,
         run=RunReference(orchestrator="dagster", run="run-1", step="released", job="release"),
         partition="2026-01",
     )
-    made["start"] = node.write("start", start, T0 + 20)
+    records["start"] = node.write("start", start, T0 + 20)
     actuation = MaterializationRecord(
         salt=SALT,
-        intent=made["intent"].id,
-        permit=made["permit"].id,
-        start=made["start"].id,
+        intent=records["intent"].id,
+        permit=records["permit"].id,
+        start=records["start"].id,
         asset=f"{NORTH}/released",
         generation=2,
         attempt=1,
@@ -466,43 +469,43 @@ def _add_execution_records(made: dict[str, SignedRecord], node: SampleSigner, ow
             rows=86,
             columns=("time", "status", "sex"),
         ),
-        metering=Metering(authority=made["credential"].id, rows=86, bytes=4096, duration_ms=1200),
+        metering=Metering(authority=records["credential"].id, rows=86, bytes=4096, duration_ms=1200),
         inputs=(derive_sample_digest("actuation of patients"),),
         partition="2026-01",
         previous=derive_sample_digest("actuation before"),
-        attestation=made["attestation"].id,
+        attestation=records["attestation"].id,
     )
     state = msgspec.structs.replace(STATE, restrictions=(FIVE_ROWS,))
-    made["actuation"] = node.write("actuation", actuation, T0 + 30, outcome="promoted", governance=state)
-    made["verification"] = node.write(
+    records["actuation"] = node.write("actuation", actuation, T0 + 30, outcome="promoted", governance=state)
+    records["verification"] = node.write(
         "verification",
         Verification(salt=SALT, checks=(Cause(code="row_count", parameters={"rows": 86}),)),
         T0 + 40,
-        subject=(made["actuation"].id,),
+        subject=(records["actuation"].id,),
         outcome="passed",
     )
-    _add_uncommon_records(made, node, owner)
-    made["erased"] = owner.write(
+    _add_uncommon_records(records, node, owner)
+    records["erased"] = owner.write(
         "erased",
         ErasureRecord(salt=SALT, ground="retention_ended"),
         T0 + YEAR,
-        subject=(made["launch_ticket"].id,),
+        subject=(records["launch_ticket"].id,),
     )
 
 
-def _add_uncommon_records(made: dict[str, SignedRecord], node: SampleSigner, owner: SampleSigner) -> None:
-    """Add samples of the rarely used record kinds to `made`."""
+def _add_uncommon_records(records: dict[str, SignedRecord], node: SampleSigner, owner: SampleSigner) -> None:
+    """Add samples of the rarely used record kinds to `records`."""
     ballot: dict[str, Any] = {
         "salt": SALT,
-        "previous": made["epoch"].id,
+        "previous": records["epoch"].id,
         "epoch": derive_sample_digest("epoch after"),
     }
-    made["proposal"] = owner.write(
+    records["proposal"] = owner.write(
         "proposal", Proposal(**ballot, ballot=2, prepared=(derive_sample_digest("prepare"),)), T0 + 50
     )
-    made["prepare"] = owner.write("prepare", Prepare(**ballot, ballot=2), T0 + 51)
-    made["commit"] = owner.write("commit", Commit(**ballot, ballot=2), T0 + 52)
-    made["address"] = node.write(
+    records["prepare"] = owner.write("prepare", Prepare(**ballot, ballot=2), T0 + 51)
+    records["commit"] = owner.write("commit", Commit(**ballot, ballot=2), T0 + 52)
+    records["address"] = node.write(
         "address",
         Address(
             salt=SALT,
@@ -512,19 +515,19 @@ def _add_uncommon_records(made: dict[str, SignedRecord], node: SampleSigner, own
         name="address",
         number=4,
     )
-    credential = (made["credential"].id,)
-    made["suspension"] = owner.write(
+    credential = (records["credential"].id,)
+    records["suspension"] = owner.write(
         "suspension",
         Suspension(salt=SALT, reason="under_review", until=T0 + 3600),
         T0 + 60,
         subject=credential,
     )
-    made["acknowledgement"] = node.write(
-        "acknowledgement", Acknowledgement(salt=SALT), T0 + 61, subject=(made["revocation"].id,)
+    records["acknowledgement"] = node.write(
+        "acknowledgement", Acknowledgement(salt=SALT), T0 + 61, subject=(records["revocation"].id,)
     )
-    remark = Comment(salt=SALT, code="reviewed", parameters={"form": "v2", "page": 3})
-    made["comment"] = owner.write("comment", remark, T0 + 62, subject=credential)
-    made["endorsement"] = owner.write(
+    comment = Comment(salt=SALT, code="reviewed", parameters={"form": "v2", "page": 3})
+    records["comment"] = owner.write("comment", comment, T0 + 62, subject=credential)
+    records["endorsement"] = owner.write(
         "endorsement",
         Endorsement(
             salt=SALT,
@@ -535,15 +538,15 @@ def _add_uncommon_records(made: dict[str, SignedRecord], node: SampleSigner, own
             not_after=T0 + YEAR,
         ),
     )
-    made["challenge"] = node.write(
+    records["challenge"] = node.write(
         "challenge", Challenge(salt=SALT, nonce=derive_sample_digest("nonce")), T0 + 5
     )
-    _add_attestation_and_log_records(made, node)
+    _add_attestation_and_log_records(records, node)
 
 
-def _add_attestation_and_log_records(made: dict[str, SignedRecord], node: SampleSigner) -> None:
-    evidence = made["attestation"].id
-    made["appraisal"] = node.write(
+def _add_attestation_and_log_records(records: dict[str, SignedRecord], node: SampleSigner) -> None:
+    evidence = records["attestation"].id
+    records["appraisal"] = node.write(
         "appraisal",
         Appraisal(
             salt=SALT,
@@ -551,48 +554,48 @@ def _add_attestation_and_log_records(made: dict[str, SignedRecord], node: Sample
             tier=1,
             claims={"configuration": 2, "executables": 3, "hardware": -1},
             fresh=True,
-            endorsements=(made["endorsement"].id,),
+            endorsements=(records["endorsement"].id,),
         ),
         T0 + 9,
         subject=(evidence,),
         outcome="affirming",
     )
-    made["share_release"] = node.write(
+    records["share_release"] = node.write(
         "share_release",
         ShareRelease(
             salt=SALT,
-            intent=made["intent"].id,
-            permit=made["permit"].id,
+            intent=records["intent"].id,
+            permit=records["permit"].id,
             to=f"spiffe://{NORTH}/operator/7f3a",
-            versions=(made["actuation"].id,),
+            versions=(records["actuation"].id,),
         ),
         T0 + 21,
     )
     recognized_epoch = RecognizedEpoch(SALT, b"an epoch of another coalition", (b"a commit",))
-    made["recognised_epoch"] = node.write(
+    records["recognised_epoch"] = node.write(
         "recognised_epoch", recognized_epoch, T0 + 21, subject=(derive_sample_digest("before"),)
     )
     onward = (Destination(derive_sample_digest("nation"), "*/pooled", "study"),)
     statement = VoucherStatement(
         derive_sample_digest("region"),
         derive_sample_digest("its epoch"),
-        made["epoch"].id,
+        records["epoch"].id,
         NORTH,
         (derive_sample_digest("entry"),),
         T0 + 86_400,
         onward,
     )
     signatures = (VoucherSignature(b"an observation", b"its certificate"),)
-    made["voucher"] = node.write(
+    records["voucher"] = node.write(
         "voucher",
-        Voucher(SALT, statement, signatures, (made["recognised_epoch"].id,)),
+        Voucher(SALT, statement, signatures, (records["recognised_epoch"].id,)),
         T0 + 21,
         subject=(derive_sample_digest("region"),),
     )
-    made |= _build_pooling_records(node, made["credential"].id)
+    records |= _build_pooling_records(node, records["credential"].id)
     text = b"north.example/n1/governance\n7\n" + base64.b64encode(derive_sample_digest("root")) + b"\n"
     signed = derive_sample_key(node.name).sign(text)
-    made["checkpoint"] = node.write(
+    records["checkpoint"] = node.write(
         "checkpoint",
         Checkpoint(
             salt=SALT,
@@ -604,12 +607,12 @@ def _add_attestation_and_log_records(made: dict[str, SignedRecord], node: Sample
         ),
         T0 + 70,
     )
-    cosigned = derive_sample_key(node.name).sign(b"cosignature/v1\ntime %d\n" % (T0 + 71) + text)
-    made["cosignature"] = node.write(
+    cosignature = derive_sample_key(node.name).sign(b"cosignature/v1\ntime %d\n" % (T0 + 71) + text)
+    records["cosignature"] = node.write(
         "cosignature",
-        Cosignature(salt=SALT, checkpoint=made["checkpoint"].id, signature=cosigned),
+        Cosignature(salt=SALT, checkpoint=records["checkpoint"].id, signature=cosignature),
         T0 + 71,
-        subject=(made["checkpoint"].id,),
+        subject=(records["checkpoint"].id,),
     )
 
 

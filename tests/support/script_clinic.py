@@ -70,28 +70,28 @@ class ScriptClinic:
 @contextmanager
 def run_script_clinic() -> Generator[ScriptClinic]:
     """Run a single-member coalition whose node also accepts workers and posts OpenLineage events."""
-    with run_receiver() as lineage, run_study_harness() as here:
-        north = here.member(NORTH)
+    with run_receiver() as lineage, run_study_harness() as harness:
+        north = harness.member(NORTH)
         file = NodeDirectory(north.home).config
         settings = {"workers_listen": f"127.0.0.1:{find_free_ports(1)[0]}", "openlineage_url": lineage.url}
         write_config(file, replace(read_config(file), **settings), replace=True)
-        yield ScriptClinic(north, here.create_coalition("home", [north], POLICY, RULES), lineage)
+        yield ScriptClinic(north, harness.create_coalition("home", [north], POLICY, RULES), lineage)
 
 
 @contextmanager
 def run_documented_clinic() -> Generator[StudyMember]:
     """Run a node for the example in `docs/python.md`, under the policy that is generated from its script."""
-    with run_study_harness() as here:
-        site = here.place / "script"
+    with run_study_harness() as harness:
+        site = harness.place / "script"
         site.mkdir()
         (site / "export.py").write_text(list_code_blocks("python")[0])
         command_line.run_comity("policy", "template", site, "--scripts", site, "--closed")
         add_column_allowlist(MANUAL_PAGE, site / "policy.toml")
         text, rules = ((site / name).read_text() for name in ("policy.toml", "policy.cedar"))
-        node = here.member("clinic.example")
+        node = harness.member("clinic.example")
         file = NodeDirectory(node.home).config
         write_config(file, replace(read_config(file), purpose="operations"), replace=True)
-        here.create_coalition("home", [node], text, rules[rules.index('@id("personal-stays")') :])
+        harness.create_coalition("home", [node], text, rules[rules.index('@id("personal-stays")') :])
         yield node
 
 

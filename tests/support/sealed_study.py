@@ -75,23 +75,31 @@ class SealedStudy:
 
     def list_key_holders(self, asset: str = "released") -> set[tuple[str, str, int]]:
         rows = self.north.comity("uses", asset, "--coalition", "study")["keys"]
-        return {(each["who"].removeprefix("spiffe://"), each["role"], each["versions"]) for each in rows}
+        return {(row["who"].removeprefix("spiffe://"), row["role"], row["versions"]) for row in rows}
 
 
 def create_sealed_study(
-    here: StudyHarness, text: str = SEALED_POLICY, rules: str = "", *others: StudyMember
+    harness: StudyHarness, text: str = SEALED_POLICY, rules: str = "", *others: StudyMember
 ) -> SealedStudy:
-    study = SealedStudy(here, create_query_member(here, NORTH), here.member(INSTITUTE))
-    here.create_coalition(
+    study = SealedStudy(harness, create_query_member(harness, NORTH), harness.member(INSTITUTE))
+    harness.create_coalition(
         "study", [study.north, study.institute, *others], text, rules, "--publisher", INSTITUTE
     )
     study.north.comity("node", "backup", study.backup)
     return study
 
 
-def fetch_decryption_keys(member: StudyMember, answer: StepResponse, asset: str = RELEASED) -> KeysByHeader:
+def fetch_decryption_keys(
+    member: StudyMember, step_response: StepResponse, asset: str = RELEASED
+) -> KeysByHeader:
     """Fetch and unwrap the keys for `asset` that a client with the bridge token can obtain under a permit."""
     unwrapper = KeyUnwrapper()
-    response = member.bridge.fetch_keys(KeysRequest(Recipient(unwrapper.public), answer.intent, [asset]))
+    response = member.bridge.fetch_keys(
+        KeysRequest(Recipient(unwrapper.public), step_response.intent, [asset])
+    )
     assert not response.waits_for
-    return {heading: key for each in response.wrapped for heading, key in unwrapper.unwrap(each).items()}
+    return {
+        heading: key
+        for wrapped_key in response.wrapped
+        for heading, key in unwrapper.unwrap(wrapped_key).items()
+    }

@@ -52,40 +52,40 @@ def run_sftp_server(denied_requests: str = "") -> Generator[SftpServer]:
         skip_or_fail_in_ci("nss_wrapper was not found. On Debian or Ubuntu, scripts/test downloads it")
     (port,) = find_free_ports(1)
     with tempfile.TemporaryDirectory(prefix="sftp-") as name:
-        place = Path(name).resolve()
-        host_key = create_ssh_key(place / "host_key")
-        (place / "authorized_keys").write_text(create_ssh_key(place / "client_key"))
-        (place / "inbox").mkdir()
-        denied = f"-P {denied_requests}" if denied_requests else ""
-        (place / "config").write_text(
-            f"ListenAddress 127.0.0.1:{port}\nHostKey {place}/host_key\nPidFile none\nStrictModes no\n"
-            f"AuthorizedKeysFile {place}/authorized_keys\nAuthenticationMethods publickey\nDisableForwarding yes\n"
-            f"Subsystem sftp internal-sftp\nForceCommand internal-sftp -d {place}/inbox {denied}\n"
+        directory = Path(name).resolve()
+        host_key = create_ssh_key(directory / "host_key")
+        (directory / "authorized_keys").write_text(create_ssh_key(directory / "client_key"))
+        (directory / "inbox").mkdir()
+        denied_option = f"-P {denied_requests}" if denied_requests else ""
+        (directory / "config").write_text(
+            f"ListenAddress 127.0.0.1:{port}\nHostKey {directory}/host_key\nPidFile none\nStrictModes no\n"
+            f"AuthorizedKeysFile {directory}/authorized_keys\nAuthenticationMethods publickey\nDisableForwarding yes\n"
+            f"Subsystem sftp internal-sftp\nForceCommand internal-sftp -d {directory}/inbox {denied_option}\n"
         )
         # As root, sshd would need a system account and a directory in /run.
         is_root = os.getuid() == 0
         uid, gid = (UNPRIVILEGED_ID, UNPRIVILEGED_ID) if is_root else (os.getuid(), os.getgid())
-        (place / "passwd").write_text(f"{USER}:x:{uid}:{gid}::{place}:/bin/false\n")
-        (place / "group").write_text(f"{USER}:x:{gid}:\n")
+        (directory / "passwd").write_text(f"{USER}:x:{uid}:{gid}::{directory}:/bin/false\n")
+        (directory / "group").write_text(f"{USER}:x:{gid}:\n")
         # Copy the programs, because the server's user may have no access to the repository.
         for file in (program, wrapper, *ROOT.glob(".venv-libwrap/usr/lib/*/libwrap.so.0")):
-            shutil.copy(file, place)
-        for path in (place, *place.iterdir()):
+            shutil.copy(file, directory)
+        for path in (directory, *directory.iterdir()):
             os.chown(path, uid, gid)
-        log = place / "log"
+        log = directory / "log"
         variables = {
-            "LD_LIBRARY_PATH": str(place),
+            "LD_LIBRARY_PATH": str(directory),
             "LD_PRELOAD": wrapper.name,
-            "NSS_WRAPPER_PASSWD": str(place / "passwd"),
-            "NSS_WRAPPER_GROUP": str(place / "group"),
+            "NSS_WRAPPER_PASSWD": str(directory / "passwd"),
+            "NSS_WRAPPER_GROUP": str(directory / "group"),
         }
         run_as = {"user": uid, "group": gid, "extra_groups": []} if is_root else {}
-        command = [str(place / "sshd"), "-D", "-e", "-f", str(place / "config")]
+        command = [str(directory / "sshd"), "-D", "-e", "-f", str(directory / "config")]
         child = start_process("sshd", command, log, variables, **run_as)
         try:
             wait = PollTimer(30)
             while "Server listening" not in log.read_text():
                 wait.pause(log.read_text())
-            yield SftpServer(port, USER, place / "inbox", host_key, place / "client_key", log)
+            yield SftpServer(port, USER, directory / "inbox", host_key, directory / "client_key", log)
         finally:
             stop_processes([child])

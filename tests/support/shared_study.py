@@ -60,13 +60,13 @@ class SharedStudy:
         """Create an officer at the clinic, and return a function that runs `comity release` as that officer."""
         rights = ("--class", "officer", "--action", "approve", "--asset", "*/**")
         holder = CredentialHolder.create(self.north, "person").issue_credential(*rights)
-        return lambda *words: self.north.run_for_output(
-            "release", *words, "--key", holder.key, "--credential", holder.credential
+        return lambda *arguments: self.north.run_for_output(
+            "release", *arguments, "--key", holder.key, "--credential", holder.credential
         )
 
 
 def create_shared_study(
-    here: StudyHarness,
+    harness: StudyHarness,
     text: str = UNSEALED_POLICY,
     rules: str = "",
     *others: StudyMember,
@@ -74,8 +74,8 @@ def create_shared_study(
     **settings: Any,
 ) -> SharedStudy:
     settings.setdefault("check_shares", "required")
-    study = SharedStudy(here, create_query_member(here, NORTH, **settings), here.member(INSTITUTE))
-    here.create_coalition("study", [study.north, study.institute, *others], text, rules)
+    study = SharedStudy(harness, create_query_member(harness, NORTH, **settings), harness.member(INSTITUTE))
+    harness.create_coalition("study", [study.north, study.institute, *others], text, rules)
     if shares:
         study.north.comity("share", "released", "--to", INSTITUTE)
     return study

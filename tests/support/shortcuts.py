@@ -75,12 +75,16 @@ def _cache_toml_documents() -> None:
 def _skip_preloaded_modules() -> None:
     loaded = measurement.get_loaded_module_files()
     is_installed = loaded_files.is_installed
-    own = frozenset(itertools.filterfalse(is_installed, loaded))
-    own_names = [each for each in caller._list_loaded_module_globals() if str(each.get("__file__")) in own]
+    own_files = frozenset(itertools.filterfalse(is_installed, loaded))
+    own_module_globals = [
+        module_globals
+        for module_globals in caller._list_loaded_module_globals()
+        if str(module_globals.get("__file__")) in own_files
+    ]
     # `sys.modules` preserves insertion order, so every module that is loaded later comes after this sentinel.
     last = sys.modules[_SENTINEL_MODULE] = ModuleType(_SENTINEL_MODULE)
-    with_own = functools.lru_cache(1)(own.union)
-    without = functools.lru_cache(1)(frozenset.difference)
+    add_own_files = functools.lru_cache(1)(own_files.union)
+    cached_difference = functools.lru_cache(1)(frozenset.difference)
 
     def list_later_namespaces() -> list[dict[str, object]]:
         later = itertools.takewhile(lambda module: module is not last, reversed(sys.modules.copy().values()))
@@ -97,11 +101,11 @@ def _skip_preloaded_modules() -> None:
             return collect_later_files(len(sys.modules), next(reversed(sys.modules.values())))
         return collect_later_files(0, object())
 
-    measurement.get_loaded_module_files = sources.get_loaded_module_files = lambda: with_own(
+    measurement.get_loaded_module_files = sources.get_loaded_module_files = lambda: add_own_files(
         get_later_files()
     )
-    loaded_files.get_loaded_module_files = lambda: without(get_later_files(), loaded)
-    caller._list_loaded_module_globals = lambda: own_names + list_later_namespaces()
+    loaded_files.get_loaded_module_files = lambda: cached_difference(get_later_files(), loaded)
+    caller._list_loaded_module_globals = lambda: own_module_globals + list_later_namespaces()
     # Ignore the modules that earlier tests have left in the process.
     caller._list_running_files = lambda _: set()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
@@ -148,9 +152,9 @@ def _cache_package_record_digests() -> None:
 
     @functools.cache
     def hash_package_record(
-        record: Path, name: str, place: str
+        record: Path, name: str, install_dir: str
     ) -> tuple[bytes, measurement._InstallDirectory]:
-        seen = measurement._InstallDirectory(place, ())
+        seen = measurement._InstallDirectory(install_dir, ())
         return record_digest(record, name, seen), seen
 
     def get_cached_record_digest(record: Path, name: str, installed: measurement._InstallDirectory) -> bytes:

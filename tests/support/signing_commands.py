@@ -36,20 +36,20 @@ class KeyService:
         (self.place / "most").write_text(str(self.calls + signatures))
 
 
-def make_key_service(place: Path, suite: str = "p256", then: str = "") -> KeyService:
-    """Generate a key and a signing script in the directory `place`.
+def make_key_service(directory: Path, suite: str = "p256", command_suffix: str = "") -> KeyService:
+    """Generate a key and a signing script in the directory `directory`.
 
-    `then` is appended to the shell command that signs, for example `| base64`.
+    `command_suffix` is appended to the shell command that signs, for example `| base64`.
     """
-    place.mkdir(parents=True)
+    directory.mkdir(parents=True)
     openssl = require_tool("openssl", "openssl")
-    key = place / "key.pem"
+    key = directory / "key.pem"
     run_tool(openssl, "genpkey", "-out", key, "-algorithm", *_KEYGEN_ARGS[suite])
-    run_tool(openssl, "pkey", "-in", key, "-pubout", "-out", place / "public.pem")
-    (place / "calls").write_text("")
-    (place / "most").write_text("1000000")
-    (place / "sign").write_text(
-        f'cd {place}; printf x >> calls\n[ "$(wc -c < calls)" -le "$(cat most)" ] || {{ echo busy >&2; exit 7; }}\n'
-        f"{_SIGN_COMMANDS[suite].format(key)} {then}\n"
+    run_tool(openssl, "pkey", "-in", key, "-pubout", "-out", directory / "public.pem")
+    (directory / "calls").write_text("")
+    (directory / "most").write_text("1000000")
+    (directory / "sign").write_text(
+        f'cd {directory}; printf x >> calls\n[ "$(wc -c < calls)" -le "$(cat most)" ] || {{ echo busy >&2; exit 7; }}\n'
+        f"{_SIGN_COMMANDS[suite].format(key)} {command_suffix}\n"
     )
-    return KeyService(place)
+    return KeyService(directory)

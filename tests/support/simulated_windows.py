@@ -52,9 +52,9 @@ class ReversedScandir(contextlib.AbstractContextManager):
         pass
 
 
-def open_binary(path, flags, mode=0o777, *, real=os.open):
+def open_binary(path, flags, mode=0o777, *, real_open=os.open):
     assert flags & O_BINARY, f"{path} is opened without O_BINARY"
-    return real(path, flags & ~O_BINARY, mode)
+    return real_open(path, flags & ~O_BINARY, mode)
 
 
 def refuse_system_files(event, arguments):

@@ -53,7 +53,7 @@ class SoftwareTpm:
 
 @contextmanager
 def run_software_tpm(
-    maker: str | None = "IBM",
+    manufacturer: str | None = "IBM",
     *,
     model: str = "swtpm",
     elliptic: bool = False,
@@ -63,7 +63,7 @@ def run_software_tpm(
     """Run a new TPM emulator. If `swtpm` isn't installed, the test is skipped, or fails in CI.
 
     Args:
-        maker: the TCG vendor ID in the certificate, such as IFX for Infineon, or `None` for no certificate.
+        manufacturer: the TCG vendor ID in the certificate, such as IFX for Infineon, or `None` for no certificate.
         model: the TPM model in the certificate.
         elliptic: whether the endorsement key uses P-256 instead of RSA-2048.
         persistent: whether the TPM stores the endorsement key. If not, the client derives it from the template.
@@ -88,9 +88,9 @@ def run_software_tpm(
                 _wait_for_socket(path, process)
                 certificate = (
                     _provision_endorsement_certificate(
-                        path, maker, model, elliptic=elliptic, persistent=persistent, high=high
+                        path, manufacturer, model, elliptic=elliptic, persistent=persistent, high=high
                     )
-                    if maker
+                    if manufacturer
                     else b""
                 )
                 yield SoftwareTpm(path, ROOT, certificate)
@@ -110,7 +110,7 @@ def _wait_for_socket(path: Path, process: subprocess.Popen[bytes]) -> None:
 
 
 def _provision_endorsement_certificate(
-    path: Path, maker: str, model: str, *, elliptic: bool, persistent: bool, high: bool
+    path: Path, manufacturer: str, model: str, *, elliptic: bool, persistent: bool, high: bool
 ) -> bytes:
     """Derive the endorsement key and store its certificate in the TPM, as a manufacturer would.
 
@@ -129,7 +129,7 @@ def _provision_endorsement_certificate(
             key = rsa.RSAPublicNumbers(65537, int.from_bytes(public[-256:])).public_key()
         if persistent:
             tpm.execute_command(EVICT_CONTROL, [OWNER, handle], stored.to_bytes(4), PASSWORD)
-        certificate = ROOT.issue_endorsement_certificate(key, maker, model)
+        certificate = ROOT.issue_endorsement_certificate(key, manufacturer, model)
     write_nv_index(path, index, certificate.ljust(1000, b"\xff"))
     return certificate
 

@@ -48,15 +48,15 @@ def parse_example(text: str, label: str = "") -> Any:
     return value
 
 
-def _read_token(text: str, at: int) -> tuple[str, str, int]:
-    token_match = _TOKEN.match(text, at)
-    assert token_match is not None, text[at : at + 40]
+def _read_token(text: str, position: int) -> tuple[str, str, int]:
+    token_match = _TOKEN.match(text, position)
+    assert token_match is not None, text[position : position + 40]
     kind = str(token_match.lastgroup)
     return kind, token_match[kind], token_match.end()
 
 
-def _parse_value(text: str, at: int) -> tuple[Any, int]:
-    kind, token, after = _read_token(text, at)
+def _parse_value(text: str, position: int) -> tuple[Any, int]:
+    kind, token, after = _read_token(text, position)
     if kind in ("rest", "left_out"):
         return OMITTED, after
     if kind == "text":
@@ -66,8 +66,8 @@ def _parse_value(text: str, at: int) -> tuple[Any, int]:
     if token == "[":
         return _parse_list(text, after)
     assert kind == "word", token
-    following, mark, after_mark = _read_token(text, after) if after < len(text) else ("", "", after)
-    if following == "sign" and mark == "(" and text[after] == "(":
+    next_kind, mark, after_mark = _read_token(text, after) if after < len(text) else ("", "", after)
+    if next_kind == "sign" and mark == "(" and text[after] == "(":
         return _parse_coded_reason(token, text, after_mark)
     if re.fullmatch(r"-?(?:0|[1-9]\d{0,18})", token):
         return int(token), after
@@ -76,48 +76,48 @@ def _parse_value(text: str, at: int) -> tuple[Any, int]:
     return _parse_unquoted_string(token, text, after)
 
 
-def _parse_unquoted_string(first: str, text: str, at: int) -> tuple[str, int]:
+def _parse_unquoted_string(first: str, text: str, position: int) -> tuple[str, int]:
     words = [first]
     while True:
-        kind, token, after = _read_token(text, at)
+        kind, token, after = _read_token(text, position)
         if kind != "word":
-            return " ".join(words), at
+            return " ".join(words), position
         words.append(token)
-        at = after
+        position = after
 
 
-def _parse_map(text: str, at: int) -> tuple[dict[str, Any], int]:
+def _parse_map(text: str, position: int) -> tuple[dict[str, Any], int]:
     entries: dict[str, Any] = {}
     while True:
-        kind, name, at = _read_token(text, at)
+        kind, name, position = _read_token(text, position)
         if name == "}":
-            return entries, at
+            return entries, position
         if kind == "rest":
             entries["..."] = OMITTED
         elif kind == "word":
-            _, colon, at = _read_token(text, at)
+            _, colon, position = _read_token(text, position)
             assert colon == ":", name
-            entries[name], at = _parse_value(text, at)
+            entries[name], position = _parse_value(text, position)
 
 
-def _parse_list(text: str, at: int) -> tuple[list[Any], int]:
+def _parse_list(text: str, position: int) -> tuple[list[Any], int]:
     items: list[Any] = []
     while True:
-        _, mark, after = _read_token(text, at)
+        _, mark, after = _read_token(text, position)
         if mark == "]":
             return items, after
         if mark == ",":
-            at = after
+            position = after
             continue
-        item, at = _parse_value(text, at)
+        item, position = _parse_value(text, position)
         items.append(item)
 
 
-def _parse_coded_reason(code: str, text: str, at: int) -> tuple[dict[str, Any], int]:
-    end = text.index(")", at)
+def _parse_coded_reason(code: str, text: str, position: int) -> tuple[dict[str, Any], int]:
+    end = text.index(")", position)
     parameters: dict[str, Any] = {}
     name = ""
-    for part in text[at:end].split(","):
+    for part in text[position:end].split(","):
         if "=" in part:
             name, _, value = part.strip().partition("=")
             parameters[name] = int(value) if value.isdecimal() else value
@@ -127,42 +127,42 @@ def _parse_coded_reason(code: str, text: str, at: int) -> tuple[dict[str, Any], 
     return {"code": code, **({"parameters": parameters} if parameters else {})}, end + 1
 
 
-def find_difference(example: Any, real: Any, where: str = "") -> str | None:
+def find_difference(example: Any, actual: Any, where: str = "") -> str | None:
     """Describe the first mismatch between a parsed example and a real value, or return `None` if they match.
 
-    `real` must consist of built-in types.
+    `actual` must consist of built-in types.
     """
     if example is OMITTED:
         return None
-    if isinstance(real, bytes):
-        real = real.hex()
+    if isinstance(actual, bytes):
+        actual = actual.hex()
         # A digest prefix that contains only decimal digits was parsed as a number, so convert it back to a string.
-        return None if real.startswith(str(example)) else f"{where}: {example} for {real}"
-    if isinstance(example, dict) and isinstance(real, dict):
+        return None if actual.startswith(str(example)) else f"{where}: {example} for {actual}"
+    if isinstance(example, dict) and isinstance(actual, dict):
         listed_fields = {name: item for name, item in example.items() if name != "..."}
         if set(listed_fields) <= {"code", "parameters"}:
-            real = {name: item for name, item in real.items() if name != "rule"}
-        if "..." not in example and set(listed_fields) != set(real):
-            return f"{where}: {sorted(set(listed_fields) ^ set(real))}"
+            actual = {name: item for name, item in actual.items() if name != "rule"}
+        if "..." not in example and set(listed_fields) != set(actual):
+            return f"{where}: {sorted(set(listed_fields) ^ set(actual))}"
         for name, item in listed_fields.items():
-            if name not in real:
+            if name not in actual:
                 return f"{where}: no {name}"
-            if (difference := find_difference(item, real[name], f"{where}.{name}")) is not None:
+            if (difference := find_difference(item, actual[name], f"{where}.{name}")) is not None:
                 return difference
         return None
-    if isinstance(example, list) and isinstance(real, list | tuple):
-        return _find_list_difference(example, real, where)
-    if isinstance(example, str) and isinstance(real, dict):
-        return find_difference({"code": example}, real, where)
-    return None if example == real else f"{where}: {example!r} for {real!r}"
+    if isinstance(example, list) and isinstance(actual, list | tuple):
+        return _find_list_difference(example, actual, where)
+    if isinstance(example, str) and isinstance(actual, dict):
+        return find_difference({"code": example}, actual, where)
+    return None if example == actual else f"{where}: {example!r} for {actual!r}"
 
 
-def _find_list_difference(example: list[Any], real: list[Any] | tuple[Any, ...], where: str) -> str | None:
+def _find_list_difference(example: list[Any], actual: list[Any] | tuple[Any, ...], where: str) -> str | None:
     if example and example[-1] is OMITTED:
-        example, real = example[:-1], real[: len(example) - 1]
-    if len(example) != len(real):
-        return f"{where}: {len(example)} for {len(real)}"
-    for index, (item, other) in enumerate(zip(example, real, strict=True)):
+        example, actual = example[:-1], actual[: len(example) - 1]
+    if len(example) != len(actual):
+        return f"{where}: {len(example)} for {len(actual)}"
+    for index, (item, other) in enumerate(zip(example, actual, strict=True)):
         if (difference := find_difference(item, other, f"{where}[{index}]")) is not None:
             return difference
     return None

@@ -124,7 +124,7 @@ async def _run_steps(steps: StepRunner) -> None:
     )
 
 
-async def create_status_report(place: Path) -> tuple[InProcessNode, Path]:
+async def create_status_report(directory: Path) -> tuple[InProcessNode, Path]:
     """Run the steps, and return the stopped node and its Article 30 report."""
     services = []
     initialize = CoalitionService.__init__
@@ -133,20 +133,20 @@ async def create_status_report(place: Path) -> tuple[InProcessNode, Path]:
         initialize(service, *args)
         services.append(service)
 
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(CoalitionService, "__init__", capture_service)
-        async with run_solo_node(place, policy=POLICY) as node:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CoalitionService, "__init__", capture_service)
+        async with run_solo_node(directory, policy=POLICY) as node:
             await _run_steps(StepRunner(node, services[0]))
-            await run_cli(node, "audit", "--template", "gdpr-30", "--out", place / "statuses")
+            await run_cli(node, "audit", "--template", "gdpr-30", "--out", directory / "statuses")
             await node.shut_down()
-    return node, place / "statuses"
+    return node, directory / "statuses"
 
 
 def write_report_without_stops(node: InProcessNode, folder: Path, *options: object) -> Path:
     """Write the report of a modified program that leaves stops out of its rows and bundles, and conceals that."""
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("comity.node.audit.row_sources.read_stop", lambda *_: None)
-        patched.setattr("comity.node.audit.missing_rows.parse_stop", lambda _: None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("comity.node.audit.row_sources.read_stop", lambda *_: None)
+        patch.setattr("comity.node.audit.missing_rows.parse_stop", lambda _: None)
         run_comity("audit", "--home", node.home.path, "--out", folder, *options)
     return folder
 
@@ -160,11 +160,11 @@ def record_export(member: StudyMember, asset: str, destination: str = DESTINATIO
     return DeliveryRequest(version, destination, sha256(b"rows").hex(), len(b"rows"))
 
 
-def run_exports(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
+def run_exports(harness: StudyHarness) -> tuple[StudyMember, StudyMember]:
     """Create two members. The first delivers an export, leaves one unconfirmed, and writes two other assets."""
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    here.create_coalition("study", [north, institute], EXPORT_POLICY)
+    north = harness.member(NORTH)
+    institute = harness.member(INSTITUTE)
+    harness.create_coalition("study", [north, institute], EXPORT_POLICY)
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     record_export(north, "exports/unconfirmed")
     north.make("lists/optouts", orchestrator="comity-export-list")
@@ -175,8 +175,8 @@ def run_exports(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
 
 def write_report_without_deliveries(member: StudyMember, folder: Path) -> Path:
     """Write the report of a modified program that leaves deliveries out of its rows and bundles, and conceals that."""
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("comity.node.audit.row_sources.DELIVERY_FORMAT", 99)
-        patched.setattr("comity.node.audit.row_sources.is_delivery_observation", lambda *_: False)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("comity.node.audit.row_sources.DELIVERY_FORMAT", 99)
+        patch.setattr("comity.node.audit.row_sources.is_delivery_observation", lambda *_: False)
         member.comity("audit", "--out", folder)
     return folder

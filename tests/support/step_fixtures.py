@@ -21,7 +21,7 @@ def quiet_dagster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def temp_dir() -> Iterator[Path]:
     """Yield a temporary directory whose path is short enough for Unix sockets inside it."""
     with create_short_temp_dir() as folder:
         yield folder
@@ -40,10 +40,10 @@ def node(home: Path) -> Iterator[FakeNode]:
 
 
 @pytest.fixture
-def bench(node: FakeNode, tmp_path: Path) -> ExecWorkspace:
+def exec_workspace(node: FakeNode, tmp_path: Path) -> ExecWorkspace:
     """Return a working directory for `comity exec`, with an input file that matches the fake node's record."""
     (node.home / "node.toml").write_text("")
-    node.otherwise = decide_execute
-    bench = ExecWorkspace(tmp_path, node.home)
-    register_file_version(node, bench.patients, "patients")
-    return bench
+    node.default_decision = decide_execute
+    workspace = ExecWorkspace(tmp_path, node.home)
+    register_file_version(node, workspace.patients, "patients")
+    return workspace

@@ -82,41 +82,41 @@ class StoppedClinic:
 
         async def run_briefly() -> None:
             async with open_node_group() as network:
-                house = await network.start(self.home, **options)
-                await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader")
-                await house.shut_down()
+                node = await network.start(self.home, **options)
+                await node.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader")
+                await node.shut_down()
 
         trio.run(run_briefly)
 
-    def add_cosignature(self, at: int, note: bytes | None = None) -> None:
+    def add_cosignature(self, timestamp: int, note: bytes | None = None) -> None:
         """Store an external witness's cosignature of the checkpoint `note`, which defaults to the latest one."""
         signed = parse_note(
             note or execute_sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
         )
         checkpoint = parse_checkpoint(signed)
-        data = signed.with_signatures(cosign(signed, EXTERNAL_WITNESS.name, EXTERNAL_WITNESS_KEY, at))
+        data = signed.with_signatures(cosign(signed, EXTERNAL_WITNESS.name, EXTERNAL_WITNESS_KEY, timestamp))
         row = (
             checkpoint.origin,
             EXTERNAL_WITNESS.name,
             str(EXTERNAL_WITNESS),
             checkpoint.size,
-            at,
+            timestamp,
             data.to_bytes(),
         )
         execute_sql(self.home.store, "INSERT OR REPLACE INTO witnessed VALUES (?, ?, ?, ?, ?, ?)", *row)
 
 
 def create_stopped_clinic() -> Iterator[StoppedClinic]:
-    async def populate_clinic(place: Path) -> StoppedClinic:
-        async with run_audit_scenario(place, busy=False) as m:
+    async def populate_clinic(directory: Path) -> StoppedClinic:
+        async with run_audit_scenario(directory, with_activity=False) as m:
             await materialize_output(m.north, await m.submit_named_step("a", "plain/a"), b"a")
             await m.generate_report()
             await m.submit_named_step("refused", "forbidden/x")
             await materialize_output(m.north, await m.submit_named_step("b", "plain/b"), b"b")
-            begun = int(time.time())
+            start_time = int(time.time())
 
             async def is_later() -> bool:
-                return int(time.time()) > begun
+                return int(time.time()) > start_time
 
             # Wait for the next second, so that a report period can end between the start of the log and its last
             # cosignature.
@@ -126,11 +126,11 @@ def create_stopped_clinic() -> Iterator[StoppedClinic]:
         ((refusal,),) = execute_sql(m.north.home.store, f"SELECT id FROM records WHERE {REFUSAL_FILTER}")
         return StoppedClinic(m.north.home, folder, summary, refusal.hex())
 
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         with capture_logs():
-            clinic = trio.run(populate_clinic, place)
+            clinic = trio.run(populate_clinic, directory)
         yield clinic
 
 
-def is_reported_missing(summary: Any, *words: str) -> bool:
-    return any(all(word in sentence for word in words) for sentence in summary["missing"])
+def is_reported_missing(summary: Any, *phrases: str) -> bool:
+    return any(all(word in sentence for word in phrases) for sentence in summary["missing"])

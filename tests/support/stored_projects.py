@@ -200,12 +200,12 @@ class Project:
     def write_outside(self, *names: str, partition: str | None = None) -> None:
         """Write some assets, or all of them, without a record. Comity's own IO managers need audit mode for that."""
         names = names or tuple(name for name, asset in self.assets.items() if not asset.is_external)
-        audited = [name for name in names if self.assets[name].store in COMITY_STORES]
-        if others := [name for name in names if name not in audited]:
+        audited_names = [name for name in names if self.assets[name].store in COMITY_STORES]
+        if others := [name for name in names if name not in audited_names]:
             assert self.run(*others, partition=partition, is_governed=False).success
-        if audited:
-            with self.audit_mode(*audited):
-                assert self.run(*audited, partition=partition).success
+        if audited_names:
+            with self.audit_mode(*audited_names):
+                assert self.run(*audited_names, partition=partition).success
 
     def edit(self, name: str, value: Any) -> None:
         self.assets[name].value = value
@@ -220,9 +220,9 @@ class Project:
     def call(self, *words: str, status: int | None = None) -> CommandResult:
         return run_comity(*words, "--file", self.file, "--home", self.node.home, status=status)
 
-    def adopt(self, selection: str = "*", *words: str) -> dict[str, str]:
+    def adopt(self, selection: str = "*", *arguments: str) -> dict[str, str]:
         """Run `comity adopt`, and return `adopted` or the reason for skipping each asset that isn't current."""
-        result = self.call("adopt", selection, *words, "--json")
+        result = self.call("adopt", selection, *arguments, "--json")
         assert result.output, result.errors
         report = result.json
         return {entry["asset"]: "adopted" for entry in report["adopted"]} | {

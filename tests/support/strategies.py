@@ -53,9 +53,9 @@ def list_protocol_structs() -> list[type[CanonicalStruct]]:
 
 
 @functools.cache
-def build_struct_strategy(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
+def build_struct_strategy(struct_type: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
     """Return a strategy for well-formed instances of a protocol struct, omitting optional fields half the time."""
-    if form is Extent:
+    if struct_type is Extent:
         return st.builds(
             lambda items, columns: Extent(
                 convert_indices_to_ranges(items), convert_indices_to_ranges(columns)
@@ -64,21 +64,23 @@ def build_struct_strategy(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]
             _indices,
         )
     fields: dict[str, st.SearchStrategy[Any]] = {}
-    info = mi.type_info(form)
+    info = mi.type_info(struct_type)
     assert isinstance(info, mi.StructType)
     for field in info.fields:
-        if (form.__name__, field.name) in SORTED_ID_FIELDS:
+        if (struct_type.__name__, field.name) in SORTED_ID_FIELDS:
             fields[field.name] = _build_type_strategy(field.type).map(lambda ids: tuple(sorted(set(ids))))
         elif field.required:
             fields[field.name] = _build_type_strategy(field.type)
         else:
             absent = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
             fields[field.name] = st.just(absent) | _build_type_strategy(field.type)
-    if form.__name__ == "Release":
+    if struct_type.__name__ == "Release":
         return st.fixed_dictionaries(fields).map(
-            lambda given: form(**given | {"each_version": given["each_version"] and bool(given["approvals"])})
+            lambda fields: struct_type(
+                **fields | {"each_version": fields["each_version"] and bool(fields["approvals"])}
+            )
         )
-    return st.builds(_CUSTOM_BUILDERS.get(form, form), **fields)
+    return st.builds(_CUSTOM_BUILDERS.get(struct_type, struct_type), **fields)
 
 
 def _build_valid_column(*, measure: bool, **fields: Any) -> Column:

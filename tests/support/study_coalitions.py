@@ -79,10 +79,10 @@ def build_policy_toml(assets: Mapping[str, str], purposes: Sequence[str] = ("stu
     return f'rules = "policy.cedar"\n{asset_blocks}{purpose_blocks}{more}'
 
 
-def wait_until_truthy(look: Callable[[], Any]) -> Any:
-    """Call `look` repeatedly until it returns a truthy value, and return that value. Fail the test on timeout."""
+def wait_until_truthy(poll: Callable[[], Any]) -> Any:
+    """Call `poll` repeatedly until it returns a truthy value, and return that value. Fail the test on timeout."""
     wait = PollTimer(DEADLINE_S)
-    while not (result := look()):
+    while not (result := poll()):
         wait.pause()
     return result
 
@@ -113,11 +113,11 @@ class StudyMember:
     def reader(self, coalition: str = "") -> NodeClient:
         return NodeClient.from_directory(self.home, "operator").with_coalition(coalition)
 
-    def comity(self, *words: object, status: int = 0) -> Any:
-        return run_comity(*words, "--home", self.home, "--json", status=status).json
+    def comity(self, *arguments: object, status: int = 0) -> Any:
+        return run_comity(*arguments, "--home", self.home, "--json", status=status).json
 
-    def run_for_output(self, *words: object, status: int = 0) -> str:
-        result = run_comity(*words, "--home", self.home, status=status)
+    def run_for_output(self, *arguments: object, status: int = 0) -> str:
+        result = run_comity(*arguments, "--home", self.home, status=status)
         return result.output + result.errors
 
     def build_step_request(
@@ -142,24 +142,24 @@ class StudyMember:
         settle()
         return response
 
-    def record_outputs(self, answer: StepResponse, content: bytes = b"rows") -> dict[str, Any]:
-        """Record a start and a materialization for each permitted output, in the order that `answer` lists them.
+    def record_outputs(self, response: StepResponse, content: bytes = b"rows") -> dict[str, Any]:
+        """Record a start and a materialization for each permitted output, in the order that `response` lists them.
 
         Returns the node's responses, keyed by asset name.
         """
-        assert answer.outcome in ("execute", "restrict"), answer
+        assert response.outcome in ("execute", "restrict"), response
         responses = {}
-        for output in answer.outputs:
+        for output in response.outputs:
             started = self.bridge.start_output(
-                StartRequest(answer.intent, output.asset, output.partition, copies=True)
+                StartRequest(response.intent, output.asset, output.partition, copies=True)
             )
             digest = sha256(content).hex()
             size = len(content)
             request = MaterializationRequest(
-                answer.intent, started.start, output.asset, digest, size, "text/csv", output.partition
+                response.intent, started.start, output.asset, digest, size, "text/csv", output.partition
             )
             responses[output.asset.partition("/")[2]] = self.bridge.record_materialization(
-                replace(request, columns=output.columns, salted=output.asset in answer.salted)
+                replace(request, columns=output.columns, salted=output.asset in response.salted)
             )
         settle()
         return responses
@@ -177,9 +177,11 @@ class StudyMember:
 
     def list_records(self, coalition: str, *kinds: str) -> list[Any]:
         """Return this member's stored records for one coalition, limited to `kinds` if any are given."""
-        (row,) = (each for each in self.comity("coalition", "list") if each["name"] == coalition)
+        (row,) = (entry for entry in self.comity("coalition", "list") if entry["name"] == coalition)
         home = next(
-            each for each in NodeDirectory(self.home).list_coalitions() if str(each.coalition) == row["file"]
+            coalition_dir
+            for coalition_dir in NodeDirectory(self.home).list_coalitions()
+            if str(coalition_dir.coalition) == row["file"]
         )
         coalition_id = bytes.fromhex(row["coalition"])
         members = row["members"]
@@ -194,8 +196,8 @@ class StudyMember:
 class StudyHarness:
     """Creates the organizations and coalitions in a test, and starts and stops their nodes."""
 
-    def __init__(self, place: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
-        self.place = place
+    def __init__(self, directory: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
+        self.place = directory
         self._nursery = nursery
         self._token = token
         self.lines: list[Any] = []
@@ -230,7 +232,7 @@ class StudyHarness:
         Each member also gets an automation credential.
         """
         site = self.write_policy_files(name, text, rules)
-        cards = [word for each in members for word in ("--card", each.home / "card.toml")]
+        cards = [word for member in members for word in ("--card", member.home / "card.toml")]
         files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
         members[0].comity("coalition", "new", "--name", name, *cards, *files, "--out", site / "c.toml", *more)
         return self.join(site / "c.toml", members)
@@ -272,11 +274,11 @@ class StudyHarness:
 
     def start(self, member: StudyMember) -> None:
         stop = trio.Event()
-        ended = trio.Event()
+        stopped_event = trio.Event()
 
-        def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> _Transport:
-            key = SigningKey.from_seed(house.transport_seed).public_key.value
-            return _Transport(self._networks, house.file.coalition, key, handler)
+        def create_transport(node_contents: NodeDirectoryContents, handler: RequestHandler) -> _Transport:
+            key = SigningKey.from_seed(node_contents.transport_seed).public_key.value
+            return _Transport(self._networks, node_contents.file.coalition, key, handler)
 
         async def run(*, task_status: trio.TaskStatus[Any]) -> None:
             try:
@@ -285,11 +287,11 @@ class StudyHarness:
                     read_node_directory(NodeDirectory(member.home)), ready=task_status.started, **options
                 )
             finally:
-                ended.set()
+                stopped_event.set()
 
         async def stop_node() -> None:
             stop.set()
-            await ended.wait()
+            await stopped_event.wait()
             member.stop = None
 
         trio.from_thread.run(self._nursery.start, run, trio_token=self._token)
@@ -312,21 +314,21 @@ def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
     handles = []
     failures = []
 
-    async def serve(place: Path) -> None:
+    async def serve(directory: Path) -> None:
         async with trio.open_nursery() as nursery:
-            handles.extend((StudyHarness(place, nursery, trio.lowlevel.current_trio_token()), nursery))
+            handles.extend((StudyHarness(directory, nursery, trio.lowlevel.current_trio_token()), nursery))
             handles.append(trio.lowlevel.current_trio_token())
             ready.set()
             await trio.sleep_forever()
 
-    def run(place: Path) -> None:
+    def run(directory: Path) -> None:
         try:
-            trio.run(serve, place)
+            trio.run(serve, directory)
         except BaseException as exc:  # noqa: BLE001  reported in the test's thread
             failures.append(exc)
 
-    with create_short_temp_dir() as place, capture_logs() as lines:
-        thread = threading.Thread(target=run, args=(place,))
+    with create_short_temp_dir() as directory, capture_logs() as lines:
+        thread = threading.Thread(target=run, args=(directory,))
         thread.start()
         ready.wait()
         harness, nursery, token = handles
@@ -341,9 +343,9 @@ def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
             defects = [line for line in defects if line["event"] not in expected]
             assert not failures, failures
             assert not defects, defects
-        for settings in place.glob("*/node.toml"):
-            assert not (strays := find_items_without_retention_rule(settings.parent)), (
-                f"declare these in node/retention_rules.py: {strays}"
+        for settings in directory.glob("*/node.toml"):
+            assert not (stray_items := find_items_without_retention_rule(settings.parent)), (
+                f"declare these in node/retention_rules.py: {stray_items}"
             )
 
 
@@ -353,9 +355,9 @@ def use_founding_edition(edition: Edition) -> Generator[None]:
 
     An edition is a version of the logic that evaluates intents.
     """
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(edition))
-        patched.setattr(epoch_signing, "compute_vectors_digest", lambda _: compute_vectors_digest(edition))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(edition))
+        patch.setattr(epoch_signing, "compute_vectors_digest", lambda _: compute_vectors_digest(edition))
         yield
 
 
@@ -365,7 +367,7 @@ def back_up_node(member: StudyMember) -> Path:
     return file
 
 
-def prune_decisions(here: StudyHarness, member: StudyMember) -> None:
+def prune_decisions(harness: StudyHarness, member: StudyMember) -> None:
     """Prune all decisions that a member's node no longer needs, regardless of their age, and restart the node."""
     member.stop()
     removed = 0
@@ -375,22 +377,22 @@ def prune_decisions(here: StudyHarness, member: StudyMember) -> None:
             execute_pruning_plan(store, planned, lambda _: None)
             removed += planned.decisions
     assert removed
-    here.start(member)
+    harness.start(member)
 
 
-def restore_node(here: StudyHarness, member: StudyMember, file: Path) -> dict:
+def restore_node(harness: StudyHarness, member: StudyMember, file: Path) -> dict:
     """Delete a member's node directory, restore it from the backup `file`, and restart the node.
 
     The organization key is put back afterward, so that later commands can find it.
     """
     member.stop()
-    key = (member.home / "keys/organization.pem").replace(here.place / "organization.pem")
+    key = (member.home / "keys/organization.pem").replace(harness.place / "organization.pem")
     shutil.rmtree(member.home)
     result = run_comity(
         "node", "restore", file, member.home, "--organization-key", key, "--json", status=0
     ).json
     key.replace(member.home / "keys/organization.pem")
-    here.start(member)
+    harness.start(member)
     return result
 
 
@@ -414,12 +416,12 @@ forbid(principal, action == Action::"include", resource is Column) when { resour
 
 
 def create_clinic_and_institute(
-    here: StudyHarness, home_rules: str = "", study_rules: str = ""
+    harness: StudyHarness, home_rules: str = "", study_rules: str = ""
 ) -> tuple[StudyMember, StudyMember]:
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    here.create_coalition("home", [north], HOME_POLICY, home_rules)
-    here.create_coalition("study", [north, institute], STUDY_POLICY, study_rules)
+    north = harness.member(NORTH)
+    institute = harness.member(INSTITUTE)
+    harness.create_coalition("home", [north], HOME_POLICY, home_rules)
+    harness.create_coalition("study", [north, institute], STUDY_POLICY, study_rules)
     return north, institute
 
 

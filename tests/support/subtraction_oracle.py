@@ -35,12 +35,14 @@ class Entry(NamedTuple):
 class Span:
     """The linear span (all weighted sums) of some aggregates, each given as the set of entries that it adds up."""
 
-    def __init__(self, figures: Iterable[frozenset[Entry]]) -> None:
-        distinct = list(dict.fromkeys(figures))
+    def __init__(self, aggregates: Iterable[frozenset[Entry]]) -> None:
+        distinct = list(dict.fromkeys(aggregates))
         self.entries = sorted(frozenset[Entry]().union(*distinct), key=repr)
         self.persons = list(dict.fromkeys([None, *(entry.person for entry in self.entries)]))
         self._owners = np.array([self.persons.index(entry.person) for entry in self.entries], int)
-        vectors = np.array([[int(entry in figure) for entry in self.entries] for figure in distinct], object)
+        vectors = np.array(
+            [[int(entry in aggregate) for entry in self.entries] for aggregate in distinct], object
+        )
         self._basis, _ = _eliminate_columns(
             vectors.reshape(len(distinct), len(self.entries)), range(len(self.entries))
         )
@@ -62,12 +64,12 @@ class Span:
 
 
 def _find_small_supports(
-    sums: Any, owners: Any, least: int, searched: set[frozenset[int]], chance: random.Random
+    sums: Any, owners: Any, least: int, searched_supports: set[frozenset[int]], rng: random.Random
 ) -> Iterator[frozenset[int]]:
     """Recursively yield the sets of fewer than `least` people on whom some sum in the span of `sums` depends.
 
     `sums` spans every sum that depends only on the remaining people. That set of people therefore identifies the
-    branch, and `searched` uses it to skip duplicates.
+    branch, and `searched_supports` uses it to skip duplicates.
     """
     if not len(sums):
         return
@@ -75,16 +77,16 @@ def _find_small_supports(
     sums = sums[:, used]
     owners = owners[used]
     persons = frozenset(owners.tolist()) - {0}
-    if persons in searched:
+    if persons in searched_supports:
         return
-    searched.add(persons)
+    searched_supports.add(persons)
     if len(persons) < least:
         yield persons
         return
-    shuffled = chance.sample(sorted(persons), len(persons))
+    shuffled_persons = rng.sample(sorted(persons), len(persons))
     for part in range(least):
-        _, rest = _eliminate_columns(sums, np.flatnonzero(np.isin(owners, shuffled[part::least])))
-        yield from _find_small_supports(rest, owners, least, searched, chance)
+        _, rest = _eliminate_columns(sums, np.flatnonzero(np.isin(owners, shuffled_persons[part::least])))
+        yield from _find_small_supports(rest, owners, least, searched_supports, rng)
 
 
 def _eliminate_columns(vectors: Any, columns: Iterable[int]) -> tuple[Any, Any]:
@@ -94,18 +96,18 @@ def _eliminate_columns(vectors: Any, columns: Iterable[int]) -> tuple[Any, Any]:
     other arrays modulo the prime.
     """
     vectors = vectors.copy()
-    done = 0
+    pivot_count = 0
     for column in columns:
-        rows = done + np.flatnonzero(vectors[done:, column])
+        rows = pivot_count + np.flatnonzero(vectors[pivot_count:, column])
         if not len(rows):
             continue
-        vectors[[done, rows[0]]] = vectors[[rows[0], done]]
-        pivot = vectors[done]
+        vectors[[pivot_count, rows[0]]] = vectors[[rows[0], pivot_count]]
+        pivot = vectors[pivot_count]
         others = vectors[rows[1:]]
         others = others * pivot[column] - np.outer(others[:, column], pivot)
         if vectors.dtype == object:
             vectors[rows[1:]] = others // np.maximum(np.gcd.reduce(others, axis=1, keepdims=True), 1)
         else:
             vectors[rows[1:]] = others % _PRIME
-        done += 1
-    return vectors[:done], vectors[done:]
+        pivot_count += 1
+    return vectors[:pivot_count], vectors[pivot_count:]

@@ -208,25 +208,25 @@ def build_route_surface(document: Mapping[str, Any]) -> Surface:
 
 
 def _collect_referenced_schemas(
-    schema: Any, schemas: Any, given: str, known: Surface | None = None
+    schema: Any, schemas: Any, response_prefix: str, known: Surface | None = None
 ) -> Surface:
     """Describe the fields of every named schema that `schema` references, directly or indirectly."""
     known = {} if known is None else known
     for name in re.findall(r"'#/components/schemas/(\w+)'", str(schema)):
-        title = f"answer {name}" if given else f"request {name}"
+        title = f"answer {name}" if response_prefix else f"request {name}"
         if title in known:
             continue
         definition = schemas[name]
-        required = set() if given else set(definition.get("required", ()))
+        required = set() if response_prefix else set(definition.get("required", ()))
         parts = known[title] = {}
         for key, property_schema in definition["properties"].items():
             traits = _describe_schema(property_schema)
-            if given:
+            if response_prefix:
                 # Treat the enumerated values in a response as text, because there are as many of them as there are
                 # causes and execution modes.
                 traits = {re.sub(r"'.*'", "text", word) for word in traits}
-            parts[given + key] = traits | ({"required"} if key in required else set())
-        _collect_referenced_schemas(definition, schemas, given, known)
+            parts[response_prefix + key] = traits | ({"required"} if key in required else set())
+        _collect_referenced_schemas(definition, schemas, response_prefix, known)
     return known
 
 
@@ -256,11 +256,11 @@ def _describe_schema(schema: Any) -> set[str]:
     return bounds | {{"string": "text", "boolean": "truth"}.get(kind, kind)}
 
 
-async def fetch_openapi_document(place: Path) -> Any:
-    """Start a node in the empty directory `place`, and return the OpenAPI document that it serves."""
-    async with run_solo_node(place) as house:
-        token = house.home.get_token_path("reader").read_text().strip()
-        session = create_unix_session(house.home.socket)
+async def fetch_openapi_document(directory: Path) -> Any:
+    """Start a node in the empty directory `directory`, and return the OpenAPI document that it serves."""
+    async with run_solo_node(directory) as node:
+        token = node.home.get_token_path("reader").read_text().strip()
+        session = create_unix_session(node.home.socket)
         session.headers["Authorization"] = f"Bearer {token}"
         response = await trio.to_thread.run_sync(lambda: session.get("http://node/openapi.json", timeout=10))
         return response.json()
@@ -275,7 +275,7 @@ def _read_json_reference() -> str:
     In early releases, the page is directly in `docs`.
     """
     docs = Path(comity.__file__).parents[2] / "docs"
-    page = next(each for each in (docs / "reference" / "json.md", docs / "json.md") if each.exists())
+    page = next(path for path in (docs / "reference" / "json.md", docs / "json.md") if path.exists())
     return page.read_text(encoding="utf-8")
 
 
@@ -293,8 +293,8 @@ def build_json_surface() -> Surface:
     """
     commands = re.findall(r"^## `comity (.+)`$", _read_json_reference(), re.MULTILINE)
     return {
-        f"comity {each} --json": {f"-> {field}": set() for field in list_documented_fields(each)}
-        for each in commands
+        f"comity {command} --json": {f"-> {field}": set() for field in list_documented_fields(command)}
+        for command in commands
     }
 
 
@@ -309,20 +309,24 @@ def find_documented_names(pages: str) -> set[str]:
     result are included only if the example code uses them. Names such as `comity.step` don't need an import.
     """
     code = "\n".join(re.findall(r"```python\n(.*?)```", pages, re.DOTALL))
-    imported = {
+    imported_names = {
         f"{module}.{name.strip()}"
         for module, names in re.findall(r"^from (comity[\w.]*) import (.+)$", code, re.MULTILINE)
         for name in names.split(",")
     }
-    mentioned = set(re.findall(r"`(comity(?:\.[a-z_]+)+\.[A-Z]\w+)`", pages))
+    mentioned_names = set(re.findall(r"`(comity(?:\.[a-z_]+)+\.[A-Z]\w+)`", pages))
     used = set(re.findall(r"\.([a-z]\w*)", code))
     package_exports = _list_module_exports({"comity.step"})
     if package_exports.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
         package_exports = set()
     # Programs receive instances of these two classes, but never construct them.
-    called = package_exports - {"comity.Step", "comity.Version"} | imported | _list_module_exports(imported)
-    paths = set(called)
-    for name in package_exports | called | mentioned | _list_module_exports(mentioned):
+    called_names = (
+        package_exports - {"comity.Step", "comity.Version"}
+        | imported_names
+        | _list_module_exports(imported_names)
+    )
+    paths = set(called_names)
+    for name in package_exports | called_names | mentioned_names | _list_module_exports(mentioned_names):
         value = _import_object(name)
         members = (
             _list_public_members(value)
@@ -339,7 +343,9 @@ def find_documented_names(pages: str) -> set[str]:
 def _list_module_exports(names: set[str]) -> set[str]:
     modules = {name.rpartition(".")[0] for name in names}
     return {
-        f"{each}.{name}" for each in modules for name in getattr(importlib.import_module(each), "__all__", ())
+        f"{module_name}.{name}"
+        for module_name in modules
+        for name in getattr(importlib.import_module(module_name), "__all__", ())
     }
 
 
@@ -390,11 +396,13 @@ def _get_return_type(value: Any) -> Any:
     return eval(annotation, value.__globals__, {"pd": pd})  # noqa: S307  an annotation from our own source
 
 
-def _list_public_members(of: Any) -> set[str]:
-    """Return the public attributes that the class `of` and its Comity base classes declare or set in `__init__`."""
-    ours = [each for each in getattr(of, "__mro__", ()) if each.__module__.partition(".")[0] == "comity"]
-    names = {name for each in ours for name in (*vars(each), *getattr(each, "__annotations__", ()))}
-    for kind in ours:
+def _list_public_members(target: Any) -> set[str]:
+    """Return the public attributes that the class `target` and its Comity base classes declare or set in `__init__`."""
+    comity_bases = [
+        base for base in getattr(target, "__mro__", ()) if base.__module__.partition(".")[0] == "comity"
+    ]
+    names = {name for base in comity_bases for name in (*vars(base), *getattr(base, "__annotations__", ()))}
+    for kind in comity_bases:
         initializer = vars(kind).get("__init__")
         stored = dis.get_instructions(initializer) if inspect.isfunction(initializer) else ()
         names |= {step.argval for step in stored if step.opname == "STORE_ATTR"}

@@ -1,6 +1,6 @@
 """Builds deterministic AWS Nitro, AMD SEV-SNP, and Intel TDX evidence that chains to test root certificates.
 
-`nitro`, `snp`, and `tdx` take a nonce, a time, and options that alter the evidence. The same arguments always produce
+`build_nitro_evidence`, `build_snp_evidence`, and `build_tdx_evidence` take a nonce, a time, and options that alter the evidence. The same arguments always produce
 the same bytes. `machine` is the name of the simulated machine, from which its keys are derived. All machines of the
 same kind and product share a root. This module shares no code with the verifiers.
 """
@@ -81,7 +81,9 @@ def _encode_der_time(t: int) -> bytes:
 
 def encode_pem(*certificates: bytes, label: bytes = b"CERTIFICATE") -> bytes:
     template = b"-----BEGIN %b-----\n%b-----END %b-----\n"
-    return b"".join(template % (label, base64.encodebytes(each), label) for each in certificates)
+    return b"".join(
+        template % (label, base64.encodebytes(certificate), label) for certificate in certificates
+    )
 
 
 @cache
@@ -170,9 +172,9 @@ class EcdsaSigner:
     ) -> bytes:
         entries = [
             encode_der_sequence(
-                encode_der_integer(int.from_bytes(each.digest[:8])), _encode_der_time(valid[0])
+                encode_der_integer(int.from_bytes(revoked_item.digest[:8])), _encode_der_time(valid[0])
             )
-            for each in revoked
+            for revoked_item in revoked
         ]
         listed = encode_der_sequence(*entries) if entries else b""
         return self._sign_der_structure(
@@ -253,11 +255,11 @@ def encode_cbor(value: Any) -> bytes:
             return encode_header(4, len(value)) + b"".join(map(encode_cbor, value))
         case _:
             return encode_header(5, len(value)) + b"".join(
-                encode_cbor(key) + encode_cbor(each) for key, each in value.items()
+                encode_cbor(key) + encode_cbor(item) for key, item in value.items()
             )
 
 
-def nitro(
+def build_nitro_evidence(
     nonce: bytes | None,
     t: int,
     *,
@@ -304,7 +306,7 @@ def nitro(
 # AMD SEV-SNP
 
 
-def snp(  # noqa: PLR0913
+def build_snp_evidence(  # noqa: PLR0913
     nonce: bytes,
     t: int,
     *,
@@ -335,11 +337,11 @@ def snp(  # noqa: PLR0913
     arcs = ("3.1", "3.2", "3.3", "3.8", "3.9")[: 4 + turin]
     extensions = {amd + arc: encode_der_integer(number) for arc, number in zip(arcs, firmware, strict=False)}
     extensions |= {amd + "5": encode_der(0x16, b"cloud.example")} if vlek else {amd + "4": chip}
-    boot, tee, own, microcode = firmware[:4]
+    boot, tee, snp_version, microcode = firmware[:4]
     tcb = (
-        [firmware[4], boot, tee, own, 0, 0, 0, microcode]
+        [firmware[4], boot, tee, snp_version, 0, 0, 0, microcode]
         if turin
-        else [boot, tee, 0, 0, 0, 0, own, microcode]
+        else [boot, tee, 0, 0, 0, 0, snp_version, microcode]
     )
     report = bytearray(0x2A0)
     struct.pack_into("<IIQ32xII", report, 0, 5 if turin else 3, 0, 0x30000 | debug << 19, 0, 1)
@@ -351,8 +353,8 @@ def snp(  # noqa: PLR0913
         0x1F0: bytes(tcb),
         0x1A0: b"" if vlek else chip,
     }
-    for at, part in (*parts.items(), *(patch or {}).items()):
-        report[at : at + len(part)] = part
+    for offset, part in (*parts.items(), *(patch or {}).items()):
+        report[offset : offset + len(part)] = part
     r, s = utils.decode_dss_signature(EcdsaSigner(name, seed=f"{signer or machine}{tcb}").sign(bytes(report)))
     report += r.to_bytes(72, "little") + s.to_bytes(72, "little") + bytes(368)
     leaf = issuer.certify(EcdsaSigner(name, seed=f"{machine}{tcb}"), extensions, valid, serial=0)
@@ -384,7 +386,7 @@ def create_pck_signer(machine: str = "a") -> EcdsaSigner:
 def build_tcb_level(
     status: str, sgx: int = 3, pcesvn: int = 11, tdx: Sequence[int] = (5, 0, 2)
 ) -> dict[str, Any]:
-    """Build one level of an Intel TCB info document. The defaults exactly match the machines that `tdx` simulates."""
+    """Build one level of an Intel TCB info document. The defaults exactly match the machines that `build_tdx_evidence` simulates."""
     components = [{"svn": number} for number in (*tdx, *[0] * (16 - len(tdx)))]
     tcb = {"sgxtcbcomponents": [{"svn": sgx}] * 16, "pcesvn": pcesvn, "tdxtcbcomponents": components}
     return {"tcb": tcb, "tcbStatus": status}
@@ -408,22 +410,23 @@ def build_tdx_collateral(
     `bundle` is true, they are combined into one JSON document.
     """
     first, last = (
-        f"{datetime.fromtimestamp(each, UTC):%Y-%m-%dT%H:%M:%SZ}" for each in _compute_validity_period(t)
+        f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        for timestamp in _compute_validity_period(t)
     )
-    dated = {"issueDate": first, "nextUpdate": last, "tcbEvaluationDataNumber": 17}
+    date_fields = {"issueDate": first, "nextUpdate": last, "tcbEvaluationDataNumber": 17}
     module = {"mrsigner": "00" * 48, "attributes": "00" * 8, "attributesMask": "FF" * 8}
     module_levels = [{"tcb": {"isvsvn": 5}, "tcbStatus": module_status}]
     platform = {
-        "id": "TDX", "version": 3, **dated, "fmspc": "B0C06F000000", "pceId": "0000", "tdxModule": module,
+        "id": "TDX", "version": 3, **date_fields, "fmspc": "B0C06F000000", "pceId": "0000", "tdxModule": module,
         "tdxModuleIdentities": [{"id": "TDX_01", **module, "tcbLevels": module_levels}],
         "tcbLevels": [build_tcb_level(status)], **(info or {}),
     }  # fmt: skip
     enclave = {
-        "id": "TD_QE", "version": 2, **dated, "miscselect": "00000000", "miscselectMask": "FFFFFFFF",
+        "id": "TD_QE", "version": 2, **date_fields, "miscselect": "00000000", "miscselectMask": "FFFFFFFF",
         "attributes": "11" + "00" * 15, "attributesMask": "FB" + "FF" * 7 + "00" * 8, "mrsigner": _ENCLAVE_SIGNER,
         "isvprodid": 2, "tcbLevels": [{"tcb": {"isvsvn": 4}, "tcbStatus": enclave_status}], **(identity or {}),
     }  # fmt: skip
-    texts = [json.dumps(each, separators=(",", ":")) for each in (platform, enclave)]
+    texts = [json.dumps(document, separators=(",", ":")) for document in (platform, enclave)]
     signatures = [signer.sign_raw(text.encode()).hex() for text in texts]
     chain = encode_pem(
         INTEL_ROOT.certify(TCB_SIGNER, LEAF_EXTENSIONS), INTEL_ROOT.certify(INTEL_ROOT, CA_EXTENSIONS)
@@ -438,7 +441,11 @@ def build_tdx_collateral(
             joined |= {name: text, f"{name}_signature": signature, f"{name}_issuer_chain": chain.decode()}
         return (json.dumps(joined).encode(),)
     served = zip(("tcbInfo", "enclaveIdentity"), texts, signatures, strict=True)
-    return (*(f'{{"{name}":{text},"signature":"{by}"}}'.encode() for name, text, by in served), chain, *lists)
+    return (
+        *(f'{{"{name}":{text},"signature":"{signature}"}}'.encode() for name, text, signature in served),
+        chain,
+        *lists,
+    )
 
 
 def build_event_log(events: Sequence[tuple[int, bytes]]) -> bytes:
@@ -462,7 +469,7 @@ def _build_pck_chain(machine: str) -> bytes:
     extension = encode_der_sequence(
         *(encode_der_sequence(encode_der_oid(f"{sgx}.{arc}"), value) for arc, value in fields.items())
     )
-    above = (INTEL_ROOT.certify(each, CA_EXTENSIONS) for each in (PCK_AUTHORITY, INTEL_ROOT))
+    above = (INTEL_ROOT.certify(authority, CA_EXTENSIONS) for authority in (PCK_AUTHORITY, INTEL_ROOT))
     return (
         encode_pem(
             PCK_AUTHORITY.certify(create_pck_signer(machine), {**LEAF_EXTENSIONS, sgx: extension}), *above
@@ -471,7 +478,7 @@ def _build_pck_chain(machine: str) -> bytes:
     )
 
 
-def tdx(  # noqa: PLR0913
+def build_tdx_evidence(  # noqa: PLR0913
     nonce: bytes,
     t: int,
     *,
@@ -508,9 +515,9 @@ def tdx(  # noqa: PLR0913
     key = EcdsaSigner("attestation key", 256, signer or machine)
     binding = sha256(EcdsaSigner("attestation key", 256, machine).point + bound).digest()
     enclave_parts = {48: b"\x15", 128: bytes.fromhex(_ENCLAVE_SIGNER), 256: b"\2\0\4\0", 320: binding}
-    for report, usual, changed in ((body, parts, patch), (enclave, enclave_parts, enclave_patch)):
-        for at, part in (*usual.items(), *(changed or {}).items()):
-            report[at : at + len(part)] = part
+    for report, default_parts, overrides in ((body, parts, patch), (enclave, enclave_parts, enclave_patch)):
+        for offset, part in (*default_parts.items(), *(overrides or {}).items()):
+            report[offset : offset + len(part)] = part
     vendor = bytes.fromhex("939a7233f79c4ca9940a0db3957f0607")
     header = struct.pack("<HHI4x16s20x", 5 if body_type else 4, 2, 0x81, vendor)
     signed = header + (struct.pack("<HI", body_type, len(body)) if body_type else b"") + body

@@ -98,16 +98,16 @@ def generate_patients(seed: int, patients: int, sex: CategoryDistribution = CATE
     return pa.table(columns)
 
 
-def generate_random_query(chance: random.Random) -> str:
+def generate_random_query(rng: random.Random) -> str:
     """Generate SQL that selects a count and up to two means, with up to two grouping columns and two filters."""
-    groups = chance.sample([*CATEGORIES, "age // 10 * 10"], chance.choice([0, 1, 1, 2]))
+    groups = rng.sample([*CATEGORIES, "age // 10 * 10"], rng.choice([0, 1, 1, 2]))
     filters = [
-        f"age >= {chance.choice([18, 40, 50, 65])}",
-        f"{chance.choice(list(CATEGORIES))} = '{chance.choice('ab')}'",
-        f"{chance.choice(list(CATEGORIES))} <> '{chance.choice('ab')}'",
+        f"age >= {rng.choice([18, 40, 50, 65])}",
+        f"{rng.choice(list(CATEGORIES))} = '{rng.choice('ab')}'",
+        f"{rng.choice(list(CATEGORIES))} <> '{rng.choice('ab')}'",
     ]
-    where = " AND ".join(chance.sample(filters, chance.choice([0, 0, 1, 1, 2])))
-    count = chance.choice(["count(*)", "count(DISTINCT patient_id)"])
-    means = (f"avg({name})" for name in chance.sample(list(NUMBERS), chance.randint(0, 2)))
+    where = " AND ".join(rng.sample(filters, rng.choice([0, 0, 1, 1, 2])))
+    count = rng.choice(["count(*)", "count(DISTINCT patient_id)"])
+    means = (f"avg({name})" for name in rng.sample(list(NUMBERS), rng.randint(0, 2)))
     clauses = f"{where and 'WHERE'} {where} {'GROUP BY ALL' if groups else ''}"
     return f"SELECT {', '.join([*groups, count, *means])} FROM t {clauses}"

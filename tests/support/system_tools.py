@@ -26,14 +26,14 @@ def require_tool(name: str, package: str) -> str:
 
     If the program is missing, skip the test, or fail it in CI.
     """
-    unpacked = ROOT / f".venv-{name}/usr/bin/{name}"
-    path = shutil.which(name) or (str(unpacked) if unpacked.exists() else "")
+    unpacked_path = ROOT / f".venv-{name}/usr/bin/{name}"
+    path = shutil.which(name) or (str(unpacked_path) if unpacked_path.exists() else "")
     return path or skip_or_fail_in_ci(f"no {name} is on this machine: apt-get install {package}")
 
 
-def run_tool(*words: str | Path, status: int | None = 0) -> str:
+def run_tool(*arguments: str | Path, status: int | None = 0) -> str:
     """Run a program and return its stdout and stderr, asserting that it exits with `status` unless that is `None`."""
-    completed = subprocess.run(words, capture_output=True, text=True, timeout=TOOL_TIMEOUT_S, check=False)
-    output = completed.stdout + completed.stderr
-    assert status is None or completed.returncode == status, output
+    result = subprocess.run(arguments, capture_output=True, text=True, timeout=TOOL_TIMEOUT_S, check=False)
+    output = result.stdout + result.stderr
+    assert status is None or result.returncode == status, output
     return output

@@ -65,8 +65,8 @@ RULES_BY_SETTING: dict[str, list[Rule]] = {
     "RestrictSUIDSGID": [
         ("openat2", ERRNO | errno.ENOSYS, []),
         *(
-            deny_if_bits_set(call, place, bit)
-            for call, place in MODE_ARGUMENT_INDEXES.items()
+            deny_if_bits_set(call, argument_index, bit)
+            for call, argument_index in MODE_ARGUMENT_INDEXES.items()
             for bit in (stat.S_ISUID, stat.S_ISGID)
         ),
     ],

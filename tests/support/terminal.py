@@ -61,7 +61,7 @@ class Terminal:
 
     def _run(self, command: str) -> tuple[int, str]:
         """Run a command to completion, and return its exit status and its combined stdout and stderr."""
-        done = subprocess.run(
+        result = subprocess.run(
             self._build_shell_command(command),
             cwd=self.folder,
             env=_build_terminal_environment(),
@@ -71,7 +71,7 @@ class Terminal:
             check=False,
             timeout=COMMAND_TIMEOUT_S,
         )
-        return done.returncode, done.stdout + done.stderr
+        return result.returncode, result.stdout + result.stderr
 
     def _start(self, command: str, ready: str) -> str:
         """Start a long-running command. Return its output once it prints `ready`. Later output goes to `node.log`."""

@@ -33,19 +33,19 @@ def install_conda_environment(name, *packages):
     )
 
 
-def _install_once(place, *commands):
-    """Run the install commands unless the same commands already created `place`, and return its `bin` folder.
+def _install_once(directory, *commands):
+    """Run the install commands unless the same commands already created `directory`, and return its `bin` folder.
 
     A file lock makes test workers that need the same folder take turns.
     """
     FOLDER.mkdir(exist_ok=True)
-    stamp = place / "made-by"
+    stamp = directory / "made-by"
     expected_stamp = str(commands)
-    with (FOLDER / f"{place.name}.lock").open("w") as lock:
+    with (FOLDER / f"{directory.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not stamp.exists() or stamp.read_text() != expected_stamp:
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
             for command in commands:
                 subprocess.run(command, cwd=ROOT, check=True)
             stamp.write_text(expected_stamp)
-    return place / "bin"
+    return directory / "bin"

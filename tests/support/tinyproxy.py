@@ -15,9 +15,14 @@ PASSWORD = "open-sesame"
 
 
 def build_tinyproxy_command(
-    place: Path, port: int, *, listen: str = "127.0.0.1", connect_ports: Sequence[int] = (), idle_s: int = 600
+    directory: Path,
+    port: int,
+    *,
+    listen: str = "127.0.0.1",
+    connect_ports: Sequence[int] = (),
+    idle_s: int = 600,
 ) -> list[str]:
-    """Write a tinyproxy configuration into the directory `place`, and return the command that starts the proxy.
+    """Write a tinyproxy configuration into the directory `directory`, and return the command that starts the proxy.
 
     The proxy logs to its standard output.
 
@@ -26,14 +31,14 @@ def build_tinyproxy_command(
         idle_s: the number of seconds after which the proxy closes an idle connection.
     """
     lines = [f"Port {port}", f"Listen {listen}", f"Timeout {idle_s}", f"BasicAuth {USER} {PASSWORD}"]
-    lines += ["LogLevel Info", *(f"ConnectPort {each}" for each in connect_ports)]
-    file = place / f"tinyproxy-{port}.conf"
+    lines += ["LogLevel Info", *(f"ConnectPort {connect_port}" for connect_port in connect_ports)]
+    file = directory / f"tinyproxy-{port}.conf"
     file.write_text("\n".join([*lines, ""]))
     return [require_tool("tinyproxy", "tinyproxy-bin"), "-d", "-c", str(file)]
 
 
 @contextmanager
-def run_tinyproxy(place: Path, *, connect_ports: Sequence[int] = (), idle_s: int = 600) -> Generator[int]:
+def run_tinyproxy(directory: Path, *, connect_ports: Sequence[int] = (), idle_s: int = 600) -> Generator[int]:
     """Run tinyproxy on loopback, and yield its port."""
     # Both sockets set `SO_REUSEADDR`, so the proxy can bind the port while this socket prevents other programs from
     # being assigned it.
@@ -41,7 +46,7 @@ def run_tinyproxy(place: Path, *, connect_ports: Sequence[int] = (), idle_s: int
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
         port = reservation.getsockname()[1]
-        command = build_tinyproxy_command(place, port, connect_ports=connect_ports, idle_s=idle_s)
+        command = build_tinyproxy_command(directory, port, connect_ports=connect_ports, idle_s=idle_s)
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             try:
                 assert any("Accepting connections" in line for line in process.stdout or ())

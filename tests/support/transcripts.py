@@ -23,12 +23,12 @@ class DocumentedCommand:
     command: str
     shown: tuple[str, ...] = ()
 
-    def require_shown(self, output: str) -> None:
+    def assert_output_matches(self, output: str) -> None:
         """Assert that `output` contains the lines that the manual page shows, in order, ignoring spacing."""
         rest = _normalize_whitespace(output)
         for line in self.shown:
-            before, found, rest = rest.partition(_normalize_whitespace(line))
-            assert found, f"{self.command}\ndoes not say {line!r} after {before!r} but:\n{output}"
+            before, match, rest = rest.partition(_normalize_whitespace(line))
+            assert match, f"{self.command}\ndoes not say {line!r} after {before!r} but:\n{output}"
 
 
 @dataclass(frozen=True)
@@ -62,19 +62,19 @@ def find_placeholders(page: str) -> set[str]:
 def _parse_console_block(block: str) -> Iterator[DocumentedCommand]:
     who = ""
     command = ""
-    shown = list[str]()
+    expected_lines = list[str]()
     for line in block.splitlines():
         prompt = _PROMPT.fullmatch(line)
         if prompt is None:
-            shown.append(line)
+            expected_lines.append(line)
             continue
         if command:
-            yield DocumentedCommand(who, command, tuple(shown))
+            yield DocumentedCommand(who, command, tuple(expected_lines))
         who = prompt["who"]
         command = " ".join(prompt["command"].split())
-        shown = []
+        expected_lines = []
     assert command, f"nothing is typed in this block:\n{block}"
-    yield DocumentedCommand(who, command, tuple(shown))
+    yield DocumentedCommand(who, command, tuple(expected_lines))
 
 
 def _normalize_whitespace(text: str) -> str:

@@ -106,14 +106,14 @@ class TransportHarness:
             topic: the gossip topic to join, if any.
         """
         if self.kind == "memory":
-            memory = MemoryTransport(self.network, derive_public_key(name), handler, bounds=bounds)
-            site = TransportNode(name, memory, tuple)
+            memory_transport = MemoryTransport(self.network, derive_public_key(name), handler, bounds=bounds)
+            site = TransportNode(name, memory_transport, tuple)
         else:
             from comity.gossip.libp2p_gossip import GossipSettings
             from comity.gossip.libp2p_transport import Libp2pTransport
 
             listen = again.peer.addresses if again is not None else ("/ip4/127.0.0.1/tcp/0",)
-            libp2p = Libp2pTransport(
+            libp2p_transport = Libp2pTransport(
                 derive_seed(name),
                 listen,
                 handler,
@@ -126,11 +126,11 @@ class TransportHarness:
 
             def get_addresses() -> tuple[str, ...]:
                 # A stopped node reports no addresses, but a restart needs them, so remember the last ones.
-                if libp2p.addresses:
-                    last_addresses[:] = [libp2p.addresses]
+                if libp2p_transport.addresses:
+                    last_addresses[:] = [libp2p_transport.addresses]
                 return last_addresses[0]
 
-            site = TransportNode(name, libp2p, get_addresses)
+            site = TransportNode(name, libp2p_transport, get_addresses)
         await self._nursery.start(site.run)
         _ = site.peer.addresses
         return site

@@ -16,7 +16,7 @@ from stopped_clinic import StoppedClinic
 
 
 @contextmanager
-def create_two_day_reports(place, versions=24):
+def create_two_day_reports(directory, versions=24):
     """Simulate two days of activity, and yield a namespace with the audit reports and the stopped clinic.
 
     `first` and `earlier` are reports on the first day, and `short` and `whole` are reports on the second. The clock
@@ -24,9 +24,9 @@ def create_two_day_reports(place, versions=24):
     """
 
     async def run_scenario():
-        async with run_audit_scenario(place, busy=False) as m:
+        async with run_audit_scenario(directory, with_activity=False) as m:
             days = SimpleNamespace(first=(await m.generate_report())[0])
-            key = place / "anna.pem"
+            key = directory / "anna.pem"
             officer = (
                 "--key",
                 key,
@@ -53,10 +53,10 @@ def create_two_day_reports(place, versions=24):
 
     def advance_clock(seconds):
         clock = time.time_ns
-        patched.setattr(time, "time_ns", lambda: clock() + seconds * 10**9)
-        patched.setattr(time, "time", lambda: time.time_ns() / 10**9)
+        patch.setattr(time, "time_ns", lambda: clock() + seconds * 10**9)
+        patch.setattr(time, "time", lambda: time.time_ns() / 10**9)
 
-    with pytest.MonkeyPatch.context() as patched:
+    with pytest.MonkeyPatch.context() as patch:
         with capture_logs():
             days = trio.run(run_scenario)
         yield days

@@ -88,10 +88,10 @@ class VirtualTimeNode:
 
     def create_restarted_node(self) -> VirtualTimeNode:
         """Return a new node that uses the same store, as after a process restart. The new node isn't running yet."""
-        restarted = VirtualTimeNode(self.organization, self.network, self._clock)
-        restarted.store = self.store
+        restarted_node = VirtualTimeNode(self.organization, self.network, self._clock)
+        restarted_node.store = self.store
         clock = TrioClock(self._clock.now(), self._clock.zero)
-        restarted.core = CoalitionCore(
+        restarted_node.core = CoalitionCore(
             self.core.identity,
             self.store,
             clock,
@@ -100,11 +100,11 @@ class VirtualTimeNode:
             callbacks=CALLBACKS,
             catches_up=True,
         )
-        restarted.service = CoalitionService(restarted.core, InlineRunner())
+        restarted_node.service = CoalitionService(restarted_node.core, InlineRunner())
         key = self.peer.transport_key
-        handler = restarted.service.handle_request
-        restarted.transport = MemoryTransport(self.network, key, handler)
-        return restarted
+        handler = restarted_node.service.handle_request
+        restarted_node.transport = MemoryTransport(self.network, key, handler)
+        return restarted_node
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         try:
@@ -125,20 +125,24 @@ class VirtualTimeNode:
 
 @asynccontextmanager
 async def run_virtual_nodes(
-    world: MemoryCoalition, *, knows: Sequence[str] | None = None, seed: int = 1, loss_ppm: int = 0
+    coalition: MemoryCoalition,
+    *,
+    initialized_members: Sequence[str] | None = None,
+    seed: int = 1,
+    loss_ppm: int = 0,
 ) -> AsyncGenerator[dict[str, VirtualTimeNode]]:
-    """Run a node for every member of `world`, and yield the nodes by member name.
+    """Run a node for every member of `coalition`, and yield the nodes by member name.
 
-    The members in `knows` (by default, all members) start with the governance records.
+    The members in `initialized_members` (by default, all members) start with the governance records.
     """
     # With these delays, every vote request arrives before the fastest response to it, so all members have the records
     # that a quorum decided on.
     network = MemoryNetwork(Random(seed), delay_s=(0.03, 0.05), loss_ppm=loss_ppm)
     clock = TrioClock()
-    nodes = {name: VirtualTimeNode(member, network, clock) for name, member in world.members.items()}
+    nodes = {name: VirtualTimeNode(member, network, clock) for name, member in coalition.members.items()}
     for name, node in nodes.items():
-        if knows is None or name in knows:
-            node.core.admit_records(world.common)
+        if initialized_members is None or name in initialized_members:
+            node.core.admit_records(coalition.common)
             node.core.drain_outbox()
     for node in nodes.values():
         node.transport.set_peers([other.peer for other in nodes.values() if other is not node])
@@ -163,20 +167,20 @@ async def advance_time_until(condition: Callable[[], Any], within_s: float = 120
 
 
 def create_standalone_core(
-    world: MemoryCoalition, name: str, store: MemoryStore | None = None
+    coalition: MemoryCoalition, name: str, store: MemoryStore | None = None
 ) -> CoalitionCore:
     """Create a member's core with a frozen clock and the governance records, without running a node."""
-    member = world[name]
+    member = coalition[name]
     identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
     core = CoalitionCore(
         identity,
         store or MemoryStore(bytes(16)),
         FrozenClock(),
         ENGINES,
-        (world.genesis,),
+        (coalition.genesis,),
         callbacks=DENY_ALL,
     )
-    core.admit_records(world.common)
+    core.admit_records(coalition.common)
     core.drain_outbox()
     return core
 

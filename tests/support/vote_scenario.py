@@ -24,13 +24,17 @@ class VoteScenario:
     """An intent of the institute, its vote request at time `START`, and the records that the request depends on."""
 
     def __init__(
-        self, *assets: str, world: MemoryCoalition | None = None, who: str = "automation/main", **intent: Any
+        self,
+        *assets: str,
+        coalition: MemoryCoalition | None = None,
+        who: str = "automation/main",
+        **intent: Any,
     ) -> None:
-        self.world = world or MemoryCoalition()
-        self.institute = self.world[INSTITUTE]
+        self.memory_coalition = coalition or MemoryCoalition()
+        self.institute = self.memory_coalition[INSTITUTE]
         self.relied: list[SignedRecord] = [self.institute.credentials[who][1]]
         self.intent = self.verify_record(self.institute.intent(*(assets or ("plain/a",)), who=who, **intent))
-        epoch = self.institute.holdings.epoch
+        epoch = self.institute.record_set.epoch
         body = VoteRequest(
             salt=NO_SALT,
             intent=self.intent.id,
@@ -42,14 +46,14 @@ class VoteScenario:
         self.ask = self.verify_record(self.institute.node.create_record("ask", body, START, realm=realm))
 
     def verify_record(self, record: SignedRecord) -> VerifiedRecord[Any]:
-        admission = self.institute.holdings.admit([record])
+        admission = self.institute.record_set.admit([record])
         assert not admission.rejected, admission.rejected
-        verified_record = self.institute.holdings.get(record.id)
+        verified_record = self.institute.record_set.get(record.id)
         assert verified_record is not None
         return verified_record
 
     def build_context(self, candidates: Iterable[SignedRecord] = (), **changes: Any) -> EvaluationContext:
-        governance = self.institute.holdings.get_governance()
+        governance = self.institute.record_set.get_governance()
         assert governance is not None
         context = EvaluationContext(
             governance=governance,

@@ -67,10 +67,10 @@ class Simulation:
         settled: the latest status of each intent, by intent ID.
     """
 
-    world: MemoryCoalition
+    memory_coalition: MemoryCoalition
     seed: int
     faults: NetworkFaults = NetworkFaults()
-    liars: dict[str, ByzantineVoter] = field(default_factory=dict)
+    byzantine_members: dict[str, ByzantineVoter] = field(default_factory=dict)
     down: dict[str, tuple[float, float]] = field(default_factory=dict)
     now: float = float(START)
     votes: list[SignedRecord] = field(default_factory=list)
@@ -89,14 +89,14 @@ class Simulation:
     def add_to_trace(self, *what: object) -> None:
         self._trace.update(repr((round(self.now, 6), *what)).encode())
 
-    def schedule_at(self, when: float, act: Callable[[], None]) -> None:
-        heapq.heappush(self._heap, (max(when, self.now), next(self._order), act))
+    def schedule_at(self, scheduled_time: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._heap, (max(scheduled_time, self.now), next(self._order), action))
 
     def run(self, until: float) -> None:
         """Process scheduled events in order, advancing virtual time to `until`."""
         while self._heap and self._heap[0][0] <= until:
-            self.now, _, act = heapq.heappop(self._heap)
-            act()
+            self.now, _, action = heapq.heappop(self._heap)
+            action()
         self.now = until
 
     def is_up(self, name: str) -> bool:
@@ -129,39 +129,41 @@ class Simulation:
     def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
         """Pass an event to a member's voter or requester, and return the resulting effects."""
         if isinstance(event, VoteRequestArrived):
-            return self.world[name].voter.handle(int(self.now), event)
-        return self.world[name].requester.handle(self.now, event)
+            return self.memory_coalition[name].voter.handle(int(self.now), event)
+        return self.memory_coalition[name].requester.handle(self.now, event)
 
     def submit_intent(self, intent: SignedRecord, *offered: SignedRecord, at: float = 0.0) -> None:
         name = intent.header.member
         self.schedule_at(START + at, lambda: self.drive_requester(name, IntentFiled(intent, tuple(offered))))
 
-    def propagate_record(self, record: SignedRecord, at: float, only: tuple[str, ...] | None = None) -> None:
-        """Deliver a record to each member at a random time after `at`, as background synchronization would."""
-        for name in only or tuple(self.world.members):
+    def propagate_record(
+        self, record: SignedRecord, scheduled_time: float, recipients: tuple[str, ...] | None = None
+    ) -> None:
+        """Deliver a record to each member at a random time after `scheduled_time`, as background synchronization would."""
+        for name in recipients or tuple(self.memory_coalition.members):
 
             def deliver_when_up(name: str = name) -> None:
                 if not self.is_up(name):
                     self.schedule_at(self.now + 5.0, deliver_when_up)
                     return
-                self.world[name].holdings.admit([record])
+                self.memory_coalition[name].record_set.admit([record])
                 self.drive_requester(name, UpdatesArrived())
 
-            self.schedule_at(START + at + self._random.uniform(0.0, 3.0), deliver_when_up)
+            self.schedule_at(START + scheduled_time + self._random.uniform(0.0, 3.0), deliver_when_up)
 
     def drive_requester(self, name: str, event: Event) -> None:
         if not self.is_up(name):
             return
         for effect in self.handle(name, event):
             match effect:
-                case SendVoteRequest(ask, attached, members):
+                case SendVoteRequest(vote_request, attached, members):
                     for member in members:
-                        self._send_vote_request(name, member, ask, attached)
-                case StatusChanged(intent, standing):
-                    self.settled[intent] = standing
-                    self.add_to_trace("settled", name, intent.hex(), standing)
-                case WakeAt(at):
-                    self.schedule_at(at, lambda: self.drive_requester(name, TimePassed()))
+                        self._send_vote_request(name, member, vote_request, attached)
+                case StatusChanged(intent, status):
+                    self.settled[intent] = status
+                    self.add_to_trace("settled", name, intent.hex(), status)
+                case WakeAt(wake_time):
+                    self.schedule_at(wake_time, lambda: self.drive_requester(name, TimePassed()))
                 case _:
                     pass
 
@@ -171,13 +173,15 @@ class Simulation:
         arrival = VoteRequestArrived(ask, attached)
 
         def deliver() -> None:
-            organization = self.world[target]
+            organization = self.memory_coalition[target]
             for effect in self.handle(target, arrival):
                 match effect:
-                    case SendVote(ask_id, vote):
-                        liar = self.liars.get(target)
-                        for answer in liar(self, organization, vote) if liar else [vote]:
-                            self._send_vote(target, source, ask_id, answer)
+                    case SendVote(vote_request_id, vote):
+                        byzantine_voter = self.byzantine_members.get(target)
+                        for sent_vote in (
+                            byzantine_voter(self, organization, vote) if byzantine_voter else [vote]
+                        ):
+                            self._send_vote(target, source, vote_request_id, sent_vote)
                     case SendDecline():
                         declined = VoterAbstained(target, effect.ask, effect.code, effect.missing)
                         self.add_to_trace("declined", target, effect.code)
@@ -190,11 +194,11 @@ class Simulation:
         else:
             self.send(source, target, deliver, arrival)
 
-    def _send_vote(self, source: str, target: str, ask: bytes, vote: SignedRecord) -> None:
+    def _send_vote(self, source: str, target: str, vote_request_id: bytes, vote: SignedRecord) -> None:
         self.votes.append(vote)
         self.add_to_trace("vote", source, vote.id.hex())
-        arrived = VoteArrived(ask, vote)
-        self.send(source, target, partial(self.drive_requester, target, arrived), arrived)
+        arrival = VoteArrived(vote_request_id, vote)
+        self.send(source, target, partial(self.drive_requester, target, arrival), arrival)
 
     # Invariants
 
@@ -205,25 +209,25 @@ class Simulation:
         """
         permits: dict[tuple[bytes, int], Permit] = {}
         refusals: dict[tuple[bytes, int], Refusal] = {}
-        for organization in self.world.members.values():
+        for organization in self.memory_coalition.members.values():
             for tracked in organization.requester.list_tracked_intents():
                 if tracked.permit is not None:
                     permits[tracked.intent.id, tracked.permit.body.t] = tracked.permit.body
-                    check_permit(tracked.permit.body, organization.holdings)
+                    check_permit(tracked.permit.body, organization.record_set)
                 if tracked.refusal is not None:
                     refusals[tracked.intent.id, tracked.refusal.body.t] = tracked.refusal.body
         assert not set(permits) & set(refusals), "a permit and a refusal for one (intent, t)"
 
 
-def check_permit(body: Permit, holdings: RecordSet) -> None:
+def check_permit(body: Permit, record_set: RecordSet) -> None:
     """Assert that a permit has a quorum of votes, and grants no more than any of those votes allows.
 
     The check implements the rule independently, instead of using Comity's own vote counting.
     """
-    epoch = holdings.epoch
+    epoch = record_set.epoch
     voters: dict[str, Vote] = {}
     for vote_id in body.votes:
-        vote = holdings.get(vote_id)
+        vote = record_set.get(vote_id)
         assert vote is not None
         assert (vote.body.intent, vote.body.t, vote.body.ask) == (body.intent, body.t, body.ask)
         assert vote.member not in voters
@@ -291,11 +295,11 @@ def _rewrite_vote(
     from comity.protocol.serialization.body_decoding import decode_body
 
     body: Any = decode_body(vote)
-    intent = organization.holdings.get(body.intent)
+    intent = organization.record_set.get(body.intent)
     assert intent is not None
-    judgements = tuple(
-        msgspec.structs.replace(judgement, outcome=outcome(full))
-        for judgement, full in zip(body.judgements, compute_full_extents(intent.body), strict=True)
+    evaluations = tuple(
+        msgspec.structs.replace(evaluation, outcome=outcome(full))
+        for evaluation, full in zip(body.judgements, compute_full_extents(intent.body), strict=True)
     )
-    forged = msgspec.structs.replace(body, judgements=judgements, salt=NO_SALT)
-    return organization.node.create_record("vote", forged, body.t, subject=(body.intent,))
+    forged_body = msgspec.structs.replace(body, judgements=evaluations, salt=NO_SALT)
+    return organization.node.create_record("vote", forged_body, body.t, subject=(body.intent,))

@@ -19,7 +19,7 @@ class PollTimer:
     """The backoff and timeout for one polling loop, measured from when this object is created."""
 
     def __init__(self, within_s: float) -> None:
-        self._began = time.monotonic()
+        self._start_time = time.monotonic()
         self._within_s = within_s
 
     def pause(self, failure: object = "it did not happen in time") -> None:
@@ -32,6 +32,6 @@ class PollTimer:
             await trio.sleep_forever()
 
     def _compute_pause_s(self, failure: object) -> float:
-        elapsed = time.monotonic() - self._began
+        elapsed = time.monotonic() - self._start_time
         assert elapsed < self._within_s, failure
         return min(max(PAUSE_FRACTION * elapsed, PAUSE_MIN_S), PAUSE_MAX_S)

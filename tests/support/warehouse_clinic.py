@@ -49,9 +49,9 @@ when { resource.column_class == "identifier" };
 
 @contextmanager
 def run_warehouse_clinic(text: str = POLICY, rules: str = RULES) -> Generator[StudyMember]:
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], text, rules)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], text, rules)
         yield north
 
 

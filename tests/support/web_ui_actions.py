@@ -41,24 +41,24 @@ def enable_web_ui(home: NodeDirectory, listen: str = "127.0.0.1:0", **changes: A
 
 
 @asynccontextmanager
-async def run_four_members(place: Path) -> AsyncGenerator[dict[str, InProcessNode]]:
+async def run_four_members(directory: Path) -> AsyncGenerator[dict[str, InProcessNode]]:
     """Run a coalition of four members, set up as in `run_members_with_web_ui`."""
-    async with run_members_with_web_ui(place, FOUR_MEMBERS) as nodes:
+    async with run_members_with_web_ui(directory, FOUR_MEMBERS) as nodes:
         yield nodes
 
 
 @asynccontextmanager
 async def run_members_with_web_ui(
-    place: Path, members: Sequence[str] = (NORTH, SOUTH), **options: Any
+    directory: Path, members: Sequence[str] = (NORTH, SOUTH), **options: Any
 ) -> AsyncGenerator[dict[str, InProcessNode]]:
     """Run a coalition, of two members by default, in which the north and south clinics serve the web UI.
 
     The north clinic submits the steps, and the officer works at the south clinic.
     """
-    homes = create_coalition(place, members, **options)
+    node_dirs = create_coalition(directory, members, **options)
     for member in (NORTH, SOUTH):
-        enable_web_ui(homes[member])
-    async with run_connected_nodes(homes) as nodes:
+        enable_web_ui(node_dirs[member])
+    async with run_connected_nodes(node_dirs) as nodes:
         await publish_automation_credential(nodes[NORTH])
         yield nodes
 
@@ -81,15 +81,15 @@ async def submit_deferred_step(north: InProcessNode, **changes: Any) -> StepResp
     return response
 
 
-async def log_in(screen: BrowserSession, house: InProcessNode, role: Any = "operator") -> str:
+async def log_in(session: BrowserSession, node: InProcessNode, role: Any = "operator") -> str:
     """Log in to the web UI with a login link, open the *Waiting* view, and return the UI's base URL."""
-    link_response = await house.call_api(lambda client: client.create_web_ui_link(), role)
+    link_response = await node.call_api(lambda client: client.create_web_ui_link(), role)
     link = str(link_response["link"])
-    await screen.run_in_first_tab(lambda page: page.goto(link))
+    await session.run_in_first_tab(lambda page: page.goto(link))
     # If the tab already has the web UI open, it reloads, so wait for the code to disappear from the URL.
-    await screen.run_in_first_tab(lambda page: page.wait_for_url(lambda url: "#code=" not in url))
-    await screen.run_in_first_tab(lambda page: page.locator("nav a[aria-current]").wait_for())
-    await screen.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
+    await session.run_in_first_tab(lambda page: page.wait_for_url(lambda url: "#code=" not in url))
+    await session.run_in_first_tab(lambda page: page.locator("nav a[aria-current]").wait_for())
+    await session.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
     return link.partition("#")[0]
 
 
@@ -100,7 +100,7 @@ def navigate_to(page: Page, view: str) -> None:
     page.locator("nav a[aria-current]", has_text=view).wait_for()
 
 
-async def generate_browser_key(screen: BrowserSession) -> dict[str, str]:
+async def generate_browser_key(session: BrowserSession) -> dict[str, str]:
     """Generate the user's key in the browser, and return the public key."""
 
     def generate_and_read_key(page: Page) -> str:
@@ -108,7 +108,7 @@ async def generate_browser_key(screen: BrowserSession) -> dict[str, str]:
         page.locator("#make").click()
         return page.locator("#companion").inner_text()
 
-    public_key: dict[str, str] = json.loads(await screen.run_in_first_tab(generate_and_read_key))
+    public_key: dict[str, str] = json.loads(await session.run_in_first_tab(generate_and_read_key))
     return public_key
 
 
@@ -120,7 +120,7 @@ def import_key(page: Page, file: Path, passphrase: str = "") -> None:
 
 
 async def issue_browser_credential(
-    house: InProcessNode, place: Path, public: dict[str, str], **changes: Any
+    node: InProcessNode, place: Path, public: dict[str, str], **changes: Any
 ) -> SignedRecord:
     """Have the organization issue an approver's credential for a browser's public key."""
     file = place / f"{public['public'][:12]}.pub.json"
@@ -131,16 +131,16 @@ async def issue_browser_credential(
         ),
         **changes,
     )
-    record, _ = sign_credential(create_signing_context(house.home), credential_options)
-    await submit_record(house, record)
+    record, _ = sign_credential(create_signing_context(node.home), credential_options)
+    await submit_record(node, record)
     return record
 
 
 async def set_up_officer(
-    screen: BrowserSession, house: InProcessNode, place: Path, **changes: Any
+    session: BrowserSession, node: InProcessNode, directory: Path, **changes: Any
 ) -> SignedRecord:
     """Generate a key in the browser, and issue a credential that lets the key's holder approve steps."""
-    return await issue_browser_credential(house, place, await generate_browser_key(screen), **changes)
+    return await issue_browser_credential(node, directory, await generate_browser_key(session), **changes)
 
 
 def open_intent(page: Page, intent: str) -> None:

@@ -77,12 +77,12 @@ def build_cosign_request(
     return CosignFrame(AddCheckpointRequest(old, proof, note.to_bytes()).to_bytes(), hash_leaf_range(0, old))
 
 
-def add_records(core: CoalitionCore, count: int, random: Random) -> None:
+def add_records(core: CoalitionCore, count: int, rng: Random) -> None:
     if core.is_disk_reverted:
         return
     body = Observation(salt=NO_SALT, claim="check")
     author = core.identity.signing_identity
-    subjects = [(random.randbytes(32),) for _ in range(count)]
+    subjects = [(rng.randbytes(32),) for _ in range(count)]
     records = [
         author.create_record("observation", body, core.clock.now(), subject=s, outcome="passed")
         for s in subjects
@@ -119,7 +119,7 @@ class SimulatedMember:
     def __init__(self, coalition: WitnessSimulation, name: str) -> None:
         self.coalition = coalition
         self.name = name
-        self.organization = coalition.world[name]
+        self.organization = coalition.memory_coalition[name]
         self.peer = Peer(f"spiffe://{name}/node/n1", sha256(name.encode()))
         self.author, self.certificates = self.organization.node, [self.organization.certificate]
         self.store = CrashableMemoryStore(self.inject_power_loss)
@@ -145,36 +145,36 @@ class SimulatedMember:
             await sleep_virtual_time(self.coalition.random.uniform(1, 20))
 
     async def _run(self) -> None:
-        world = self.coalition.world
+        coalition = self.coalition.memory_coalition
         store = self.store
         # Change the store's incarnation, as happens on a real disk after a power loss or a copy. Peers then read the
         # feed from the beginning.
         store._incarnation = self.coalition.random.randbytes(16)
         clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
         identity = NodeIdentity(self.name, self.peer.name, self.author)
-        bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
-        store.node_keys = frozenset(compute_key_id(each.key) for each in bodies)
+        bodies = [decode_body(certificate, NodeCertificate) for certificate in self.certificates]
+        store.node_keys = frozenset(compute_key_id(body.key) for body in bodies)
         self.warned = None
         NodeLog(identity, store, clock).start_or_verify(bodies)
-        self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL)
-        self.core.admit_records([*world.common, *self.certificates])
+        self.core = CoalitionCore(identity, store, clock, ENGINES, (coalition.genesis,), callbacks=DENY_ALL)
+        self.core.admit_records([*coalition.common, *self.certificates])
         self.service = CoalitionService(self.core, InlineRunner())
-        witnessing = WitnessTask(self.service)
+        witness_task = WitnessTask(self.service)
         self.transport = ObservedTransport(
             self.coalition.network, self.peer.transport_key, self._handle_request
         )
         self.transport.member = self
-        self.transport.set_peers([each.peer for each in self.coalition.members if each is not self])
+        self.transport.set_peers([member.peer for member in self.coalition.members if member is not self])
         async with trio.open_nursery() as nursery:
             await nursery.start(self.transport.run)
             await nursery.start(self.service.run, self.transport)
-            nursery.start_soon(witnessing.run)
-            random = self.coalition.random
+            nursery.start_soon(witness_task.run)
+            rng = self.coalition.random
             while self.coalition.is_fault_phase and not self.core.is_disk_reverted:
-                await self.service.call(add_records, self.core, random.choice((1, 2, 30)), random)
-                if random.random() < 0.2:
-                    await witnessing.refresh_cosignatures()
-                await sleep_virtual_time(random.uniform(1, 50))
+                await self.service.call(add_records, self.core, rng.choice((1, 2, 30)), rng)
+                if rng.random() < 0.2:
+                    await witness_task.refresh_cosignatures()
+                await sleep_virtual_time(rng.uniform(1, 50))
 
     async def _handle_request(self, peer: str, payload: bytes) -> bytes:
         data = await self.service.handle_request(peer, payload)
@@ -183,25 +183,29 @@ class SimulatedMember:
             return self._forge_response(response) if isinstance(response, CosignatureFrame) else data
         return data
 
-    def _forge_response(self, answer: CosignatureFrame) -> bytes:
-        random = self.coalition.random
+    def _forge_response(self, response: CosignatureFrame) -> bytes:
+        rng = self.coalition.random
         signer = self.author.signer
         name = self.peer.name[9:]
         known_notes = list(self.coalition.notes)
         if not known_notes:
             return b"\xff"
-        note = parse_note(random.choice(answer.held or known_notes))
-        ahead = Checkpoint(parse_checkpoint(note).origin, 2**40, bytes(32))
+        note = parse_note(rng.choice(response.held or known_notes))
+        future_checkpoint = Checkpoint(parse_checkpoint(note).origin, 2**40, bytes(32))
         self.coalition.counts["lie"] += 1
         forgeries = (
-            replace(answer, held=tuple(random.sample(known_notes, min(len(known_notes), 8)))),
-            CosignatureFrame(b"", (sign_note(str(ahead), ahead.origin, signer).to_bytes(),)),
-            CosignatureFrame(b"", (note.to_bytes().replace(note.text.encode(), str(ahead).encode()),)),
-            CosignatureFrame(str(cosign(note, name, signer, 2**40)).encode(), answer.held),
-            CosignatureFrame(random.randbytes(90), (random.randbytes(90),)),
+            replace(response, held=tuple(rng.sample(known_notes, min(len(known_notes), 8)))),
+            CosignatureFrame(
+                b"", (sign_note(str(future_checkpoint), future_checkpoint.origin, signer).to_bytes(),)
+            ),
+            CosignatureFrame(
+                b"", (note.to_bytes().replace(note.text.encode(), str(future_checkpoint).encode()),)
+            ),
+            CosignatureFrame(str(cosign(note, name, signer, 2**40)).encode(), response.held),
+            CosignatureFrame(rng.randbytes(90), (rng.randbytes(90),)),
             CosignatureFrame(),
         )
-        return encode_frame(random.choice(forgeries))
+        return encode_frame(rng.choice(forgeries))
 
     def list_leaves(self) -> list[bytes]:
         first = self.core.log.logs[-1].first
@@ -211,10 +215,12 @@ class SimulatedMember:
         checkpoint = parse_checkpoint(parse_note(note))
         leaves = self.list_leaves()[: checkpoint.size]
         assert IncrementalMerkleTree(leaves).compute_root() == checkpoint.root
-        synced = self.store.recover_after_crash("power")
-        stored = synced.find(CheckpointRow, checkpoint.origin, checkpoint.size)
-        newer = synced.find_all(CheckpointRow, checkpoint.origin, last=1)
-        assert [each for each in newer if each.size >= checkpoint.size], "it left before it was synced"
+        synced_store = self.store.recover_after_crash("power")
+        stored = synced_store.find(CheckpointRow, checkpoint.origin, checkpoint.size)
+        newer = synced_store.find_all(CheckpointRow, checkpoint.origin, last=1)
+        assert [other_checkpoint for other_checkpoint in newer if other_checkpoint.size >= checkpoint.size], (
+            "it left before it was synced"
+        )
         assert self.warned is None or stored is None or stored.at <= self.warned, "it signed after a warning"
         self.coalition.notes[note] = None
         self.coalition.histories[self.name, checkpoint.origin].add(tuple(leaves))
@@ -222,7 +228,7 @@ class SimulatedMember:
     def observe_witness_response(self, data: bytes) -> None:
         response = decode_response(data)
         assert isinstance(response, CosignatureFrame)
-        for checkpoint in (parse_checkpoint(parse_note(each)) for each in response.held):
+        for checkpoint in (parse_checkpoint(parse_note(note)) for note in response.held):
             is_lost = (
                 IncrementalMerkleTree(self.list_leaves()[: checkpoint.size]).compute_root() != checkpoint.root
             )
@@ -238,7 +244,7 @@ class SimulatedMember:
             self.certificates.append(
                 self.organization.owner.create_record("node_certificate", body, now, name="n1")
             )
-            genesis = self.coalition.world.genesis.id
+            genesis = self.coalition.memory_coalition.genesis.id
             self.author = SigningIdentity(
                 self.name, signer, sha256(b"salt"), self.certificates[-1].id, genesis
             )
@@ -265,9 +271,9 @@ class WitnessSimulation:
     )
 
     def __post_init__(self) -> None:
-        self.random, self.world, self.clock = Random(self.seed), MemoryCoalition(), TrioClock()
+        self.random, self.memory_coalition, self.clock = Random(self.seed), MemoryCoalition(), TrioClock()
         self.network = MemoryNetwork(Random(self.seed), delay_s=(0.01, 2.0), loss_ppm=100_000)
-        self.members = [SimulatedMember(self, name) for name in self.world.members]
+        self.members = [SimulatedMember(self, name) for name in self.memory_coalition.members]
         self.plain, self.restored, self.set_back, self.liar = self.members
 
     @property
@@ -307,29 +313,34 @@ class WitnessSimulation:
 
         Depending on the seed, the checkpoints go to one witness or two, and have the same size or different sizes.
         """
-        liar = self.liar
-        random = self.random
-        origin = build_log_origin(liar.name, self.world.genesis.id, liar.author.signer.public_key, 1)
-        size = random.choice((1, 4, 7, 16, 33))
+        byzantine_member = self.liar
+        rng = self.random
+        origin = build_log_origin(
+            byzantine_member.name,
+            self.memory_coalition.genesis.id,
+            byzantine_member.author.signer.public_key,
+            1,
+        )
+        size = rng.choice((1, 4, 7, 16, 33))
         if self.seed % 3:
             second = self.plain
             old = size
-            other = size + random.choice((0, 1, size, 50))
+            other = size + rng.choice((0, 1, size, 50))
         else:
             second = self.restored
             old = 0
             other = size
-        one = build_log_leaves("one", size)
-        two = build_log_leaves("two", other, random.randrange(size))
-        for witness, leaves, since in ((self.plain, one, 0), (second, two, old)):
-            frame = encode_frame(build_cosign_request(liar.author, origin, leaves, since))
-            self.histories[liar.name, origin].add(tuple(leaves))
-            await MemoryTransport.request(liar.transport, witness.peer.name, frame, timeout_s=10)
+        first_history = build_log_leaves("one", size)
+        second_history = build_log_leaves("two", other, rng.randrange(size))
+        for witness, leaves, since in ((self.plain, first_history, 0), (second, second_history, old)):
+            frame = encode_frame(build_cosign_request(byzantine_member.author, origin, leaves, since))
+            self.histories[byzantine_member.name, origin].add(tuple(leaves))
+            await MemoryTransport.request(byzantine_member.transport, witness.peer.name, frame, timeout_s=10)
 
     def find_forked_members(self) -> set[str]:
         """Return the members that have sent two checkpoints of the same log where neither extends the other."""
         return {
             name
             for (name, _), histories in self.histories.items()
-            if any(max(histories, key=len)[: len(each)] != each for each in histories)
+            if any(max(histories, key=len)[: len(history)] != history for history in histories)
         }

@@ -23,7 +23,7 @@ from ports import find_free_ports
 class WorkerHost:
     """A running node that accepts connections from workers."""
 
-    house: InProcessNode
+    node: InProcessNode
 
     async def issue(self, name: str, *assets: str, **options: str) -> WorkerAccess:
         patterns = [word for asset in assets for word in ("--asset", asset)]
@@ -35,7 +35,7 @@ class WorkerHost:
         return await self._fetch_access("trust", name, *options)
 
     async def _fetch_access(self, *command: str) -> WorkerAccess:
-        args = ("worker", *command, "--home", self.house.home.path, "--json")
+        args = ("worker", *command, "--home", self.node.home.path, "--json")
         # The command calls the node, which runs in this thread, so the command must run in another one.
         result = await trio.to_thread.run_sync(lambda: run_comity(*args))
         access = read_worker_access(result.json["variables"])
@@ -44,13 +44,13 @@ class WorkerHost:
 
 
 @asynccontextmanager
-async def run_worker_host(place: Path, **settings: Any) -> AsyncGenerator[WorkerHost]:
-    home = create_coalition(place, SOLO)[NORTH]
+async def run_worker_host(directory: Path, **settings: Any) -> AsyncGenerator[WorkerHost]:
+    home = create_coalition(directory, SOLO)[NORTH]
     listen = f"127.0.0.1:{find_free_ports(1)[0]}"
     write_config(
         home.config, replace(read_config(home.config), workers_listen=listen, **settings), replace=True
     )
     async with open_node_group() as network:
-        house = await network.start(home)
-        await publish_automation_credential(house)
-        yield WorkerHost(house)
+        node = await network.start(home)
+        await publish_automation_credential(node)
+        yield WorkerHost(node)

@@ -30,29 +30,31 @@ RULES = tomllib.loads((ROOT / "scripts/wheelhouse/licences.toml").read_text())
 
 
 def test_dependency_graph_includes_only_required_transitive_packages(tmp_path: Path) -> None:
-    def planted(name: str, *needs: str) -> PathDistribution:
+    def create_distribution(name: str, *needs: str) -> PathDistribution:
         folder = tmp_path / f"{name}-1.0.dist-info"
         folder.mkdir()
-        lines = (f"Name: {name}", *(f"Requires-Dist: {each}" for each in needs), "")
+        lines = (f"Name: {name}", *(f"Requires-Dist: {requirement}" for requirement in needs), "")
         (folder / "METADATA").write_text("\n".join(lines))
         return PathDistribution(folder)
 
-    comity = planted("comity", 'one; extra == "node"', 'tool; extra == "development"')
-    one = planted("one", 'Two[more]; python_version >= "3"', 'tool; python_version < "3"')
-    two = planted("two", 'deep; extra == "more"', 'tool; extra == "less"')
-    deep = planted("deep")
-    tool = planted("tool")
+    comity = create_distribution("comity", 'one; extra == "node"', 'tool; extra == "development"')
+    first_package = create_distribution(
+        "one", 'Two[more]; python_version >= "3"', 'tool; python_version < "3"'
+    )
+    second_package = create_distribution("two", 'deep; extra == "more"', 'tool; extra == "less"')
+    transitive_package = create_distribution("deep")
+    tool = create_distribution("tool")
     needs = {"comity": {"one"}, "one": {"two"}, "two": {"deep"}, "deep": set()}
-    assert packages.brought([comity, one, two, deep, tool]) == needs
+    assert packages.brought([comity, first_package, second_package, transitive_package, tool]) == needs
     with pytest.raises(SystemExit, match="package deep is not installed"):
-        packages.brought([comity, one, two, tool])
+        packages.brought([comity, first_package, second_package, tool])
 
 
 CLASSIFIER = "License :: OSI Approved :: "
 
 
 @pytest.mark.parametrize(
-    ("name", "licences", "accepted"),
+    ("name", "licenses", "accepted"),
     [
         ("plain", [{"license": {"id": "MIT"}}], True),
         ("several", [{"expression": "(MIT OR Apache-2.0) AND Zlib"}], True),
@@ -75,31 +77,31 @@ CLASSIFIER = "License :: OSI Approved :: "
     ],
 )
 def test_package_with_disallowed_license_is_reported(
-    name: str, licences: list[Any], *, accepted: bool
+    name: str, licenses: list[Any], *, accepted: bool
 ) -> None:
-    found = packages.find_license_problems([{"name": name, "version": "1.0", "licenses": licences}], RULES)
-    assert [each.partition(":")[0] for each in found] == ([] if accepted else [f"{name} 1.0"])
+    problems = packages.find_license_problems([{"name": name, "version": "1.0", "licenses": licenses}], RULES)
+    assert [problem.partition(":")[0] for problem in problems] == ([] if accepted else [f"{name} 1.0"])
 
 
 @pytest.mark.slow
 def test_sbom_is_complete_valid_and_reproducible() -> None:
-    bill = packages.generate_sbom()
-    text = json.dumps(bill)
+    sbom = packages.generate_sbom()
+    text = json.dumps(sbom)
     assert text == json.dumps(packages.generate_sbom())
-    names = {component["name"].lower().replace("_", "-") for component in bill["components"]}
+    names = {component["name"].lower().replace("_", "-") for component in sbom["components"]}
     assert {"libp2p", "dagster", "cedarpy", "pynacl", "wsproto"} <= names
     # Tools of the tests and checks are installed beside and are not brought along.
     assert not {"pytest", "mypy", "comity"} & names
-    described = {each["ref"] for each in bill["dependencies"]}
-    assert described == {"root-component", *(each["bom-ref"] for each in bill["components"])}
-    assert bill["metadata"]["component"]["version"] == __version__
+    described_refs = {dependency["ref"] for dependency in sbom["dependencies"]}
+    assert described_refs == {"root-component", *(component["bom-ref"] for component in sbom["components"])}
+    assert sbom["metadata"]["component"]["version"] == __version__
     assert str(ROOT) not in text
     # The schema is slow, and few components say the same about the form.
-    few = {**bill, "components": bill["components"][:4]}
-    assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(json.dumps(few)) is None
+    small_sbom = {**sbom, "components": sbom["components"][:4]}
+    assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(json.dumps(small_sbom)) is None
 
 
-class Source(http.server.BaseHTTPRequestHandler):
+class FakeOsvHandler(http.server.BaseHTTPRequestHandler):
     """An OSV service that warns of `warned`, and remembers the packages that it was asked about."""
 
     warned: tuple[str, ...]
@@ -123,10 +125,10 @@ class Source(http.server.BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def source() -> Iterator[str]:
+def osv_url() -> Iterator[str]:
     """The URL of an OSV service. Tests set what it warns of."""
-    Source.warned, Source.asked = ("django",), set()
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Source) as server:
+    FakeOsvHandler.warned, FakeOsvHandler.asked = ("django",), set()
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), FakeOsvHandler) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         yield f"http://127.0.0.1:{server.server_address[1]}/v1/query"
@@ -135,27 +137,29 @@ def source() -> Iterator[str]:
 
 
 def test_advisory_check_covers_all_packages_and_exemptions_expire(
-    source: str, capsys: Any, monkeypatch: pytest.MonkeyPatch
+    osv_url: str, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Source.warned = ("django", "msgpack")
-    over, holds = ({"OSV-msgpack": {"until": dt.date(year, 1, 1)}} for year in (2025, 9999))
-    assert packages.check_advisories(source, over) == 1
+    FakeOsvHandler.warned = ("django", "msgpack")
+    expired_waivers, valid_waivers = (
+        {"OSV-msgpack": {"until": dt.date(year, 1, 1)}} for year in (2025, 9999)
+    )
+    assert packages.check_advisories(osv_url, expired_waivers) == 1
     assert "OSV-msgpack" in capsys.readouterr().out
-    assert Source.asked == set(packages.brought(distributions())) - {"comity"} | {"django"}
+    assert FakeOsvHandler.asked == set(packages.brought(distributions())) - {"comity"} | {"django"}
     # One package is enough to show that its advisory is accepted.
     monkeypatch.setattr(packages, "brought", lambda _: {"msgpack": set()})
-    assert packages.check_advisories(source, holds) == 0
+    assert packages.check_advisories(osv_url, valid_waivers) == 0
 
 
-def test_unreachable_or_empty_advisory_service_does_not_pass(source: str) -> None:
-    Source.warned = ()
+def test_unreachable_or_empty_advisory_service_does_not_pass(osv_url: str) -> None:
+    FakeOsvHandler.warned = ()
     with socket.socket() as closed:
         # It is bound and does not listen: connections are refused.
         closed.bind(("127.0.0.1", 0))
-        silent = f"http://127.0.0.1:{closed.getsockname()[1]}/v1/query"
-        assert packages.check_advisories("", {}, default=silent) == packages.NOT_CHECKED_STATUS
-        assert packages.check_advisories("required", {}, default=source) == 1
-        assert packages.check_advisories("", {}, default=source) == packages.NOT_CHECKED_STATUS
-        assert packages.check_advisories("required", {}, default=silent) == 1
+        unreachable_url = f"http://127.0.0.1:{closed.getsockname()[1]}/v1/query"
+        assert packages.check_advisories("", {}, default=unreachable_url) == packages.NOT_CHECKED_STATUS
+        assert packages.check_advisories("required", {}, default=osv_url) == 1
+        assert packages.check_advisories("", {}, default=osv_url) == packages.NOT_CHECKED_STATUS
+        assert packages.check_advisories("required", {}, default=unreachable_url) == 1
     assert packages.check_advisories("off", {}) == packages.NOT_CHECKED_STATUS
     assert packages.check_advisories("yes", {}) == 1

@@ -43,106 +43,124 @@ APPROVER = "operator/dpo"
 ASSETS = (f"{INSTITUTE}/**",)
 
 
-def held(world: MemoryCoalition, *records: SignedRecord) -> dict[bytes, VerifiedRecord[Any]]:
+def get_verified_records(
+    coalition: MemoryCoalition, *records: SignedRecord
+) -> dict[bytes, VerifiedRecord[Any]]:
     """Records as an ask that relies on exactly these would bring them."""
-    holdings = world[INSTITUTE].holdings
-    assert not holdings.admit(records).rejected
-    found = {record.id: holdings.get(record.id) for record in records}
-    return {i: record for i, record in found.items() if record is not None}
+    record_set = coalition[INSTITUTE].record_set
+    assert not record_set.admit(records).rejected
+    records_by_id = {record.id: record_set.get(record.id) for record in records}
+    return {i: record for i, record in records_by_id.items() if record is not None}
 
 
-def read(
-    world: MemoryCoalition, last: SignedRecord, *above: SignedRecord, t: int = START
+def verify_chain(
+    coalition: MemoryCoalition, last: SignedRecord, *above: SignedRecord, t: int = START
 ) -> CredentialChain | Finding:
     return verify_credential_chain(
-        last.id, held(world, last, *above), world[INSTITUTE].holdings.epoch, world.taxonomy, t
+        last.id,
+        get_verified_records(coalition, last, *above),
+        coalition[INSTITUTE].record_set.epoch,
+        coalition.taxonomy,
+        t,
     )
 
 
-def code_of(finding: object) -> str:
+def get_cause_code(finding: object) -> str:
     assert isinstance(finding, Finding)
     return finding.cause.code
 
 
 @pytest.fixture
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition()
 
 
 # Chains
 
 
-def test_credential_validity_includes_start_and_excludes_end(world: MemoryCoalition) -> None:
-    link = world[INSTITUTE].credential("operator/a", not_before=START, not_after=START + 10)
-    assert code_of(read(world, link, t=START - 1)) == "credential_early"
-    assert isinstance(read(world, link, t=START), CredentialChain)
-    assert isinstance(read(world, link, t=START + 9), CredentialChain)
-    assert code_of(read(world, link, t=START + 10)) == "credential_expired"
+def test_credential_validity_includes_start_and_excludes_end(coalition: MemoryCoalition) -> None:
+    link = coalition[INSTITUTE].credential("operator/a", not_before=START, not_after=START + 10)
+    assert get_cause_code(verify_chain(coalition, link, t=START - 1)) == "credential_early"
+    assert isinstance(verify_chain(coalition, link, t=START), CredentialChain)
+    assert isinstance(verify_chain(coalition, link, t=START + 9), CredentialChain)
+    assert get_cause_code(verify_chain(coalition, link, t=START + 10)) == "credential_expired"
 
 
-def test_delegated_credential_expires_with_its_parent(world: MemoryCoalition) -> None:
+def test_delegated_credential_expires_with_its_parent(coalition: MemoryCoalition) -> None:
     """Each link's time is looked at, also where the one below could not have been narrowed to it."""
-    institute = world[INSTITUTE]
-    lead = institute.credential("operator/lead", not_before=START - 20, not_after=START + 10)
+    institute = coalition[INSTITUTE]
+    lead_credential = institute.credential("operator/lead", not_before=START - 20, not_after=START + 10)
     below = institute.credential(
         "agent/a", under="operator/lead", delegations=0, not_before=START - 20, not_after=START + 10
     )
-    assert isinstance(read(world, below, lead, t=START + 9), CredentialChain)
-    assert code_of(read(world, below, lead, t=START + 10)) == "credential_expired"
+    assert isinstance(verify_chain(coalition, below, lead_credential, t=START + 9), CredentialChain)
+    assert (
+        get_cause_code(verify_chain(coalition, below, lead_credential, t=START + 10)) == "credential_expired"
+    )
 
 
-def chain_of(world: MemoryCoalition, links: int) -> list[SignedRecord]:
-    institute = world[INSTITUTE]
+def build_chain(coalition: MemoryCoalition, links: int) -> list[SignedRecord]:
+    institute = coalition[INSTITUTE]
     records: list[SignedRecord] = []
     for number in range(links):
-        under = f"agent/{number - 1}" if number else None
-        records.append(institute.credential(f"agent/{number}", under=under, delegations=links - 1 - number))
+        parent = f"agent/{number - 1}" if number else None
+        records.append(institute.credential(f"agent/{number}", under=parent, delegations=links - 1 - number))
     return records[::-1]
 
 
-def test_credential_chain_length_is_limited(world: MemoryCoalition) -> None:
-    found = read(world, *chain_of(world, CHAIN_MAX))
-    assert isinstance(found, CredentialChain)
-    assert len(found.links) == CHAIN_MAX
-    assert code_of(read(world, *chain_of(world, CHAIN_MAX + 1))) == "credential_chain_long"
+def test_credential_chain_length_is_limited(coalition: MemoryCoalition) -> None:
+    result = verify_chain(coalition, *build_chain(coalition, CHAIN_MAX))
+    assert isinstance(result, CredentialChain)
+    assert len(result.links) == CHAIN_MAX
+    assert (
+        get_cause_code(verify_chain(coalition, *build_chain(coalition, CHAIN_MAX + 1)))
+        == "credential_chain_long"
+    )
 
 
-def test_chain_rejects_non_credential_record(world: MemoryCoalition) -> None:
-    record = world[INSTITUTE].certificate
-    assert code_of(read(world, record)) == "credential_wrong"
+def test_chain_rejects_non_credential_record(coalition: MemoryCoalition) -> None:
+    record = coalition[INSTITUTE].certificate
+    assert get_cause_code(verify_chain(coalition, record)) == "credential_wrong"
 
 
-def test_missing_parent_credential_defers_and_reports_its_id(world: MemoryCoalition) -> None:
-    lead, agent = chain_of(world, 2)[::-1]
-    held(world, lead)
-    found = read(world, agent)
-    assert code_of(found) == "credential_missing"
-    assert found.mode is OutcomeKind.DEFER
-    assert found.needs[0].parameters == {"id": lead.id.hex()[:16]}
+def test_missing_parent_credential_defers_and_reports_its_id(coalition: MemoryCoalition) -> None:
+    lead_credential, agent = build_chain(coalition, 2)[::-1]
+    get_verified_records(coalition, lead_credential)
+    result = verify_chain(coalition, agent)
+    assert get_cause_code(result) == "credential_missing"
+    assert result.mode is OutcomeKind.DEFER
+    assert result.needs[0].parameters == {"id": lead_credential.id.hex()[:16]}
 
 
 def test_root_credential_must_be_signed_by_key_in_epoch() -> None:
     """A key that the organization had under another epoch roots nothing from then on."""
-    world = MemoryCoalition()
+    coalition = MemoryCoalition()
     other = MemoryCoalition((BOARD, NORTH, SOUTH))
-    link = world[INSTITUTE].credential("operator/a")
-    relied = held(world, link)
-    here = world[INSTITUTE].holdings.epoch
-    there = other[NORTH].holdings.epoch
-    assert isinstance(verify_credential_chain(link.id, relied, here, world.taxonomy, START), CredentialChain)
+    link = coalition[INSTITUTE].credential("operator/a")
+    dependency_records = get_verified_records(coalition, link)
+    own_epoch = coalition[INSTITUTE].record_set.epoch
+    other_epoch = other[NORTH].record_set.epoch
+    assert isinstance(
+        verify_credential_chain(link.id, dependency_records, own_epoch, coalition.taxonomy, START),
+        CredentialChain,
+    )
     assert (
-        code_of(verify_credential_chain(link.id, relied, there, world.taxonomy, START))
+        get_cause_code(
+            verify_credential_chain(link.id, dependency_records, other_epoch, coalition.taxonomy, START)
+        )
         == "credential_unrooted"
     )
 
 
-def test_node_signed_credential_is_not_valid_root(world: MemoryCoalition) -> None:
+def test_node_signed_credential_is_not_valid_root(coalition: MemoryCoalition) -> None:
     """A certificate vouches for a node's key and is no link: only organizations and holders delegate."""
-    institute = world[INSTITUTE]
-    own = next(iter(held(world, institute.credentials["automation/main"][1]).values())).body
-    signed = institute.node.create_record("credential", own, START - 500, name="signed")
-    assert code_of(read(world, signed, institute.certificate)) == "credential_wrong"
-    assert code_of(read(world, signed)) == "credential_missing"
+    institute = coalition[INSTITUTE]
+    own_record = next(
+        iter(get_verified_records(coalition, institute.credentials["automation/main"][1]).values())
+    ).body
+    signed = institute.node.create_record("credential", own_record, START - 500, name="signed")
+    assert get_cause_code(verify_chain(coalition, signed, institute.certificate)) == "credential_wrong"
+    assert get_cause_code(verify_chain(coalition, signed)) == "credential_missing"
 
 
 @pytest.mark.parametrize(
@@ -153,17 +171,17 @@ def test_authority_class_requires_issuer_allowed_by_taxonomy(
     issuers: tuple[str, ...], code: str | None
 ) -> None:
     body = Taxonomy(salt=sha256(b"t"), classes=(AuthorityClass("data-steward", 600_000, issuers=issuers),))
-    world = MemoryCoalition(taxonomy=body)
-    found = read(world, world[INSTITUTE].credential("operator/a"))
-    assert code is None if isinstance(found, CredentialChain) else code_of(found) == code
-    assert isinstance(found, CredentialChain) == (code is None)
+    coalition = MemoryCoalition(taxonomy=body)
+    result = verify_chain(coalition, coalition[INSTITUTE].credential("operator/a"))
+    assert code is None if isinstance(result, CredentialChain) else get_cause_code(result) == code
+    assert isinstance(result, CredentialChain) == (code is None)
 
 
-def test_root_credential_with_unknown_authority_class_is_rejected(world: MemoryCoalition) -> None:
-    link = world[INSTITUTE].credential("operator/a", classes=("data-steward", "invented"))
-    found = read(world, link)
-    assert code_of(found) == "authority_class_unknown"
-    assert found.cause.parameters == {"authority_class": "invented"}
+def test_root_credential_with_unknown_authority_class_is_rejected(coalition: MemoryCoalition) -> None:
+    link = coalition[INSTITUTE].credential("operator/a", classes=("data-steward", "invented"))
+    result = verify_chain(coalition, link)
+    assert get_cause_code(result) == "authority_class_unknown"
+    assert result.cause.parameters == {"authority_class": "invented"}
 
 
 ABOVE = Credential(
@@ -207,10 +225,10 @@ def test_widened_delegation_reports_exceeded_bound(changes: dict[str, Any], boun
 
 
 def test_credential_without_purpose_limit_can_delegate_any_purpose() -> None:
-    every = msgspec.structs.replace(ABOVE, purposes=())
+    all_purposes = msgspec.structs.replace(ABOVE, purposes=())
     below = msgspec.structs.replace(ABOVE, delegations=0)
-    assert find_widened_field(below, every) is None
-    assert find_widened_field(msgspec.structs.replace(below, purposes=()), every) is None
+    assert find_widened_field(below, all_purposes) is None
+    assert find_widened_field(msgspec.structs.replace(below, purposes=()), all_purposes) is None
 
 
 def test_delegated_asset_pattern_may_fit_any_parent_pattern() -> None:
@@ -238,7 +256,7 @@ def test_delegated_asset_pattern_may_fit_any_parent_pattern() -> None:
     ],
 )
 def test_out_of_scope_request_reports_violated_bound(
-    world: MemoryCoalition,
+    coalition: MemoryCoalition,
     changes: dict[str, Any],
     action: str,
     asset: str,
@@ -246,7 +264,7 @@ def test_out_of_scope_request_reports_violated_bound(
     purpose: str,
     bound: str | None,
 ) -> None:
-    chain = read(world, world[INSTITUTE].credential("operator/a", **changes))
+    chain = verify_chain(coalition, coalition[INSTITUTE].credential("operator/a", **changes))
     assert isinstance(chain, CredentialChain)
     problem = check_credential_scope(chain, action, f"{INSTITUTE}/{asset}", realm, purpose)
     assert (problem.cause.parameters["bound"] if problem else None) == bound
@@ -255,13 +273,13 @@ def test_out_of_scope_request_reports_violated_bound(
 # Launch tickets
 
 
-def ticketed(
-    world: MemoryCoalition, intent: SignedRecord, *tickets: SignedRecord, who: str, t: int = START
+def find_ticket(
+    coalition: MemoryCoalition, intent: SignedRecord, *tickets: SignedRecord, who: str, t: int = START
 ) -> Any:
-    chain = read(world, world[INSTITUTE].credentials[who][1])
+    chain = verify_chain(coalition, coalition[INSTITUTE].credentials[who][1])
     assert isinstance(chain, CredentialChain)
-    verified = held(world, intent)[intent.id]
-    return find_launch_ticket(verified, chain, held(world, *tickets), t)
+    verified = get_verified_records(coalition, intent)[intent.id]
+    return find_launch_ticket(verified, chain, get_verified_records(coalition, *tickets), t)
 
 
 @pytest.mark.parametrize(
@@ -285,9 +303,9 @@ def ticketed(
     ],
 )
 def test_ticket_must_cover_run_job_purpose_assets_and_partitions(
-    world: MemoryCoalition, changes: dict[str, Any], code: str | None, bound: str | None
+    coalition: MemoryCoalition, changes: dict[str, Any], code: str | None, bound: str | None
 ) -> None:
-    institute = world[INSTITUTE]
+    institute = coalition[INSTITUTE]
     institute.credential("operator/a")
     groups = (
         PartitionGroup(f"{INSTITUTE}/plain/a", (OutputPartition(generation=1, partition="mon"),)),
@@ -299,48 +317,50 @@ def test_ticket_must_cover_run_job_purpose_assets_and_partitions(
     intent = institute.intent(who="operator/a", groups=groups)
     fields: dict[str, Any] = {"assets": ("plain/**",), **changes}
     ticket = institute.ticket("operator/a", **fields)
-    found = ticketed(world, intent, ticket, who="operator/a")
+    result = find_ticket(coalition, intent, ticket, who="operator/a")
     if code is None:
-        assert isinstance(found, VerifiedRecord)
-        assert found.id == ticket.id
+        assert isinstance(result, VerifiedRecord)
+        assert result.id == ticket.id
     else:
-        assert code_of(found) == code
-        assert found.cause.parameters.get("bound") == bound
+        assert get_cause_code(result) == code
+        assert result.cause.parameters.get("bound") == bound
 
 
-def test_matching_ticket_is_found_among_mismatched_tickets(world: MemoryCoalition) -> None:
-    institute = world[INSTITUTE]
+def test_matching_ticket_is_found_among_mismatched_tickets(coalition: MemoryCoalition) -> None:
+    institute = coalition[INSTITUTE]
     institute.credential("operator/a")
     intent = institute.intent("plain/a", who="operator/a")
-    good = institute.ticket("operator/a", ["plain/a"])
-    wrong = [institute.ticket("operator/a", ["plain/b"], run=f"run-{n}") for n in range(4)]
-    assert ticketed(world, intent, *wrong, good, who="operator/a").id == good.id
-    assert code_of(ticketed(world, intent, *wrong, who="operator/a")) == "ticket_bound"
+    valid_ticket = institute.ticket("operator/a", ["plain/a"])
+    wrong_tickets = [institute.ticket("operator/a", ["plain/b"], run=f"run-{n}") for n in range(4)]
+    assert (
+        find_ticket(coalition, intent, *wrong_tickets, valid_ticket, who="operator/a").id == valid_ticket.id
+    )
+    assert get_cause_code(find_ticket(coalition, intent, *wrong_tickets, who="operator/a")) == "ticket_bound"
 
 
-def test_ticket_from_another_holder_is_ignored(world: MemoryCoalition) -> None:
-    institute = world[INSTITUTE]
+def test_ticket_from_another_holder_is_ignored(coalition: MemoryCoalition) -> None:
+    institute = coalition[INSTITUTE]
     institute.credential("operator/a")
     institute.credential("operator/b")
     intent = institute.intent("plain/a", who="operator/a")
-    world.distribute_records(institute.credentials["operator/b"][1])
+    coalition.distribute_records(institute.credentials["operator/b"][1])
     other = institute.ticket("operator/b", ["plain/a"])
-    found = ticketed(world, intent, other, who="operator/a")
-    assert code_of(found) == "ticket_missing"
-    assert found.mode is OutcomeKind.DEFER
+    result = find_ticket(coalition, intent, other, who="operator/a")
+    assert get_cause_code(result) == "ticket_missing"
+    assert result.mode is OutcomeKind.DEFER
 
 
-def test_holders_approval_is_not_accepted_as_ticket(world: MemoryCoalition) -> None:
-    institute = world[INSTITUTE]
+def test_holders_approval_is_not_accepted_as_ticket(coalition: MemoryCoalition) -> None:
+    institute = coalition[INSTITUTE]
     institute.credential("operator/a", actions=("materialize", "approve"))
     intent = institute.intent("plain/a", who="operator/a")
-    world.distribute_records(institute.credentials["operator/a"][1])
+    coalition.distribute_records(institute.credentials["operator/a"][1])
     approval = institute.approve("operator/a", intent)
-    assert code_of(ticketed(world, intent, approval, who="operator/a")) == "ticket_missing"
+    assert get_cause_code(find_ticket(coalition, intent, approval, who="operator/a")) == "ticket_missing"
 
 
-def test_only_automation_using_intent_signing_key_needs_no_ticket(world: MemoryCoalition) -> None:
-    institute = world[INSTITUTE]
+def test_only_automation_using_intent_signing_key_needs_no_ticket(coalition: MemoryCoalition) -> None:
+    institute = coalition[INSTITUTE]
     cases = (
         ("automation/own", "automation", "node/n1", None),
         ("operator/node", "person", "node/n1", "ticket_missing"),
@@ -348,24 +368,24 @@ def test_only_automation_using_intent_signing_key_needs_no_ticket(world: MemoryC
     )
     for who, kind, held_by, code in cases:
         institute.credential(who, kind=kind, held_by=held_by)
-        found = ticketed(world, institute.intent("plain/a", who=who), who=who)
-        assert (None if found is None else code_of(found)) == code, who
+        result = find_ticket(coalition, institute.intent("plain/a", who=who), who=who)
+        assert (None if result is None else get_cause_code(result)) == code, who
 
 
 # Approvals
 
 
-class Asked:
+class ApprovalScenario:
     """An intent of the institute that waits for the word of South's officer."""
 
     def __init__(self, *assets: str) -> None:
-        self.world = MemoryCoalition()
-        self.intent = self.world[INSTITUTE].intent(*(assets or ("pooled",)), run="asked")
+        self.memory_coalition = MemoryCoalition()
+        self.intent = self.memory_coalition[INSTITUTE].intent(*(assets or ("pooled",)), run="asked")
         self.officer()
 
     def officer(self, member: str = SOUTH, **changes: Any) -> SignedRecord:
         fields: dict[str, Any] = {"classes": (DPO,), "actions": ("approve",), "assets": ASSETS, **changes}
-        return self.world[member].credential(APPROVER, **fields)
+        return self.memory_coalition[member].credential(APPROVER, **fields)
 
     def approvals(
         self,
@@ -375,126 +395,139 @@ class Asked:
         t: int = START,
     ) -> tuple[frozenset[str], list[str]]:
         """The classes that approved, and the reasons why others do not count."""
-        world = self.world
-        institute = self.world[INSTITUTE]
-        links = [c for m in (SOUTH, INSTITUTE) for _, c in world[m].credentials.values()]
-        relied = held(world, *links, *approvals)
+        coalition = self.memory_coalition
+        institute = self.memory_coalition[INSTITUTE]
+        links = [c for m in (SOUTH, INSTITUTE) for _, c in coalition[m].credentials.values()]
+        dependency_records = get_verified_records(coalition, *links, *approvals)
         requester = verify_credential_chain(
-            institute.credentials[who][1].id, relied, institute.holdings.epoch, world.taxonomy, START
+            institute.credentials[who][1].id,
+            dependency_records,
+            institute.record_set.epoch,
+            coalition.taxonomy,
+            START,
         )
         assert isinstance(requester, CredentialChain)
         if without_chain:
-            relied = {r.id: relied[r.id] for r in approvals}
-        verified = held(world, self.intent)[self.intent.id]
+            dependency_records = {r.id: dependency_records[r.id] for r in approvals}
+        verified = get_verified_records(coalition, self.intent)[self.intent.id]
         classes, notes = evaluate_approvals(
-            verified, requester, relied, institute.holdings.epoch, world.taxonomy, t
+            verified, requester, dependency_records, institute.record_set.epoch, coalition.taxonomy, t
         )
         assert all(note.mode is OutcomeKind.EXECUTE for note in notes)
         return classes, [str(note.cause.parameters["reason"]) for note in notes]
 
 
 @pytest.fixture
-def asked() -> Asked:
-    return Asked()
+def scenario() -> ApprovalScenario:
+    return ApprovalScenario()
 
 
-def test_approval_carries_authority_classes_of_approver(asked: Asked) -> None:
-    mine = asked.world[SOUTH].approve(APPROVER, asked.intent)
-    assert asked.approvals(mine) == (frozenset({DPO}), [])
-    assert asked.approvals() == (frozenset(), [])
+def test_approval_carries_authority_classes_of_approver(scenario: ApprovalScenario) -> None:
+    approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
+    assert scenario.approvals(approval) == (frozenset({DPO}), [])
+    assert scenario.approvals() == (frozenset(), [])
 
 
-def test_approval_with_other_outcome_is_rejected(asked: Asked) -> None:
-    holder, _ = asked.world[SOUTH].credentials[APPROVER]
-    body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
-    said = holder.create_record("observation", body, START, subject=(asked.intent.id,), outcome="passed")
-    assert asked.approvals(said) == (frozenset(), ["not_an_approval"])
+def test_approval_with_other_outcome_is_rejected(scenario: ApprovalScenario) -> None:
+    holder, _ = scenario.memory_coalition[SOUTH].credentials[APPROVER]
+    body = Observation(salt=NO_SALT, claim="approval", shown=scenario.intent.header.body.digest)
+    approval = holder.create_record(
+        "observation", body, START, subject=(scenario.intent.id,), outcome="passed"
+    )
+    assert scenario.approvals(approval) == (frozenset(), ["not_an_approval"])
 
 
-@pytest.mark.parametrize("by", ["owner", "node"])
-def test_approval_signed_by_organization_or_node_key_is_rejected(asked: Asked, by: str) -> None:
+@pytest.mark.parametrize("signer", ["owner", "node"])
+def test_approval_signed_by_organization_or_node_key_is_rejected(
+    scenario: ApprovalScenario, signer: str
+) -> None:
     """An organization or its node approves nothing: a person does, by the key of a credential."""
-    body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
-    author = getattr(asked.world[SOUTH], by)
-    said = author.create_record("observation", body, START, subject=(asked.intent.id,), outcome="approved")
-    assert asked.approvals(said) == (frozenset(), ["not_an_approval"])
+    body = Observation(salt=NO_SALT, claim="approval", shown=scenario.intent.header.body.digest)
+    author = getattr(scenario.memory_coalition[SOUTH], signer)
+    approval = author.create_record(
+        "observation", body, START, subject=(scenario.intent.id,), outcome="approved"
+    )
+    assert scenario.approvals(approval) == (frozenset(), ["not_an_approval"])
 
 
-def test_non_approval_observation_is_ignored(asked: Asked) -> None:
-    said = asked.world[SOUTH].approve(APPROVER, asked.intent, claim="check")
-    assert asked.approvals(said) == (frozenset(), [])
+def test_non_approval_observation_is_ignored(scenario: ApprovalScenario) -> None:
+    approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent, claim="check")
+    assert scenario.approvals(approval) == (frozenset(), [])
 
 
-def test_approval_for_another_intent_is_rejected(asked: Asked) -> None:
+def test_approval_for_another_intent_is_rejected(scenario: ApprovalScenario) -> None:
     """What was shown may be equal: the approval is for the intent that its header lists."""
-    other = asked.world[INSTITUTE].intent("pooled", run="other")
-    holder, _ = asked.world[SOUTH].credentials[APPROVER]
-    body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
-    said = holder.create_record("observation", body, START, subject=(other.id,), outcome="approved")
-    assert asked.approvals(said) == (frozenset(), ["another_intent"])
+    other = scenario.memory_coalition[INSTITUTE].intent("pooled", run="other")
+    holder, _ = scenario.memory_coalition[SOUTH].credentials[APPROVER]
+    body = Observation(salt=NO_SALT, claim="approval", shown=scenario.intent.header.body.digest)
+    approval = holder.create_record("observation", body, START, subject=(other.id,), outcome="approved")
+    assert scenario.approvals(approval) == (frozenset(), ["another_intent"])
 
 
 @pytest.mark.parametrize(("not_after", "counts"), [(0, True), (START + 1, True), (START, False)])
-def test_approval_expires_at_not_after(asked: Asked, not_after: int, *, counts: bool) -> None:
-    said = asked.world[SOUTH].approve(APPROVER, asked.intent, not_after=not_after)
-    assert asked.approvals(said) == ((frozenset({DPO}), []) if counts else (frozenset(), ["expired"]))
+def test_approval_expires_at_not_after(scenario: ApprovalScenario, not_after: int, *, counts: bool) -> None:
+    approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent, not_after=not_after)
+    assert scenario.approvals(approval) == ((frozenset({DPO}), []) if counts else (frozenset(), ["expired"]))
 
 
-def test_approval_without_credential_chain_is_rejected(asked: Asked) -> None:
-    said = asked.world[SOUTH].approve(APPROVER, asked.intent)
-    assert asked.approvals(said, without_chain=True) == (frozenset(), ["credential_missing"])
+def test_approval_without_credential_chain_is_rejected(scenario: ApprovalScenario) -> None:
+    approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
+    assert scenario.approvals(approval, without_chain=True) == (frozenset(), ["credential_missing"])
 
 
-def test_self_approval_under_another_name_is_rejected(asked: Asked) -> None:
+def test_self_approval_under_another_name_is_rejected(scenario: ApprovalScenario) -> None:
     """The key of the node that asks, in a credential for somebody else."""
-    asked.world[INSTITUTE].credential(
+    scenario.memory_coalition[INSTITUTE].credential(
         APPROVER, held_by="node/n1", classes=(DPO,), actions=("approve",), assets=ASSETS
     )
-    said = asked.world[INSTITUTE].approve(APPROVER, asked.intent)
-    assert asked.approvals(said) == (frozenset(), ["own_intent"])
+    approval = scenario.memory_coalition[INSTITUTE].approve(APPROVER, scenario.intent)
+    assert scenario.approvals(approval) == (frozenset(), ["own_intent"])
 
 
-def test_self_approval_with_another_key_is_rejected(asked: Asked) -> None:
-    asked.world[INSTITUTE].credential("operator/both")
-    requester = asked.world[INSTITUTE].credentials["operator/both"]
-    second = asked.world[INSTITUTE].credential(
+def test_self_approval_with_another_key_is_rejected(scenario: ApprovalScenario) -> None:
+    scenario.memory_coalition[INSTITUTE].credential("operator/both")
+    requester = scenario.memory_coalition[INSTITUTE].credentials["operator/both"]
+    second = scenario.memory_coalition[INSTITUTE].credential(
         "operator/both", held_by="second key", classes=(DPO,), actions=("approve",), assets=ASSETS
     )
-    said = asked.world[INSTITUTE].approve("operator/both", asked.intent)
-    asked.world[INSTITUTE].credentials["operator/first"] = requester
+    approval = scenario.memory_coalition[INSTITUTE].approve("operator/both", scenario.intent)
+    scenario.memory_coalition[INSTITUTE].credentials["operator/first"] = requester
     assert second.id != requester[1].id
-    assert asked.approvals(said, who="operator/first") == (frozenset(), ["own_intent"])
+    assert scenario.approvals(approval, who="operator/first") == (frozenset(), ["own_intent"])
 
 
-def test_approval_by_requesters_delegator_is_rejected(asked: Asked) -> None:
-    institute = asked.world[INSTITUTE]
+def test_approval_by_requesters_delegator_is_rejected(scenario: ApprovalScenario) -> None:
+    institute = scenario.memory_coalition[INSTITUTE]
     institute.credential(
         "operator/lead", classes=(DPO,), actions=("approve", "materialize"), assets=ASSETS, delegations=2
     )
     institute.credential("agent/a", under="operator/lead", classes=(DPO,), actions=("materialize",))
-    said = institute.approve("operator/lead", asked.intent)
-    assert asked.approvals(said, who="agent/a") == (frozenset(), ["own_intent"])
+    approval = institute.approve("operator/lead", scenario.intent)
+    assert scenario.approvals(approval, who="agent/a") == (frozenset(), ["own_intent"])
 
 
 def test_approver_credential_must_cover_every_output() -> None:
     """Every class of the intent lies within the approver's bounds, not only the first."""
-    asked = Asked("pooled", "plain/b")
+    scenario = ApprovalScenario("pooled", "plain/b")
     fields: dict[str, Any] = {"classes": (DPO,), "actions": ("approve",)}
-    asked.world[SOUTH].credential(APPROVER, assets=(f"{INSTITUTE}/pooled",), **fields)
-    said = asked.world[SOUTH].approve(APPROVER, asked.intent)
-    assert asked.approvals(said) == (frozenset(), ["credential_bound"])
-    both = (f"{INSTITUTE}/pooled", f"{INSTITUTE}/plain/b")
-    asked.world[SOUTH].credential(APPROVER, assets=both, **fields)
-    said = asked.world[SOUTH].approve(APPROVER, asked.intent)
-    assert asked.approvals(said) == (frozenset({DPO}), [])
+    scenario.memory_coalition[SOUTH].credential(APPROVER, assets=(f"{INSTITUTE}/pooled",), **fields)
+    approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
+    assert scenario.approvals(approval) == (frozenset(), ["credential_bound"])
+    both_assets = (f"{INSTITUTE}/pooled", f"{INSTITUTE}/plain/b")
+    scenario.memory_coalition[SOUTH].credential(APPROVER, assets=both_assets, **fields)
+    approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
+    assert scenario.approvals(approval) == (frozenset({DPO}), [])
 
 
-def test_multiple_approvals_are_combined_and_expired_one_is_reported(asked: Asked) -> None:
-    asked.world[SOUTH].credential(
+def test_multiple_approvals_are_combined_and_expired_one_is_reported(scenario: ApprovalScenario) -> None:
+    scenario.memory_coalition[SOUTH].credential(
         "operator/two", classes=("data-steward",), actions=("approve",), assets=ASSETS
     )
-    first = asked.world[SOUTH].approve(APPROVER, asked.intent)
-    second = asked.world[SOUTH].approve("operator/two", asked.intent)
-    stale = asked.world[SOUTH].approve(APPROVER, asked.intent, not_after=START)
-    assert asked.approvals(first, second, stale) == (frozenset({DPO, "data-steward"}), ["expired"])
+    first = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
+    second = scenario.memory_coalition[SOUTH].approve("operator/two", scenario.intent)
+    expired_approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent, not_after=START)
+    assert scenario.approvals(first, second, expired_approval) == (
+        frozenset({DPO, "data-steward"}),
+        ["expired"],
+    )
     assert {entry.name for entry in build_taxonomy_body().classes} >= {DPO, "data-steward"}

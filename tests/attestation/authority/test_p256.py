@@ -48,20 +48,20 @@ from system_tools import ROOT, skip_or_fail_in_ci
 ORDER = ec.SECP256R1().group_order
 
 
-def public_of(key):
+def get_public_key(key):
     return PublicKey(suite=P256, value=key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint))
 
 
-def negated(signature):
+def negate_signature(signature):
     return signature[:32] + (ORDER - int.from_bytes(signature[32:])).to_bytes(32)
 
 
-class Device:
+class P256Signer:
     """A signer with a P-256 key."""
 
     def __init__(self):
         self.private = ec.generate_private_key(ec.SECP256R1())
-        self.public_key = public_of(self.private.public_key())
+        self.public_key = get_public_key(self.private.public_key())
         self.key_id = compute_key_id(self.public_key)
 
     def sign(self, message):
@@ -79,7 +79,7 @@ def test_matches_wycheproof_and_accepts_only_low_s():
     counts = {"low": 0, "high": 0, "invalid": 0}
     for group in suite["testGroups"]:
         point = bytes.fromhex((group.get("publicKey") or group["key"])["uncompressed"])
-        key = public_of(ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point))
+        key = get_public_key(ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point))
         for case in group["tests"]:
             message = bytes.fromhex(case["msg"])
             signature = bytes.fromhex(case["sig"])
@@ -88,23 +88,30 @@ def test_matches_wycheproof_and_accepts_only_low_s():
             counts[kind] += 1
             assert verify_signature(key, message, signature) == (kind == "low"), case
             if kind != "invalid":
-                assert verify_signature(key, message, negated(signature)) == is_high, case
+                assert verify_signature(key, message, negate_signature(signature)) == is_high, case
                 assert verify_signature(key, message, normalize_to_low_s(signature)), case
     assert sum(counts.values()) == suite["numberOfTests"]
     assert min(counts.values()) > 20
 
 
 def test_rejects_non_canonical_signature():
-    device = Device()
+    device = P256Signer()
     signature = device.sign(b"admit this")
     assert verify_signature(device.public_key, b"admit this", signature)
     assert not verify_signature(device.public_key, b"admit that", signature)
-    for other in (negated(signature), signature + b"\0", b"\0" + signature, bytes(64), b"\xff" * 64, b""):
+    for other in (
+        negate_signature(signature),
+        signature + b"\0",
+        b"\0" + signature,
+        bytes(64),
+        b"\xff" * 64,
+        b"",
+    ):
         assert not verify_signature(device.public_key, b"admit this", other)
 
 
 def test_rejects_non_canonical_key():
-    device = Device()
+    device = P256Signer()
     field = 2**256 - 2**224 + 2**192 + 2**96 - 1
     assert find_key_problem(device.public_key) is None
     assert find_key_problem(PublicKey(suite=P256, value=b"\2" + (5).to_bytes(32))) is None
@@ -120,11 +127,11 @@ def test_rejects_non_canonical_key():
 
 
 @pytest.fixture
-def mixed(tmp_path):
+def mixed_coalition(tmp_path):
     """The draft of a coalition whose first member has a P-256 key, with that member's author and card."""
     north = create_member(tmp_path, NORTH)
     south = create_member(tmp_path, SOUTH)
-    device = Device()
+    device = P256Signer()
     author = replace(create_signing_context(north).load_organization_identity(None, None), signer=device)
     card = replace(read_node_card(north), organization_key=device.public_key)
     now = int(time.time())
@@ -133,13 +140,13 @@ def mixed(tmp_path):
     return sign_draft(file, author, card, now), author, card, south
 
 
-def test_coalition_can_mix_suites_and_signing_is_idempotent(mixed):
-    file, author, card, south = mixed
+def test_coalition_can_mix_suites_and_signing_is_idempotent(mixed_coalition):
+    file, author, card, south = mixed_coalition
     assert sign_draft(file, author, card, int(time.time())) == file
-    founded = sign_coalition_file(file, south)
-    verify_coalition_file(founded)
-    (genesis,) = founded.epochs
-    assert sorted(each.suite for each in genesis.signatures) == ["ed25519", "p256"]
+    signed_file = sign_coalition_file(file, south)
+    verify_coalition_file(signed_file)
+    (genesis,) = signed_file.epochs
+    assert sorted(signature.suite for signature in genesis.signatures) == ["ed25519", "p256"]
     assert decode_epoch(genesis).suites == ("ed25519", "p256")
     assert (
         find_epoch_problem(msgspec.structs.replace(decode_epoch(genesis), suites=("ed25519",)))[0]
@@ -147,21 +154,21 @@ def test_coalition_can_mix_suites_and_signing_is_idempotent(mixed):
     )
 
 
-def test_rejects_p256_node_key(mixed):
-    file, author, card, south = mixed
-    founded = sign_coalition_file(file, south)
-    wrong = replace(card, node_key=Device().public_key)
+def test_rejects_p256_node_key(mixed_coalition):
+    file, author, card, south = mixed_coalition
+    signed_file = sign_coalition_file(file, south)
+    wrong_card = replace(card, node_key=P256Signer().public_key)
     certificate = sign_node_certificate(
-        replace(author, coalition=founded.coalition), wrong, int(time.time()), days=1, number=1
+        replace(author, coalition=signed_file.coalition), wrong_card, int(time.time()), days=1, number=1
     )
     with pytest.raises(ComityError, match="only for organization keys"):
-        verify_coalition_file(replace(founded, records=(*founded.records, certificate)))
-    write_card(south.card, wrong)
+        verify_coalition_file(replace(signed_file, records=(*signed_file.records, certificate)))
+    write_card(south.card, wrong_card)
     with pytest.raises(ConfigError, match="only for organization keys"):
         read_card(south.card)
     body = msgspec.structs.replace(
-        decode_epoch(founded.epochs[0]),
-        ballot_keys=(wrong.node_key, card.node_key),
+        decode_epoch(signed_file.epochs[0]),
+        ballot_keys=(wrong_card.node_key, card.node_key),
         critical=("ballot_keys",),
     )
     assert "only for organization keys" in find_epoch_problem(body)[1]
@@ -169,14 +176,17 @@ def test_rejects_p256_node_key(mixed):
 
 @pytest.mark.parametrize(("members", "is_refused"), [(FOUR_MEMBERS[:1], False), (FOUR_MEMBERS[:2], True)])
 def test_enabling_p256_requires_partners_to_upgrade_first(tmp_path, members, is_refused):
-    homes = [create_member(tmp_path, member) for member in members]
+    node_dirs = [create_member(tmp_path, member) for member in members]
     now = int(time.time())
-    author = create_signing_context(homes[0]).load_organization_identity(None, None)
-    file = draft_test_coalition(homes)
+    author = create_signing_context(node_dirs[0]).load_organization_identity(None, None)
+    file = draft_test_coalition(node_dirs)
     third = next(engine for engine, edition in ENGINES.items() if edition == Edition.THIRD)
     body = msgspec.structs.replace(decode_epoch(file.latest_epoch_or_draft), engines=(third,))
     old = replace(file, records=(sign_epoch(author, body, now, 0),), draft=None)
-    author, keys = replace(author, coalition=old.coalition), (author.signer.public_key, Device().public_key)
+    author, keys = (
+        replace(author, coalition=old.coalition),
+        (author.signer.public_key, P256Signer().public_key),
+    )
     if is_refused:
         with pytest.raises(ConfigError, match="comity coalition upgrade"):
             draft_next_epoch(old, author, now, keys=keys)

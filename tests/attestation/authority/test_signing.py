@@ -39,11 +39,11 @@ SIGNER = SigningKey.from_seed(SEED)
 MESSAGE = b"admit this"
 
 
-def public(value: bytes) -> PublicKey:
+def build_public_key(value: bytes) -> PublicKey:
     return PublicKey(suite=ED25519, value=value)
 
 
-def scalar_of(seed: bytes) -> int:
+def derive_scalar(seed: bytes) -> int:
     """The secret scalar of a seed (RFC 8032, section 5.1.5)."""
     part = bytearray(hashlib.sha512(seed).digest()[:32])
     part[0] &= 248
@@ -51,17 +51,19 @@ def scalar_of(seed: bytes) -> int:
     return int.from_bytes(part, "little")
 
 
-def crafted(point_r: bytes, nonce: int, key_bytes: bytes, secret: int, message: bytes = MESSAGE) -> bytes:
+def craft_signature(
+    point_r: bytes, nonce: int, key_bytes: bytes, secret: int, message: bytes = MESSAGE
+) -> bytes:
     """A signature whose S fits the equation for these R and A, whatever R and A are."""
     challenge = int.from_bytes(hashlib.sha512(point_r + key_bytes + message).digest(), "little")
     return point_r + ((nonce + challenge * secret) % ORDER).to_bytes(32, "little")
 
 
-def base_times(scalar: int) -> bytes:
+def multiply_base_point(scalar: int) -> bytes:
     return nacl.bindings.crypto_scalarmult_ed25519_base_noclamp(scalar.to_bytes(32, "little"))
 
 
-def openssl_accepts(key_bytes: bytes, signature: bytes, message: bytes = MESSAGE) -> bool:
+def is_accepted_by_openssl(key_bytes: bytes, signature: bytes, message: bytes = MESSAGE) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(key_bytes).verify(signature, message)
     except InvalidSignature:
@@ -76,17 +78,17 @@ def test_verification_matches_wycheproof_vectors(vectors: Path) -> None:
     suite: dict[str, Any] = json.loads(
         (vectors / "ed25519" / "wycheproof_ed25519_test.json").read_text(encoding="utf-8")
     )
-    wrong: list[int] = []
-    looked_at = 0
+    failed_cases: list[int] = []
+    case_count = 0
     for group in suite["testGroups"]:
-        its_key = public(bytes.fromhex(group["publicKey"]["pk"]))
+        public_key = build_public_key(bytes.fromhex(group["publicKey"]["pk"]))
         for case in group["tests"]:
-            looked_at += 1
-            found = verify_signature(its_key, bytes.fromhex(case["msg"]), bytes.fromhex(case["sig"]))
-            if found != (case["result"] == "valid"):
-                wrong.append(case["tcId"])
-    assert wrong == []
-    assert looked_at == suite["numberOfTests"] == 151
+            case_count += 1
+            is_valid = verify_signature(public_key, bytes.fromhex(case["msg"]), bytes.fromhex(case["sig"]))
+            if is_valid != (case["result"] == "valid"):
+                failed_cases.append(case["tcId"])
+    assert failed_cases == []
+    assert case_count == suite["numberOfTests"] == 151
 
 
 @pytest.mark.slow
@@ -95,7 +97,7 @@ def test_signature_is_deterministic_and_also_verifies_with_openssl(seed: bytes, 
     signer = SigningKey.from_seed(seed)
     signature = signer.sign(message)
     assert verify_signature(signer.public_key, message, signature)
-    assert openssl_accepts(signer.public_key.value, signature, message)
+    assert is_accepted_by_openssl(signer.public_key.value, signature, message)
     assert signer.sign(message) == signature
 
 
@@ -115,18 +117,20 @@ def test_rejects_s_above_group_order() -> None:
 
 def test_rejects_r_with_small_order_component() -> None:
     """The equation holds only when it is multiplied by the cofactor; this rule does not multiply."""
-    point = base_times(12345)
+    point = multiply_base_point(12345)
     assert verify_signature(
-        SIGNER.public_key, MESSAGE, crafted(point, 12345, SIGNER.public_key.value, scalar_of(SEED))
+        SIGNER.public_key,
+        MESSAGE,
+        craft_signature(point, 12345, SIGNER.public_key.value, derive_scalar(SEED)),
     )
     moved = nacl.bindings.crypto_core_ed25519_add(point, TORSION)
-    signature = crafted(moved, 12345, SIGNER.public_key.value, scalar_of(SEED))
+    signature = craft_signature(moved, 12345, SIGNER.public_key.value, derive_scalar(SEED))
     assert not verify_signature(SIGNER.public_key, MESSAGE, signature)
 
 
 def test_rejects_small_order_r_that_openssl_accepts() -> None:
-    signature = crafted(IDENTITY, 0, SIGNER.public_key.value, scalar_of(SEED))
-    assert openssl_accepts(SIGNER.public_key.value, signature)
+    signature = craft_signature(IDENTITY, 0, SIGNER.public_key.value, derive_scalar(SEED))
+    assert is_accepted_by_openssl(SIGNER.public_key.value, signature)
     assert not verify_signature(SIGNER.public_key, MESSAGE, signature)
 
 
@@ -140,14 +144,14 @@ def test_signature_must_be_64_bytes(length: int) -> None:
 
 def test_rejects_identity_key_that_openssl_accepts() -> None:
     """The trap: under the identity as key, OpenSSL accepts one signature for every message."""
-    signature = crafted(base_times(7), 7, IDENTITY, 0)
+    signature = craft_signature(multiply_base_point(7), 7, IDENTITY, 0)
     for message in (b"", MESSAGE, b"anything else"):
-        assert openssl_accepts(IDENTITY, signature, message)
-        assert not verify_signature(public(IDENTITY), message, signature)
-    assert find_key_problem(public(IDENTITY)) is not None
+        assert is_accepted_by_openssl(IDENTITY, signature, message)
+        assert not verify_signature(build_public_key(IDENTITY), message, signature)
+    assert find_key_problem(build_public_key(IDENTITY)) is not None
 
 
-def small_order_keys() -> list[bytes]:
+def list_small_order_keys() -> list[bytes]:
     """All eight points of small order, and their spellings that are not canonical."""
     points = {IDENTITY}
     point = TORSION
@@ -161,44 +165,48 @@ def small_order_keys() -> list[bytes]:
         sign = canonical[31] & 0x80
         for other in (y, y + FIELD):
             if other < 1 << 255:
-                for top in (sign, sign ^ 0x80):
+                for sign_byte in (sign, sign ^ 0x80):
                     data = bytearray(other.to_bytes(32, "little"))
-                    data[31] |= top
+                    data[31] |= sign_byte
                     spellings.add(bytes(data))
     return sorted(spellings)
 
 
-@pytest.mark.parametrize("value", small_order_keys(), ids=lambda value: value.hex()[:8] + value.hex()[-4:])
+@pytest.mark.parametrize(
+    "value", list_small_order_keys(), ids=lambda value: value.hex()[:8] + value.hex()[-4:]
+)
 def test_rejects_small_order_key(value: bytes) -> None:
-    assert find_key_problem(public(value)) is not None
-    assert not verify_signature(public(value), MESSAGE, crafted(base_times(7), 7, value, 0))
+    assert find_key_problem(build_public_key(value)) is not None
+    assert not verify_signature(
+        build_public_key(value), MESSAGE, craft_signature(multiply_base_point(7), 7, value, 0)
+    )
 
 
 def test_rejects_key_with_small_order_component() -> None:
-    mixed = nacl.bindings.crypto_core_ed25519_add(SIGNER.public_key.value, TORSION)
-    assert find_key_problem(public(mixed)) is not None
+    mixed_order_key = nacl.bindings.crypto_core_ed25519_add(SIGNER.public_key.value, TORSION)
+    assert find_key_problem(build_public_key(mixed_order_key)) is not None
 
 
 @pytest.mark.parametrize("y", [FIELD, FIELD + 3, FIELD + 18, 2**255 - 1])
 def test_rejects_non_canonical_key_encoding(y: int) -> None:
     for sign in (0, 1 << 255):
-        assert find_key_problem(public((y | sign).to_bytes(32, "little"))) is not None
+        assert find_key_problem(build_public_key((y | sign).to_bytes(32, "little"))) is not None
 
 
 def test_rejects_key_that_is_not_on_curve() -> None:
-    assert find_key_problem(public((2).to_bytes(32, "little"))) is not None
+    assert find_key_problem(build_public_key((2).to_bytes(32, "little"))) is not None
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
 def test_key_must_be_32_bytes(length: int) -> None:
-    assert "32 bytes" in (find_key_problem(public(b"\x01" * length)) or "")
+    assert "32 bytes" in (find_key_problem(build_public_key(b"\x01" * length)) or "")
 
 
 def test_rejects_key_with_unknown_suite() -> None:
-    good = SIGNER.public_key.value
-    assert find_key_problem(PublicKey(suite="ed25519ph", value=good)) is not None
+    valid_key = SIGNER.public_key.value
+    assert find_key_problem(PublicKey(suite="ed25519ph", value=valid_key)) is not None
     assert not verify_signature(
-        PublicKey(suite="ml-dsa-65", value=good), MESSAGE, SigningKey(SEED).sign(MESSAGE)
+        PublicKey(suite="ml-dsa-65", value=valid_key), MESSAGE, SigningKey(SEED).sign(MESSAGE)
     )
 
 
@@ -208,8 +216,10 @@ def test_accepts_valid_key(name: str) -> None:
 
 
 def test_key_id_hashes_suite_and_key_bytes() -> None:
-    its_key = SIGNER.public_key
-    assert compute_key_id(its_key) == hashlib.sha256(b"comity key v1\0ed25519\0" + its_key.value).digest()
+    public_key = SIGNER.public_key
+    assert (
+        compute_key_id(public_key) == hashlib.sha256(b"comity key v1\0ed25519\0" + public_key.value).digest()
+    )
     # The zero byte keeps suite and key apart.
     assert compute_key_id(PublicKey("a", b"b" * 4)) != compute_key_id(PublicKey("ab", b"b" * 3))
 
@@ -237,9 +247,11 @@ def test_record_signature_covers_pre_authentication_encoding() -> None:
 
 def test_added_signatures_are_deduplicated_and_sorted() -> None:
     genesis = build_sample_records()["epoch"]
-    alone = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
-    both = {name: add_signature(alone, derive_sample_key(name)) for name in (NORTH, SOUTH)}
-    assert sorted(len(record.signatures) for record in both.values()) == [1, 2]
+    singly_signed_record = assemble_record(genesis.header_bytes, genesis.body_bytes, genesis.signatures[:1])
+    signed_by_member = {
+        name: add_signature(singly_signed_record, derive_sample_key(name)) for name in (NORTH, SOUTH)
+    }
+    assert sorted(len(record.signatures) for record in signed_by_member.values()) == [1, 2]
     assert add_signature(genesis, derive_sample_key(SOUTH)) == genesis
     third = add_signature(genesis, derive_sample_key("third"))
     assert [s.key for s in third.signatures] == sorted(
@@ -249,7 +261,9 @@ def test_added_signatures_are_deduplicated_and_sorted() -> None:
 
 def test_signatures_merge_only_between_copies_of_same_record() -> None:
     genesis = build_sample_records()["epoch"]
-    halves = [assemble_record(genesis.header_bytes, genesis.body_bytes, (s,)) for s in genesis.signatures]
-    assert merge_signatures(*halves) == merge_signatures(*halves[::-1]) == genesis
+    partial_records = [
+        assemble_record(genesis.header_bytes, genesis.body_bytes, (s,)) for s in genesis.signatures
+    ]
+    assert merge_signatures(*partial_records) == merge_signatures(*partial_records[::-1]) == genesis
     with pytest.raises(VerificationError, match="record_foreign"):
         merge_signatures(genesis, build_sample_records()["vote"])

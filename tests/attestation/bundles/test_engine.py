@@ -19,7 +19,7 @@ from comity.attestation.bundles.engine_ids import (
     read_conformance_vectors,
     verify_with_pinned_engines,
 )
-from comity.attestation.evaluation import evaluator as judgement_module
+from comity.attestation.evaluation import evaluator as evaluator_module
 from comity.protocol.decision_inputs.editions import Edition, select_engine
 from command_line import run_comity
 from conformance import build_conformance_bundle
@@ -37,14 +37,14 @@ def test_shipped_vectors_match_builder_output(edition: Edition) -> None:
 def test_engine_ids_match_golden_file() -> None:
     """Another id is another engine: members must agree on it in an epoch before it may judge."""
     golden = json.loads(GOLDEN.read_text())
-    found = {
+    actual = {
         str(edition): {
             "vectors": compute_vectors_digest(edition).hex(),
             "engine": compute_engine_id(edition).hex(),
         }
         for edition in Edition
     }
-    assert found == golden
+    assert actual == golden
 
 
 def test_selects_oldest_engine_that_epoch_accepts() -> None:
@@ -60,33 +60,33 @@ def test_selects_oldest_engine_that_epoch_accepts() -> None:
 @pytest.mark.parametrize("edition", Edition)
 def test_computes_only_engine_id_listed_in_epoch(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     accepted = compute_engine_id(edition)
-    computed = set()
+    computed_editions = set()
     monkeypatch.setattr(
         engine_module,
         "compute_engine_id",
-        lambda edition: computed.add(edition) or compute_engine_id(edition),
+        lambda edition: computed_editions.add(edition) or compute_engine_id(edition),
     )
     assert select_engine([accepted], ENGINES) == (accepted, edition)
-    assert computed == {edition}
+    assert computed_editions == {edition}
 
 
 def test_engine_id_changes_when_evaluation_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = compute_engine_id()
-    original = judgement_module._build_output_state
+    original_id = compute_engine_id()
+    original = evaluator_module._build_output_state
     monkeypatch.setattr(
-        judgement_module,
+        evaluator_module,
         "_build_output_state",
-        lambda *given: msgspec.structs.replace(original(*given), owners=("nobody.example",)),
+        lambda *arguments: msgspec.structs.replace(original(*arguments), owners=("nobody.example",)),
     )
-    assert compute_results_digest(read_conformance_vectors()) != honest
+    assert compute_results_digest(read_conformance_vectors()) != original_id
 
 
 @pytest.mark.slow
 def test_engine_id_changes_when_vote_expiry_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = compute_engine_id()
-    original = judgement_module._compute_vote_expiry
-    monkeypatch.setattr(judgement_module, "_compute_vote_expiry", lambda *given: original(*given) - 1)
-    assert compute_results_digest(read_conformance_vectors()) != honest
+    original_id = compute_engine_id()
+    original = evaluator_module._compute_vote_expiry
+    monkeypatch.setattr(evaluator_module, "_compute_vote_expiry", lambda *arguments: original(*arguments) - 1)
+    assert compute_results_digest(read_conformance_vectors()) != original_id
 
 
 @pytest.fixture
@@ -113,8 +113,10 @@ def test_verifier_runs_the_self_test_only_before_blaming_a_bundle(self_tests, mo
         self_tests.clear()
         assert (verify().json["votes_rejudged"], self_tests) == (1, [])
 
-        original = judgement_module._compute_vote_expiry
-        monkeypatch.setattr(judgement_module, "_compute_vote_expiry", lambda *given: original(*given) - 1)
+        original = evaluator_module._compute_vote_expiry
+        monkeypatch.setattr(
+            evaluator_module, "_compute_vote_expiry", lambda *arguments: original(*arguments) - 1
+        )
         # The cached self-test still passes, so the bundle is to blame.
         verify(status=1)
         monkeypatch.setattr(engine_module, "compute_engine_id", compute_engine_id.__wrapped__)

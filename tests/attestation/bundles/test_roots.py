@@ -106,7 +106,8 @@ def test_fingerprints_are_equal_only_for_equal_roots(left: Roots, right: Roots) 
 def test_invalid_value_error_reports_key_and_allowed_values(line: str, key: str, allowed: str) -> None:
     changed = line.split(" ", maxsplit=1)[0]
     text = "\n".join(
-        line if kept.startswith(f"{changed} ") else kept for kept in TEXT_OF_EXAMPLE.splitlines()
+        line if other_line.startswith(f"{changed} ") else other_line
+        for other_line in TEXT_OF_EXAMPLE.splitlines()
     )
     with pytest.raises(ConfigError, match=rf"^my roots:\d+: {key}: .*{allowed}"):
         parse_roots(text, "my roots")
@@ -126,7 +127,7 @@ def test_rejects_unknown_key() -> None:
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
-    "hostile",
+    "malicious_input",
     [
         "x" * (ROOTS_BYTES_MAX + 1),
         "ä" * (ROOTS_BYTES_MAX // 2 + 1),
@@ -141,9 +142,9 @@ def test_rejects_unknown_key() -> None:
         "\0",
     ],
 )
-def test_malicious_input_raises_config_error(hostile: str | bytes) -> None:
+def test_malicious_input_raises_config_error(malicious_input: str | bytes) -> None:
     with pytest.raises(ConfigError, match=r"roots.toml:"):
-        parse_roots(hostile)
+        parse_roots(malicious_input)
 
 
 @pytest.mark.slow
@@ -169,28 +170,33 @@ def test_date_round_trips_through_toml(seconds: int) -> None:
 
 def test_fingerprint_check_requires_at_least_half_of_digits() -> None:
     """Whoever may choose roots finds some with any short beginning: 128 bits are compared at least."""
-    whole = compute_roots_fingerprint(EXAMPLE).hex()
-    for told in (whole, whole.upper(), f" {whole[:32]} {whole[32:]}\n", whole[:FINGERPRINT_DIGITS_MIN]):
-        require_fingerprint(told, EXAMPLE)
-    for told in (
+    fingerprint = compute_roots_fingerprint(EXAMPLE).hex()
+    for candidate in (
+        fingerprint,
+        fingerprint.upper(),
+        f" {fingerprint[:32]} {fingerprint[32:]}\n",
+        fingerprint[:FINGERPRINT_DIGITS_MIN],
+    ):
+        require_fingerprint(candidate, EXAMPLE)
+    for candidate in (
         "",
         " ",
-        whole[0],
-        whole[: FINGERPRINT_DIGITS_MIN - 1],
-        whole + "0",
-        f"{whole[:-1]}g",
+        fingerprint[0],
+        fingerprint[: FINGERPRINT_DIGITS_MIN - 1],
+        fingerprint + "0",
+        f"{fingerprint[:-1]}g",
         "é" * FINGERPRINT_DIGITS,
     ):
         with pytest.raises(ConfigError, match="Invalid fingerprint"):
-            require_fingerprint(told, EXAMPLE)
-    other = format(int(whole[0], 16) ^ 1, "x") + whole[1:]
-    for told in (other, other[:FINGERPRINT_DIGITS_MIN], whole[1:]):
+            require_fingerprint(candidate, EXAMPLE)
+    other = format(int(fingerprint[0], 16) ^ 1, "x") + fingerprint[1:]
+    for candidate in (other, other[:FINGERPRINT_DIGITS_MIN], fingerprint[1:]):
         with pytest.raises(VerificationError, match="does not match the one you provided"):
-            require_fingerprint(told, EXAMPLE)
+            require_fingerprint(candidate, EXAMPLE)
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_message"),
     [
         ('name = "x"\nmembers = []\ncoalition = "ab"\nepoch_number = 0\nepoch = "ab"\n', "a coalition file"),
         ("[records]\nepoch = []\n", "a coalition file"),
@@ -200,8 +206,8 @@ def test_fingerprint_check_requires_at_least_half_of_digits() -> None:
         ('listen = "x"\n', "a node settings file"),
     ],
 )
-def test_error_identifies_wrong_file_type(text: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=f"my roots: expected a roots file, but this is {said}"):
+def test_error_identifies_wrong_file_type(text: str, expected_message: str) -> None:
+    with pytest.raises(ConfigError, match=f"my roots: expected a roots file, but this is {expected_message}"):
         parse_roots(text, "my roots")
 
 

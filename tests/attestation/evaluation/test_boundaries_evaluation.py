@@ -40,22 +40,22 @@ OTHER = sha256(b"another")
 
 
 @pytest.fixture
-def asked() -> VoteScenario:
+def scenario() -> VoteScenario:
     return VoteScenario()
 
 
 # Step 1
 
 
-def test_valid_intent_executes_without_causes(asked: VoteScenario) -> None:
-    (judgement,) = asked.evaluate().classes
-    assert judgement.outcome.mode is OutcomeKind.EXECUTE
-    assert judgement.outcome.causes == ()
+def test_valid_intent_executes_without_causes(scenario: VoteScenario) -> None:
+    (evaluation,) = scenario.evaluate().classes
+    assert evaluation.outcome.mode is OutcomeKind.EXECUTE
+    assert evaluation.outcome.causes == ()
 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
-    ("of", "alter", "code"),
+    ("field", "alter", "code"),
     [
         ("vote_request", lambda r: with_body_changes(r, intent=OTHER), "ask_not_the_requesters"),
         ("vote_request", lambda r: with_header_changes(r, member=SOUTH), "ask_not_the_requesters"),
@@ -92,67 +92,73 @@ def test_valid_intent_executes_without_causes(asked: VoteScenario) -> None:
     ],
 )
 def test_intent_and_vote_request_must_match_each_other_epoch_and_time(
-    asked: VoteScenario,
-    of: str,
+    scenario: VoteScenario,
+    field: str,
     alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]],
     code: str | None,
 ) -> None:
-    altered: dict[str, Any] = {of: alter(getattr(asked.build_context(), of))}
-    found = asked.evaluate(**altered).classes[0].outcome
+    overrides: dict[str, Any] = {field: alter(getattr(scenario.build_context(), field))}
+    outcome = scenario.evaluate(**overrides).classes[0].outcome
     if code is None:
-        assert found.mode is OutcomeKind.EXECUTE
+        assert outcome.mode is OutcomeKind.EXECUTE
     else:
-        assert found.mode is OutcomeKind.REFUSE
-        assert code in {cause.code for cause in found.causes}
+        assert outcome.mode is OutcomeKind.REFUSE
+        assert code in {cause.code for cause in outcome.causes}
 
 
-def test_revoked_or_reported_intent_is_refused(asked: VoteScenario) -> None:
-    back = asked.institute.revoke(asked.intent.id)
-    assert "intent_revoked" in asked.evaluate_cause_codes([back])
-    said = asked.institute.observe(asked.intent.id, "failed")
-    assert asked.evaluate_cause_codes([said]) == {"observation_failed"}
+def test_revoked_or_reported_intent_is_refused(scenario: VoteScenario) -> None:
+    revocation = scenario.institute.revoke(scenario.intent.id)
+    assert "intent_revoked" in scenario.evaluate_cause_codes([revocation])
+    observation = scenario.institute.observe(scenario.intent.id, "failed")
+    assert scenario.evaluate_cause_codes([observation]) == {"observation_failed"}
 
 
-@pytest.mark.parametrize(("count", "many"), [(ADVERSE_PER_VOTE_MAX - 1, False), (ADVERSE_PER_VOTE_MAX, True)])
+@pytest.mark.parametrize(
+    ("count", "is_over_limit"), [(ADVERSE_PER_VOTE_MAX - 1, False), (ADVERSE_PER_VOTE_MAX, True)]
+)
 def test_refuses_when_adverse_records_reach_vote_limit(
-    asked: VoteScenario, count: int, *, many: bool
+    scenario: VoteScenario, count: int, *, is_over_limit: bool
 ) -> None:
-    junk = [asked.institute.credential(f"operator/{n}") for n in range(count)]
-    asked.relied += junk
+    filler_credentials = [scenario.institute.credential(f"operator/{n}") for n in range(count)]
+    scenario.relied += filler_credentials
     body = Revocation(salt=NO_SALT, reason="key_lost")
-    back = [
-        asked.institute.owner.create_record("revocation", body, START, subject=(record.id,))
-        for record in junk
+    revocations = [
+        scenario.institute.owner.create_record("revocation", body, START, subject=(record.id,))
+        for record in filler_credentials
     ]
-    assert ("adverse_many" in asked.evaluate_cause_codes(back)) == many
-    assert len(asked.evaluate(back).adverse) == count
+    assert ("adverse_many" in scenario.evaluate_cause_codes(revocations)) == is_over_limit
+    assert len(scenario.evaluate(revocations).adverse) == count
 
 
 # Step 2
 
 
-def test_unlisted_credential_is_reported_as_missing_not_revoked(asked: VoteScenario) -> None:
-    asked.relied = []
-    assert "credential_missing" in asked.evaluate_cause_codes()
-    assert "credential_revoked" not in asked.evaluate_cause_codes()
-    assert asked.evaluate_trace().bundles == ()
+def test_unlisted_credential_is_reported_as_missing_not_revoked(scenario: VoteScenario) -> None:
+    scenario.relied = []
+    assert "credential_missing" in scenario.evaluate_cause_codes()
+    assert "credential_revoked" not in scenario.evaluate_cause_codes()
+    assert scenario.evaluate_trace().bundles == ()
 
 
 def test_approvals_are_ignored_without_valid_credential_chain() -> None:
-    asked = VoteScenario("pooled")
-    asked.relied = [asked.institute.approve("automation/main", asked.intent.record)]
-    assert "credential_missing" in asked.evaluate_cause_codes()
-    assert "approval_not_counted" not in asked.evaluate_cause_codes()
-    assert asked.evaluate_trace().approvals == ()
+    scenario = VoteScenario("pooled")
+    scenario.relied = [scenario.institute.approve("automation/main", scenario.intent.record)]
+    assert "credential_missing" in scenario.evaluate_cause_codes()
+    assert "approval_not_counted" not in scenario.evaluate_cause_codes()
+    assert scenario.evaluate_trace().approvals == ()
 
 
-def test_requester_must_match_credential_subject_and_intent_member(asked: VoteScenario) -> None:
-    another = with_body_changes(asked.intent, requester=f"spiffe://{INSTITUTE}/operator/else")
-    assert "requester_wrong" in asked.evaluate_cause_codes(intent=another)
-    south = asked.world[SOUTH].credential("automation/lent", kind="automation", assets=(f"{INSTITUTE}/**",))
-    asked.relied = [south]
-    lent = with_body_changes(asked.intent, requester=f"spiffe://{SOUTH}/automation/lent", credential=south.id)
-    assert "requester_wrong" in asked.evaluate_cause_codes(intent=lent)
+def test_requester_must_match_credential_subject_and_intent_member(scenario: VoteScenario) -> None:
+    other_intent = with_body_changes(scenario.intent, requester=f"spiffe://{INSTITUTE}/operator/else")
+    assert "requester_wrong" in scenario.evaluate_cause_codes(intent=other_intent)
+    south = scenario.memory_coalition[SOUTH].credential(
+        "automation/lent", kind="automation", assets=(f"{INSTITUTE}/**",)
+    )
+    scenario.relied = [south]
+    borrowed_intent = with_body_changes(
+        scenario.intent, requester=f"spiffe://{SOUTH}/automation/lent", credential=south.id
+    )
+    assert "requester_wrong" in scenario.evaluate_cause_codes(intent=borrowed_intent)
 
 
 # Steps 5 and 6
@@ -187,29 +193,31 @@ def test_requester_must_match_credential_subject_and_intent_member(asked: VoteSc
 def test_intent_must_not_repeat_partitions_or_columns(
     groups: tuple[PartitionGroup, ...], codes: list[set[str]]
 ) -> None:
-    asked = VoteScenario(groups=groups)
-    assert [asked.evaluate_cause_codes(index=i) for i in range(len(groups))] == codes
+    scenario = VoteScenario(groups=groups)
+    assert [scenario.evaluate_cause_codes(index=i) for i in range(len(groups))] == codes
 
 
-class Inputs:
+class InputScenario:
     """Actuations of the institute with their certificates, under governance states of one's own choosing."""
 
     def __init__(self, count: int) -> None:
-        self.world = MemoryCoalition()
-        self.institute = self.world[INSTITUTE]
+        self.memory_coalition = MemoryCoalition()
+        self.institute = self.memory_coalition[INSTITUTE]
         self.ids: list[bytes] = []
         self.records: dict[bytes, VerifiedRecord[Any]] = {}
         for number in range(count):
             intent = self.institute.intent(f"plain/in-{number}", run=f"in-{number}")
-            made = self.institute.record_materialization(obtain_permit(self.world, intent))
-            body = self.held(made.id).body
+            materialization = self.institute.record_materialization(
+                obtain_permit(self.memory_coalition, intent)
+            )
+            body = self.held(materialization.id).body
             permit = self.held(body.permit)
-            for record_id in (made.id, body.permit, body.intent, body.start, *permit.body.votes):
+            for record_id in (materialization.id, body.permit, body.intent, body.start, *permit.body.votes):
                 self.records[record_id] = self.held(record_id)
-            self.ids.append(made.id)
+            self.ids.append(materialization.id)
 
     def held(self, record_id: bytes) -> VerifiedRecord[Any]:
-        record = self.institute.holdings.get(record_id)
+        record = self.institute.record_set.get(record_id)
         assert record is not None
         return record
 
@@ -221,9 +229,9 @@ class Inputs:
         state: GovernanceState = msgspec.structs.replace(before, **changes)
         permit = self.records[actuation.body.permit]
         for vote_id in permit.body.votes:
-            (judgement,) = self.records[vote_id].body.judgements
-            said = msgspec.structs.replace(judgement, state=state)
-            self.records[vote_id] = with_body_changes(self.records[vote_id], judgements=(said,))
+            (evaluation,) = self.records[vote_id].body.judgements
+            changed_evaluation = msgspec.structs.replace(evaluation, state=state)
+            self.records[vote_id] = with_body_changes(self.records[vote_id], judgements=(changed_evaluation,))
         (claim,) = permit.body.claims
         self.records[permit.id] = with_body_changes(
             permit, claims=(msgspec.structs.replace(claim, state=state),)
@@ -232,71 +240,71 @@ class Inputs:
 
     def judged(self, *numbers: int, groups: tuple[PartitionGroup, ...] | None = None) -> GroupTrace:
         inputs = tuple(self.ids[n] for n in numbers)
-        asked = VoteScenario("plain/out", world=self.world, inputs=inputs, groups=groups)
-        case = asked.build_context()
-        return asked.evaluate_trace(dependency_records={**case.dependency_records, **self.records})
+        scenario = VoteScenario("plain/out", coalition=self.memory_coalition, inputs=inputs, groups=groups)
+        case = scenario.build_context()
+        return scenario.evaluate_trace(dependency_records={**case.dependency_records, **self.records})
 
 
-def codes_of(working: GroupTrace) -> set[str]:
-    return {cause.code for cause in working.judgement.outcome.causes}
+def get_cause_codes(trace: GroupTrace) -> set[str]:
+    return {cause.code for cause in trace.judgement.outcome.causes}
 
 
-def names(count: int, start: int = 0) -> tuple[str, ...]:
+def build_member_names(count: int, start: int = 0) -> tuple[str, ...]:
     return tuple(f"m{n:03}.example" for n in range(start, start + count))
 
 
 def test_refuses_when_owner_count_exceeds_limit() -> None:
-    inputs = Inputs(1)
-    inputs.govern(0, owners=names(OWNERS_MAX - 1))
-    fits = inputs.judged(0)
-    assert "owners_many" not in codes_of(fits)
-    assert len(fits.judgement.state.owners) == OWNERS_MAX
-    inputs.govern(0, owners=names(OWNERS_MAX))
-    many = inputs.judged(0)
-    assert "owners_many" in codes_of(many)
-    assert many.judgement.outcome.mode is OutcomeKind.REFUSE
-    assert len(many.judgement.state.owners) == OWNERS_MAX
+    inputs = InputScenario(1)
+    inputs.govern(0, owners=build_member_names(OWNERS_MAX - 1))
+    at_limit_trace = inputs.judged(0)
+    assert "owners_many" not in get_cause_codes(at_limit_trace)
+    assert len(at_limit_trace.judgement.state.owners) == OWNERS_MAX
+    inputs.govern(0, owners=build_member_names(OWNERS_MAX))
+    over_limit_trace = inputs.judged(0)
+    assert "owners_many" in get_cause_codes(over_limit_trace)
+    assert over_limit_trace.judgement.outcome.mode is OutcomeKind.REFUSE
+    assert len(over_limit_trace.judgement.state.owners) == OWNERS_MAX
 
 
 @pytest.mark.parametrize("field", ["data_classes", "restrictions"])
 def test_refuses_when_data_classes_or_restrictions_exceed_limit(field: str) -> None:
-    inputs = Inputs(2)
+    inputs = InputScenario(2)
     terms: tuple[Any, ...] = tuple(f"class-{n:03}" for n in range(STATE_ENTRIES_MAX + 1))
     if field == "restrictions":
         terms = tuple(Obligation(code=f"term_{n:03}") for n in range(STATE_ENTRIES_MAX + 1))
     inputs.govern(0, **{field: terms[: STATE_ENTRIES_MAX - 1]})
     inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 : STATE_ENTRIES_MAX]})
-    fits = inputs.judged(0, 1)
-    assert "classes_many" not in codes_of(fits)
+    at_limit_trace = inputs.judged(0, 1)
+    assert "classes_many" not in get_cause_codes(at_limit_trace)
     inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 :]})
-    many = inputs.judged(0, 1)
-    assert "classes_many" in codes_of(many)
-    assert many.judgement.outcome.mode is OutcomeKind.REFUSE
-    assert len(getattr(many.judgement.state, field)) <= STATE_ENTRIES_MAX
+    over_limit_trace = inputs.judged(0, 1)
+    assert "classes_many" in get_cause_codes(over_limit_trace)
+    assert over_limit_trace.judgement.outcome.mode is OutcomeKind.REFUSE
+    assert len(getattr(over_limit_trace.judgement.state, field)) <= STATE_ENTRIES_MAX
 
 
 def test_partitions_in_group_need_inputs_with_same_governance() -> None:
     """All or none, and of one governance; which ones is left to each item."""
-    inputs = Inputs(3)
+    inputs = InputScenario(3)
     inputs.govern(2, owners=(INSTITUTE, NORTH))
-    one, two, other = inputs.ids
+    first, second, other = inputs.ids
 
-    def mixed(*items: tuple[bytes, ...]) -> bool:
+    def is_mixed(*items: tuple[bytes, ...]) -> bool:
         listed = tuple(OutputPartition(1, str(n), inputs=ids) for n, ids in enumerate(items))
-        return "class_mixed" in codes_of(
+        return "class_mixed" in get_cause_codes(
             inputs.judged(groups=(PartitionGroup(f"{INSTITUTE}/plain/out", listed),))
         )
 
-    state = inputs.records[one].header.governance
+    state = inputs.records[first].header.governance
     assert state is not None
     inputs.govern(1, **msgspec.structs.asdict(state))
-    assert not mixed((one,), (two,))
-    assert not mixed((one,), (one, two))
-    assert not mixed((), ())
-    assert not mixed((one,))
-    assert mixed((one,), ())
-    assert mixed((one,), (other,))
-    assert mixed((one,), (one, other))
+    assert not is_mixed((first,), (second,))
+    assert not is_mixed((first,), (first, second))
+    assert not is_mixed((), ())
+    assert not is_mixed((first,))
+    assert is_mixed((first,), ())
+    assert is_mixed((first,), (other,))
+    assert is_mixed((first,), (first, other))
 
 
 # Steps 7 and 8
@@ -304,30 +312,32 @@ def test_partitions_in_group_need_inputs_with_same_governance() -> None:
 
 @pytest.mark.parametrize(("least", "low"), [(0, False), (600_000, False), (600_001, True)])
 def test_defers_below_minimum_weight_and_reports_required_weight(least: int, *, low: bool) -> None:
-    asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(weight_min=least)))
-    outcome = asked.evaluate().classes[0].outcome
+    scenario = VoteScenario(coalition=MemoryCoalition(policy=build_policy_body(weight_min=least)))
+    outcome = scenario.evaluate().classes[0].outcome
     assert ("weight_low" in {cause.code for cause in outcome.causes}) == low
     assert [need.parameters for need in outcome.needs] == ([{"weight": least}] if low else [])
     assert outcome.mode is (OutcomeKind.DEFER if low else OutcomeKind.EXECUTE)
 
 
 @pytest.mark.parametrize("leasts", [(0, 700_000), (700_000, 0), (650_000, 700_000)])
-def test_highest_minimum_weight_among_policies_applies(asked: VoteScenario, leasts: tuple[int, ...]) -> None:
-    case = asked.build_context()
+def test_highest_minimum_weight_among_policies_applies(
+    scenario: VoteScenario, leasts: tuple[int, ...]
+) -> None:
+    case = scenario.build_context()
     (bundle,) = case.governance.policies
     bundles = tuple(
         replace(bundle, policy=msgspec.structs.replace(bundle.policy, weight_min=least)) for least in leasts
     )
-    outcome = asked.evaluate(governance=replace(case.governance, policies=bundles)).classes[0].outcome
+    outcome = scenario.evaluate(governance=replace(case.governance, policies=bundles)).classes[0].outcome
     assert [need.parameters for need in outcome.needs] == [{"weight": 700_000}]
 
 
 def test_ignored_approval_is_reported_only_when_need_is_unmet() -> None:
-    for asset, told in (("plain/a", False), ("pooled", True)):
-        asked = VoteScenario(asset)
-        approval = asked.institute.approve("automation/main", asked.intent.record)
-        asked.relied.append(approval)
-        assert ("approval_not_counted" in asked.evaluate_cause_codes()) == told
+    for asset, is_reported in (("plain/a", False), ("pooled", True)):
+        scenario = VoteScenario(asset)
+        approval = scenario.institute.approve("automation/main", scenario.intent.record)
+        scenario.relied.append(approval)
+        assert ("approval_not_counted" in scenario.evaluate_cause_codes()) == is_reported
 
 
 ERRS = """
@@ -337,24 +347,25 @@ when { context.weight * 9223372036854775807 > 0 };
 
 
 def test_rule_error_faults_whole_evaluation() -> None:
-    asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(RULES + ERRS)))
-    assert isinstance(evaluate_vote_request(asked.build_context()), EvaluationFault)
+    scenario = VoteScenario(coalition=MemoryCoalition(policy=build_policy_body(RULES + ERRS)))
+    assert isinstance(evaluate_vote_request(scenario.build_context()), EvaluationFault)
 
 
 def test_rule_error_in_superseding_owner_policy_faults_evaluation() -> None:
     """A newer owner policy whose rules err: who holds it abstains."""
-    inputs = Inputs(1)
-    asked = VoteScenario("plain/out", world=inputs.world, inputs=tuple(inputs.ids))
+    inputs = InputScenario(1)
+    scenario = VoteScenario("plain/out", coalition=inputs.memory_coalition, inputs=tuple(inputs.ids))
     old = inputs.institute.owner_policy(1)
     rules = '@id("ok") permit(principal, action, resource);' + ERRS
     new = inputs.institute.owner_policy(2, rules=rules)
-    asked.relied.append(old)
-    relied = {**asked.build_context().dependency_records, **inputs.records}
+    scenario.relied.append(old)
+    dependency_records = {**scenario.build_context().dependency_records, **inputs.records}
     assert not isinstance(
-        evaluate_vote_request(asked.build_context(dependency_records=relied)), EvaluationFault
+        evaluate_vote_request(scenario.build_context(dependency_records=dependency_records)), EvaluationFault
     )
     assert isinstance(
-        evaluate_vote_request(asked.build_context([new], dependency_records=relied)), EvaluationFault
+        evaluate_vote_request(scenario.build_context([new], dependency_records=dependency_records)),
+        EvaluationFault,
     )
 
 
@@ -363,24 +374,26 @@ def test_measurement_evidence_is_not_fresh() -> None:
     @id("stale") @mode("refuse") @reason("evidence_fresh")
     forbid(principal, action == Action::"materialize", resource is Asset) when { context.fresh };
     """
-    asked = VoteScenario(world=MemoryCoalition(policy=build_policy_body(RULES + rule)))
-    asked.relied.append(asked.institute.evidence(asked.intent.record))
-    assert asked.evaluate_cause_codes() == set()
+    scenario = VoteScenario(coalition=MemoryCoalition(policy=build_policy_body(RULES + rule)))
+    scenario.relied.append(scenario.institute.evidence(scenario.intent.record))
+    assert scenario.evaluate_cause_codes() == set()
 
 
 # The end of a vote
 
 
-def ends(asked: VoteScenario, *records: SignedRecord) -> int:
-    asked.relied += records
-    return asked.evaluate().expires - START
+def get_vote_lifetime(scenario: VoteScenario, *records: SignedRecord) -> int:
+    scenario.relied += records
+    return scenario.evaluate().expires - START
 
 
 def test_vote_expires_with_earliest_of_lease_intent_and_key() -> None:
-    assert ends(VoteScenario()) == LEASE_S
-    asked = VoteScenario()
-    assert asked.evaluate(intent=with_body_changes(asked.intent, expires=START + 7)).expires == START + 7
-    assert asked.evaluate(intent=replace(asked.intent, valid_until=START + 6)).expires == START + 6
+    assert get_vote_lifetime(VoteScenario()) == LEASE_S
+    scenario = VoteScenario()
+    assert (
+        scenario.evaluate(intent=with_body_changes(scenario.intent, expires=START + 7)).expires == START + 7
+    )
+    assert scenario.evaluate(intent=replace(scenario.intent, valid_until=START + 6)).expires == START + 6
 
 
 @pytest.mark.mostly_slow(18)
@@ -391,13 +404,13 @@ def test_vote_expires_with_earliest_of_lease_intent_and_key() -> None:
 def test_vote_expires_with_any_expiring_dependency(kind: str, end: int) -> None:
     """Whether it is used or not; what has ended at t, or has no end, shortens nothing."""
     for until, expected in ((START + end, end), (START, LEASE_S)):
-        asked = VoteScenario()
-        record = ending(asked, kind, until)
-        assert ends(asked, record) == expected
+        scenario = VoteScenario()
+        record = create_expiring_policy(scenario, kind, until)
+        assert get_vote_lifetime(scenario, record) == expected
 
 
-def ending(asked: VoteScenario, kind: str, until: int) -> SignedRecord:
-    institute = asked.institute
+def create_expiring_policy(scenario: VoteScenario, kind: str, until: int) -> SignedRecord:
+    institute = scenario.institute
     if kind == "credential":
         return institute.credential("operator/short", not_after=until)
     if kind == "launch_ticket":

@@ -43,16 +43,16 @@ WIDE = tuple(f"question {number}" for number in range(3_000))
 WITHOUT = Obligation("without_class", {"class": "personal"})
 
 
-def entry(name: str, data_class: str = "internal", /, **columns: str) -> AssetRule:
-    return AssetRule(f"*/{name}", data_class, tuple(ColumnClass(*each) for each in columns.items()))
+def build_asset_rule(name: str, data_class: str = "internal", /, **columns: str) -> AssetRule:
+    return AssetRule(f"*/{name}", data_class, tuple(ColumnClass(*column) for column in columns.items()))
 
 
 ENTRIES = (
-    entry("patients", name="personal", phone="personal", note="free_text", time="plain"),
-    entry("staff", note="personal", team="plain"),
-    entry("lowered", "outgoing", name="plain", time="plain"),
-    entry("out/**", "outgoing"),
-    entry("strict", "strict"),
+    build_asset_rule("patients", name="personal", phone="personal", note="free_text", time="plain"),
+    build_asset_rule("staff", note="personal", team="plain"),
+    build_asset_rule("lowered", "outgoing", name="plain", time="plain"),
+    build_asset_rule("out/**", "outgoing"),
+    build_asset_rule("strict", "strict"),
 )
 
 
@@ -60,41 +60,43 @@ class Clinic:
     """A clinic that has made `patients`, and an institute."""
 
     def __init__(self, *more: AssetRule, edition: Edition = Edition.THIRD) -> None:
-        self.policy = build_policy_body(RULES, assets=(*more, *ENTRIES, entry("**")))
-        self.world = MemoryCoalition((NORTH, INSTITUTE), self.policy, edition=edition)
+        self.policy = build_policy_body(RULES, assets=(*more, *ENTRIES, build_asset_rule("**")))
+        self.memory_coalition = MemoryCoalition((NORTH, INSTITUTE), self.policy, edition=edition)
         self.runs = 0
         self.patients = self.make("patients", ("name", "phone", "note", "time"))
 
     def intent(self, *groups: PartitionGroup) -> Any:
         self.runs += 1
-        return self.world[groups[0].asset.partition("/")[0]].intent(groups=groups, run=str(self.runs))
+        return self.memory_coalition[groups[0].asset.partition("/")[0]].intent(
+            groups=groups, run=str(self.runs)
+        )
 
     def make(self, *arguments: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
-        intent = self.intent(output(*arguments, **more))
+        intent = self.intent(build_output(*arguments, **more))
         content = {} if has is None else {"content": Content(sha256(b""), 1, "text/csv", columns=tuple(has))}
-        made = self.world[intent.header.member].record_materialization(
-            obtain_permit(self.world, intent), **content
+        version = self.memory_coalition[intent.header.member].record_materialization(
+            obtain_permit(self.memory_coalition, intent), **content
         )
-        copy_execution_records(self.world, NORTH, INSTITUTE)
-        return made.id
+        copy_execution_records(self.memory_coalition, NORTH, INSTITUTE)
+        return version.id
 
     def judged(self, *groups: PartitionGroup) -> tuple[GroupEvaluation, ...]:
-        return next(iter(self.world.decide(self.intent(*groups)).votes.values())).body.judgements
+        return next(iter(self.memory_coalition.decide(self.intent(*groups)).votes.values())).body.judgements
 
     def kept(self, *arguments: Any, **more: Any) -> list[str]:
-        group = output(*arguments, **more)
-        return kept(group, self.judged(group)[0])
+        group = build_output(*arguments, **more)
+        return list_kept_columns(group, self.judged(group)[0])
 
-    def case(self, group: PartitionGroup) -> Any:
-        tracked = self.world.decide(self.intent(group))
-        holdings = self.world[tracked.intent.member].holdings
-        relied = gather_supporting_records(tracked.intent, holdings, START, ()).to_dict()
+    def build_context(self, group: PartitionGroup) -> Any:
+        tracked = self.memory_coalition.decide(self.intent(group))
+        record_set = self.memory_coalition[tracked.intent.member].record_set
+        dependency_records = gather_supporting_records(tracked.intent, record_set, START, ()).to_dict()
         return build_evaluation_context(
-            holdings.get_governance(), holdings, tracked.intent, tracked.ask, relied
+            record_set.get_governance(), record_set, tracked.intent, tracked.ask, dependency_records
         )
 
 
-def output(
+def build_output(
     name: str, columns: Sequence[str] = (), *inputs: bytes, by: str = NORTH, **more: Any
 ) -> PartitionGroup:
     return PartitionGroup(
@@ -102,13 +104,15 @@ def output(
     )
 
 
-def kept(group: PartitionGroup, judged: GroupEvaluation) -> list[str]:
-    return [group.columns[i] for i in sorted(convert_ranges_to_indices(judged.outcome.extent.columns))]
+def list_kept_columns(group: PartitionGroup, evaluation: GroupEvaluation) -> list[str]:
+    return [group.columns[i] for i in sorted(convert_ranges_to_indices(evaluation.outcome.extent.columns))]
 
 
-def under(case: Any, *policies: Any) -> GroupEvaluation:
+def evaluate_under(case: Any, *policies: Any) -> GroupEvaluation:
     edition = case.governance.edition
-    bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules), edition) for each in policies)
+    bundles = tuple(
+        CompiledPolicy(bytes(32), policy, compile_rules(policy.rules), edition) for policy in policies
+    )
     return evaluate_vote_request(
         replace(case, governance=replace(case.governance, policies=bundles))
     ).classes[0]
@@ -121,85 +125,89 @@ def clinic() -> Clinic:
 
 @pytest.mark.slow
 def test_class_propagates_by_column_name_and_cause_reports_origin(clinic: Clinic) -> None:
-    made = clinic.patients
+    version_id = clinic.patients
     for name, column in (("a", "name"), ("b", "NAME"), ("c", "Name")):
-        made = clinic.make(name, (column, "time"), made)
-    group = output("out/x", ("name", "phone", "time"), made)
-    (judged,) = clinic.judged(group)
+        version_id = clinic.make(name, (column, "time"), version_id)
+    group = build_output("out/x", ("name", "phone", "time"), version_id)
+    (evaluation,) = clinic.judged(group)
     # No table on the way had `phone`, so this is another column.
-    assert kept(group, judged) == ["phone", "time"]
-    (cause,) = judged.outcome.causes
+    assert list_kept_columns(group, evaluation) == ["phone", "time"]
+    (cause,) = evaluation.outcome.causes
     assert cause.parameters == {
         "columns": "name",
         "column_classes": "personal",
         "classed_in": f"{NORTH}/patients",
     }
-    assert judged.state.column_classes == ()
+    assert evaluation.state.column_classes == ()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("declares", [True, False])
-def test_class_propagates_to_column_renamed_by_join(*, declares: bool) -> None:
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_class_propagates_to_column_renamed_by_join(*, is_declared: bool) -> None:
     columns = ("name_x", "name_1", "time_y", "namesake")
     for edition, left in (
         (Edition.FOURTH, ["time_y", "namesake"]),
         (Edition.THIRD, ["name_1", "time_y", "namesake"]),
     ):
         clinic = Clinic(edition=edition)
-        joined = clinic.make("joined", columns if declares else (), clinic.patients, has=columns)
+        joined = clinic.make("joined", columns if is_declared else (), clinic.patients, has=columns)
         assert clinic.kept("out/x", columns[1:], joined) == left
     assert Clinic(edition=Edition.FOURTH).kept("out/x", ("name_x_right", "time")) == ["name_x_right", "time"]
 
 
 def test_second_edition_has_no_propagation_or_column_annotations() -> None:
     old = Clinic(edition=Edition.SECOND)
-    (judged,) = old.judged(output("out/x", ("name", "time"), old.patients))
-    assert (judged.outcome.mode, judged.state.column_classes) == (OutcomeKind.EXECUTE, ())
-    intent = old.world.decide(old.intent(output("a"))).intent.body
-    noted = msgspec.structs.replace(
-        intent, classes=(output("a", column_notes=(ColumnAnnotation("x", ("y",)),)),)
+    (evaluation,) = old.judged(build_output("out/x", ("name", "time"), old.patients))
+    assert (evaluation.outcome.mode, evaluation.state.column_classes) == (OutcomeKind.EXECUTE, ())
+    intent = old.memory_coalition.decide(old.intent(build_output("a"))).intent.body
+    annotated_intent = msgspec.structs.replace(
+        intent, classes=(build_output("a", column_notes=(ColumnAnnotation("x", ("y",)),)),)
     )
-    assert find_limit_violation(noted, Edition.SECOND) is not None
-    assert find_limit_violation(noted, Edition.THIRD) is None
+    assert find_limit_violation(annotated_intent, Edition.SECOND) is not None
+    assert find_limit_violation(annotated_intent, Edition.THIRD) is None
 
 
 def test_version_from_older_edition_gets_classes_from_policy_entry() -> None:
     old = Clinic(edition=Edition.SECOND)
-    group = output("out/x", ("name", "time"), old.patients)
-    case = old.case(group)
-    judged = evaluate_vote_request(
+    group = build_output("out/x", ("name", "time"), old.patients)
+    case = old.build_context(group)
+    evaluation = evaluate_vote_request(
         replace(case, governance=replace(case.governance, edition=Edition.THIRD))
     ).classes[0]
-    assert kept(group, judged) == ["time"]
+    assert list_kept_columns(group, evaluation) == ["time"]
 
 
 def test_column_with_two_classes_is_evaluated_for_both(clinic: Clinic) -> None:
-    both = clinic.make("both", ("note", "team"), clinic.patients, clinic.make("staff", ("note", "team")))
-    state = clinic.world[NORTH].holdings.get(both).header.governance
-    assert [each.column_class for each in state.column_classes] == ["free_text", "personal"]
-    assert clinic.kept("out/x", ("note", "team"), both) == ["team"]
+    joined_id = clinic.make("both", ("note", "team"), clinic.patients, clinic.make("staff", ("note", "team")))
+    state = clinic.memory_coalition[NORTH].record_set.get(joined_id).header.governance
+    assert [column_class.column_class for column_class in state.column_classes] == ["free_text", "personal"]
+    assert clinic.kept("out/x", ("note", "team"), joined_id) == ["team"]
     assert clinic.kept("out/y", ("note", "time"), clinic.patients) == ["note", "time"]
 
 
 def test_entry_matches_column_names_case_insensitively() -> None:
-    clinic = Clinic(entry("mail", "outgoing", Straße="personal", time="plain"))
+    clinic = Clinic(build_asset_rule("mail", "outgoing", Straße="personal", time="plain"))
     assert clinic.kept("mail", ("STRASSE", "time")) == ["time"]
 
 
 def test_entry_lowers_class_for_its_asset_and_downstream_assets(clinic: Clinic) -> None:
     assert clinic.kept("lowered", ("name", "phone", "time"), clinic.patients) == ["name", "time"]
-    lowered = clinic.make("lowered", ("name", "phone", "time"), clinic.patients)
+    lowered_id = clinic.make("lowered", ("name", "phone", "time"), clinic.patients)
     # `phone` was withheld, so it has no class to pass on.
-    assert clinic.kept("out/x", ("name", "phone"), lowered) == ["name", "phone"]
+    assert clinic.kept("out/x", ("name", "phone"), lowered_id) == ["name", "phone"]
 
 
 def test_policy_cannot_lower_class_assigned_by_another_policy(clinic: Clinic) -> None:
-    group = output("lowered", ("name", "time"), clinic.patients)
-    case = clinic.case(group)
-    lowering = build_policy_body(BASE, assets=(ENTRIES[2],))
-    giving = build_policy_body(RULES, assets=(ENTRIES[0], entry("lowered", "outgoing")))
-    assert kept(group, under(case, lowering, giving)) == ["time"]
-    assert kept(group, under(case, clinic.policy, build_policy_body(BASE, assets=()))) == ["name", "time"]
+    group = build_output("lowered", ("name", "time"), clinic.patients)
+    case = clinic.build_context(group)
+    lowering_policy = build_policy_body(BASE, assets=(ENTRIES[2],))
+    classifying_policy = build_policy_body(
+        RULES, assets=(ENTRIES[0], build_asset_rule("lowered", "outgoing"))
+    )
+    assert list_kept_columns(group, evaluate_under(case, lowering_policy, classifying_policy)) == ["time"]
+    assert list_kept_columns(
+        group, evaluate_under(case, clinic.policy, build_policy_body(BASE, assets=()))
+    ) == ["name", "time"]
 
 
 def test_column_annotation_can_raise_but_not_lower_class(clinic: Clinic) -> None:
@@ -216,10 +224,10 @@ def test_column_annotation_can_raise_but_not_lower_class(clinic: Clinic) -> None
 
 @pytest.mark.parametrize("columns", [(), ("who", "time")])
 def test_class_propagates_through_declared_column_rename(clinic: Clinic, columns: tuple[str, ...]) -> None:
-    made = clinic.make(
+    version_id = clinic.make(
         "a", columns, clinic.patients, column_notes=(ColumnAnnotation("who", sources=("NAME",)),)
     )
-    assert clinic.kept("out/x", ("who", "time"), made) == ["time"]
+    assert clinic.kept("out/x", ("who", "time"), version_id) == ["time"]
 
 
 def test_classes_propagate_through_step_without_declared_columns(clinic: Clinic) -> None:
@@ -230,25 +238,25 @@ def test_classes_propagate_through_step_without_declared_columns(clinic: Clinic)
 
 
 def test_step_without_declared_columns_cannot_export_withheld_column(clinic: Clinic) -> None:
-    (judged,) = clinic.judged(output("out/x", (), clinic.patients))
-    assert (judged.outcome.mode, judged.outcome.obligations) == (OutcomeKind.RESTRICT, (WITHOUT,))
+    (evaluation,) = clinic.judged(build_output("out/x", (), clinic.patients))
+    assert (evaluation.outcome.mode, evaluation.outcome.obligations) == (OutcomeKind.RESTRICT, (WITHOUT,))
     within = clinic.make("out/y", (), clinic.patients, has=("note", "time"))
-    assert clinic.judged(output("out/next", (), within))[0].outcome.mode is OutcomeKind.EXECUTE
-    beyond = clinic.make("out/z", (), clinic.patients, has=("Name", "time"))
-    (reader,) = clinic.judged(output("next", (), beyond))
+    assert clinic.judged(build_output("out/next", (), within))[0].outcome.mode is OutcomeKind.EXECUTE
+    unchecked_id = clinic.make("out/z", (), clinic.patients, has=("Name", "time"))
+    (reader,) = clinic.judged(build_output("next", (), unchecked_id))
     assert [cause.code for cause in reader.outcome.causes] == ["column_not_permitted"]
 
 
 def test_classes_propagate_between_outputs_of_one_intent(clinic: Clinic) -> None:
     groups = (
-        output("a", (), clinic.patients),
-        output("b", (), parents=(0,), column_notes=(ColumnAnnotation("who", sources=("name",)),)),
-        output("out/c", ("who", "time"), parents=(1,)),
-        output("out/d", (), parents=(1,)),
-        output("out/e", (), parents=(3,)),
+        build_output("a", (), clinic.patients),
+        build_output("b", (), parents=(0,), column_notes=(ColumnAnnotation("who", sources=("name",)),)),
+        build_output("out/c", ("who", "time"), parents=(1,)),
+        build_output("out/d", (), parents=(1,)),
+        build_output("out/e", (), parents=(3,)),
     )
     _, _, declared, undeclared, last = clinic.judged(*groups)
-    assert kept(groups[2], declared) == ["time"]
+    assert list_kept_columns(groups[2], declared) == ["time"]
     assert (undeclared.outcome.obligations, last.outcome.obligations) == ((WITHOUT,), ())
 
 
@@ -256,78 +264,80 @@ def test_owner_rules_see_propagated_classes(clinic: Clinic) -> None:
     rules = f"""{BASE}@id("mine") @mode("restrict") @reason("text")
     forbid(principal, action == Action::"include", resource is Column)
     when {{ resource.column_class == "free_text" }};"""
-    made = clinic.make("a", ("note", "time"), clinic.patients)
-    clinic.world.distribute_records(clinic.world[NORTH].owner_policy(rules=rules))
-    assert clinic.kept("b", ("note", "time"), made, by=INSTITUTE) == ["time"]
+    version_id = clinic.make("a", ("note", "time"), clinic.patients)
+    clinic.memory_coalition.distribute_records(clinic.memory_coalition[NORTH].owner_policy(rules=rules))
+    assert clinic.kept("b", ("note", "time"), version_id, by=INSTITUTE) == ["time"]
 
 
 @pytest.mark.slow
 def test_lowering_class_by_transition_requires_all_owners(clinic: Clinic) -> None:
-    world = clinic.world
+    coalition = clinic.memory_coalition
     columns = ("name", "time")
     pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
-    world.distribute_records(world[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
+    coalition.distribute_records(coalition[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
     assert clinic.kept("out/x", columns, pooled, by=INSTITUTE) == ["time"]
-    release = world[NORTH].transition(f"{INSTITUTE}/out/*")
-    world.distribute_records(release)
+    release = coalition[NORTH].transition(f"{INSTITUTE}/out/*")
+    coalition.distribute_records(release)
     assert clinic.kept("out/y", columns, pooled, by=INSTITUTE) == ["name", "time"]
-    revocation = world[NORTH].revoke(release.id)
-    world.distribute_records(revocation, only=[NORTH])
+    revocation = coalition[NORTH].revoke(release.id)
+    coalition.distribute_records(revocation, recipients=[NORTH])
     # The institute still relies on the release. Even a step that leaves the column out would lose its class.
-    tracked = world.decide(clinic.intent(output("out/z", (), pooled, by=INSTITUTE)))
+    tracked = coalition.decide(clinic.intent(build_output("out/z", (), pooled, by=INSTITUTE)))
     assert "release_struck" in {
         cause.code for cause in tracked.votes[NORTH].body.judgements[0].outcome.causes
     }
-    world.distribute_records(revocation)
+    coalition.distribute_records(revocation)
     assert clinic.kept("out/w", columns, pooled, by=INSTITUTE) == ["time"]
 
 
 @pytest.mark.slow
 def test_wide_table_propagates_classes_by_reference_to_policy_entry() -> None:
-    clinic = Clinic(entry("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)}))
+    clinic = Clinic(
+        build_asset_rule("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)})
+    )
     copy = clinic.make("copy", WIDE, clinic.make("survey", WIDE))
-    group = output("out/x", (*WIDE, "new"), copy)
-    case = clinic.case(group)
-    assert kept(group, under(case, clinic.policy)) == [*WIDE[1::2], "new"]
+    group = build_output("out/x", (*WIDE, "new"), copy)
+    case = clinic.build_context(group)
+    assert list_kept_columns(group, evaluate_under(case, clinic.policy)) == [*WIDE[1::2], "new"]
     # The policy no longer has that listing, so nobody knows which columns of `copy` it meant.
-    assert kept(group, under(case, build_policy_body(RULES, assets=ENTRIES))) == ["new"]
-    (undeclared,) = clinic.judged(output("out/y", (), copy))
+    assert list_kept_columns(group, evaluate_under(case, build_policy_body(RULES, assets=ENTRIES))) == ["new"]
+    (undeclared,) = clinic.judged(build_output("out/y", (), copy))
     assert "columns_undeclared" in {cause.code for cause in undeclared.outcome.causes}
 
 
 @pytest.mark.slow
 def test_class_applies_to_all_columns_when_list_overflows_header(clinic: Clinic) -> None:
     notes = tuple(ColumnAnnotation(name, ("personal",)) for name in WIDE[::2])
-    made = clinic.make("a", WIDE, column_notes=notes)
-    assert clinic.kept("out/x", (*WIDE[:4], "new"), made) == ["new"]
+    version_id = clinic.make("a", WIDE, column_notes=notes)
+    assert clinic.kept("out/x", (*WIDE[:4], "new"), version_id) == ["new"]
 
 
 @pytest.mark.slow
 def test_overflow_drops_origins_but_keeps_classes() -> None:
-    clinic = Clinic(*(entry(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
-    tables = [output(f"t{n}", (f"c{n}",)) for n in range(40)]
-    (merged,) = clinic.judged(*tables, output("all", parents=tuple(range(40))))[-1].state.column_classes
+    clinic = Clinic(*(build_asset_rule(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
+    tables = [build_output(f"t{n}", (f"c{n}",)) for n in range(40)]
+    (merged,) = clinic.judged(*tables, build_output("all", parents=tuple(range(40))))[-1].state.column_classes
     assert (merged.origin, merged.to_key_set()) == (None, {compute_column_key(f"c{n}") for n in range(40)})
 
 
 def test_refuses_when_column_classes_exceed_limit(clinic: Clinic) -> None:
     notes = tuple(ColumnAnnotation(f"c{n}", (f"class{n}",)) for n in range(33))
-    (judged,) = clinic.judged(output("a", column_notes=notes))
-    assert judged.outcome.mode is OutcomeKind.REFUSE
-    assert "classes_many" in {cause.code for cause in judged.outcome.causes}
+    (evaluation,) = clinic.judged(build_output("a", column_notes=notes))
+    assert evaluation.outcome.mode is OutcomeKind.REFUSE
+    assert "classes_many" in {cause.code for cause in evaluation.outcome.causes}
 
 
 def test_stricter_policy_applies_to_columns_with_propagated_class(clinic: Clinic) -> None:
-    holdings = clinic.world[NORTH].holdings
-    made = holdings.get(clinic.make("a", ("name", "time"), clinic.patients))
-    stricter = build_policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
-    bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), Edition.THIRD),)
+    record_set = clinic.memory_coalition[NORTH].record_set
+    version = record_set.get(clinic.make("a", ("name", "time"), clinic.patients))
+    stricter_policy = build_policy_body(RULES, assets=(build_asset_rule("a", "outgoing"), *ENTRIES))
+    bundles = (CompiledPolicy(bytes(32), stricter_policy, compile_rules(RULES), Edition.THIRD),)
     assert find_newly_withheld_columns(
-        holdings, replace(holdings.get_governance(), policies=bundles), made
+        record_set, replace(record_set.get_governance(), policies=bundles), version
     ) == ("name",)
 
 
-def naming(rule: AssetRule, *names: str) -> AssetRule:
+def build_rule_with_columns(rule: AssetRule, *names: str) -> AssetRule:
     return msgspec.structs.replace(
         rule, column_classes=tuple(ColumnClass(name, "personal") for name in names)
     )
@@ -339,45 +349,58 @@ NAMES = ("*email", "*e_mail", "born")
 
 
 def test_entry_wildcard_matches_trailing_words_of_column_names() -> None:
-    clinic = Clinic(naming(entry("export", "outgoing"), *NAMES), edition=Edition.FOURTH)
+    clinic = Clinic(
+        build_rule_with_columns(build_asset_rule("export", "outgoing"), *NAMES), edition=Edition.FOURTH
+    )
     assert clinic.kept("export", (*MAILS, *OTHERS)) == list(OTHERS)
-    (judged,) = clinic.judged(output("export", (), clinic.make("read", has=("contact_email", "days"))))
-    assert judged.outcome.obligations == (WITHOUT,)
-    (classed,) = judged.state.column_classes
-    assert drop_withheld_columns((*MAILS, *OTHERS), classed.keys) == list(OTHERS)
+    (evaluation,) = clinic.judged(
+        build_output("export", (), clinic.make("read", has=("contact_email", "days")))
+    )
+    assert evaluation.outcome.obligations == (WITHOUT,)
+    (column_class,) = evaluation.state.column_classes
+    assert drop_withheld_columns((*MAILS, *OTHERS), column_class.keys) == list(OTHERS)
     # Voters compare the columns of a version with exact keys.
-    assert compute_column_key("contact_email") in classed.to_key_set()
+    assert compute_column_key("contact_email") in column_class.to_key_set()
 
 
 @pytest.mark.parametrize("columns", [(), ("contact_email", "days")], ids=["undeclared", "declared"])
 def test_wildcard_class_propagates_only_for_columns_in_input(columns: tuple[str, ...]) -> None:
-    clinic = Clinic(naming(entry("people"), *NAMES), edition=Edition.FOURTH)
+    clinic = Clinic(build_rule_with_columns(build_asset_rule("people"), *NAMES), edition=Edition.FOURTH)
     people = clinic.make("people", columns, has=("contact_email", "days"))
     notes = (ColumnAnnotation("to", sources=("contact_email",)),)
-    asked = ("contact_email", "to", "work_email", "days")
-    assert clinic.kept("out/x", asked, people, column_notes=notes) == ["work_email", "days"]
+    requested_columns = ("contact_email", "to", "work_email", "days")
+    assert clinic.kept("out/x", requested_columns, people, column_notes=notes) == ["work_email", "days"]
 
 
 @pytest.mark.slow
 def test_only_assigning_policy_can_lower_wildcard_class() -> None:
-    lowered = entry("export", "outgoing", email="plain", days="plain")
-    clinic = Clinic(naming(lowered, *NAMES), edition=Edition.FOURTH)
-    group = output("export", ("email", "days"))
+    lowering_rule = build_asset_rule("export", "outgoing", email="plain", days="plain")
+    clinic = Clinic(build_rule_with_columns(lowering_rule, *NAMES), edition=Edition.FOURTH)
+    group = build_output("export", ("email", "days"))
     assert clinic.kept("out/x", group.columns, clinic.make("export", group.columns)) == ["email", "days"]
-    giving = build_policy_body(RULES, assets=(naming(entry("export", "outgoing"), *NAMES),))
-    assert kept(group, under(clinic.case(group), build_policy_body(BASE, assets=(lowered,)), giving)) == [
-        "days"
-    ]
+    classifying_policy = build_policy_body(
+        RULES, assets=(build_rule_with_columns(build_asset_rule("export", "outgoing"), *NAMES),)
+    )
+    assert list_kept_columns(
+        group,
+        evaluate_under(
+            clinic.build_context(group), build_policy_body(BASE, assets=(lowering_rule,)), classifying_policy
+        ),
+    ) == ["days"]
 
 
 def test_stricter_policy_applies_to_columns_matched_by_wildcard() -> None:
     clinic = Clinic(edition=Edition.FOURTH)
-    holdings = clinic.world[NORTH].holdings
-    made = holdings.get(clinic.make("a", has=("work_email", "time")))
-    stricter = build_policy_body(RULES, assets=(naming(entry("a", "outgoing"), *NAMES),))
+    record_set = clinic.memory_coalition[NORTH].record_set
+    version = record_set.get(clinic.make("a", has=("work_email", "time")))
+    stricter_policy = build_policy_body(
+        RULES, assets=(build_rule_with_columns(build_asset_rule("a", "outgoing"), *NAMES),)
+    )
     for edition, columns in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
-        bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), edition),)
+        bundles = (CompiledPolicy(bytes(32), stricter_policy, compile_rules(RULES), edition),)
         assert (
-            find_newly_withheld_columns(holdings, replace(holdings.get_governance(), policies=bundles), made)
+            find_newly_withheld_columns(
+                record_set, replace(record_set.get_governance(), policies=bundles), version
+            )
             == columns
         )

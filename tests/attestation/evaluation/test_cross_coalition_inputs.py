@@ -14,30 +14,30 @@ from memory_coalition import NORTH, SOUTH, MemoryCoalition
 OUTSIDE = "outside.example"
 
 
-def decided(world: MemoryCoalition, *crossings: Crossing, down: tuple[str, ...] = ()) -> Any:
+def decide(coalition: MemoryCoalition, *crossings: Crossing, down: tuple[str, ...] = ()) -> Any:
     group = PartitionGroup(
         f"{NORTH}/plain/made", (OutputPartition(generation=1),), reversible=True, crossings=crossings
     )
-    return world.decide(world[NORTH].intent(groups=(group,)), down=down)
+    return coalition.decide(coalition[NORTH].intent(groups=(group,)), down=down)
 
 
 @pytest.fixture
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition(edition=Edition.THIRD)
 
 
-def test_refuses_cross_coalition_input_for_another_members_asset(world: MemoryCoalition) -> None:
-    tracked = decided(world, build_crossing_input(SOUTH, asset=f"{SOUTH}/plain/read"))
+def test_refuses_cross_coalition_input_for_another_members_asset(coalition: MemoryCoalition) -> None:
+    tracked = decide(coalition, build_crossing_input(SOUTH, asset=f"{SOUTH}/plain/read"))
     assert (tracked.status, [cause.code for cause in tracked.causes]) == ("refused", ["not_the_writer"])
 
 
-def test_output_inherits_owners_of_cross_coalition_input(world: MemoryCoalition) -> None:
-    (claim,) = decided(world, build_crossing_input(SOUTH, OUTSIDE)).permit.body.claims
+def test_output_inherits_owners_of_cross_coalition_input(coalition: MemoryCoalition) -> None:
+    (claim,) = decide(coalition, build_crossing_input(SOUTH, OUTSIDE)).permit.body.claims
     assert claim.state.owners == (NORTH, SOUTH, OUTSIDE)
 
 
-def test_owner_that_is_a_member_must_consent(world: MemoryCoalition) -> None:
-    tracked = decided(world, build_crossing_input(SOUTH, OUTSIDE), down=(SOUTH,))
+def test_owner_that_is_a_member_must_consent(coalition: MemoryCoalition) -> None:
+    tracked = decide(coalition, build_crossing_input(SOUTH, OUTSIDE), down=(SOUTH,))
     assert [(need.code, need.parameters) for need in tracked.needs] == [("consent", {"member": SOUTH})]
 
 
@@ -46,13 +46,13 @@ def test_owner_that_is_a_member_must_consent(world: MemoryCoalition) -> None:
     ("state", "cause"), [({"realm": "preview/pr-1"}, "preview_input"), ({"tier": 1}, "trust_slope")]
 )
 def test_declared_environment_and_tier_are_enforced(
-    world: MemoryCoalition, state: dict[str, Any], cause: str
+    coalition: MemoryCoalition, state: dict[str, Any], cause: str
 ) -> None:
-    assert [each.code for each in decided(world, build_crossing_input(NORTH, **state)).causes] == [cause]
+    assert [cause.code for cause in decide(coalition, build_crossing_input(NORTH, **state)).causes] == [cause]
 
 
-def test_first_two_editions_do_not_support_cross_coalition_inputs(world: MemoryCoalition) -> None:
-    body = decided(world, build_crossing_input(NORTH)).intent.body
+def test_first_two_editions_do_not_support_cross_coalition_inputs(coalition: MemoryCoalition) -> None:
+    body = decide(coalition, build_crossing_input(NORTH)).intent.body
     assert [edition for edition in Edition if find_limit_violation(body, edition)] == [
         Edition.FIRST,
         Edition.SECOND,

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.evaluation import unblocking_needs as explaining
+from comity.attestation.evaluation import unblocking_needs as unblocking_module
 from comity.attestation.evaluation.evaluation_context import AssumedNeeds, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.evaluation.unblocking_needs import (
@@ -42,7 +42,7 @@ forbid(principal, action == Action::"materialize", resource is Asset)
 unless { context.approvals.containsAny(["data-steward", "data-protection-officer"]) };
 """
 )
-BOTH = (
+TWO_NEEDS_RULES = (
     BASE
     + """
 @id("one") @mode("defer") @reason("approval_missing") @needs("approval(class=data-steward)")
@@ -66,112 +66,122 @@ when { context.tier >= 1 } unless { context.approvals.contains("data-steward") }
 )
 
 
-def case_of(
-    world: MemoryCoalition, intent: SignedRecord, offered: Sequence[SignedRecord] = ()
+def build_context(
+    coalition: MemoryCoalition, intent: SignedRecord, offered: Sequence[SignedRecord] = ()
 ) -> EvaluationContext:
     """The case of an ask that is never sent."""
-    organization = world[intent.header.member]
-    holdings = organization.holdings
-    holdings.admit((*offered, intent))
-    filed = holdings.get(intent.id)
-    assert filed is not None
-    relied = gather_supporting_records(
-        filed, holdings, START, [r for o in offered if (r := holdings.get(o.id)) is not None]
+    organization = coalition[intent.header.member]
+    record_set = organization.record_set
+    record_set.admit((*offered, intent))
+    filed_intent = record_set.get(intent.id)
+    assert filed_intent is not None
+    dependency_records = gather_supporting_records(
+        filed_intent,
+        record_set,
+        START,
+        [r for offered_record in offered if (r := record_set.get(offered_record.id)) is not None],
     )
-    epoch = holdings.epoch
+    epoch = record_set.epoch
     body = VoteRequest(
         salt=bytes(32),
         intent=intent.id,
         t=START,
         epochs=(ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),),
-        relied=tuple(sorted(relied.listed)),
-        lineage=bool(relied.lineage),
+        relied=tuple(sorted(dependency_records.listed)),
+        lineage=bool(dependency_records.lineage),
     )
-    ask = organization.node.create_verified_record(holdings.directory, body, at=START, subject=(intent.id,))
-    governance = holdings.get_governance()
+    vote_request = organization.node.create_verified_record(
+        record_set.directory, body, at=START, subject=(intent.id,)
+    )
+    governance = record_set.get_governance()
     assert governance is not None
-    return build_evaluation_context(governance, holdings, filed, ask, relied.to_dict())
+    return build_evaluation_context(
+        governance, record_set, filed_intent, vote_request, dependency_records.to_dict()
+    )
 
 
-def explained(rules: str, *assets: str) -> DeferralExplanation:
-    world = MemoryCoalition(policy=build_policy_body(rules))
-    return explain_deferral(case_of(world, world[INSTITUTE].intent(*assets)))
+def explain(rules: str, *assets: str) -> DeferralExplanation:
+    coalition = MemoryCoalition(policy=build_policy_body(rules))
+    return explain_deferral(build_context(coalition, coalition[INSTITUTE].intent(*assets)))
 
 
-def codes(explanation: DeferralExplanation) -> list[set[str]]:
+def list_need_codes(explanation: DeferralExplanation) -> list[set[str]]:
     return [
-        {f"{need.code}:{next(iter(need.parameters.values()), '')}" for need in lift}
-        for lift in explanation.unblocking_sets
+        {f"{need.code}:{next(iter(need.parameters.values()), '')}" for need in unblocking_set}
+        for unblocking_set in explanation.unblocking_sets
     ]
 
 
-def modes(explanation: DeferralExplanation) -> list[OutcomeKind]:
+def list_modes(explanation: DeferralExplanation) -> list[OutcomeKind]:
     assert not isinstance(explanation.evaluation, EvaluationFault)
-    return [each.outcome.mode for each in explanation.evaluation.classes]
+    return [group.outcome.mode for group in explanation.evaluation.classes]
 
 
 def test_permitted_intent_has_no_unblocking_needs() -> None:
-    explanation = explained(BASE, "plain/a")
-    assert modes(explanation) == [OutcomeKind.EXECUTE]
+    explanation = explain(BASE, "plain/a")
+    assert list_modes(explanation) == [OutcomeKind.EXECUTE]
     assert explanation.unblocking_sets == ()
 
 
 def test_refused_intent_has_no_unblocking_needs() -> None:
-    world = MemoryCoalition()
-    explanation = explain_deferral(case_of(world, world[NORTH].intent("forbidden/x")))
-    assert modes(explanation) == [OutcomeKind.REFUSE]
+    coalition = MemoryCoalition()
+    explanation = explain_deferral(build_context(coalition, coalition[NORTH].intent("forbidden/x")))
+    assert list_modes(explanation) == [OutcomeKind.REFUSE]
     assert explanation.unblocking_sets == ()
 
 
 def test_either_of_two_approvals_unblocks() -> None:
-    explanation = explained(EITHER, "plain/a")
-    assert codes(explanation) == [{"approval:data-protection-officer"}, {"approval:data-steward"}] or codes(
-        explanation
-    ) == [{"approval:data-steward"}, {"approval:data-protection-officer"}]
+    explanation = explain(EITHER, "plain/a")
+    assert list_need_codes(explanation) == [
+        {"approval:data-protection-officer"},
+        {"approval:data-steward"},
+    ] or list_need_codes(explanation) == [{"approval:data-steward"}, {"approval:data-protection-officer"}]
 
 
 def test_two_required_needs_form_one_unblocking_set() -> None:
-    assert codes(explained(BOTH, "plain/a")) == [{"approval:data-steward", "tier:1"}]
+    assert list_need_codes(explain(TWO_NEEDS_RULES, "plain/a")) == [{"approval:data-steward", "tier:1"}]
 
 
 def test_finds_need_that_appears_only_after_another_is_met() -> None:
-    explanation = explained(STEPWISE, "plain/a")
-    assert codes(explanation) == [{"approval:data-steward", "tier:1"}]
+    explanation = explain(STEPWISE, "plain/a")
+    assert list_need_codes(explanation) == [{"approval:data-steward", "tier:1"}]
 
 
 def test_unblocking_set_can_include_weight_and_ticket() -> None:
-    world = MemoryCoalition(policy=build_policy_body(BASE, weight_min=900_000))
-    world.distribute_records(world[INSTITUTE].credential("operator/7f3a"))
-    intent = world[INSTITUTE].intent("plain/a", who="operator/7f3a")
-    lifts = codes(explain_deferral(case_of(world, intent)))
-    assert lifts == [{"corroboration:900000", "launch_ticket:spiffe://institute.example/operator/7f3a"}]
+    coalition = MemoryCoalition(policy=build_policy_body(BASE, weight_min=900_000))
+    coalition.distribute_records(coalition[INSTITUTE].credential("operator/7f3a"))
+    intent = coalition[INSTITUTE].intent("plain/a", who="operator/7f3a")
+    unblocking_codes = list_need_codes(explain_deferral(build_context(coalition, intent)))
+    assert unblocking_codes == [
+        {"corroboration:900000", "launch_ticket:spiffe://institute.example/operator/7f3a"}
+    ]
 
 
 def test_unblocking_set_must_resolve_every_deferred_output() -> None:
-    explanation = explained(RULES, "pooled", "guarded", "plain/a")
-    assert modes(explanation).count(OutcomeKind.DEFER) == 2
-    assert codes(explanation) == [{"approval:data-protection-officer", "tier:1"}]
+    explanation = explain(RULES, "pooled", "guarded", "plain/a")
+    assert list_modes(explanation).count(OutcomeKind.DEFER) == 2
+    assert list_need_codes(explanation) == [{"approval:data-protection-officer", "tier:1"}]
 
 
 def test_refused_output_does_not_prevent_unblocking_another() -> None:
-    explanation = explained(RULES, "pooled", "forbidden/x")
-    assert sorted(modes(explanation)) == [OutcomeKind.DEFER, OutcomeKind.REFUSE]
-    assert codes(explanation) == [{"approval:data-protection-officer"}]
+    explanation = explain(RULES, "pooled", "forbidden/x")
+    assert sorted(list_modes(explanation)) == [OutcomeKind.DEFER, OutcomeKind.REFUSE]
+    assert list_need_codes(explanation) == [{"approval:data-protection-officer"}]
 
 
 def test_unblocking_set_is_sufficient_and_minimal() -> None:
-    world = MemoryCoalition()
-    case = case_of(world, world[INSTITUTE].intent("pooled", "guarded"))
-    (lift,) = explain_deferral(case).unblocking_sets
+    coalition = MemoryCoalition()
+    case = build_context(coalition, coalition[INSTITUTE].intent("pooled", "guarded"))
+    (unblocking_set,) = explain_deferral(case).unblocking_sets
 
-    def lifted(needs: Sequence[Need]) -> bool:
-        judgement = evaluate_vote_request(replace(case, assumed_needs=assume_needs_met(needs)))
-        assert not isinstance(judgement, EvaluationFault)
-        return all(each.outcome.mode is not OutcomeKind.DEFER for each in judgement.classes)
+    def is_unblocked(needs: Sequence[Need]) -> bool:
+        evaluation = evaluate_vote_request(replace(case, assumed_needs=assume_needs_met(needs)))
+        assert not isinstance(evaluation, EvaluationFault)
+        return all(group.outcome.mode is not OutcomeKind.DEFER for group in evaluation.classes)
 
-    assert lifted(lift)
-    for left_out in lift:
-        assert not lifted([need for need in lift if need is not left_out])
+    assert is_unblocked(unblocking_set)
+    for left_out in unblocking_set:
+        assert not is_unblocked([need for need in unblocking_set if need is not left_out])
 
 
 def test_search_does_not_try_sets_of_four_needs() -> None:
@@ -183,7 +193,7 @@ unless {{ context.approvals.contains("{name}") }};
 """
         for name in ("a", "b", "c", "d")
     )
-    explanation = explained(rules, "plain/a")
+    explanation = explain(rules, "plain/a")
     assert explanation.unblocking_sets == ()
     assert explanation.complete
 
@@ -199,16 +209,16 @@ unless {{ context.approvals.contains("{name}") }};
 """
         for name in names
     )
-    judged: list[AssumedNeeds] = []
+    evaluated_needs: list[AssumedNeeds] = []
 
-    def counted(case: EvaluationContext) -> Any:
-        judged.append(case.assumed_needs)
+    def counting_evaluate(case: EvaluationContext) -> Any:
+        evaluated_needs.append(case.assumed_needs)
         return evaluate_vote_request(case)
 
-    monkeypatch.setattr(explaining, "evaluate_vote_request", counted)
-    explanation = explained(rules, "plain/a")
+    monkeypatch.setattr(unblocking_module, "evaluate_vote_request", counting_evaluate)
+    explanation = explain(rules, "plain/a")
     assert not explanation.complete
-    assert len(judged) == UNBLOCK_SEARCH_MAX
+    assert len(evaluated_needs) == UNBLOCK_SEARCH_MAX
 
 
 @pytest.mark.parametrize(
@@ -233,8 +243,8 @@ def test_assumes_highest_needed_tier() -> None:
 
 
 def test_assumed_needs_do_not_affect_real_evaluation() -> None:
-    world = MemoryCoalition()
-    case = case_of(world, world[INSTITUTE].intent("pooled"))
+    coalition = MemoryCoalition()
+    case = build_context(coalition, coalition[INSTITUTE].intent("pooled"))
     assert case.assumed_needs == AssumedNeeds()
     assert msgspec.json.encode(evaluate_vote_request(case).trace) == msgspec.json.encode(
         explain_deferral(case).evaluation.trace

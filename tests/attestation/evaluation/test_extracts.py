@@ -31,19 +31,21 @@ EXTRACT = PartitionGroup(
 
 @pytest.mark.parametrize("edition", [Edition.SECOND, Edition.THIRD])
 def test_extract_is_classified_like_its_source_and_cannot_be_input(edition: Edition) -> None:
-    world = MemoryCoalition((NORTH, INSTITUTE), build_policy_body(RULES, assets=ENTRIES), edition=edition)
-    north = world[NORTH]
-    knows = edition is Edition.THIRD
+    coalition = MemoryCoalition((NORTH, INSTITUTE), build_policy_body(RULES, assets=ENTRIES), edition=edition)
+    north = coalition[NORTH]
+    is_supported = edition is Edition.THIRD
 
-    def judged(intent: object) -> tuple:
-        return next(iter(world.decide(intent).votes.values())).body.judgements
+    def evaluate(intent: object) -> tuple:
+        return next(iter(coalition.decide(intent).votes.values())).body.judgements
 
     child = PartitionGroup(f"{NORTH}/child", (OutputPartition(generation=1),), parents=(0,))
-    extract, of_parent = judged(north.intent(groups=(EXTRACT, child), run="both"))
+    extract, parent_evaluation = evaluate(north.intent(groups=(EXTRACT, child), run="both"))
     assert (extract.state.data_classes, extract.outcome.mode) == (
-        (("health",), OutcomeKind.RESTRICT) if knows else (("internal",), OutcomeKind.EXECUTE)
+        (("health",), OutcomeKind.RESTRICT) if is_supported else (("internal",), OutcomeKind.EXECUTE)
     )
-    made = north.record_materialization(obtain_permit(world, north.intent(groups=(EXTRACT,), run="promoted")))
-    (of_input,) = judged(north.intent("reader", inputs=(made.id,), run="reader"))
-    for judgement in (of_parent, of_input):
-        assert [each.code for each in judgement.outcome.causes] == ["lineage_wrong"] * knows
+    materialization = north.record_materialization(
+        obtain_permit(coalition, north.intent(groups=(EXTRACT,), run="promoted"))
+    )
+    (input_evaluation,) = evaluate(north.intent("reader", inputs=(materialization.id,), run="reader"))
+    for evaluation in (parent_evaluation, input_evaluation):
+        assert [cause.code for cause in evaluation.outcome.causes] == ["lineage_wrong"] * is_supported

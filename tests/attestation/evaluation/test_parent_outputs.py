@@ -17,7 +17,7 @@ from lineage_scenarios import PooledScenario, copy_execution_records, obtain_per
 from memory_coalition import ENGINES, INSTITUTE, NORTH, MemoryCoalition
 
 
-def making(*names: str, **parents: tuple[int, ...]) -> tuple[PartitionGroup, ...]:
+def build_groups(*names: str, **parents: tuple[int, ...]) -> tuple[PartitionGroup, ...]:
     """Classes of these assets, each with the positions of those that it is made from."""
     return tuple(
         PartitionGroup(
@@ -30,53 +30,56 @@ def making(*names: str, **parents: tuple[int, ...]) -> tuple[PartitionGroup, ...
     )
 
 
-def judged(world: MemoryCoalition, *groups: PartitionGroup) -> tuple[Any, tuple[GroupEvaluation, ...]]:
-    tracked = world.decide(world[NORTH].intent(groups=groups))
+def evaluate(coalition: MemoryCoalition, *groups: PartitionGroup) -> tuple[Any, tuple[GroupEvaluation, ...]]:
+    tracked = coalition.decide(coalition[NORTH].intent(groups=groups))
     vote = next(iter(tracked.votes.values()))
     return tracked, vote.body.judgements
 
 
 def test_child_inherits_data_class_of_parent() -> None:
-    _, (_, child, alone) = judged(MemoryCoalition(), *making("patients", "report", "other", report=(0,)))
+    _, (_, child, unrelated) = evaluate(
+        MemoryCoalition(), *build_groups("patients", "report", "other", report=(0,))
+    )
     assert child.state.data_classes == ("health",)
-    assert alone.state.data_classes == ()
+    assert unrelated.state.data_classes == ()
 
 
 def test_obligations_of_a_parent_restrict_its_child() -> None:
-    _, (parent, child) = judged(MemoryCoalition(), *making("released", "report", report=(0,)))
-    assert [each.code for each in parent.outcome.obligations] == ["min_group_rows"]
+    _, (parent, child) = evaluate(MemoryCoalition(), *build_groups("released", "report", report=(0,)))
+    assert [obligation.code for obligation in parent.outcome.obligations] == ["min_group_rows"]
     assert child.state.restrictions == parent.outcome.obligations
 
 
 def test_descendants_of_refused_parent_are_refused() -> None:
-    tracked, judgements = judged(
-        MemoryCoalition(), *making("forbidden/a", "middle", "last", "plain/alone", middle=(0,), last=(1,))
+    tracked, evaluations = evaluate(
+        MemoryCoalition(),
+        *build_groups("forbidden/a", "middle", "last", "plain/alone", middle=(0,), last=(1,)),
     )
-    assert [each.outcome.mode for each in judgements] == [
+    assert [evaluation.outcome.mode for evaluation in evaluations] == [
         OutcomeKind.REFUSE,
         OutcomeKind.REFUSE,
         OutcomeKind.REFUSE,
         OutcomeKind.EXECUTE,
     ]
-    assert "parent_refused" in {cause.code for cause in judgements[1].outcome.causes}
+    assert "parent_refused" in {cause.code for cause in evaluations[1].outcome.causes}
     assert [claim.index for claim in tracked.permit.body.claims] == [3]
 
 
 def test_child_of_deferred_parent_is_deferred_with_same_needs() -> None:
-    _, (parent, child) = judged(MemoryCoalition(), *making("pooled", "report", report=(0,)))
+    _, (parent, child) = evaluate(MemoryCoalition(), *build_groups("pooled", "report", report=(0,)))
     assert parent.outcome.mode is child.outcome.mode is OutcomeKind.DEFER
     assert child.outcome.needs == parent.outcome.needs
     assert "parent_deferred" in {cause.code for cause in child.outcome.causes}
 
 
 def test_parent_must_be_listed_before_child() -> None:
-    _, (child, _) = judged(MemoryCoalition(), *making("report", "patients", report=(1,)))
+    _, (child, _) = evaluate(MemoryCoalition(), *build_groups("report", "patients", report=(1,)))
     assert [cause.code for cause in child.outcome.causes] == ["lineage_wrong"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("permit", "index", "standing"),
+    ("permit", "index", "status"),
     [
         pytest.param(1, 0, "permitted", id="parent"),
         pytest.param(1, 2, "refused", id="sibling"),
@@ -84,29 +87,31 @@ def test_parent_must_be_listed_before_child() -> None:
     ],
 )
 def test_child_record_may_list_only_its_declared_parent_as_input(
-    permit: int, index: int, standing: str
+    permit: int, index: int, status: str
 ) -> None:
-    world = MemoryCoalition()
-    north = world[NORTH]
-    institute = world[INSTITUTE]
-    groups = making("plain/a", "plain/b", "plain/c", **{"plain/b": (0,)})
-    permits = [obtain_permit(world, north.intent(groups=groups, run=run)) for run in ("run-1", "run-2")]
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
+    institute = coalition[INSTITUTE]
+    groups = build_groups("plain/a", "plain/b", "plain/c", **{"plain/b": (0,)})
+    permits = [obtain_permit(coalition, north.intent(groups=groups, run=run)) for run in ("run-1", "run-2")]
     child = north.record_materialization(
         permits[1], 1, inputs=(north.record_materialization(permits[permit], index).id,)
     )
-    copy_execution_records(world, NORTH, INSTITUTE)
-    tracked = world.decide(institute.intent("plain/read", inputs=(child.id,)))
-    assert tracked.status == standing
+    copy_execution_records(coalition, NORTH, INSTITUTE)
+    tracked = coalition.decide(institute.intent("plain/read", inputs=(child.id,)))
+    assert tracked.status == status
     assert {cause.code for cause in tracked.causes} <= {"lineage_wrong"}
 
 
 def test_bundle_includes_parent_records() -> None:
-    world = MemoryCoalition()
-    north = world[NORTH]
-    permit = obtain_permit(world, north.intent(groups=making("plain/a", "plain/b", **{"plain/b": (0,)})))
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
+    permit = obtain_permit(
+        coalition, north.intent(groups=build_groups("plain/a", "plain/b", **{"plain/b": (0,)}))
+    )
     parent = north.record_materialization(permit)
     child = north.record_materialization(permit, 1, inputs=(parent.id,))
-    story = PooledScenario(world, child, None)
-    bundle = export_bundle((child.id,), north.holdings)
-    assert verify_bundle(bundle.to_bytes(), story.roots(), ENGINES).level == "re-judged"
+    scenario = PooledScenario(coalition, child, None)
+    bundle = export_bundle((child.id,), north.record_set)
+    assert verify_bundle(bundle.to_bytes(), scenario.roots(), ENGINES).level == "re-judged"
     assert parent in bundle.records

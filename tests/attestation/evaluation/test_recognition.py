@@ -59,7 +59,7 @@ forbid(principal, action == Action::"materialize", resource is Asset) when {{ {c
 
 
 @dataclass
-class Story:
+class CrossingScenario:
     border: CarrierMember
     version: SignedRecord
     crossing: Crossing
@@ -69,12 +69,12 @@ class Story:
         now = changes.pop("now", START)
         return self.border.upper.decide(self.border.intent(crossing or self.crossing, **changes), now=now)
 
-    def regional(self):
+    def materialize_regional(self):
         """The carrier's version above, known to the institute."""
         self.border.run_carrier_round(self.wanted)
-        made = self.border.upper[NORTH].record_materialization(self.decided().permit.record)
+        materialization = self.border.upper[NORTH].record_materialization(self.decided().permit.record)
         copy_execution_records(self.border.upper, NORTH, INSTITUTE)
-        return made
+        return materialization
 
     def pooled(self, *inputs, now=START):
         intent = self.border.upper[INSTITUTE].intent(
@@ -83,57 +83,61 @@ class Story:
         return self.border.upper.decide(intent, now=now)
 
 
-def told(members=(NORTH, INSTITUTE, BOARD), rules=VOUCHED_RULE, *, ballots=False, **recognised):
+def build_scenario(
+    members=(NORTH, INSTITUTE, BOARD), rules=VOUCHED_RULE, *, ballots=False, **recognition_options
+):
     region = MemoryCoalition(REGION, edition=Edition.FOURTH, ballots=ballots)
     border = CarrierMember(
-        region, create_upper_coalition(members, build_recognition(region, **recognised), rules=rules), NORTH
+        region,
+        create_upper_coalition(members, build_recognition(region, **recognition_options), rules=rules),
+        NORTH,
     )
     border.consent_to_transfer(SOUTH)
     version = materialize_released_asset(region, SOUTH)
-    return Story(border, version, *border.build_crossing(version))
+    return CrossingScenario(border, version, *border.build_crossing(version))
 
 
 @pytest.fixture
-def story():
-    return told()
+def scenario():
+    return build_scenario()
 
 
-def codes(tracked):
+def get_status_and_codes(tracked):
     return tracked.status, {cause.code for cause in tracked.causes} - {"not_admitted"}
 
 
 MISSING = ("deferred", {"voucher_missing"})
 
 
-def rewritten(story, voucher, by=NORTH, **changes):
+def rewrite_voucher(scenario, voucher, by=NORTH, **changes):
     """A voucher that a member has changed and signed anew. Every member above gets it."""
     body = replace(decode_body(voucher), salt=NO_SALT, **changes)
-    said = story.border.upper[by].node.create_record(
+    rewritten_voucher = scenario.border.upper[by].node.create_record(
         "voucher", body, START + 1, subject=voucher.header.subject
     )
-    story.border.upper.distribute_records(said)
-    return said
+    scenario.border.upper.distribute_records(rewritten_voucher)
+    return rewritten_voucher
 
 
-def collected(story, **changes):
+def collect_voucher(scenario, **changes):
     """A voucher that nobody above holds, after they got its epochs."""
-    carrier = story.border.carrier
-    (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
+    carrier = scenario.border.carrier
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
     collection.request = replace(
         collection.request, statement=replace(collection.request.statement, **changes)
     )
-    *epochs, voucher = carrier.assemble_voucher(story.border.collect_signatures(collection), START)
-    story.border.upper.distribute_records(*epochs)
+    *epochs, voucher = carrier.assemble_voucher(scenario.border.collect_signatures(collection), START)
+    scenario.border.upper.distribute_records(*epochs)
     return voucher
 
 
-def test_vouched_input_gets_governance_state_from_voucher(story):
-    assert codes(story.decided(run="before")) == MISSING
-    story.border.run_carrier_round(story.wanted)
-    (claim,) = story.decided().permit.body.claims
-    assert claim.state.owners == (NORTH, build_placeholder_owner(story.border.lower.genesis.id, "region"))
+def test_vouched_input_gets_governance_state_from_voucher(scenario):
+    assert get_status_and_codes(scenario.decided(run="before")) == MISSING
+    scenario.border.run_carrier_round(scenario.wanted)
+    (claim,) = scenario.decided().permit.body.claims
+    assert claim.state.owners == (NORTH, build_placeholder_owner(scenario.border.lower.genesis.id, "region"))
     assert claim.state.vouched
-    assert [each.code for each in claim.state.restrictions] == ["min_group_rows"]
+    assert [restriction.code for restriction in claim.state.restrictions] == ["min_group_rows"]
 
 
 @pytest.mark.parametrize(
@@ -145,32 +149,36 @@ def test_vouched_input_gets_governance_state_from_voucher(story):
     ],
 )
 def test_input_tier_and_weight_require_voucher_and_are_capped(limit, is_carried, condition):
-    story = told(rules=SEEN.format(name="so", condition=condition), tier=limit)
-    south = story.border.lower[SOUTH]
+    scenario = build_scenario(rules=SEEN.format(name="so", condition=condition), tier=limit)
+    south = scenario.border.lower[SOUTH]
     intent = south.intent("plain/measured")
-    made = south.record_materialization(obtain_permit(story.border.lower, intent, south.evidence(intent)))
-    crossed, wanted = story.border.build_crossing(made)
-    story.border.run_carrier_round(*[wanted] * is_carried)
+    materialization = south.record_materialization(
+        obtain_permit(scenario.border.lower, intent, south.evidence(intent))
+    )
+    crossing, candidate = scenario.border.build_crossing(materialization)
+    scenario.border.run_carrier_round(*[candidate] * is_carried)
     # The carrier's own word on tier and weight changes nothing.
-    raised = replace(crossed, state=replace(crossed.state, tier=3, weight=999_999))
-    assert "seen_so" in codes(story.decided(raised))[1]
-    lowered = replace(crossed, state=replace(crossed.state, tier=0))
-    assert "crossing_altered" in codes(story.decided(lowered, run="lowered"))[1]
+    raised = replace(crossing, state=replace(crossing.state, tier=3, weight=999_999))
+    assert "seen_so" in get_status_and_codes(scenario.decided(raised))[1]
+    lowered_crossing = replace(crossing, state=replace(crossing.state, tier=0))
+    assert "crossing_altered" in get_status_and_codes(scenario.decided(lowered_crossing, run="lowered"))[1]
 
 
-def classed(story):
+def build_classified_crossing(scenario):
     """A version whose column `age` is classed, and which SOUTH owns as a member of both coalitions."""
-    south = story.border.lower[SOUTH]
+    south = scenario.border.lower[SOUTH]
     intent = south.intent("released", columns=("age", "time", "inst"), run="classed")
     intent = south.intent(groups=(replace(decode_body(intent).classes[0], items=(OutputPartition(2, "a"),)),))
-    return story.border.build_crossing(
-        south.record_materialization(obtain_permit(story.border.lower, intent))
+    return scenario.border.build_crossing(
+        south.record_materialization(obtain_permit(scenario.border.lower, intent))
     )
 
 
 LIES = {
     "the stand-in": lambda state: replace(state, owners=(SOUTH,)),
-    "an owner of both": lambda state: replace(state, owners=tuple(o for o in state.owners if o != SOUTH)),
+    "an owner of both": lambda state: replace(
+        state, owners=tuple(owner for owner in state.owners if owner != SOUTH)
+    ),
     "an obligation": lambda state: replace(state, restrictions=()),
     "a data class": lambda state: replace(state, data_classes=("plain",)),
     "a column class": lambda state: replace(state, column_classes=()),
@@ -181,13 +189,13 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
-def test_carrier_cannot_omit_vouched_governance_state(lie):
-    story = told((NORTH, SOUTH, INSTITUTE))
-    crossed, wanted = classed(story)
-    story.border.run_carrier_round(wanted)
-    assert story.decided(crossed, run="honest").status == "permitted"
-    assert codes(story.decided(replace(crossed, state=lie(crossed.state)))) == (
+@pytest.mark.parametrize("omission", LIES.values(), ids=LIES)
+def test_carrier_cannot_omit_vouched_governance_state(omission):
+    scenario = build_scenario((NORTH, SOUTH, INSTITUTE))
+    crossing, candidate = build_classified_crossing(scenario)
+    scenario.border.run_carrier_round(candidate)
+    assert scenario.decided(crossing, run="honest").status == "permitted"
+    assert get_status_and_codes(scenario.decided(replace(crossing, state=omission(crossing.state)))) == (
         "refused",
         {"crossing_altered"},
     )
@@ -199,150 +207,170 @@ def test_carrier_cannot_omit_vouched_governance_state(lie):
     "changes",
     [{"owners": (NORTH,)}, {"restrictions": ()}, {"tier": 1}, {"weight": 999_999}, {"column_classes": ()}],
 )
-def test_carrier_cannot_alter_statement_or_get_altered_one_signed(story, changes):
-    crossed, wanted = classed(story)
-    story.border.run_carrier_round(wanted)
-    false = replace(wanted.state, **changes)
-    state = replace(crossed.state, tier=false.tier, owners=(NORTH, *crossed.state.owners))
-    lied = replace(crossed, state=state, vouched=replace(crossed.vouched, state=false))
-    assert "voucher_missing" in codes(story.decided(lied))[1]
-    carrier = story.border.carrier
-    asked = replace(wanted, state=false)
-    (honest,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
+def test_carrier_cannot_alter_statement_or_get_altered_one_signed(scenario, changes):
+    crossing, candidate = build_classified_crossing(scenario)
+    scenario.border.run_carrier_round(candidate)
+    false_state = replace(candidate.state, **changes)
+    state = replace(crossing.state, tier=false_state.tier, owners=(NORTH, *crossing.state.owners))
+    false_crossing = replace(crossing, state=state, vouched=replace(crossing.vouched, state=false_state))
+    assert "voucher_missing" in get_status_and_codes(scenario.decided(false_crossing))[1]
+    carrier = scenario.border.carrier
+    false_candidate = replace(candidate, state=false_state)
+    (honest_collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
     statement = replace(
-        honest.request.statement, entries=(asked.compute_entry_digest(story.border.upper.genesis.id),)
+        honest_collection.request.statement,
+        entries=(false_candidate.compute_entry_digest(scenario.border.upper.genesis.id),),
     )
-    answer = respond_to_voucher_request(
-        story.border.lower[SOUTH], replace(honest.request, statement=statement, crossings=(asked,)), START
+    response = respond_to_voucher_request(
+        scenario.border.lower[SOUTH],
+        replace(honest_collection.request, statement=statement, crossings=(false_candidate,)),
+        START,
     )
-    assert (answer.code, answer.detail) == ("not_vouched", "state_differs")
+    assert (response.code, response.detail) == ("not_vouched", "state_differs")
 
 
-def test_voucher_is_bound_to_version_output_and_purpose(story):
-    story.border.run_carrier_round(story.wanted)
-    other = replace(story.crossing, origin=compute_origin_digest(story.border.upper.genesis.id, [bytes(32)]))
-    assert codes(story.decided(other)) == MISSING
-    assert codes(story.decided(asset="shared/other")) == MISSING
-    assert codes(story.decided(purpose="survival_study")) == MISSING
+def test_voucher_is_bound_to_version_output_and_purpose(scenario):
+    scenario.border.run_carrier_round(scenario.wanted)
+    other = replace(
+        scenario.crossing, origin=compute_origin_digest(scenario.border.upper.genesis.id, [bytes(32)])
+    )
+    assert get_status_and_codes(scenario.decided(other)) == MISSING
+    assert get_status_and_codes(scenario.decided(asset="shared/other")) == MISSING
+    assert get_status_and_codes(scenario.decided(purpose="survival_study")) == MISSING
 
 
 def test_voucher_is_bound_to_coalition_and_carrier():
-    story = told((NORTH, EAST, INSTITUTE))
-    (voucher,) = story.border.run_carrier_round(story.wanted)
-    rewritten(story, voucher, by=EAST)
+    scenario = build_scenario((NORTH, EAST, INSTITUTE))
+    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    rewrite_voucher(scenario, voucher, by=EAST)
     assert (
-        codes(
-            story.border.upper.decide(
-                CarrierMember(story.border.lower, story.border.upper, EAST).intent(story.crossing)
+        get_status_and_codes(
+            scenario.border.upper.decide(
+                CarrierMember(scenario.border.lower, scenario.border.upper, EAST).intent(scenario.crossing)
             )
         )
         == MISSING
     )
     second = CarrierMember(
-        story.border.lower,
-        create_upper_coalition((NORTH, BOARD), build_recognition(story.border.lower)),
+        scenario.border.lower,
+        create_upper_coalition((NORTH, BOARD), build_recognition(scenario.border.lower)),
         NORTH,
     )
     body = decode_body(voucher)
-    brought = story.border.upper[NORTH].holdings.get(body.epochs[0]).body
+    epoch_body = scenario.border.upper[NORTH].record_set.get(body.epochs[0]).body
     second.upper.distribute_records(
-        epoch := second.upper[NORTH].node.create_record("recognised_epoch", brought, START)
+        epoch := second.upper[NORTH].node.create_record("recognised_epoch", epoch_body, START)
     )
-    elsewhere = Story(second, story.version, story.crossing, story.wanted)
-    rewritten(elsewhere, voucher, epochs=(epoch.id,))
-    rewritten(
-        elsewhere, voucher, epochs=(epoch.id,), statement=replace(body.statement, to=second.upper.genesis.id)
+    other_scenario = CrossingScenario(second, scenario.version, scenario.crossing, scenario.wanted)
+    rewrite_voucher(other_scenario, voucher, epochs=(epoch.id,))
+    rewrite_voucher(
+        other_scenario,
+        voucher,
+        epochs=(epoch.id,),
+        statement=replace(body.statement, to=second.upper.genesis.id),
     )
-    assert codes(elsewhere.decided()) == MISSING
+    assert get_status_and_codes(other_scenario.decided()) == MISSING
 
 
-def test_rejects_expired_or_copied_voucher(story):
+def test_rejects_expired_or_copied_voucher(scenario):
     """An honest requester names neither. A copy would outlive the carrier's withdrawal."""
-    (voucher,) = story.border.run_carrier_round(story.wanted)
-    copy = rewritten(story, voucher, by=BOARD)
+    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    copy = rewrite_voucher(scenario, voucher, by=BOARD)
     end = decode_body(voucher).not_after
-    held = story.border.upper[INSTITUTE].holdings
-    tried = ((voucher, end - 1), (voucher, end), (copy, end - 1))
+    record_set = scenario.border.upper[INSTITUTE].record_set
+    cases = ((voucher, end - 1), (voucher, end), (copy, end - 1))
     counts = [
-        accept_voucher(held.get(each.id), held.get_governance(), held.get, t) is not None for each, t in tried
+        accept_voucher(record_set.get(candidate_voucher.id), record_set.get_governance(), record_set.get, t)
+        is not None
+        for candidate_voucher, t in cases
     ]
     assert counts == [True, False, False]
 
 
 @pytest.mark.quick
-def test_only_carrier_can_revoke_its_voucher(story):
-    (voucher,) = story.border.run_carrier_round(story.wanted)
-    upper = story.border.upper
-    for member, standing in ((BOARD, "permitted"), (NORTH, "deferred")):
+def test_only_carrier_can_revoke_its_voucher(scenario):
+    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    upper = scenario.border.upper
+    for member, status in ((BOARD, "permitted"), (NORTH, "deferred")):
         upper.distribute_records(
             upper[member].node.create_record(
                 "revocation", Revocation(NO_SALT, "no"), START, subject=(voucher.id,)
             )
         )
-        assert story.decided(run=member).status == standing
+        assert scenario.decided(run=member).status == status
 
 
 FORGERIES = {
-    "too few": lambda story, body: {"words": body.words[:2]},
-    "one twice": lambda story, body: {"words": (*body.words[:2], body.words[0])},
-    "another's certificate": lambda story, body: {
+    "too few": lambda scenario, body: {"words": body.words[:2]},
+    "one twice": lambda scenario, body: {"words": (*body.words[:2], body.words[0])},
+    "another's certificate": lambda scenario, body: {
         "words": (*body.words[:2], replace(body.words[2], certificate=body.words[0].certificate))
     },
-    "longer": lambda story, body: {"statement": replace(body.statement, not_after=body.not_after + 1)},
-    "onward": lambda story, body: {
+    "longer": lambda scenario, body: {"statement": replace(body.statement, not_after=body.not_after + 1)},
+    "onward": lambda scenario, body: {
         "statement": replace(body.statement, onward=(Destination(bytes(32), "*/**"),))
     },
-    "no epoch": lambda story, body: {"epochs": (story.border.upper.common[0].id,)},
+    "no epoch": lambda scenario, body: {"epochs": (scenario.border.upper.common[0].id,)},
 }
 
 
-@pytest.mark.parametrize("forged", FORGERIES.values(), ids=FORGERIES)
-def test_a_carrier_cannot_forge_a_quorum(story, forged):
-    voucher = collected(story)
-    rewritten(story, voucher, **forged(story, decode_body(voucher)))
-    assert codes(story.decided(run="forged")) == MISSING
-    rewritten(story, voucher)
-    assert story.decided().status == "permitted"
+@pytest.mark.parametrize("forgery", FORGERIES.values(), ids=FORGERIES)
+def test_a_carrier_cannot_forge_a_quorum(scenario, forgery):
+    voucher = collect_voucher(scenario)
+    rewrite_voucher(scenario, voucher, **forgery(scenario, decode_body(voucher)))
+    assert get_status_and_codes(scenario.decided(run="forged")) == MISSING
+    rewrite_voucher(scenario, voucher)
+    assert scenario.decided().status == "permitted"
 
 
 @pytest.mark.quick
-def test_carrier_cannot_substitute_its_own_source_coalition(story):
-    own = MemoryCoalition((NORTH,), edition=Edition.FOURTH)
-    false = CarrierMember(own, story.border.upper, NORTH)
-    made = own[NORTH].record_materialization(obtain_permit(own, own[NORTH].intent("plain/x")))
-    wanted = VoucherCandidate(
-        (made.id,), replace(made.header.governance, authority_classes=()), story.wanted.asset, "care"
+def test_carrier_cannot_substitute_its_own_source_coalition(scenario):
+    forger_coalition = MemoryCoalition((NORTH,), edition=Edition.FOURTH)
+    false_carrier = CarrierMember(forger_coalition, scenario.border.upper, NORTH)
+    materialization = forger_coalition[NORTH].record_materialization(
+        obtain_permit(forger_coalition, forger_coalition[NORTH].intent("plain/x"))
     )
-    (voucher,) = false.run_carrier_round(wanted)
+    candidate = VoucherCandidate(
+        (materialization.id,),
+        replace(materialization.header.governance, authority_classes=()),
+        scenario.wanted.asset,
+        "care",
+    )
+    (voucher,) = false_carrier.run_carrier_round(candidate)
     statement = decode_body(voucher).statement
-    region = story.border.lower.genesis.id
-    entries = (story.wanted.compute_entry_digest(statement.to),)
-    rewritten(story, voucher, statement=replace(statement, coalition=region, entries=entries))
-    assert codes(story.decided()) == MISSING
+    region = scenario.border.lower.genesis.id
+    entries = (scenario.wanted.compute_entry_digest(statement.to),)
+    rewrite_voucher(scenario, voucher, statement=replace(statement, coalition=region, entries=entries))
+    assert get_status_and_codes(scenario.decided()) == MISSING
 
 
 @pytest.mark.quick
-def test_members_decline_voucher_valid_for_more_than_a_day(story):
-    carrier = story.border.carrier
-    (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
-    longer = replace(collection.request.statement, not_after=START + VOUCHER_S + 1)
+def test_members_decline_voucher_valid_for_more_than_a_day(scenario):
+    carrier = scenario.border.carrier
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
+    extended_statement = replace(collection.request.statement, not_after=START + VOUCHER_S + 1)
     assert (
         respond_to_voucher_request(
-            story.border.lower[SOUTH], replace(collection.request, statement=longer), START
+            scenario.border.lower[SOUTH], replace(collection.request, statement=extended_statement), START
         ).code
         == "clock"
     )
 
 
 @pytest.mark.quick
-def test_invalid_signature_responses_are_discarded_and_reported(story):
-    carrier = story.border.carrier
-    (collection,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
-    honest = respond_to_voucher_request(story.border.lower[SOUTH], collection.request, START)
-    for answer in (honest, RecordsFrame((b"a", b"b")), RecordsFrame((bytes(40_000),) * 2), RecordsFrame()):
-        collection.handle_response(EAST, answer)
+def test_invalid_signature_responses_are_discarded_and_reported(scenario):
+    carrier = scenario.border.carrier
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
+    honest_response = respond_to_voucher_request(scenario.border.lower[SOUTH], collection.request, START)
+    for response in (
+        honest_response,
+        RecordsFrame((b"a", b"b")),
+        RecordsFrame((bytes(40_000),) * 2),
+        RecordsFrame(),
+    ):
+        collection.handle_response(EAST, response)
     assert collection.signatures == {}
-    story.border.collect_signatures(collection, down=(EAST, WEST))
+    scenario.border.collect_signatures(collection, down=(EAST, WEST))
     assert (
         collection.describe_missing_signatures().parameters["members"]
         == f"{EAST} (answer_unreadable), {WEST} (silent)"
@@ -355,98 +383,104 @@ def test_message_lists_all_unresponsive_members_of_large_region():
     border = CarrierMember(
         region, create_upper_coalition((NORTH, INSTITUTE), build_recognition(region)), NORTH
     )
-    _, wanted = border.build_crossing(
+    _, candidate = border.build_crossing(
         region[NORTH].record_materialization(obtain_permit(region, region[NORTH].intent("plain/x")))
     )
-    (collection,) = border.carrier.plan_vouchers(border.carrier.check_crossings([wanted], START), START)
-    said = convert_cause_to_reason(
+    (collection,) = border.carrier.plan_vouchers(border.carrier.check_crossings([candidate], START), START)
+    reason = convert_cause_to_reason(
         border.collect_signatures(collection, down=absent).describe_missing_signatures()
     ).describe()
-    assert said.endswith(", ".join(f"{name} (silent)" for name in absent))
+    assert reason.endswith(", ".join(f"{name} (silent)" for name in absent))
 
 
 @pytest.mark.parametrize("ballots", [False, True])
 def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
-    story = told(ballots=ballots)
-    story.border.run_carrier_round(story.wanted)
-    region = story.border.lower
-    upper = story.border.upper
+    scenario = build_scenario(ballots=ballots)
+    scenario.border.run_carrier_round(scenario.wanted)
+    region = scenario.border.lower
+    upper = scenario.border.upper
     later = build_next_epoch(region, START - 10, certificate="ballot" if ballots else "unanimous")
     chosen = sign_ballot_commits(region, later, REGION[:3] * ballots)
 
-    def brought(epoch, *chosen):
-        body = RecognizedEpoch(NO_SALT, epoch.encoded(), tuple(each.to_bytes() for each in chosen))
+    def create_recognized_epoch(epoch, *chosen):
+        body = RecognizedEpoch(NO_SALT, epoch.encoded(), tuple(record.to_bytes() for record in chosen))
         return upper[BOARD].node.create_record("recognised_epoch", body, START, subject=(region.genesis.id,))
 
     upper.distribute_records(
-        brought(region.genesis), brought(later, *chosen[:2]) if ballots else brought(upper.genesis)
+        create_recognized_epoch(region.genesis),
+        create_recognized_epoch(later, *chosen[:2]) if ballots else create_recognized_epoch(upper.genesis),
     )
-    assert story.decided(run="not chosen").status == "permitted"
-    upper.distribute_records(brought(later, *chosen), only=[BOARD, INSTITUTE])
-    assert codes(story.decided(run="hidden")) == ("deferred", {"voucher_missing", "voucher_struck"})
+    assert scenario.decided(run="not chosen").status == "permitted"
+    upper.distribute_records(create_recognized_epoch(later, *chosen), recipients=[BOARD, INSTITUTE])
+    assert get_status_and_codes(scenario.decided(run="hidden")) == (
+        "deferred",
+        {"voucher_missing", "voucher_struck"},
+    )
     for member in region.members.values():
-        member.holdings.adopt_epoch(later, commits=chosen)
-    (renewed,) = story.border.run_carrier_round(story.wanted)
-    assert len(decode_body(renewed).epochs) == 2
-    assert story.decided().status == "permitted"
+        member.record_set.adopt_epoch(later, commits=chosen)
+    (renewed_voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    assert len(decode_body(renewed_voucher).epochs) == 2
+    assert scenario.decided().status == "permitted"
 
 
 def test_ignores_voucher_before_pinned_epoch_or_after_recognition_expires():
-    for recognised in ({"epoch": bytes(32), "epoch_number": 1}, {"not_after": START + 5}):
-        story = told(**recognised)
-        story.border.upper.distribute_records(collected(story))
-        assert story.decided(now=START + 5).status == "deferred"
+    for recognition_changes in ({"epoch": bytes(32), "epoch_number": 1}, {"not_after": START + 5}):
+        scenario = build_scenario(**recognition_changes)
+        scenario.border.upper.distribute_records(collect_voucher(scenario))
+        assert scenario.decided(now=START + 5).status == "deferred"
 
 
 def test_untranslated_class_is_reported_as_cause():
-    story = told(classes={name: CLASSES[name] for name in CLASSES if name != "quasi_identifier"})
-    crossed, _ = classed(story)
-    (cause,) = (each for each in story.decided(crossed).causes if each.code == "class_untranslated")
+    scenario = build_scenario(classes={name: CLASSES[name] for name in CLASSES if name != "quasi_identifier"})
+    crossing, _ = build_classified_crossing(scenario)
+    (cause,) = (cause for cause in scenario.decided(crossing).causes if cause.code == "class_untranslated")
     assert cause.parameters == {"coalition": "region", "name": "quasi_identifier"}
 
 
-def test_step_is_deferred_unless_every_input_is_vouched(story):
-    regional = story.regional()
-    upper = story.border.upper
-    assert story.pooled(regional).permit.body.claims[0].state.vouched
-    own = upper[INSTITUTE].record_materialization(obtain_permit(upper, upper[INSTITUTE].intent("plain/own")))
-    for inputs in ((regional, own), ()):
-        assert codes(story.pooled(*inputs)) == ("deferred", {"input_not_vouched"})
-    both = story.border.intent(story.crossing, build_crossing_input(NORTH), run="internal")
-    assert codes(upper.decide(both)) == ("deferred", {"input_not_vouched"})
+def test_step_is_deferred_unless_every_input_is_vouched(scenario):
+    regional_version = scenario.materialize_regional()
+    upper = scenario.border.upper
+    assert scenario.pooled(regional_version).permit.body.claims[0].state.vouched
+    own_version = upper[INSTITUTE].record_materialization(
+        obtain_permit(upper, upper[INSTITUTE].intent("plain/own"))
+    )
+    for inputs in ((regional_version, own_version), ()):
+        assert get_status_and_codes(scenario.pooled(*inputs)) == ("deferred", {"input_not_vouched"})
+    combined_intent = scenario.border.intent(scenario.crossing, build_crossing_input(NORTH), run="internal")
+    assert get_status_and_codes(upper.decide(combined_intent)) == ("deferred", {"input_not_vouched"})
 
 
-def test_child_output_inherits_cross_coalition_inputs_of_parent(story):
-    story.border.run_carrier_round(story.wanted)
-    first = decode_body(story.border.intent(story.crossing)).classes[0]
+def test_child_output_inherits_cross_coalition_inputs_of_parent(scenario):
+    scenario.border.run_carrier_round(scenario.wanted)
+    first = decode_body(scenario.border.intent(scenario.crossing)).classes[0]
     second = PartitionGroup(f"{NORTH}/shared/second", (OutputPartition(generation=1),), parents=(0,))
-    upper = story.border.upper
-    made = upper[NORTH].record_materialization(
+    upper = scenario.border.upper
+    materialization = upper[NORTH].record_materialization(
         obtain_permit(upper, upper[NORTH].intent(groups=(first, second))), 1
     )
     copy_execution_records(upper, NORTH, INSTITUTE)
-    assert story.pooled(made).status == "permitted"
-    assert codes(story.pooled(made, now=START + VOUCHER_S)) == MISSING
+    assert scenario.pooled(materialization).status == "permitted"
+    assert get_status_and_codes(scenario.pooled(materialization, now=START + VOUCHER_S)) == MISSING
 
 
-def test_data_is_unreadable_after_a_day_without_voucher_renewal(story):
-    regional = story.regional()
-    upper = story.border.upper
-    late = story.pooled(regional, now=START + VOUCHER_S - 100)
-    assert late.permit.body.expires < START + VOUCHER_S
-    assert codes(story.pooled(regional, now=START + VOUCHER_S)) == MISSING
-    assert story.border.run_carrier_round(story.wanted, now=START + RENEW_BEFORE_EXPIRY_S - 100) == []
-    assert len(story.border.run_carrier_round(story.wanted, now=START + RENEW_BEFORE_EXPIRY_S)) == 1
-    assert story.pooled(regional, now=START + VOUCHER_S + 1).status == "permitted"
+def test_data_is_unreadable_after_a_day_without_voucher_renewal(scenario):
+    regional_version = scenario.materialize_regional()
+    upper = scenario.border.upper
+    late_decision = scenario.pooled(regional_version, now=START + VOUCHER_S - 100)
+    assert late_decision.permit.body.expires < START + VOUCHER_S
+    assert get_status_and_codes(scenario.pooled(regional_version, now=START + VOUCHER_S)) == MISSING
+    assert scenario.border.run_carrier_round(scenario.wanted, now=START + RENEW_BEFORE_EXPIRY_S - 100) == []
+    assert len(scenario.border.run_carrier_round(scenario.wanted, now=START + RENEW_BEFORE_EXPIRY_S)) == 1
+    assert scenario.pooled(regional_version, now=START + VOUCHER_S + 1).status == "permitted"
     # What was made stays verifiable.
-    pooled = upper[INSTITUTE].record_materialization(late.permit.record)
+    pooled = upper[INSTITUTE].record_materialization(late_decision.permit.record)
     report = verify_bundle(
-        export_bundle([pooled.id], upper[INSTITUTE].holdings).to_bytes(),
+        export_bundle([pooled.id], upper[INSTITUTE].record_set).to_bytes(),
         build_genesis_roots(upper),
         {ENGINE: Edition.FOURTH},
     )
     assert (report.level, report.crossed_into) == ("re-judged", ())
-    assert [(each.asset, each.voucher.quorum.signers) for each in report.vouched] == [
+    assert [(entry.asset, entry.voucher.quorum.signers) for entry in report.vouched] == [
         (f"{NORTH}/shared/regional", (NORTH, SOUTH, EAST))
     ]
 
@@ -455,105 +489,120 @@ def test_data_is_unreadable_after_a_day_without_voucher_renewal(story):
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("why", ["wrong", "its input is wrong", "not agreed"])
 def test_invalid_or_unconsented_version_loses_voucher_and_gets_no_renewal(why):
-    story = told()
-    region = story.border.lower
-    (agreed,) = region[SOUTH].holdings.state.list_by_kind("transition")
-    regional = story.regional()
-    wrong = story.version.id if why == "wrong" else decode_body(story.version).inputs[0]
+    scenario = build_scenario()
+    region = scenario.border.lower
+    (transition,) = region[SOUTH].record_set.state.list_by_kind("transition")
+    regional_version = scenario.materialize_regional()
+    wrong_id = scenario.version.id if why == "wrong" else decode_body(scenario.version).inputs[0]
     copy_execution_records(region, SOUTH, EAST)
     copy_execution_records(region, SOUTH, NORTH)
-    request = story.border.carrier.plan_vouchers(
-        story.border.carrier.check_crossings([story.wanted], START + RENEW_BEFORE_EXPIRY_S),
+    request = scenario.border.carrier.plan_vouchers(
+        scenario.border.carrier.check_crossings([scenario.wanted], START + RENEW_BEFORE_EXPIRY_S),
         START + RENEW_BEFORE_EXPIRY_S,
     )[0].request
     region.distribute_records(
-        region[SOUTH].revoke(agreed.id)
+        region[SOUTH].revoke(transition.id)
         if why == "not agreed"
-        else region[SOUTH].sign_verification(wrong, outcome="failed")
+        else region[SOUTH].sign_verification(wrong_id, outcome="failed")
     )
     assert (
         respond_to_voucher_request(region[EAST], request, START + RENEW_BEFORE_EXPIRY_S).code == "not_vouched"
     )
-    assert story.border.run_carrier_round(story.wanted) == []
-    assert codes(story.pooled(regional)) == MISSING
+    assert scenario.border.run_carrier_round(scenario.wanted) == []
+    assert get_status_and_codes(scenario.pooled(regional_version)) == MISSING
 
 
 @pytest.mark.quick
-def test_owner_consent_is_required_at_every_coalition_level(story):
-    alliance = story.border.upper
-    region = story.border.lower
+def test_owner_consent_is_required_at_every_coalition_level(scenario):
+    alliance = scenario.border.upper
+    region = scenario.border.lower
     second = CarrierMember(
         alliance,
         create_upper_coalition((INSTITUTE, "nation.example"), build_recognition(alliance, "alliance")),
         INSTITUTE,
     )
-    pooled = alliance[INSTITUTE].record_materialization(story.pooled(story.regional()).permit.record)
-    crossed, wanted = second.build_crossing(pooled)
+    pooled = alliance[INSTITUTE].record_materialization(
+        scenario.pooled(scenario.materialize_regional()).permit.record
+    )
+    crossing, candidate = second.build_crossing(pooled)
 
-    def objection(now=START):
-        found = second.carrier.check_crossings([wanted], now)[
-            wanted.compute_entry_digest(second.upper.genesis.id)
+    def find_objector(now=START):
+        objection_cause = second.carrier.check_crossings([candidate], now)[
+            candidate.compute_entry_digest(second.upper.genesis.id)
         ].objection
-        return found and found.parameters["member"]
+        return objection_cause and objection_cause.parameters["member"]
 
-    assert objection() == NORTH
+    assert find_objector() == NORTH
     second.consent_to_transfer(NORTH)
-    story.border.run_carrier_round(story.wanted)
-    assert objection() == build_placeholder_owner(region.genesis.id, "region")
-    story.border.consent_to_transfer(SOUTH, to=second.upper, asset="*/shared/other")
-    assert story.border.run_carrier_round(story.wanted) == []
-    (agreed,) = story.border.consent_to_transfer(SOUTH, to=second.upper)
-    story.border.run_carrier_round(story.wanted)
-    assert len(second.run_carrier_round(wanted)) == 1
-    state = second.upper.decide(second.intent(crossed)).permit.body.claims[0].state
+    scenario.border.run_carrier_round(scenario.wanted)
+    assert find_objector() == build_placeholder_owner(region.genesis.id, "region")
+    scenario.border.consent_to_transfer(SOUTH, to=second.upper, asset="*/shared/other")
+    assert scenario.border.run_carrier_round(scenario.wanted) == []
+    (transition,) = scenario.border.consent_to_transfer(SOUTH, to=second.upper)
+    scenario.border.run_carrier_round(scenario.wanted)
+    assert len(second.run_carrier_round(candidate)) == 1
+    state = second.upper.decide(second.intent(crossing)).permit.body.claims[0].state
     assert state.owners == (build_placeholder_owner(alliance.genesis.id, "alliance"), INSTITUTE)
-    (ended,) = second.carrier.check_crossings([wanted], START + VOUCHER_S).values()
-    assert (ended.objection.code, ended.objection.parameters["member"]) == ("voucher_missing", NORTH)
-    region.distribute_records(region[SOUTH].revoke(agreed.id))
-    story.border.run_carrier_round(story.wanted)
-    assert second.run_carrier_round(wanted) == []
-    assert codes(second.upper.decide(second.intent(crossed, run="later"))) == MISSING
+    (expiry_cause,) = second.carrier.check_crossings([candidate], START + VOUCHER_S).values()
+    assert (expiry_cause.objection.code, expiry_cause.objection.parameters["member"]) == (
+        "voucher_missing",
+        NORTH,
+    )
+    region.distribute_records(region[SOUTH].revoke(transition.id))
+    scenario.border.run_carrier_round(scenario.wanted)
+    assert second.run_carrier_round(candidate) == []
+    assert get_status_and_codes(second.upper.decide(second.intent(crossing, run="later"))) == MISSING
 
 
-def test_voucher_does_not_reveal_other_destinations_or_source_version(story):
-    story.border.consent_to_transfer(SOUTH, to=MemoryCoalition((WEST,)))
-    (voucher,) = story.border.run_carrier_round(story.wanted)
+def test_voucher_does_not_reveal_other_destinations_or_source_version(scenario):
+    scenario.border.consent_to_transfer(SOUTH, to=MemoryCoalition((WEST,)))
+    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
     assert decode_body(voucher).statement.onward == ()
-    assert story.version.id not in voucher.encoded()
+    assert scenario.version.id not in voucher.encoded()
     assert b"released" not in voucher.encoded()
 
 
-def test_many_small_vouchers_are_merged(story):
-    wanted = [
-        replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SURPLUS_VOUCHERS_MAX + 2)
+def test_many_small_vouchers_are_merged(scenario):
+    candidates = [
+        replace(scenario.wanted, asset=f"{NORTH}/shared/{number}")
+        for number in range(SURPLUS_VOUCHERS_MAX + 2)
     ]
-    assert [len(story.border.run_carrier_round(each)) for each in wanted] == [1] * len(wanted)
-    (joined,) = story.border.run_carrier_round(*wanted, now=START + 1)
-    assert len(decode_body(joined).statement.entries) == len(wanted)
-    assert story.border.run_carrier_round(*wanted, now=START + 2) == []
-    assert next(iter_valid_vouchers(story.border.upper[BOARD].holdings, NORTH, START)).record.id == joined.id
+    assert [len(scenario.border.run_carrier_round(candidate)) for candidate in candidates] == [1] * len(
+        candidates
+    )
+    (joined,) = scenario.border.run_carrier_round(*candidates, now=START + 1)
+    assert len(decode_body(joined).statement.entries) == len(candidates)
+    assert scenario.border.run_carrier_round(*candidates, now=START + 2) == []
+    assert (
+        next(iter_valid_vouchers(scenario.border.upper[BOARD].record_set, NORTH, START)).record.id
+        == joined.id
+    )
 
 
-def test_recognition_requires_fourth_edition(story):
-    for body in (story.border.upper.policy, decode_body(collected(story))):
+def test_recognition_requires_fourth_edition(scenario):
+    for body in (scenario.border.upper.policy, decode_body(collect_voucher(scenario))):
         assert all(
             bool(find_limit_violation(body, edition)) == (edition < Edition.FOURTH) for edition in Edition
         )
 
 
-def test_verifier_reports_only_voucher_of_materialized_partition(story):
-    other, wanted = story.border.build_crossing(materialize_released_asset(story.border.lower, NORTH))
-    story.border.run_carrier_round(story.wanted, wanted)
-    upper = story.border.upper
+def test_verifier_reports_only_voucher_of_materialized_partition(scenario):
+    other, candidate = scenario.border.build_crossing(
+        materialize_released_asset(scenario.border.lower, NORTH)
+    )
+    scenario.border.run_carrier_round(scenario.wanted, candidate)
+    upper = scenario.border.upper
     groups = tuple(
         PartitionGroup(
-            f"{NORTH}/shared/regional", (OutputPartition(partition=name, generation=1),), crossings=(each,)
+            f"{NORTH}/shared/regional",
+            (OutputPartition(partition=name, generation=1),),
+            crossings=(crossing,),
         )
-        for name, each in (("mon", story.crossing), ("tue", other))
+        for name, crossing in (("mon", scenario.crossing), ("tue", other))
     )
-    made = upper[NORTH].record_materialization(
+    materialization = upper[NORTH].record_materialization(
         upper.decide(upper[NORTH].intent(groups=groups)).permit.record, 1
     )
-    bundle = export_bundle([made.id], upper[NORTH].holdings).to_bytes()
-    (said,) = verify_bundle(bundle, build_genesis_roots(upper), {ENGINE: Edition.FOURTH}).vouched
-    assert said.origins == (other.origin,)
+    bundle = export_bundle([materialization.id], upper[NORTH].record_set).to_bytes()
+    (vouched_entry,) = verify_bundle(bundle, build_genesis_roots(upper), {ENGINE: Edition.FOURTH}).vouched
+    assert vouched_entry.origins == (other.origin,)

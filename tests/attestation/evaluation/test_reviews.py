@@ -26,7 +26,7 @@ from memory_coalition import (
 
 SOURCE = sha256(b"the code")
 OTHER = sha256(b"a changed line")
-BOTH = {"actions": ("approve", "materialize")}
+APPROVE_AND_MATERIALIZE = {"actions": ("approve", "materialize")}
 AUTHOR = "person/author"
 REVIEWER = "person/reviewer"
 AGENT = "agent/coder"
@@ -38,27 +38,27 @@ unless {{ context.code_reviewers.contains("spiffe://{INSTITUTE}/{REVIEWER}") }};
 """
 
 
-class Story:
+class ReviewScenario:
     def __init__(self):
-        self.world = MemoryCoalition(
+        self.memory_coalition = MemoryCoalition(
             policy=build_policy_body(RULES + CODE_REVIEW_RULES + BY_NAME), edition=Edition.FOURTH
         )
-        self.writer = self.world[INSTITUTE]
+        self.writer = self.memory_coalition[INSTITUTE]
         self.runs = 0
         issue = self.writer.credential
-        self.world.distribute_records(
-            issue(AUTHOR, delegations=2, **BOTH),
-            issue(REVIEWER, **BOTH),
-            issue(AGENT, kind="agent", under=AUTHOR, **BOTH),
-            issue("person/invented", under=AGENT, delegations=0, **BOTH),
-            issue(CI, kind="automation", classes=("agent",), **BOTH),
+        self.memory_coalition.distribute_records(
+            issue(AUTHOR, delegations=2, **APPROVE_AND_MATERIALIZE),
+            issue(REVIEWER, **APPROVE_AND_MATERIALIZE),
+            issue(AGENT, kind="agent", under=AUTHOR, **APPROVE_AND_MATERIALIZE),
+            issue("person/invented", under=AGENT, delegations=0, **APPROVE_AND_MATERIALIZE),
+            issue(CI, kind="automation", classes=("agent",), **APPROVE_AND_MATERIALIZE),
             issue("person/writer"),
-            issue("person/elsewhere", assets=(f"{INSTITUTE}/other",), **BOTH),
+            issue("person/elsewhere", assets=(f"{INSTITUTE}/other",), **APPROVE_AND_MATERIALIZE),
         )
 
     def say(self, who, claim, source=SOURCE, member=INSTITUTE, **more):
-        record = self.world[member].sign_code_statement(who, claim, source, **more)
-        self.writer.holdings.admit([record])
+        record = self.memory_coalition[member].sign_code_statement(who, claim, source, **more)
+        self.writer.record_set.admit([record])
         return record
 
     def group(self, asset="coded", inputs=(), source=SOURCE):
@@ -72,24 +72,26 @@ class Story:
         return self.writer.intent(groups=(group,), run=str(self.runs), **more)
 
     def judged(self, intent=None, *offered):
-        return self.world.decide(intent or self.intent(), offered).votes[BOARD].body
+        return self.memory_coalition.decide(intent or self.intent(), offered).votes[BOARD].body
 
     def mode(self, intent=None, *offered):
         return self.judged(intent, *offered).judgements[0].outcome.mode
 
     def partner(self, member, who="person/partner"):
-        self.world.distribute_records(self.world[member].credential(who, assets=("*/**",), **BOTH))
+        self.memory_coalition.distribute_records(
+            self.memory_coalition[member].credential(who, assets=("*/**",), **APPROVE_AND_MATERIALIZE)
+        )
         return who
 
 
 @pytest.fixture
-def story() -> Story:
-    return Story()
+def scenario() -> ReviewScenario:
+    return ReviewScenario()
 
 
 @pytest.mark.mostly_slow(14)
 @pytest.mark.parametrize(
-    ("said", "mode"),
+    ("statements", "mode"),
     [
         ([], "defer"),
         ([(AUTHOR, AUTHORED)], "execute"),
@@ -107,89 +109,103 @@ def story() -> Story:
         ([("person/elsewhere", REVIEWED)], "defer"),
     ],
 )
-def test_agent_written_code_requires_review_by_another_person(story, said, mode):
-    for who, claim in said:
-        story.say(who, claim)
-    assert story.mode() == mode
+def test_agent_written_code_requires_review_by_another_person(scenario, statements, mode):
+    for who, claim in statements:
+        scenario.say(who, claim)
+    assert scenario.mode() == mode
 
 
 @pytest.mark.slow
-def test_review_covers_all_runs_of_its_code_and_assets_until_expiry(story):
-    story.say(REVIEWER, REVIEWED, not_after=START)
-    story.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
-    assert story.mode() == "defer"
-    both = story.writer.intent(groups=(story.group(), story.group("coded-too")), run="both")
-    assert [each.outcome.mode for each in story.judged(both).judgements] == ["defer", "execute"]
-    story.say(REVIEWER, REVIEWED, not_after=START + 20)
-    assert (story.mode(), story.mode(), story.judged().expires) == ("execute", "execute", START + 20)
-    assert story.mode(story.intent(source=OTHER)) == story.mode(story.intent(source=None)) == "defer"
-
-
-@pytest.mark.slow
-def test_authors_and_reviewers_claimed_in_intent_are_ignored(story):
-    named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
-    code = CodeReference(SOURCE, authors=named, reviewers=named)
-    assert [story.mode(story.intent(asset, code=code)) for asset in ("coded", "named")] == ["defer", "defer"]
-    story.say(REVIEWER, REVIEWED)
-    assert story.mode(story.intent("named")) == "execute"
-
-
-@pytest.mark.slow
-def test_review_revocation_applies_even_if_requester_lacks_it(story):
-    review = story.say(REVIEWER, REVIEWED)
-    story.world.distribute_records(review)
-    withdrawal = story.writer.revoke(review.id, story.writer.credentials[REVIEWER][0])
-    story.world.distribute_records(withdrawal, only=[BOARD])
-    assert story.mode() == "defer"
-    story.world.distribute_records(withdrawal)
-    story.say(REVIEWER, REVIEWED, not_after=START + 60)
-    assert story.mode() == "execute"
-
-
-def test_reviewer_cannot_be_requester_or_listed_author(story):
-    story.say(REVIEWER, REVIEWED)
-    ticket = story.writer.ticket(REVIEWER, ["**"])
-    intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
-    assert [need.code for need in story.judged(intent, ticket).judgements[0].outcome.needs] == ["code_review"]
-    named = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
-    story.say(story.partner(NORTH), REVIEWED, member=NORTH, authors=named)
-    assert story.mode() == "execute"
-    story.say(CI, REVIEWED, authors=named)
-    assert story.mode() == "defer"
-
-
-def test_authorship_statement_from_another_member_is_ignored(story):
-    story.say(story.partner(NORTH), AUTHORED, member=NORTH)
-    assert story.mode() == "defer"
-
-
-@pytest.mark.slow
-def test_rule_can_require_code_review_by_every_data_owner(story):
-    inputs = tuple(sorted(materialize_released_asset(story.world, name).id for name in (NORTH, SOUTH)))
-    for name in (NORTH, SOUTH):
-        copy_execution_records(story.world, name, INSTITUTE)
-    story.say(story.partner(NORTH), REVIEWED, member=NORTH)
-    assert story.mode(story.intent("shared", inputs)) == "defer"
-    story.say(story.partner(SOUTH), REVIEWED, member=SOUTH)
-    assert story.mode(story.intent("shared", inputs)) == "execute"
-
-
-def test_policy_can_accept_review_statement_from_ci(story):
-    story.world.distribute_records(
-        story.writer.credential("agent/bot", kind="agent", classes=("agent",), **BOTH)
+def test_review_covers_all_runs_of_its_code_and_assets_until_expiry(scenario):
+    scenario.say(REVIEWER, REVIEWED, not_after=START)
+    scenario.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
+    assert scenario.mode() == "defer"
+    combined_intent = scenario.writer.intent(
+        groups=(scenario.group(), scenario.group("coded-too")), run="both"
     )
-    story.say("agent/bot", REVIEWED)
-    assert story.mode(story.intent("merged")) == "defer"
-    story.say(CI, REVIEWED)
-    assert story.mode(story.intent("merged")) == "execute"
+    assert [evaluation.outcome.mode for evaluation in scenario.judged(combined_intent).judgements] == [
+        "defer",
+        "execute",
+    ]
+    scenario.say(REVIEWER, REVIEWED, not_after=START + 20)
+    assert (scenario.mode(), scenario.mode(), scenario.judged().expires) == ("execute", "execute", START + 20)
+    assert (
+        scenario.mode(scenario.intent(source=OTHER)) == scenario.mode(scenario.intent(source=None)) == "defer"
+    )
+
+
+@pytest.mark.slow
+def test_authors_and_reviewers_claimed_in_intent_are_ignored(scenario):
+    named_reviewers = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
+    code = CodeReference(SOURCE, authors=named_reviewers, reviewers=named_reviewers)
+    assert [scenario.mode(scenario.intent(asset, code=code)) for asset in ("coded", "named")] == [
+        "defer",
+        "defer",
+    ]
+    scenario.say(REVIEWER, REVIEWED)
+    assert scenario.mode(scenario.intent("named")) == "execute"
+
+
+@pytest.mark.slow
+def test_review_revocation_applies_even_if_requester_lacks_it(scenario):
+    review = scenario.say(REVIEWER, REVIEWED)
+    scenario.memory_coalition.distribute_records(review)
+    withdrawal = scenario.writer.revoke(review.id, scenario.writer.credentials[REVIEWER][0])
+    scenario.memory_coalition.distribute_records(withdrawal, recipients=[BOARD])
+    assert scenario.mode() == "defer"
+    scenario.memory_coalition.distribute_records(withdrawal)
+    scenario.say(REVIEWER, REVIEWED, not_after=START + 60)
+    assert scenario.mode() == "execute"
+
+
+def test_reviewer_cannot_be_requester_or_listed_author(scenario):
+    scenario.say(REVIEWER, REVIEWED)
+    ticket = scenario.writer.ticket(REVIEWER, ["**"])
+    intent = scenario.writer.intent(groups=(scenario.group(),), who=REVIEWER)
+    assert [need.code for need in scenario.judged(intent, ticket).judgements[0].outcome.needs] == [
+        "code_review"
+    ]
+    named_reviewers = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
+    scenario.say(scenario.partner(NORTH), REVIEWED, member=NORTH, authors=named_reviewers)
+    assert scenario.mode() == "execute"
+    scenario.say(CI, REVIEWED, authors=named_reviewers)
+    assert scenario.mode() == "defer"
+
+
+def test_authorship_statement_from_another_member_is_ignored(scenario):
+    scenario.say(scenario.partner(NORTH), AUTHORED, member=NORTH)
+    assert scenario.mode() == "defer"
+
+
+@pytest.mark.slow
+def test_rule_can_require_code_review_by_every_data_owner(scenario):
+    inputs = tuple(
+        sorted(materialize_released_asset(scenario.memory_coalition, name).id for name in (NORTH, SOUTH))
+    )
+    for name in (NORTH, SOUTH):
+        copy_execution_records(scenario.memory_coalition, name, INSTITUTE)
+    scenario.say(scenario.partner(NORTH), REVIEWED, member=NORTH)
+    assert scenario.mode(scenario.intent("shared", inputs)) == "defer"
+    scenario.say(scenario.partner(SOUTH), REVIEWED, member=SOUTH)
+    assert scenario.mode(scenario.intent("shared", inputs)) == "execute"
+
+
+def test_policy_can_accept_review_statement_from_ci(scenario):
+    scenario.memory_coalition.distribute_records(
+        scenario.writer.credential("agent/bot", kind="agent", classes=("agent",), **APPROVE_AND_MATERIALIZE)
+    )
+    scenario.say("agent/bot", REVIEWED)
+    assert scenario.mode(scenario.intent("merged")) == "defer"
+    scenario.say(CI, REVIEWED)
+    assert scenario.mode(scenario.intent("merged")) == "execute"
 
 
 @pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
-def test_measured_code_must_match_reviewed_code_from_tier_1(story, measured, mode):
-    story.say(REVIEWER, REVIEWED)
-    intent = story.intent()
-    evidence = story.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
-    assert story.mode(intent, evidence) == mode
+def test_measured_code_must_match_reviewed_code_from_tier_1(scenario, measured, mode):
+    scenario.say(REVIEWER, REVIEWED)
+    intent = scenario.intent()
+    evidence = scenario.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
+    assert scenario.mode(intent, evidence) == mode
 
 
 def test_earlier_edition_error_identifies_rule_that_needs_upgrade():
@@ -200,23 +216,23 @@ def test_earlier_edition_error_identifies_rule_that_needs_upgrade():
 
 @pytest.mark.parametrize("edition", [Edition.THIRD, Edition.FOURTH])
 def test_rejects_owner_rules_that_current_edition_cannot_compile(edition):
-    world = MemoryCoalition(edition=edition)
-    rules = world[NORTH].owner_policy(rules=RULES + CODE_REVIEW_RULES)
-    assert bool(world[SOUTH].holdings.admit([rules]).admitted) == (edition is Edition.FOURTH)
+    coalition = MemoryCoalition(edition=edition)
+    rules = coalition[NORTH].owner_policy(rules=RULES + CODE_REVIEW_RULES)
+    assert bool(coalition[SOUTH].record_set.admit([rules]).admitted) == (edition is Edition.FOURTH)
 
 
 @pytest.mark.parametrize(
-    ("need", "condition", "warned"),
+    ("need", "condition", "expects_warning"),
     [
         ("code_review", "context.code_reviewers.isEmpty()", []),
         ("code_review", "context.code_by_agent", ["need_without_effect"]),
         ("code_review(klass=agent)", "context.code_reviews.isEmpty()", ["need_without_effect"]),
     ],
 )
-def test_lint_warns_about_need_that_no_review_can_satisfy(need, condition, warned):
+def test_lint_warns_about_need_that_no_review_can_satisfy(need, condition, expects_warning):
     rules = (
         '@id("all") permit(principal, action, resource);\n'
         f'@id("r") @mode("defer") @reason("r") @needs("{need}") forbid(principal, action, resource)'
         f" when {{ {condition} }};"
     )
-    assert [each.code for each in lint_rules(rules)] == warned
+    assert [problem.code for problem in lint_rules(rules)] == expects_warning

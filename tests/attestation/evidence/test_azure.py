@@ -32,16 +32,16 @@ NONCES = {
 }
 
 
-def judged(evidence, given):
+def verify(evidence, context):
     report = evidence if isinstance(evidence, bytes) else json.dumps(evidence).encode()
-    verdict = verify_evidence("snp_vtpm", HardwareEvidence(report=report), given)
+    verdict = verify_evidence("snp_vtpm", HardwareEvidence(report=report), context)
     assert "The verifier failed" not in verdict.limiting_line.text
     return verdict
 
 
-def unsound(verdict, check, words=""):
+def assert_invalid(verdict, check, message=""):
     assert (verdict.tier, verdict.limiting_line.check) == (0, check), verdict.limiting_line
-    assert words in verdict.limiting_line.text
+    assert message in verdict.limiting_line.text
 
 
 @pytest.fixture
@@ -50,11 +50,11 @@ def samples(vectors):
 
 
 @pytest.fixture
-def amd(vectors):
+def amd_context(vectors):
     return VerifierContext(T, None, ((vectors / "roots/amd_ask_ark_milan.pem").read_bytes(),))
 
 
-def hcl_of(sample):
+def decode_hcl_report(sample):
     return base64.urlsafe_b64decode(sample["hcl_report"])
 
 
@@ -62,118 +62,136 @@ def with_hcl(sample, hcl):
     return sample | {"hcl_report": base64.b64encode(hcl).decode()}
 
 
-def flipped(data, at):
-    return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+def flip_bit(data, offset):
+    return data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
 
 
 @pytest.mark.parametrize("version", NONCES)
-def test_real_sample_with_amd_endorsed_tpm_gets_tier_3(samples, amd, version):
+def test_real_sample_with_amd_endorsed_tpm_gets_tier_3(samples, amd_context, version):
     sample = samples[version]
-    verdict = judged(sample, VerifierContext(T, NONCES[version], amd.endorsements))
+    verdict = verify(sample, VerifierContext(T, NONCES[version], amd_context.endorsements))
     assert verdict.tier == 3
     assert "which is AMD's root certificate" in " ".join(line.text for line in verdict.lines)
     pcrs = {f"pcr{n}": bytes.fromhex(sample["tpm_quote"]["pcrs"][n]) for n in PCRS}
     assert verdict.registers == {"pcr15": pcrs.pop("pcr15")}
-    assert verdict.boot == {"measurement": hcl_of(sample)[0xB0:0xE0], **pcrs}
+    assert verdict.boot == {"measurement": decode_hcl_report(sample)[0xB0:0xE0], **pcrs}
     assert verdict.firmware == "milan:4.0.24.219"
-    unsound(judged(sample, VerifierContext(T, NONCES[3 - version], amd.endorsements)), "nonce")
-    unsound(judged(sample, VerifierContext(T)), "chain", "missing")
+    assert_invalid(verify(sample, VerifierContext(T, NONCES[3 - version], amd_context.endorsements)), "nonce")
+    assert_invalid(verify(sample, VerifierContext(T)), "chain", "missing")
 
 
-def test_evidence_mixed_from_two_machines_gets_tier_0(samples, amd):
-    one, two = samples.values()
+def test_evidence_mixed_from_two_machines_gets_tier_0(samples, amd_context):
+    first, second = samples.values()
     for name in ("tpm_quote", "hcl_report", "vcek"):
-        unsound(judged(one | {name: two[name]}, amd), "machine")
-    other_runtime = with_hcl(two, hcl_of(one)[:1216] + hcl_of(two)[1216:]) | {"vcek": one["vcek"]}
-    unsound(judged(other_runtime, amd), "machine", "attests different data")
+        assert_invalid(verify(first | {name: second[name]}, amd_context), "machine")
+    other_runtime = with_hcl(second, decode_hcl_report(first)[:1216] + decode_hcl_report(second)[1216:]) | {
+        "vcek": first["vcek"]
+    }
+    assert_invalid(verify(other_runtime, amd_context), "machine", "attests different data")
 
 
-def test_changed_registers_get_tier_0(samples, amd):
+def test_changed_registers_get_tier_0(samples, amd_context):
     quote = samples[1]["tpm_quote"]
     for pcrs, check in (
         (samples[2]["tpm_quote"]["pcrs"], "signature"),
         (quote["pcrs"][1:], "form"),
         ([*quote["pcrs"], "00"], "form"),
     ):
-        unsound(judged(samples[1] | {"tpm_quote": quote | {"pcrs": pcrs}}, amd), check)
+        assert_invalid(verify(samples[1] | {"tpm_quote": quote | {"pcrs": pcrs}}, amd_context), check)
 
 
 @pytest.mark.slow
-def test_only_changes_to_signed_bytes_affect_verdict(samples, amd):
+def test_only_changes_to_signed_bytes_affect_verdict(samples, amd_context):
     sample = samples[1]
-    hcl = hcl_of(samples[1])
+    hcl = decode_hcl_report(samples[1])
     end = 1236 + 1110
-    good = judged(samples[1], amd)
-    noise = random.Random(37).randbytes
+    valid_verdict = verify(samples[1], amd_context)
+    random_bytes = random.Random(37).randbytes
     assert (
-        judged(with_hcl(sample, noise(32) + hcl[32:1216] + noise(16) + hcl[1232:end] + noise(9)), amd) == good
+        verify(
+            with_hcl(
+                sample, random_bytes(32) + hcl[32:1216] + random_bytes(16) + hcl[1232:end] + random_bytes(9)
+            ),
+            amd_context,
+        )
+        == valid_verdict
     )
-    for at in (*range(32, 1216, 37), *range(1232, 1236), *range(1236, end, 111), end - 1):
-        assert judged(with_hcl(sample, flipped(hcl, at)), amd).tier == 0
-    unsound(judged(with_hcl(sample, hcl[: end - 1]), amd), "form", "is truncated")
+    for offset in (*range(32, 1216, 37), *range(1232, 1236), *range(1236, end, 111), end - 1):
+        assert verify(with_hcl(sample, flip_bit(hcl, offset)), amd_context).tier == 0
+    assert_invalid(verify(with_hcl(sample, hcl[: end - 1]), amd_context), "form", "is truncated")
 
 
-def test_malformed_json_gets_tier_0(samples, amd):
+def test_malformed_json_gets_tier_0(samples, amd_context):
     sample = samples[1]
     text = json.dumps(samples[1]).encode()
-    deep = text[:-1] + b', "more": ' + b"[" * 100 + b"]" * 100 + b"}"
+    deeply_nested = text[:-1] + b', "more": ' + b"[" * 100 + b"]" * 100 + b"}"
     changes = (
         {"version": 3},
         {"vcek": "é"},
         {"hcl_report": "!!!!" + sample["hcl_report"]},
         {"tpm_quote": {}},
     )
-    for bad in (b"", text[:-1], text + b"x", deep, *(sample | change for change in changes)):
-        unsound(judged(bad, amd), "form", "not valid Azure JSON")
+    for malformed_evidence in (
+        b"",
+        text[:-1],
+        text + b"x",
+        deeply_nested,
+        *(sample | change for change in changes),
+    ):
+        assert_invalid(verify(malformed_evidence, amd_context), "form", "not valid Azure JSON")
 
 
-def test_mutated_evidence_gets_tier_0_or_unchanged_verdict(samples, amd):
-    dice = random.Random(37)
+def test_mutated_evidence_gets_tier_0_or_unchanged_verdict(samples, amd_context):
+    rng = random.Random(37)
     text = json.dumps(samples[2]).encode()
-    good = judged(samples[2], amd)
+    valid_verdict = verify(samples[2], amd_context)
     for _ in range(150):
-        at = dice.randrange(len(text))
-        new = dice.choice([b"", b"0", b"A", b'"', b"\xff", b"00"])
-        verdict = judged(text[:at] + new + text[at + dice.randrange(3) :], amd)
-        assert verdict.tier == 0 or verdict == good
+        offset = rng.randrange(len(text))
+        new = rng.choice([b"", b"0", b"A", b'"', b"\xff", b"00"])
+        verdict = verify(text[:offset] + new + text[offset + rng.randrange(3) :], amd_context)
+        assert verdict.tier == 0 or verdict == valid_verdict
 
 
 @cache
-def vtpm_key():
+def get_vtpm_key():
     return rsa.generate_private_key(65537, 2048)
 
 
-def made(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **deviations):
-    modulus = base64.urlsafe_b64encode(vtpm_key().public_key().public_numbers().n.to_bytes(256))
+def verify_synthetic_evidence(*, nonce=NONCE, sha="sha256", runtime=None, copies=1, tpm=None, **deviations):
+    modulus = base64.urlsafe_b64encode(get_vtpm_key().public_key().public_numbers().n.to_bytes(256))
     keys = [{"kid": "HCLAkPub", "e": "AQAB", "n": modulus.decode().rstrip("=")}] * copies
     runtime = runtime or json.dumps({"keys": keys}).encode()
-    snp = synthetic_evidence.snp(hashlib.new(sha, runtime).digest(), T, **deviations)
+    snp = synthetic_evidence.build_snp_evidence(hashlib.new(sha, runtime).digest(), T, **deviations)
     quoted = (tpm or FakeTpm()).generate_quote(nonce)
-    signature = vtpm_key().sign(quoted.report, padding.PKCS1v15(), SHA256())
+    signature = get_vtpm_key().sign(quoted.report, padding.PKCS1v15(), SHA256())
     evidence = {
         "version": 2,
         "vcek": base64.b64encode(snp.quoted.certificates[0]).decode(),
         "tpm_quote": {"message": quoted.report.hex(), "signature": signature.hex(), "pcrs": [quoted.registers.hex()]},
     }  # fmt: skip
     hcl = bytes(32) + snp.quoted.report + bytes(16) + len(runtime).to_bytes(4, "little") + runtime
-    return judged(with_hcl(evidence, hcl), snp.build_verifier_context(T, NONCE))
+    return verify(with_hcl(evidence, hcl), snp.build_verifier_context(T, NONCE))
 
 
 @pytest.mark.slow
 def test_accepts_sha384_sha512_and_zero_padded_nonce():
-    assert [made(sha="sha384").tier, made(sha="sha512").tier, made(nonce=NONCE + bytes(32)).tier] == [3] * 3
-    unsound(made(nonce=NONCE * 2), "nonce")
+    assert [
+        verify_synthetic_evidence(sha="sha384").tier,
+        verify_synthetic_evidence(sha="sha512").tier,
+        verify_synthetic_evidence(nonce=NONCE + bytes(32)).tier,
+    ] == [3] * 3
+    assert_invalid(verify_synthetic_evidence(nonce=NONCE * 2), "nonce")
 
 
 def test_report_must_come_from_valid_paravisor():
-    unsound(made(patch={0x30: b"\2"}), "machine", "VMPL 0")
-    unsound(made(debug=True), "debug")
-    unsound(made(revoked=True), "revocation")
-    assert made(tpm=FakeTpm(pcrs={0: bytes(32)})).tier == 1
+    assert_invalid(verify_synthetic_evidence(patch={0x30: b"\2"}), "machine", "VMPL 0")
+    assert_invalid(verify_synthetic_evidence(debug=True), "debug")
+    assert_invalid(verify_synthetic_evidence(revoked=True), "revocation")
+    assert verify_synthetic_evidence(tpm=FakeTpm(pcrs={0: bytes(32)})).tier == 1
 
 
 def test_runtime_data_must_contain_exactly_one_attestation_key():
     for runtime in (b"[]", b"{", b'{"keys": [1]}', b'{"keys": [{"kid": "HCLAkPub", "n": 1}]}', b"[" * 9999):
-        unsound(made(runtime=runtime), "form", "HCLAkPub")
+        assert_invalid(verify_synthetic_evidence(runtime=runtime), "form", "HCLAkPub")
     for copies in (0, 2):
-        unsound(made(copies=copies), "form", "HCLAkPub")
+        assert_invalid(verify_synthetic_evidence(copies=copies), "form", "HCLAkPub")

@@ -37,10 +37,10 @@ ROOT, MIDDLE, END = (EcdsaSigner(name, 256) for name in ("root", "middle", "end"
 TOP = ROOT.certify(ROOT, CA_EXTENSIONS)
 ISSUER = ROOT.certify(MIDDLE, CA_EXTENSIONS)
 CERTIFICATE = MIDDLE.certify(END, LEAF_EXTENSIONS)
-BOTH = encode_pem(ISSUER, TOP)
+ISSUER_AND_TOP = encode_pem(ISSUER, TOP)
 
 
-def walked(*files, leaf=CERTIFICATE, root=ROOT):
+def find_chain(*files, leaf=CERTIFICATE, root=ROOT):
     try:
         return ChainSearch(CertificatePool(files), {root.digest}, T).find_chain(parse_certificates(leaf)[0])
     except InvalidEvidenceError as error:
@@ -48,27 +48,27 @@ def walked(*files, leaf=CERTIFICATE, root=ROOT):
 
 
 @pytest.mark.parametrize(
-    "saved",
+    "file_bytes",
     [
         ISSUER + TOP,
         ISSUER + TOP + b"\xff" * 9,
-        BOTH,
-        BOTH.replace(b"\n", b"\r\n"),
-        BOTH.replace(b"\n", b""),
-        b"\xef\xbb\xbf" + BOTH,
-        BOTH.decode().encode("utf-16"),
+        ISSUER_AND_TOP,
+        ISSUER_AND_TOP.replace(b"\n", b"\r\n"),
+        ISSUER_AND_TOP.replace(b"\n", b""),
+        b"\xef\xbb\xbf" + ISSUER_AND_TOP,
+        ISSUER_AND_TOP.decode().encode("utf-16"),
         b"0 s:CN = middle\n"
         + encode_pem(ISSUER)
         + b"100% text\n"
         + encode_pem(b"no certificate")
         + encode_pem(TOP)
         + b"\0",
-        b"Issuer-Chain: " + quote(BOTH).encode(),
+        b"Issuer-Chain: " + quote(ISSUER_AND_TOP).encode(),
     ],
     ids=range(9),
 )
-def test_reads_certificate_file_in_any_saved_format(saved):
-    assert [each.der for each in parse_x509_file(saved)] == [ISSUER, TOP]
+def test_reads_certificate_file_in_any_saved_format(file_bytes):
+    assert [certificate.der for certificate in parse_x509_file(file_bytes)] == [ISSUER, TOP]
 
 
 def test_parses_certificate_fields():
@@ -81,8 +81,8 @@ def test_parses_certificate_fields():
 
 
 def test_skips_certificate_with_duplicate_extension():
-    twice = ROOT.certify(END, {"2.5.29.19": b"", "2.5.29.019": b""})
-    assert parse_x509_file(twice) == ()
+    duplicate_extension = ROOT.certify(END, {"2.5.29.19": b"", "2.5.29.019": b""})
+    assert parse_x509_file(duplicate_extension) == ()
 
 
 def test_rejects_malformed_der():
@@ -100,26 +100,27 @@ def test_rejects_malformed_der():
 def test_rejects_non_canonical_signature_or_key_encoding():
     key = EcKey(256, b"\4" + END.point)
     signature = END.sign_raw(b"data")
-    compressed = EcKey(256, bytes([2 + END.point[-1] % 2]) + END.point[:32])
+    compressed_key = EcKey(256, bytes([2 + END.point[-1] % 2]) + END.point[:32])
     assert is_valid_raw_ecdsa(key, signature, b"data", 256)
     assert not is_valid_raw_ecdsa(key, signature[:32] + b"\0" + signature[32:], b"data", 256)
     assert not any(
-        is_valid_raw_ecdsa(other, signature, b"data", 256) for other in (compressed, RsaKey(_P * _Q), None)
+        is_valid_raw_ecdsa(other, signature, b"data", 256)
+        for other in (compressed_key, RsaKey(_P * _Q), None)
     )
 
 
 @pytest.mark.parametrize(
-    ("primes", "exponent", "good"),
+    ("primes", "exponent", "is_valid"),
     [((_P, _Q), 65_537, True), ((_P,), 65_537, False), ((_P, _Q), 2**32 + 15, False)],
     ids=range(3),
 )
-def test_rejects_rsa_key_with_unusual_modulus_or_exponent_size(primes, exponent, good):
+def test_rejects_rsa_key_with_unusual_modulus_or_exponent_size(primes, exponent, is_valid):
     key = RsaKey(prod(primes), exponent)
     size = 128 * len(primes)
     info = bytes.fromhex("003031300d060960864801650304020105000420") + sha256(b"data").digest()
     padded = int.from_bytes(b"\1" + info.rjust(size - 2, b"\xff"))
     signature = pow(padded, pow(exponent, -1, prod(p - 1 for p in primes)), key.modulus).to_bytes(size)
-    assert key.is_valid_signature(signature, b"data", 256) == good
+    assert key.is_valid_signature(signature, b"data", 256) == is_valid
 
 
 def test_cursor_rejects_trailing_and_truncated_data():
@@ -172,7 +173,7 @@ def test_verifies_rsa_pss_signature():
 
 
 @pytest.mark.parametrize(
-    ("files", "words"),
+    ("files", "message"),
     [
         ([ISSUER], "issuer 'root' is missing"),
         ([TOP], "issuer 'middle' is missing"),
@@ -194,9 +195,9 @@ def test_verifies_rsa_pss_signature():
         ([TOP, EcdsaSigner("root", 256, "other").certify(MIDDLE, CA_EXTENSIONS)], "'middle' is not signed"),
         ([TOP, ROOT.certify(MIDDLE, CA_EXTENSIONS, (0, T - 1))], "valid only"),
         ([TOP, ROOT.certify(MIDDLE, CA_EXTENSIONS, (T + 1, T + 2))], "valid only"),
-        ([BOTH, ROOT.build_revocation_list([MIDDLE])], "'middle' has been revoked"),
+        ([ISSUER_AND_TOP, ROOT.build_revocation_list([MIDDLE])], "'middle' has been revoked"),
         (
-            [BOTH, MIDDLE.build_revocation_list([]), MIDDLE.build_revocation_list([END], (0, 1))],
+            [ISSUER_AND_TOP, MIDDLE.build_revocation_list([]), MIDDLE.build_revocation_list([END], (0, 1))],
             "'end' has been revoked",
         ),
         (
@@ -206,24 +207,25 @@ def test_verifies_rsa_pss_signature():
     ],
     ids=range(14),
 )
-def test_invalid_chain_reports_reason(files, words):
-    assert words in walked(*files)
+def test_invalid_chain_reports_reason(files, message):
+    assert message in find_chain(*files)
 
 
 def test_untrusted_root_error_includes_key_digest():
-    assert ROOT.digest.hex() in walked(BOTH, root=END)
+    assert ROOT.digest.hex() in find_chain(ISSUER_AND_TOP, root=END)
 
 
 def test_enforces_path_length_constraint():
-    def under(most):
+    def find_chain_under_limit(max_path_length):
         first = EcdsaSigner("first", 256)
-        limited = ROOT.certify(
-            first, {"2.5.29.19": encode_der_sequence(encode_der(1, b"\xff"), encode_der_integer(most))}
+        limited_certificate = ROOT.certify(
+            first,
+            {"2.5.29.19": encode_der_sequence(encode_der(1, b"\xff"), encode_der_integer(max_path_length))},
         )
-        return walked(TOP, limited, first.certify(MIDDLE, CA_EXTENSIONS))
+        return find_chain(TOP, limited_certificate, first.certify(MIDDLE, CA_EXTENSIONS))
 
-    assert len(under(1).certificates) == 4
-    assert "'first' is not authorized to issue" in under(0)
+    assert len(find_chain_under_limit(1).certificates) == 4
+    assert "'first' is not authorized to issue" in find_chain_under_limit(0)
 
 
 def test_finds_valid_chain_among_invalid_certificates():
@@ -233,35 +235,41 @@ def test_finds_valid_chain_among_invalid_certificates():
         b"junk",
     ]
     exact = ROOT.certify(MIDDLE, CA_EXTENSIONS, (T, T))
-    assert [each.der for each in walked(*others, TOP, exact).certificates] == [CERTIFICATE, exact, TOP]
+    assert [certificate.der for certificate in find_chain(*others, TOP, exact).certificates] == [
+        CERTIFICATE,
+        exact,
+        TOP,
+    ]
 
 
 def test_crl_must_be_current_and_signed_by_issuer():
-    def unlisted(*lists):
-        return [each.der for each in walked(BOTH, *lists).without_crl]
+    def list_without_crl(*lists):
+        return [certificate.der for certificate in find_chain(ISSUER_AND_TOP, *lists).without_crl]
 
     assert (
-        unlisted(
+        list_without_crl(
             ROOT.build_revocation_list([END]), encode_pem(MIDDLE.build_revocation_list([]), label=b"X509 CRL")
         )
         == []
     )
-    assert unlisted(ROOT.build_revocation_list([], (0, T - 1)), MIDDLE.build_revocation_list([])) == [ISSUER]
-    assert unlisted(
+    assert list_without_crl(ROOT.build_revocation_list([], (0, T - 1)), MIDDLE.build_revocation_list([])) == [
+        ISSUER
+    ]
+    assert list_without_crl(
         ROOT.build_revocation_list([]), EcdsaSigner("middle", 256, "other").build_revocation_list([END])
     ) == [CERTIFICATE]
 
 
 def test_chain_search_stops_at_step_limit():
-    assert "Too many" in walked(
+    assert "Too many" in find_chain(
         *(MIDDLE.certify(MIDDLE, CA_EXTENSIONS, serial=n) for n in range(STEPS_MAX + 1))
     )
 
 
 def test_search_without_issuer_counts_toward_step_limit():
-    walk = ChainSearch(CertificatePool([]), {ROOT.digest}, T)
+    search = ChainSearch(CertificatePool([]), {ROOT.digest}, T)
     leaf = parse_certificates(CERTIFICATE)[0]
     for _ in range(STEPS_MAX + 1):
         with pytest.raises(InvalidEvidenceError) as raised:
-            walk.find_chain(leaf)
+            search.find_chain(leaf)
     assert "Too many" in raised.value.line.text

@@ -10,7 +10,7 @@ from hashlib import sha256, sha384
 import msgspec
 import pytest
 
-import synthetic_evidence as made
+import synthetic_evidence as synthetic
 from comity.attestation.evidence import snp as snp_verifier
 from comity.attestation.evidence.nitro import read_document_timestamp
 from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidenceError
@@ -18,68 +18,91 @@ from comity.attestation.evidence.verifying import verify_evidence
 from synthetic_evidence import (
     DAY,
     EcdsaSigner,
+    build_nitro_evidence,
+    build_snp_evidence,
     build_tcb_level,
     build_tdx_collateral,
+    build_tdx_evidence,
     compute_fake_measurement,
-    nitro,
-    snp,
-    tdx,
 )
 
 T = 1_800_000_000
 NONCE = bytes(range(1, 33))
-SNP = snp(NONCE, T)
-TDX = tdx(NONCE, T)
-NITRO = nitro(NONCE, T)
+SNP = build_snp_evidence(NONCE, T)
+TDX = build_tdx_evidence(NONCE, T)
+NITRO = build_nitro_evidence(NONCE, T)
 LOG = TDX.quoted.event_log
 
 
-def judged(evidence, **changes):
+def verify(evidence, **changes):
     return verify_evidence(
         evidence.kind, evidence.quoted, replace(evidence.build_verifier_context(T, NONCE), **changes)
     )
 
 
-def outcome(evidence, **changes):
+def describe_outcome(evidence, **changes):
     """`3`, or the tier with the check and the text of the deciding line."""
-    line = judged(evidence, **changes).limiting_line
+    line = verify(evidence, **changes).limiting_line
     return "3" if line.tier == 3 else f"{line.tier} {line.check}: {line.text}"
 
 
-def altered(evidence, **fields):
+def alter_evidence(evidence, **fields):
     return replace(evidence, quoted=msgspec.structs.replace(evidence.quoted, **fields))
 
 
-def holds(actual, wanted):
-    start, _, words = wanted.partition(": ")
-    return actual.partition(":")[0] == start and words in actual
+def matches_outcome(actual, expected):
+    start, _, message = expected.partition(": ")
+    return actual.partition(":")[0] == start and message in actual
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evidence", [SNP, TDX, NITRO], ids=lambda evidence: evidence.kind)
 def test_every_evidence_kind_checks_chain_nonce_and_format(evidence):
     report = evidence.quoted.report
-    assert outcome(evidence) == outcome(evidence, nonce=None) == "3"
-    assert any("a manually added root certificate, not" in line.text for line in judged(evidence).lines)
-    assert holds(outcome(evidence, roots=frozenset()), f"0 chain: {evidence.root.hex()}")
+    assert describe_outcome(evidence) == describe_outcome(evidence, nonce=None) == "3"
+    assert any("a manually added root certificate, not" in line.text for line in verify(evidence).lines)
+    assert matches_outcome(describe_outcome(evidence, roots=frozenset()), f"0 chain: {evidence.root.hex()}")
     for nonce in (NONCE[::-1], NONCE[:31], NONCE + b"\1", NONCE + bytes(33), b""):
-        assert holds(outcome(evidence, nonce=nonce), "0 nonce")
-    assert holds(outcome(altered(evidence, report=report[:-1])), "0 form: truncated")
-    assert holds(outcome(altered(evidence, report=report + b"\1")), "0 form: trailing byte")
-    assert holds(outcome(altered(evidence, report=report + b"\0")), "3" if evidence is TDX else "0 form")
+        assert matches_outcome(describe_outcome(evidence, nonce=nonce), "0 nonce")
+    assert matches_outcome(
+        describe_outcome(alter_evidence(evidence, report=report[:-1])), "0 form: truncated"
+    )
+    assert matches_outcome(
+        describe_outcome(alter_evidence(evidence, report=report + b"\1")), "0 form: trailing byte"
+    )
+    assert matches_outcome(
+        describe_outcome(alter_evidence(evidence, report=report + b"\0")),
+        "3" if evidence is TDX else "0 form",
+    )
     for other in {SNP, TDX, NITRO} - {evidence}:
-        assert holds(outcome(replace(evidence, kind=other.kind)), "0 form")
-    foreign = (b"", b"{", b'{"tcbInfo":1}', b'{"a":' + b"[" * 9_999, *SNP.endorsements, *TDX.endorsements)
-    mixed = (*evidence.endorsements, *foreign, *snp(NONCE, T, machine="b").quoted.certificates)
+        assert matches_outcome(describe_outcome(replace(evidence, kind=other.kind)), "0 form")
+    foreign_files = (
+        b"",
+        b"{",
+        b'{"tcbInfo":1}',
+        b'{"a":' + b"[" * 9_999,
+        *SNP.endorsements,
+        *TDX.endorsements,
+    )
+    mixed_files = (
+        *evidence.endorsements,
+        *foreign_files,
+        *build_snp_evidence(NONCE, T, machine="b").quoted.certificates,
+    )
     assert (
-        judged(evidence, endorsements=mixed) == judged(evidence, endorsements=mixed[::-1]) == judged(evidence)
+        verify(evidence, endorsements=mixed_files)
+        == verify(evidence, endorsements=mixed_files[::-1])
+        == verify(evidence)
     )
 
 
 def test_synthetic_evidence_is_deterministic():
-    every = (SNP, TDX, NITRO, snp(NONCE, T, rsa=True))
+    all_evidence = (SNP, TDX, NITRO, build_snp_evidence(NONCE, T, rsa=True))
     encoded = msgspec.msgpack.encode(
-        [(each.quoted.report, each.quoted.certificates, each.endorsements) for each in every]
+        [
+            (evidence.quoted.report, evidence.quoted.certificates, evidence.endorsements)
+            for evidence in all_evidence
+        ]
     )
     assert sha256(encoded).hexdigest()[:16] == "311f7b889bdf2a5d"
 
@@ -89,7 +112,7 @@ def test_synthetic_evidence_is_deterministic():
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
-    ("deviation", "wanted"),
+    ("deviation", "expected"),
     [
         *(({"patch": {0: bytes([n])}}, "3" if 2 <= n <= 5 else "0 form") for n in range(1, 7)),
         ({"rsa": True}, "3"),
@@ -98,7 +121,10 @@ def test_synthetic_evidence_is_deterministic():
         ({"patch": {0x48: b"\x1c"}}, "0 form"),
         ({"patch": {0x48: b"\4"}}, "0 chain: VLEK certificate is missing"),
         ({"patch": {0x1DF: b"x"}}, "0 machine: match this chip"),
-        *(({"patch": {at: b"c"}}, "0 machine: different firmware") for at in (0x180, 0x181, 0x186, 0x187)),
+        *(
+            ({"patch": {offset: b"c"}}, "0 machine: different firmware")
+            for offset in (0x180, 0x181, 0x186, 0x187)
+        ),
         ({"product": "Turin", "patch": {0x180: b"c"}}, "0 machine: different firmware"),
         ({"product": "Naples"}, "0 chain: not match a supported processor"),
         ({"signer": "b"}, "0 signature"),
@@ -111,15 +137,17 @@ def test_synthetic_evidence_is_deterministic():
     ],
     ids=str,
 )
-def test_snp_report_variants_get_expected_verdict(deviation, wanted):
-    assert holds(outcome(snp(NONCE, T, **deviation)), wanted)
+def test_snp_report_variants_get_expected_verdict(deviation, expected):
+    assert matches_outcome(describe_outcome(build_snp_evidence(NONCE, T, **deviation)), expected)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("vlek", [False, True])
 @pytest.mark.parametrize("firmware", ["milan:1.2.3.200", "genoa:1.2.3.200", "turin:1.2.3.200.5"])
 def test_extracts_firmware_and_measurement_from_snp_report(firmware, vlek):
-    verdict = judged(snp(NONCE, T, product=firmware[:5].title(), vlek=vlek, firmware=(1, 2, 3, 200, 5)))
+    verdict = verify(
+        build_snp_evidence(NONCE, T, product=firmware[:5].title(), vlek=vlek, firmware=(1, 2, 3, 200, 5))
+    )
     assert (verdict.tier, verdict.firmware, verdict.boot) == (
         3,
         firmware,
@@ -129,14 +157,17 @@ def test_extracts_firmware_and_measurement_from_snp_report(firmware, vlek):
 
 def test_selects_matching_vcek_among_other_machines_and_firmware():
     others = ({"machine": "b"}, {"firmware": (1, 0, 0, 0)}, {"valid": (0, 1)}, {})
-    files = (*SNP.endorsements, *(snp(NONCE, T, **each).quoted.certificates[0] for each in others))
-    for evidence in (SNP, snp(NONCE, T, patch={0x1A0: bytes(64)})):
-        assert outcome(altered(evidence, certificates=()), endorsements=files) == "3"
+    files = (
+        *SNP.endorsements,
+        *(build_snp_evidence(NONCE, T, **deviation).quoted.certificates[0] for deviation in others),
+    )
+    for evidence in (SNP, build_snp_evidence(NONCE, T, patch={0x1A0: bytes(64)})):
+        assert describe_outcome(alter_evidence(evidence, certificates=()), endorsements=files) == "3"
 
 
 def test_missing_amd_crl_is_reported_but_allows_tier_3():
     for files, missing in ((SNP.endorsements, False), (SNP.endorsements[:1], True)):
-        (line,) = (line for line in judged(SNP, endorsements=files).lines if line.check == "revocation")
+        (line,) = (line for line in verify(SNP, endorsements=files).lines if line.check == "revocation")
         assert (line.tier, line.text.startswith("No current")) == (3, missing)
 
 
@@ -160,7 +191,7 @@ def test_snp_report_data_must_match_expected_value():
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
-    ("deviation", "wanted"),
+    ("deviation", "expected"),
     [
         *(({"body_type": n}, "3" if 2 <= n <= 4 else "0 form") for n in range(1, 6)),
         ({"signer": "b"}, "0 machine: different machines"),
@@ -190,38 +221,53 @@ def test_snp_report_data_must_match_expected_value():
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_tdx_quote_variants_get_expected_verdict(deviation, wanted):
-    assert holds(outcome(tdx(NONCE, T, **deviation)), wanted)
+def test_tdx_quote_variants_get_expected_verdict(deviation, expected):
+    assert matches_outcome(describe_outcome(build_tdx_evidence(NONCE, T, **deviation)), expected)
 
 
 def test_malformed_tdx_quote_gets_tier_0():
-    report = tdx(NONCE, T, body_type=2).quoted.report
-    for at in (0, 2, 4, 54 + 584 + 4 + 128, report.index(b"-----BEGIN") - 6):
-        assert holds(outcome(altered(TDX, report=report[:at] + b"\7" + report[at + 1 :])), "0 form")
-    assert holds(outcome(altered(TDX, report=report.replace(b"BEGIN", b"begin"))), "0 form: cannot be parsed")
+    report = build_tdx_evidence(NONCE, T, body_type=2).quoted.report
+    for offset in (0, 2, 4, 54 + 584 + 4 + 128, report.index(b"-----BEGIN") - 6):
+        assert matches_outcome(
+            describe_outcome(alter_evidence(TDX, report=report[:offset] + b"\7" + report[offset + 1 :])),
+            "0 form",
+        )
+    assert matches_outcome(
+        describe_outcome(alter_evidence(TDX, report=report.replace(b"BEGIN", b"begin"))),
+        "0 form: cannot be parsed",
+    )
 
 
-def levels(*listed):
+def build_tcb_levels(*listed):
     return {"info": {"tcbLevels": listed}}
 
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
-    ("deviation", "wanted"),
+    ("deviation", "expected"),
     [
         ({"bundle": True}, "3"),
         *(
-            ({part: status}, wanted)
+            ({part: status}, expected)
             for part in ("status", "module_status", "enclave_status")
-            for status, wanted in (("OutOfDate", "2 firmware: OutOfDate"), ("Revoked", "0 firmware: revoked"))
+            for status, expected in (
+                ("OutOfDate", "2 firmware: OutOfDate"),
+                ("Revoked", "0 firmware: revoked"),
+            )
         ),
         ({"status": "SWHardeningNeeded"}, "2 firmware"),
         ({"status": "ConfigurationNeeded", "bundle": True}, "2 firmware"),
-        (levels(build_tcb_level("UpToDate", sgx=4), build_tcb_level("OutOfDate")), "2 firmware: OutOfDate"),
-        (levels(build_tcb_level("UpToDate", pcesvn=12), build_tcb_level("Revoked", sgx=2)), "0 firmware"),
-        (levels(build_tcb_level("Revoked", sgx=2), build_tcb_level("UpToDate")), "3"),
-        (levels(build_tcb_level("UpToDate", tdx=(9, 9, 2))), "3"),
-        (levels({"tcb": {}, "tcbStatus": "UpToDate"}), "0 firmware: does not meet any"),
+        (
+            build_tcb_levels(build_tcb_level("UpToDate", sgx=4), build_tcb_level("OutOfDate")),
+            "2 firmware: OutOfDate",
+        ),
+        (
+            build_tcb_levels(build_tcb_level("UpToDate", pcesvn=12), build_tcb_level("Revoked", sgx=2)),
+            "0 firmware",
+        ),
+        (build_tcb_levels(build_tcb_level("Revoked", sgx=2), build_tcb_level("UpToDate")), "3"),
+        (build_tcb_levels(build_tcb_level("UpToDate", tdx=(9, 9, 2))), "3"),
+        (build_tcb_levels({"tcb": {}, "tcbStatus": "UpToDate"}), "0 firmware: does not meet any"),
         *(({"info": {name: "0001"}}, "2 firmware: No TCB info") for name in ("id", "fmspc", "pceId")),
         ({"info": {"version": 4}}, "2 firmware: No TCB info"),
         ({"info": {"unknown": json.loads("[" * 20 + "]" * 20)}}, "2 firmware: No TCB info"),
@@ -229,71 +275,82 @@ def levels(*listed):
         ({"identity": {"id": "QE"}}, "2 firmware: No quoting enclave identity"),
         ({"identity": {"isvprodid": 1}}, "0 firmware"),
         ({"identity": {"mrsigner": "00" * 32}}, "0 firmware"),
-        ({"signer": made.create_pck_signer()}, "2 firmware: No TCB info"),
-        ({"revoked": [made.TCB_SIGNER]}, "2 firmware: No TCB info"),
-        ({"revoked": [made.PCK_AUTHORITY], "bundle": True}, "0 revocation"),
+        ({"signer": synthetic.create_pck_signer()}, "2 firmware: No TCB info"),
+        ({"revoked": [synthetic.TCB_SIGNER]}, "2 firmware: No TCB info"),
+        ({"revoked": [synthetic.PCK_AUTHORITY], "bundle": True}, "0 revocation"),
         ({"t": T - 30 * DAY}, "2 firmware: valid only"),
         ({"t": T + 2 * DAY}, "2 firmware: valid only"),
         ({"t": T - 30 * DAY, "status": "Revoked"}, "0 firmware"),
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_tdx_collateral_variants_get_expected_verdict(deviation, wanted):
-    assert holds(outcome(TDX, endorsements=build_tdx_collateral(**{"t": T, **deviation})), wanted)
+def test_tdx_collateral_variants_get_expected_verdict(deviation, expected):
+    assert matches_outcome(
+        describe_outcome(TDX, endorsements=build_tdx_collateral(**{"t": T, **deviation})), expected
+    )
 
 
 def test_tier_3_requires_every_collateral_file():
     for file in TDX.endorsements:
-        assert judged(TDX, endorsements=tuple(each for each in TDX.endorsements if each != file)).tier == 2
+        assert (
+            verify(
+                TDX,
+                endorsements=tuple(endorsement for endorsement in TDX.endorsements if endorsement != file),
+            ).tier
+            == 2
+        )
     info, *rest = TDX.endorsements
-    assert outcome(TDX, endorsements=(b"\xef\xbb\xbf " + info + b"\r\n", *rest)) == "3"
-    assert holds(outcome(TDX, endorsements=(info.replace(b",", b", "), *rest)), "2 firmware: unmodified")
+    assert describe_outcome(TDX, endorsements=(b"\xef\xbb\xbf " + info + b"\r\n", *rest)) == "3"
+    assert matches_outcome(
+        describe_outcome(TDX, endorsements=(info.replace(b",", b", "), *rest)), "2 firmware: unmodified"
+    )
 
 
 def test_collateral_must_be_signed_by_tcb_signer_under_same_root():
-    signer = EcdsaSigner(made.TCB_SIGNER.name, 256, "other")
+    signer = EcdsaSigner(synthetic.TCB_SIGNER.name, 256, "other")
     other = EcdsaSigner("other root", 256)
     for issuer, party in (
-        (made.PCK_AUTHORITY, signer),
+        (synthetic.PCK_AUTHORITY, signer),
         (other, signer),
-        (made.INTEL_ROOT, EcdsaSigner("other", 256)),
+        (synthetic.INTEL_ROOT, EcdsaSigner("other", 256)),
     ):
         files = (
             *build_tdx_collateral(T, signer=party),
-            issuer.certify(party, made.LEAF_EXTENSIONS),
-            other.certify(other, made.CA_EXTENSIONS),
+            issuer.certify(party, synthetic.LEAF_EXTENSIONS),
+            other.certify(other, synthetic.CA_EXTENSIONS),
         )
-        assert holds(
-            outcome(TDX, endorsements=files, roots={TDX.root, other.digest}), "2 firmware: No TCB info"
+        assert matches_outcome(
+            describe_outcome(TDX, endorsements=files, roots={TDX.root, other.digest}),
+            "2 firmware: No TCB info",
         )
 
 
 def test_uses_newest_valid_collateral():
-    def beside(*arguments, **deviation):
-        return judged(TDX, endorsements=TDX.endorsements + build_tdx_collateral(*arguments, **deviation)).tier
+    def get_tier_with_collateral(*arguments, **deviation):
+        return verify(TDX, endorsements=TDX.endorsements + build_tdx_collateral(*arguments, **deviation)).tier
 
-    assert beside(T - DAY, "OutOfDate") == 3
-    assert beside(T + DAY, "OutOfDate") == 2
-    assert beside(T + 2 * DAY, "OutOfDate") == 3
-    assert beside(T - DAY, "OutOfDate", info={"tcbEvaluationDataNumber": 18}) == 2
-    assert beside(T + DAY, "Revoked", signer=made.create_pck_signer()) == 3
+    assert get_tier_with_collateral(T - DAY, "OutOfDate") == 3
+    assert get_tier_with_collateral(T + DAY, "OutOfDate") == 2
+    assert get_tier_with_collateral(T + 2 * DAY, "OutOfDate") == 3
+    assert get_tier_with_collateral(T - DAY, "OutOfDate", info={"tcbEvaluationDataNumber": 18}) == 2
+    assert get_tier_with_collateral(T + DAY, "Revoked", signer=synthetic.create_pck_signer()) == 3
 
 
 def test_rejects_tdx_signature_from_another_machine():
-    other = tdx(NONCE, T, machine="b").quoted.report
+    other = build_tdx_evidence(NONCE, T, machine="b").quoted.report
     start = 48 + 584 + 4
     signed = slice(start + 134, start + 134 + 448)
-    for part, wanted in (
+    for part, expected in (
         (signed, "0 signature: PCK"),
         (slice(start, start + 64), "0 signature: attestation key"),
     ):
-        mixed = bytearray(TDX.quoted.report)
-        mixed[part] = other[part]
-        assert holds(outcome(altered(TDX, report=bytes(mixed))), wanted)
+        mixed_report = bytearray(TDX.quoted.report)
+        mixed_report[part] = other[part]
+        assert matches_outcome(describe_outcome(alter_evidence(TDX, report=bytes(mixed_report))), expected)
 
 
 @pytest.mark.parametrize(
-    ("log", "wanted"),
+    ("log", "expected"),
     [
         (b"", "3"),
         (LOG + b"\xff" * 99, "3"),
@@ -309,13 +366,13 @@ def test_rejects_tdx_signature_from_another_machine():
     ],
     ids=range(11),
 )
-def test_tdx_event_log_variants_get_expected_verdict(log, wanted):
-    assert holds(outcome(altered(TDX, event_log=log)), wanted)
+def test_tdx_event_log_variants_get_expected_verdict(log, expected):
+    assert matches_outcome(describe_outcome(alter_evidence(TDX, event_log=log)), expected)
 
 
 def test_extracts_registers_and_events_from_tdx_quote():
     events = [(n, compute_fake_measurement(f"{n}")) for n in range(4)]
-    verdict = judged(tdx(NONCE, T, events=events))
+    verdict = verify(build_tdx_evidence(NONCE, T, events=events))
     values = {f"rtmr{n}": sha384(bytes(48) + digest).digest() for n, digest in events}
     assert verdict.registers == {"rtmr3": values.pop("rtmr3")}
     assert verdict.boot == {"mrtd": compute_fake_measurement("mrtd"), **values}
@@ -326,7 +383,7 @@ def test_extracts_registers_and_events_from_tdx_quote():
 
 
 @pytest.mark.parametrize(
-    ("deviation", "wanted"),
+    ("deviation", "expected"),
     [
         ({"open_map": True}, "3"),
         ({"t": T - 3 * 3600}, "3"),
@@ -349,25 +406,31 @@ def test_extracts_registers_and_events_from_tdx_quote():
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_nitro_document_variants_get_expected_verdict(deviation, wanted):
-    assert holds(outcome(nitro(**{"nonce": NONCE, "t": T, **deviation})), wanted)
+def test_nitro_document_variants_get_expected_verdict(deviation, expected):
+    assert matches_outcome(
+        describe_outcome(build_nitro_evidence(**{"nonce": NONCE, "t": T, **deviation})), expected
+    )
 
 
 def test_validates_nitro_document_envelope():
     report = NITRO.quoted.report
-    assert outcome(altered(NITRO, report=b"\xd2" + report)) == "3"
-    assert holds(outcome(altered(NITRO, report=report[:6] + b"\xa1\0\0" + report[7:])), "0 form")
-    assert holds(
-        outcome(altered(NITRO, report=report.replace(b"\x69user_data", b"\x69module_id"))),
+    assert describe_outcome(alter_evidence(NITRO, report=b"\xd2" + report)) == "3"
+    assert matches_outcome(
+        describe_outcome(alter_evidence(NITRO, report=report[:6] + b"\xa1\0\0" + report[7:])), "0 form"
+    )
+    assert matches_outcome(
+        describe_outcome(alter_evidence(NITRO, report=report.replace(b"\x69user_data", b"\x69module_id"))),
         "0 form: duplicate",
     )
     for header in (b"\xe0", b"\xbc" + bytes(16)):
-        assert holds(outcome(altered(NITRO, report=report[:6] + header + report[7:])), "0 form: CBOR")
+        assert matches_outcome(
+            describe_outcome(alter_evidence(NITRO, report=report[:6] + header + report[7:])), "0 form: CBOR"
+        )
     assert (read_document_timestamp(report), read_document_timestamp(report[:-1])) == (T, None)
 
 
 def test_extracts_pcrs_from_nitro_document():
-    verdict = judged(nitro(NONCE, T, pcrs={16: compute_fake_measurement("image")}))
+    verdict = verify(build_nitro_evidence(NONCE, T, pcrs={16: compute_fake_measurement("image")}))
     assert verdict.boot == {f"pcr{n}": compute_fake_measurement(f"pcr{n}") for n in range(3)}
     assert verdict.registers == {
         **{f"pcr{n}": bytes(48) for n in range(3, 16)},

@@ -30,14 +30,18 @@ NONCE = bytes(range(32))
 EDITIONS = (Edition.THIRD, Edition.FOURTH)
 
 
-def verdicts(made):
+def verify_in_each_edition(evidence):
     return [
-        verify_evidence(made.kind, made.quoted, replace(made.build_verifier_context(T, NONCE), edition=each))
-        for each in EDITIONS
+        verify_evidence(
+            evidence.kind,
+            evidence.quoted,
+            replace(evidence.build_verifier_context(T, NONCE), edition=edition),
+        )
+        for edition in EDITIONS
     ]
 
 
-def chains(files, root, leaf):
+def find_chains(files, root, leaf):
     """By edition, the length of the chain or why there is none."""
     for edition in EDITIONS:
         try:
@@ -52,22 +56,24 @@ def chains(files, root, leaf):
 
 @pytest.mark.parametrize(("kind", "at"), [("snp", 0xC0), ("tdx", 184)])
 def test_fourth_edition_distinguishes_platforms_by_host_data(kind, at):
-    plain, one, other = (
+    plain, first, other = (
         [
-            compute_platform_digest(kind, each)
-            for each in verdicts(getattr(synthetic_evidence, kind)(NONCE, T, patch={at: data}))
+            compute_platform_digest(kind, verdict)
+            for verdict in verify_in_each_edition(
+                getattr(synthetic_evidence, kind)(NONCE, T, patch={at: data})
+            )
         ]
         for data in (b"\0", b"one", b"other")
     )
-    assert plain[0] == plain[1] == one[0] == other[0], "reference values without such data keep counting"
-    assert len({plain[1], one[1], other[1]}) == 3
+    assert plain[0] == plain[1] == first[0] == other[0], "reference values without such data keep counting"
+    assert len({plain[1], first[1], other[1]}) == 3
     assert "coalition upgrade" in list_platform_caveats(kind, Edition.THIRD)[-1]
 
 
 def test_fourth_edition_accepts_chain_with_five_intermediates():
     parties = [EcdsaSigner(f"authority {number}", 256) for number in range(6)]
     files = [upper.certify(lower, CA_EXTENSIONS) for upper, lower in pairwise([parties[0], *parties])]
-    third, fourth = chains(
+    third, fourth = find_chains(
         files, parties[0].digest, parties[-1].certify(EcdsaSigner("end", 256), LEAF_EXTENSIONS)
     )
     assert "coalition upgrade" in third
@@ -78,7 +84,7 @@ def test_fourth_edition_matches_issuer_across_string_encodings(vectors):
     root, middle, leaf = (
         (vectors / "st_ecc" / f"{name}.pem").read_bytes() for name in ("root", "st_root", "intermediate_02")
     )
-    third, fourth = chains((root, middle), parse_certificates(root)[0].key_digest, leaf)
+    third, fourth = find_chains((root, middle), parse_certificates(root)[0].key_digest, leaf)
     assert "encoded in two different ways" in third
     assert fourth == 3
 
@@ -88,14 +94,16 @@ def test_fourth_edition_rejects_firmware_below_all_intel_tcb_levels(vectors):
         (vectors / "tdx_no_level" / f"tdx_quote_outdated{end}").read_bytes()
         for end in ("", "_collateral.json")
     )
-    found = [
+    verdicts = [
         verify_evidence(
-            "tdx", HardwareEvidence(report), VerifierContext(1_771_545_600, None, (collateral,), edition=each)
+            "tdx",
+            HardwareEvidence(report),
+            VerifierContext(1_771_545_600, None, (collateral,), edition=edition),
         )
-        for each in EDITIONS
+        for edition in EDITIONS
     ]
-    assert [each.tier for each in found] == [2, 0]
-    assert "does not meet any of Intel's TCB levels" in found[1].limiting_line.text
+    assert [verdict.tier for verdict in verdicts] == [2, 0]
+    assert "does not meet any of Intel's TCB levels" in verdicts[1].limiting_line.text
 
 
 @pytest.mark.parametrize(
@@ -104,9 +112,11 @@ def test_fourth_edition_rejects_firmware_below_all_intel_tcb_levels(vectors):
     ids=["good", "no alias check", "launched under older firmware"],
 )
 def test_publisher_can_require_alias_check_and_launch_firmware(patch, tiers):
-    found = verdicts(synthetic_evidence.snp(NONCE, T, patch=patch))
+    verdicts = verify_in_each_edition(synthetic_evidence.build_snp_evidence(NONCE, T, patch=patch))
     least = ("milan:4.0.24.219", "alias-check")
-    assert [min(line.tier for line in check_firmware_requirements(each, least)) for each in found] == tiers
+    assert [
+        min(line.tier for line in check_firmware_requirements(verdict, least)) for verdict in verdicts
+    ] == tiers
 
 
 def test_turin_chip_is_identified_by_eight_byte_id(vectors):
@@ -128,9 +138,14 @@ def test_azure_tdx_evidence_is_reported_as_unsupported():
 
 
 def test_selects_needed_endorsements_among_other_machines_files():
-    own, *fleet = (synthetic_evidence.snp(NONCE, T, machine=str(number)) for number in range(20))
-    files = [*(each.quoted.certificates[0] for each in (*fleet, own)), *own.endorsements]
-    assert select_needed_endorsements("snp", encode(HardwareEvidence(own.quoted.report)), files) == [
+    own_evidence, *fleet = (
+        synthetic_evidence.build_snp_evidence(NONCE, T, machine=str(number)) for number in range(20)
+    )
+    files = [
+        *(evidence.quoted.certificates[0] for evidence in (*fleet, own_evidence)),
+        *own_evidence.endorsements,
+    ]
+    assert select_needed_endorsements("snp", encode(HardwareEvidence(own_evidence.quoted.report)), files) == [
         19,
         20,
         21,
@@ -139,7 +154,7 @@ def test_selects_needed_endorsements_among_other_machines_files():
     assert select_needed_endorsements(
         "tpm2", encode(tpm.generate_quote(NONCE)), [*files, tpm.root.certificate]
     ) == [22]
-    quote = synthetic_evidence.tdx(NONCE, T)
+    quote = synthetic_evidence.build_tdx_evidence(NONCE, T)
     count = len(quote.endorsements)
     assert select_needed_endorsements("tdx", encode(quote.quoted), quote.endorsements * 20) == list(
         range(count)

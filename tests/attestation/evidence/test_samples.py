@@ -39,7 +39,7 @@ SAMPLES = [
 ]
 
 
-def report_of(vectors: Path, name: str) -> bytes:
+def read_report(vectors: Path, name: str) -> bytes:
     data = (vectors / name.split(maxsplit=1)[0]).read_bytes()
     if name.endswith(".hex"):
         return bytes.fromhex(data.decode())
@@ -50,41 +50,48 @@ def report_of(vectors: Path, name: str) -> bytes:
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: f"{sample[0]}-{sample[3]}-{sample[4]}")
 def test_real_sample_gets_expected_tier(vectors, sample):
-    name, files, t, tier, check, words = sample
-    report = report_of(vectors, name)
-    given = VerifierContext(
+    name, files, t, tier, check, message = sample
+    report = read_report(vectors, name)
+    context = VerifierContext(
         t or nitro.read_document_timestamp(report),
         None,
         tuple((vectors / file).read_bytes() for file in files),
     )
     kind = name.partition("/")[0]
-    verdict = verify_evidence(kind, HardwareEvidence(report=report), given)
+    verdict = verify_evidence(kind, HardwareEvidence(report=report), context)
     assert (verdict.tier, verdict.limiting_line.check) == (tier, check)
-    assert words in verdict.limiting_line.text
+    assert message in verdict.limiting_line.text
     if tier:
         assert any(re.search(r"which is \w+'s root certificate", line.text) for line in verdict.lines)
-        other = VerifierContext(given.t, b"another nonce", given.endorsements)
+        other = VerifierContext(context.t, b"another nonce", context.endorsements)
         assert verify_evidence(kind, HardwareEvidence(report=report), other).limiting_line.check == "nonce"
 
 
 def test_sample_table_covers_every_vector_file(vectors):
-    named = {name for sample in SAMPLES for name in (sample[0].split()[0], *sample[1])}
-    there = {f"{kind}/{path.name}" for kind in ("snp", "tdx", "nitro") for path in (vectors / kind).iterdir()}
-    assert there <= named
+    listed_files = {name for sample in SAMPLES for name in (sample[0].split()[0], *sample[1])}
+    existing_files = {
+        f"{kind}/{path.name}" for kind in ("snp", "tdx", "nitro") for path in (vectors / kind).iterdir()
+    }
+    assert existing_files <= listed_files
 
 
 def test_extracts_firmware_from_real_snp_report(vectors):
-    given = VerifierContext(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
+    context = VerifierContext(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
     verdict = verify_evidence(
-        "snp", HardwareEvidence(report=report_of(vectors, "snp/milan_report.hex")), given
+        "snp", HardwareEvidence(report=read_report(vectors, "snp/milan_report.hex")), context
     )
     assert verdict.firmware == "milan:3.0.8.115"
 
 
 def test_pinned_keys_match_published_root_certificates(vectors):
-    def root(name):
+    def read_root_digest(name):
         return parse_certificates((vectors / "roots" / f"{name}.pem").read_bytes())[-1].key_digest
 
-    products = {root(f"amd_ask_ark_{name}"): name[:5] for name in ("milan", "genoa", "turin_vcek")}
+    products = {
+        read_root_digest(f"amd_ask_ark_{name}"): name[:5] for name in ("milan", "genoa", "turin_vcek")
+    }
     assert products == snp.ROOTS
-    assert (*tdx.ROOTS, *nitro.ROOTS) == (root("intel_sgx_root"), root("aws_nitro_root_g1"))
+    assert (*tdx.ROOTS, *nitro.ROOTS) == (
+        read_root_digest("intel_sgx_root"),
+        read_root_digest("aws_nitro_root_g1"),
+    )

@@ -37,30 +37,30 @@ FIELDS = ("report", "signature", "key", "registers")
 ENDORSED = (ROOT.certificate,)
 
 
-def judged(quoted, *endorsements, nonce=NONCE, roots=frozenset({ROOT.digest})):
+def verify(quoted, *endorsements, nonce=NONCE, roots=frozenset({ROOT.digest})):
     verdict = verify_evidence("tpm2", quoted, VerifierContext(T, nonce, (*ENDORSED, *endorsements), roots))
     assert "The verifier failed" not in verdict.limiting_line.text
     return verdict
 
 
-def decided(verdict, tier, check, words):
+def assert_verdict(verdict, tier, check, message):
     assert (verdict.tier, verdict.limiting_line.check) == (tier, check), verdict.limiting_line
-    assert words in verdict.limiting_line.text
+    assert message in verdict.limiting_line.text
 
 
-def resigned(report):
+def resign_report(report):
     return replace(GOOD, report=report, signature=FakeTpm().sign_report(report))
 
 
 @pytest.fixture(scope="module")
 def swtpm():
-    with run_software_tpm("IFX", model="SLB9670", elliptic=True) as running:
-        yield running
+    with run_software_tpm("IFX", model="SLB9670", elliptic=True) as software_tpm:
+        yield software_tpm
 
 
 def test_a_hardware_tpm_gets_tier_2():
-    verdict = judged(GOOD)
-    decided(verdict, 2, "maker", "hardware TPM from IFX")
+    verdict = verify(GOOD)
+    assert_verdict(verdict, 2, "maker", "hardware TPM from IFX")
     assert verdict.boot == {f"pcr{number}": sha256(bytes([number])) for number in PCRS[:-1]}
     assert verdict.registers == {"pcr15": bytes(32)}
     assert verdict.firmware == f"tpm-ifx:{0x0007_0055_0011_CB00}"
@@ -69,33 +69,33 @@ def test_a_hardware_tpm_gets_tier_2():
 
 def test_swtpm_is_detected_as_software_despite_its_certificate(swtpm):
     swtpm.extend(15, NONCE)
-    verdict = judged(parse_attester(swtpm.attester).generate_quote(NONCE))
-    decided(verdict, 1, "maker", "software TPM")
+    verdict = verify(parse_attester(swtpm.attester).generate_quote(NONCE))
+    assert_verdict(verdict, 1, "maker", "software TPM")
     assert verdict.registers == {"pcr15": sha256(bytes(32) + NONCE)}
 
 
-def quote_by(swtpm, template, selection, hierarchy=0x4000000B):
+def create_quote(swtpm, template, selection, hierarchy=0x4000000B):
     with connect_to_tpm(swtpm.path) as tpm:
         body = add_length_prefix(bytes(4)) + add_length_prefix(bytes.fromhex(template)) + bytes(6)
-        made = tpm.execute_command(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
-        asked = add_length_prefix(NONCE) + b"\0\x10" + bytes.fromhex(selection)
-        answer = tpm.execute_command(
-            TpmCommandCode.Quote, [tpm.track_handle(made, tpm.exit_stack)], asked, PASSWORD
+        primary_key = tpm.execute_command(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
+        quote_parameters = add_length_prefix(NONCE) + b"\0\x10" + bytes.fromhex(selection)
+        response = tpm.execute_command(
+            TpmCommandCode.Quote, [tpm.track_handle(primary_key, tpm.exit_stack)], quote_parameters, PASSWORD
         )[4:-5]
-        report = parse_sized_buffer(answer)
+        report = parse_sized_buffer(response)
         return HardwareEvidence(
             report,
             (swtpm.certificate,),
             b"",
-            answer[2 + len(report) :],
-            parse_sized_buffer(made[8:]),
+            response[2 + len(report) :],
+            parse_sized_buffer(primary_key[8:]),
             tpm.read_pcrs(),
         )
 
 
 def test_swtpm_cannot_hide_its_version_in_the_owner_hierarchy(swtpm):
     template = "0023 000b 00050472 0000 0010 0018 000b 0003 0010 0000 0000"
-    assert judged(quote_by(swtpm, template, "00000001 000b 03 fffb00", 0x40000001)).tier == 1
+    assert verify(create_quote(swtpm, template, "00000001 000b 03 fffb00", 0x40000001)).tier == 1
 
 
 @pytest.mark.slow
@@ -109,11 +109,11 @@ def test_swtpm_cannot_hide_its_version_in_the_owner_hierarchy(swtpm):
     ids=["rsassa", "rsapss", "p384"],
 )
 def test_verifies_swtpm_quotes_with_other_key_types_and_pcr_banks(swtpm, template):
-    quoted = quote_by(swtpm, template, "00000002 0004 03 010000 000b 03 fffb00")
+    quoted = create_quote(swtpm, template, "00000002 0004 03 010000 000b 03 fffb00")
     quoted = replace(quoted, registers=bytes(20) + quoted.registers)
-    decided(judged(quoted), 1, "maker", "software TPM")
-    forged = replace(quoted, report=quoted.report.replace(NONCE, bytes(32)))
-    decided(judged(forged, nonce=None), 0, "signature", "not signed")
+    assert_verdict(verify(quoted), 1, "maker", "software TPM")
+    forged_quote = replace(quoted, report=quoted.report.replace(NONCE, bytes(32)))
+    assert_verdict(verify(forged_quote, nonce=None), 0, "signature", "not signed")
 
 
 @pytest.mark.parametrize("salt", [32, 222])
@@ -123,53 +123,58 @@ def test_accepts_both_pss_salt_lengths(salt):
     public += add_length_prefix(key.public_key().public_numbers().n.to_bytes(256))
     signature = key.sign(GOOD.report, padding.PSS(padding.MGF1(SHA256()), salt), SHA256())
     assert (
-        judged(replace(GOOD, key=public, signature=b"\0\x16\0\x0b" + add_length_prefix(signature))).tier == 1
+        verify(replace(GOOD, key=public, signature=b"\0\x16\0\x0b" + add_length_prefix(signature))).tier == 1
     )
-    decided(judged(replace(GOOD, key=public[:16] + b"\4" + public[17:])), 0, "form", "with SHA-2")
+    assert_verdict(verify(replace(GOOD, key=public[:16] + b"\4" + public[17:])), 0, "form", "with SHA-2")
 
 
 @pytest.mark.parametrize(
-    ("tpm", "words"),
+    ("tpm", "message"),
     [
-        *((FakeTpm(maker=maker), "software TPM") for maker in ("GOOG", "MSFT", "AMZN", "VMW", "IBM")),
+        *(
+            (FakeTpm(manufacturer=manufacturer), "software TPM")
+            for manufacturer in ("GOOG", "MSFT", "AMZN", "VMW", "IBM")
+        ),
         (FakeTpm(model="swtpm"), "software TPM"),
         (FakeTpm(root=ManufacturerRoot("swtpm-localca")), "software TPM"),
         *((FakeTpm(firmware=date << 32), "software TPM") for date in (0x20170619, 0x20191023, 0x20240125)),
-        (FakeTpm(maker="ACME"), "not a known hardware TPM vendor: acme"),
-        (FakeTpm(maker="\n\x1b"), "not a known hardware TPM vendor: unknown"),
+        (FakeTpm(manufacturer="ACME"), "not a known hardware TPM vendor: acme"),
+        (FakeTpm(manufacturer="\n\x1b"), "not a known hardware TPM vendor: unknown"),
         (FakeTpm(root=ManufacturerRoot("Another root")), "'Another root' is missing"),
         (FakeTpm(hierarchy=0x40000001), "endorsement hierarchy"),
     ],
 )
-def test_tpm_without_proof_of_hardware_gets_tier_1(tpm, words):
-    decided(judged(tpm.generate_quote(NONCE)), 1, "maker", words)
+def test_tpm_without_proof_of_hardware_gets_tier_1(tpm, message):
+    assert_verdict(verify(tpm.generate_quote(NONCE)), 1, "maker", message)
 
 
 def test_missing_untrusted_or_expired_endorsement_certificate_gets_tier_1():
-    decided(judged(GOOD, roots=frozenset()), 1, "maker", "is not trusted")
+    assert_verdict(verify(GOOD, roots=frozenset()), 1, "maker", "is not trusted")
     for certificates in ((), (b"junk", *GOOD.certificates)):
-        decided(judged(replace(GOOD, certificates=certificates)), 1, "maker", "no endorsement certificate")
+        assert_verdict(
+            verify(replace(GOOD, certificates=certificates)), 1, "maker", "no endorsement certificate"
+        )
     old = ROOT.issue_endorsement_certificate(
         derive_private_key("tpm ek").public_key(), until=datetime(2020, 1, 1, tzinfo=UTC)
     )
-    decided(judged(replace(GOOD, certificates=(old,))), 1, "maker", "valid only")
+    assert_verdict(verify(replace(GOOD, certificates=(old,))), 1, "maker", "valid only")
 
 
 def test_a_revoked_tpm_gets_tier_0():
-    decided(judged(GOOD, ROOT.build_revocation_list(*GOOD.certificates)), 0, "maker", "revoked")
-    assert judged(GOOD, ROOT.build_revocation_list(*OTHER.certificates), b"junk").tier == 2
+    assert_verdict(verify(GOOD, ROOT.build_revocation_list(*GOOD.certificates)), 0, "maker", "revoked")
+    assert verify(GOOD, ROOT.build_revocation_list(*OTHER.certificates), b"junk").tier == 2
 
 
 @pytest.mark.parametrize("name", FIELDS)
 def test_truncated_or_extended_field_gets_tier_0(name):
     part = getattr(GOOD, name)
     for size in range(0, len(part), 3):
-        decided(judged(replace(GOOD, **{name: part[:size]})), 0, "form", "is truncated")
-    decided(judged(replace(GOOD, **{name: part + b"\0"})), 0, "form", "trailing byte")
+        assert_verdict(verify(replace(GOOD, **{name: part[:size]})), 0, "form", "is truncated")
+    assert_verdict(verify(replace(GOOD, **{name: part + b"\0"})), 0, "form", "trailing byte")
 
 
 @pytest.mark.parametrize(
-    ("quoted", "check", "words"),
+    ("quoted", "check", "message"),
     [
         (FakeTpm().generate_quote(bytes(32)), "nonce", "a different request"),
         (FakeTpm().generate_quote(NONCE + b"\0"), "nonce", "a different request"),
@@ -184,14 +189,14 @@ def test_truncated_or_extended_field_gets_tier_0(name):
         (replace(GOOD, registers=GOOD.registers[32:]), "form", "is truncated"),
         (replace(GOOD, key=GOOD.key[:14] + b"\0\4" + GOOD.key[16:]), "form", "with SHA-2"),
         (replace(GOOD, key=GOOD.key[:10] + b"\0\6" + GOOD.key[12:]), "form", "with SHA-2"),
-        (resigned(b"\0" + GOOD.report[1:]), "form", "not a TPM 2.0 quote"),
-        (resigned(GOOD.report[:5] + b"\x17" + GOOD.report[6:]), "form", "not a TPM 2.0 quote"),
+        (resign_report(b"\0" + GOOD.report[1:]), "form", "not a TPM 2.0 quote"),
+        (resign_report(GOOD.report[:5] + b"\x17" + GOOD.report[6:]), "form", "not a TPM 2.0 quote"),
         (
-            resigned(GOOD.report[:-44] + struct.pack(">I", 6) + b"\0\x0b\0" * 6),
+            resign_report(GOOD.report[:-44] + struct.pack(">I", 6) + b"\0\x0b\0" * 6),
             "form",
             "invalid TPM registers",
         ),
-        (resigned(GOOD.report[:-38] + b"\xff" * 256), "form", "invalid TPM registers"),
+        (resign_report(GOOD.report[:-38] + b"\xff" * 256), "form", "invalid TPM registers"),
         *(
             (
                 FakeTpm(attributes=0x50472 ^ bit).generate_quote(NONCE),
@@ -202,47 +207,47 @@ def test_truncated_or_extended_field_gets_tier_0(name):
         ),
     ],
 )
-def test_bad_evidence_gets_tier_0(quoted, check, words):
-    decided(judged(quoted), 0, check, words)
+def test_bad_evidence_gets_tier_0(quoted, check, message):
+    assert_verdict(verify(quoted), 0, check, message)
 
 
 def test_quote_with_missing_pcr_gets_tier_1():
     tpm = FakeTpm()
     tpm.pcrs[16] = tpm.pcrs.pop(7)
-    verdict = judged(tpm.generate_quote(NONCE))
-    decided(verdict, 1, "configuration", "registers: 7.")
+    verdict = verify(tpm.generate_quote(NONCE))
+    assert_verdict(verdict, 1, "configuration", "registers: 7.")
     assert not {"pcr7", "pcr16"} & {*verdict.boot, *verdict.registers}
 
 
-def changed(dice, data):
-    at = dice.randrange(len(data))
-    return data[:at] + dice.randbytes(dice.randrange(3)) + data[at + dice.randrange(3) :]
+def mutate(rng, data):
+    offset = rng.randrange(len(data))
+    return data[:offset] + rng.randbytes(rng.randrange(3)) + data[offset + rng.randrange(3) :]
 
 
 @pytest.mark.slow
 def test_mutated_quote_never_gets_tier_2():
-    dice = random.Random(37)
+    rng = random.Random(37)
     for _ in range(1200):
-        name = dice.choice(FIELDS)
-        quoted = replace(GOOD, **{name: changed(dice, getattr(GOOD, name))})
-        assert quoted == GOOD or judged(quoted).tier < 2
+        name = rng.choice(FIELDS)
+        quoted = replace(GOOD, **{name: mutate(rng, getattr(GOOD, name))})
+        assert quoted == GOOD or verify(quoted).tier < 2
     for _ in range(300):
-        judged(resigned(changed(dice, GOOD.report)))
-        quoted = replace(GOOD, certificates=(changed(dice, GOOD.certificates[0]),))
-        assert quoted.certificates[0].startswith(GOOD.certificates[0]) or judged(quoted).tier == 1
+        verify(resign_report(mutate(rng, GOOD.report)))
+        quoted = replace(GOOD, certificates=(mutate(rng, GOOD.certificates[0]),))
+        assert quoted.certificates[0].startswith(GOOD.certificates[0]) or verify(quoted).tier == 1
 
 
 def test_fake_tpm_unwraps_only_its_own_secrets():
     certificate, key = FakeTpm().get_identity()
     other_certificate, other_key = FakeTpm("other").get_identity()
-    foreign = [
+    foreign_secrets = [
         wrap_secret_for_tpm(certificate, other_key, b"a"),
         wrap_secret_for_tpm(other_certificate, key, b"b"),
         b"",
         bytes(140),
     ]
-    own = [wrap_secret_for_tpm(certificate, key, secret) for secret in (NONCE, b"c")]
-    assert FakeTpm().generate_quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
+    own_secrets = [wrap_secret_for_tpm(certificate, key, secret) for secret in (NONCE, b"c")]
+    assert FakeTpm().generate_quote(NONCE, [*foreign_secrets, *own_secrets]).secrets == (NONCE, b"c")
 
 
 def test_secret_wrapping_rejects_invalid_input():
@@ -252,8 +257,13 @@ def test_secret_wrapping_rejects_invalid_input():
     keys.append(ec.derive_private_key(5, ec.SECP384R1()).public_key())
     off_the_curve = certificate.replace(derive_public_point("tpm ek"), bytes(64))
     cases = [
-        (bad, key, NONCE)
-        for bad in (b"", certificate[:-1], off_the_curve, *map(ROOT.issue_endorsement_certificate, keys))
+        (bad_certificate, key, NONCE)
+        for bad_certificate in (
+            b"",
+            certificate[:-1],
+            off_the_curve,
+            *map(ROOT.issue_endorsement_certificate, keys),
+        )
     ]
     cases += [(certificate, b"", NONCE), (certificate, key, b""), (certificate, key, bytes(33))]
     for case in cases:

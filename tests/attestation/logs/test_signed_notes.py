@@ -45,27 +45,27 @@ from merkle_reference import (
 SIGNED = build_signed_checkpoint(7, ROOT)
 LOG = Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key)
 WITNESS = Verifier("witness.example", COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key)
-AT = 1_800_000_000
-LINE = cosign(SIGNED.note, WITNESS.name, OTHER_KEY, AT)
+TIMESTAMP = 1_800_000_000
+LINE = cosign(SIGNED.note, WITNESS.name, OTHER_KEY, TIMESTAMP)
 NOTE = SIGNED.note.with_signatures(LINE)
-PIECES = [each.encode() for each in ("", *"\n\r\t\0 +=/-0A—\x85\u2028٣", "\n\n", "9" * 20)] + [b"\xff"]
+PIECES = [text.encode() for text in ("", *"\n\r\t\0 +=/-0A—\x85\u2028٣", "\n\n", "9" * 20)] + [b"\xff"]
 
 
-def mutations(data, count):
+def generate_mutations(data, count):
     """The bytes with up to three ranges replaced, removed or repeated."""
-    chance = Random(data)
+    rng = Random(data)
     for _ in range(count):
         changed = data
-        for _ in range(chance.choice((1, 1, 2, 3))):
-            at = chance.randrange(len(changed) + 1)
-            width = chance.choice((0, 1, 1, 4, 45))
-            piece = chance.choice([*PIECES, chance.randbytes(1), changed[at : at + width] * 2])
-            changed = changed[:at] + piece + changed[at + width :]
+        for _ in range(rng.choice((1, 1, 2, 3))):
+            offset = rng.randrange(len(changed) + 1)
+            width = rng.choice((0, 1, 1, 4, 45))
+            piece = rng.choice([*PIECES, rng.randbytes(1), changed[offset : offset + width] * 2])
+            changed = changed[:offset] + piece + changed[offset + width :]
         yield changed
 
 
 @pytest.mark.parametrize(
-    ("data", "again"),
+    ("data", "round_trip"),
     [
         (NOTE.to_bytes(), lambda data: parse_note(data).to_bytes()),
         (
@@ -76,11 +76,11 @@ def mutations(data, count):
     ],
     ids=["note", "request", "verifier"],
 )
-def test_mutated_input_is_rejected_or_round_trips_exactly(data, again, thorough):
+def test_mutated_input_is_rejected_or_round_trips_exactly(data, round_trip, thorough):
     results = Counter()
-    for changed in (data, *mutations(data, 500_000 if thorough else 3_000)):
+    for changed in (data, *generate_mutations(data, 500_000 if thorough else 3_000)):
         try:
-            results[again(changed) == changed] += 1
+            results[round_trip(changed) == changed] += 1
         except DecodeError:
             results["refused"] += 1
     assert set(results) == {True, "refused"}
@@ -93,11 +93,11 @@ def as_text(data):
 def test_mutated_note_never_yields_different_checkpoint_or_timestamp(thorough):
     checkpoints = set()
     times = set()
-    for changed in mutations(NOTE.to_bytes(), 200_000 if thorough else 2_000):
-        checkpoints.add(found := verify_checkpoint(changed, [build_node_certificate()]))
-        if found is not None:
+    for changed in generate_mutations(NOTE.to_bytes(), 200_000 if thorough else 2_000):
+        checkpoints.add(checkpoint := verify_checkpoint(changed, [build_node_certificate()]))
+        if checkpoint is not None:
             times.add(parse_note(changed).find_valid_cosignature(WITNESS))
-    assert (checkpoints, times) == ({None, SIGNED}, {None, (AT, LINE)})
+    assert (checkpoints, times) == ({None, SIGNED}, {None, (TIMESTAMP, LINE)})
 
 
 @pytest.mark.parametrize(
@@ -111,37 +111,41 @@ def test_rejects_malformed_checkpoint(text):
 
 
 def test_note_enforces_size_limits_but_fits_16_large_signatures():
-    many = [SignatureLine(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)]
-    full = NOTE.with_signatures(LINE, *many)
-    assert parse_note(full.to_bytes()).lines == (*NOTE.lines, *many[:-2])
-    large = NOTE.with_signatures(*(replace(each, signature=bytes(8 + 2_420)) for each in many[:16]))
+    many_lines = [
+        SignatureLine(f"witness-{number}.example", bytes(4), b"x") for number in range(NOTE_LINES_MAX)
+    ]
+    full = NOTE.with_signatures(LINE, *many_lines)
+    assert parse_note(full.to_bytes()).lines == (*NOTE.lines, *many_lines[:-2])
+    large = NOTE.with_signatures(*(replace(line, signature=bytes(8 + 2_420)) for line in many_lines[:16]))
     assert parse_note(large.to_bytes()) == large
-    for over in (
+    for oversized_note in (
         SignedNote(NOTE.text, (*full.lines, LINE)),
         SignedNote("x" * NOTE_BYTES_MAX + "\n", NOTE.lines),
     ):
         with pytest.raises(DecodeError, match="at most"):
-            parse_note(over.to_bytes())
+            parse_note(oversized_note.to_bytes())
 
 
 def test_only_first_signature_line_per_key_counts():
-    wrong = tuple(replace(each, signature=flip_bit(each.signature, -1)) for each in NOTE.lines)
-    before = SignedNote(NOTE.text, wrong + NOTE.lines)
-    after = SignedNote(NOTE.text, NOTE.lines + wrong)
+    corrupted_lines = tuple(replace(line, signature=flip_bit(line.signature, -1)) for line in NOTE.lines)
+    before = SignedNote(NOTE.text, corrupted_lines + NOTE.lines)
+    after = SignedNote(NOTE.text, NOTE.lines + corrupted_lines)
     assert (before.is_signed_by(LOG), before.find_valid_cosignature(WITNESS)) == (False, None)
-    assert (after.is_signed_by(LOG), after.find_valid_cosignature(WITNESS)) == (True, (AT, LINE))
+    assert (after.is_signed_by(LOG), after.find_valid_cosignature(WITNESS)) == (True, (TIMESTAMP, LINE))
 
 
 def test_a_key_verifies_only_signatures_of_its_type():
     signs = replace(WITNESS, type=SIGNATURE_KEY_TYPE)
-    cosigns = replace(LOG, type=COSIGNATURE_KEY_TYPE)
-    note = SignedNote(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
-    assert (note.is_signed_by(cosigns), note.find_valid_cosignature(signs)) == (False, None)
+    cosigner_key = replace(LOG, type=COSIGNATURE_KEY_TYPE)
+    note = SignedNote(
+        NOTE.text, (replace(NOTE.lines[0], key_id=cosigner_key.id), replace(LINE, key_id=signs.id))
+    )
+    assert (note.is_signed_by(cosigner_key), note.find_valid_cosignature(signs)) == (False, None)
 
 
-@pytest.mark.parametrize(("at", "counts"), [(0, False), (1, True), (INT_MAX, True), (INT_MAX + 1, False)])
-def test_cosignature_requires_valid_timestamp(at, counts):
-    note = SIGNED.note.with_signatures(cosign(SIGNED.note, WITNESS.name, OTHER_KEY, at))
+@pytest.mark.parametrize(("offset", "counts"), [(0, False), (1, True), (INT_MAX, True), (INT_MAX + 1, False)])
+def test_cosignature_requires_valid_timestamp(offset, counts):
+    note = SIGNED.note.with_signatures(cosign(SIGNED.note, WITNESS.name, OTHER_KEY, offset))
     assert (note.find_valid_cosignature(WITNESS) is not None) == counts
 
 
@@ -159,13 +163,13 @@ def test_checkpoint_must_be_signed_by_member_and_key_of_its_origin():
     ]
     assert verify_checkpoint(NOTE.to_bytes(), known) == SIGNED
     assert verify_checkpoint(NOTE.to_bytes(), known[:2]) is None
-    for wrong in (
+    for invalid_note in (
         build_signed_checkpoint(7, ROOT, key=OTHER_KEY).note,
         build_signed_checkpoint(0, ROOT).note,
         build_signed_checkpoint(7, ROOT, f"{ORIGIN}/more").note,
         sign_note(f"{NOTE.text}extension\n", ORIGIN, KEY),
     ):
-        assert verify_checkpoint(wrong.to_bytes(), known) is None
+        assert verify_checkpoint(invalid_note.to_bytes(), known) is None
 
 
 def test_longest_origin_fits_name_limit_and_verifies():
@@ -179,6 +183,9 @@ def test_longest_origin_fits_name_limit_and_verifies():
 
 def test_coalitions_with_same_id_prefix_have_different_log_origins():
     """A founder can search for two such ids. An honest member of both would then sign two histories of one origin."""
-    alike = flip_bit(COALITION, 15)
-    assert build_log_origin(MEMBER, alike, KEY.public_key) != ORIGIN
-    assert (is_origin_in_coalition(ORIGIN, COALITION), is_origin_in_coalition(ORIGIN, alike)) == (True, False)
+    similar_coalition = flip_bit(COALITION, 15)
+    assert build_log_origin(MEMBER, similar_coalition, KEY.public_key) != ORIGIN
+    assert (is_origin_in_coalition(ORIGIN, COALITION), is_origin_in_coalition(ORIGIN, similar_coalition)) == (
+        True,
+        False,
+    )

@@ -32,13 +32,13 @@ from older_stores import execute_sql
 
 
 @pytest.fixture
-def places(thorough):
+def leaf_positions(thorough):
     """Leaves with an index: each one of the small trees, and some of larger trees."""
-    chance = Random(1)
+    rng = Random(1)
     leaves = generate_record_ids(300)
-    small = [(size, index) for size in range(1, 70 if thorough else 18) for index in range(size)]
-    large = [(size, chance.randrange(size)) for size in (127, 128, 129, *chance.sample(range(18, 300), 20))]
-    return [(leaves[:size], index) for size, index in small + large]
+    small_positions = [(size, index) for size in range(1, 70 if thorough else 18) for index in range(size)]
+    large = [(size, rng.randrange(size)) for size in (127, 128, 129, *rng.sample(range(18, 300), 20))]
+    return [(leaves[:size], index) for size, index in small_positions + large]
 
 
 @pytest.mark.slow
@@ -50,28 +50,38 @@ def test_incremental_tree_root_matches_rfc_at_every_size():
         tree.add(leaf)
 
 
-def test_accepts_only_rfc_inclusion_proof(places):
-    for leaves, index in places:
+def test_accepts_only_rfc_inclusion_proof(leaf_positions):
+    for leaves, index in leaf_positions:
         size, root, leaf = len(leaves), compute_rfc_root(leaves), hash_leaf(leaves[index])
         proof = build_inclusion_proof(index, size, make_subtree_hasher(leaves))
         assert proof == compute_rfc_inclusion_proof(index, leaves)
         assert is_included(leaf, index, size, proof, root)
-        assert not any(is_included(leaf, index, size, each, root) for each in build_corrupted_proofs(proof))
-        assert [at for at in range(-1, size + 2) if is_included(leaf, at, size, proof, root)] == [index]
+        assert not any(
+            is_included(leaf, index, size, corrupted_proof, root)
+            for corrupted_proof in build_corrupted_proofs(proof)
+        )
+        assert [index for index in range(-1, size + 2) if is_included(leaf, index, size, proof, root)] == [
+            index
+        ]
         assert not is_included(flip_bit(leaf), index, size, proof, root)
         assert not is_included(leaf, index, size, proof, flip_bit(root))
 
 
 @pytest.mark.slow
-def test_accepts_only_rfc_consistency_proof(places):
-    for leaves, index in places:
+def test_accepts_only_rfc_consistency_proof(leaf_positions):
+    for leaves, index in leaf_positions:
         old, size = index + 1, len(leaves)
         roots = compute_rfc_root(leaves[:old]), compute_rfc_root(leaves)
         proof = build_consistency_proof(old, size, make_subtree_hasher(leaves))
         assert proof == compute_rfc_consistency_proof(old, leaves)
         assert is_consistent(old, size, proof, *roots)
-        assert not any(is_consistent(old, size, each, *roots) for each in build_corrupted_proofs(proof))
-        assert [at for at in range(-1, size + 2) if is_consistent(at, size, proof, *roots)] == [old]
+        assert not any(
+            is_consistent(old, size, corrupted_proof, *roots)
+            for corrupted_proof in build_corrupted_proofs(proof)
+        )
+        assert [
+            other_size for other_size in range(-1, size + 2) if is_consistent(other_size, size, proof, *roots)
+        ] == [old]
         assert not is_consistent(old, size, proof, flip_bit(roots[0]), roots[1])
         assert not is_consistent(old, size, proof, roots[0], flip_bit(roots[1]))
 
@@ -98,23 +108,23 @@ def test_rejects_proof_with_byte_shifted_between_sibling_hashes():
 def test_stored_tree_matches_rfc_with_and_without_cached_subtrees(tmp_path, first):
     path = tmp_path / "store"
     leaves = generate_record_ids(600)
-    chance = Random(first)
+    rng = Random(first)
     Store(path).close()
     rows = list(enumerate(generate_record_ids(first, seed=1) + leaves))
     execute_sql(
-        path, "INSERT INTO leaves VALUES " + ",".join(f"({at}, x'{leaf.hex()}')" for at, leaf in rows)
+        path, "INSERT INTO leaves VALUES " + ",".join(f"({index}, x'{leaf.hex()}')" for index, leaf in rows)
     )
     with closing(Store(path)) as store:
         # An earlier log of the store has subtrees over the same positions.
         LogTree(store, 0).compute_root(0, 256)
-        hash_of = LogTree(store, first).compute_root
-        for size in (1, 63, 64, 65, 512, 600, *chance.sample(range(1, 600), 10)):
-            index = chance.randrange(size)
-            assert hash_of(0, size) == compute_rfc_root(leaves[:size])
-            assert build_inclusion_proof(index, size, hash_of) == compute_rfc_inclusion_proof(
+        compute_root = LogTree(store, first).compute_root
+        for size in (1, 63, 64, 65, 512, 600, *rng.sample(range(1, 600), 10)):
+            index = rng.randrange(size)
+            assert compute_root(0, size) == compute_rfc_root(leaves[:size])
+            assert build_inclusion_proof(index, size, compute_root) == compute_rfc_inclusion_proof(
                 index, leaves[:size]
             )
-            assert build_consistency_proof(index + 1, size, hash_of) == compute_rfc_consistency_proof(
+            assert build_consistency_proof(index + 1, size, compute_root) == compute_rfc_consistency_proof(
                 index + 1, leaves[:size]
             )
     assert execute_sql(path, "SELECT root FROM subtrees WHERE count = 512") == [

@@ -65,11 +65,11 @@ forbids = st.lists(st.sampled_from(FORBIDS), max_size=5, unique=True)
 permits = st.lists(st.sampled_from(PERMITS), max_size=3, unique=True)
 
 
-def columns(*ranges: tuple[int, int]) -> Extent:
+def build_extent(*ranges: tuple[int, int]) -> Extent:
     return Extent(items=((0, 2),), columns=ranges)
 
 
-def cause(code: str, rule: str = "", **parameters: str | int) -> Cause:
+def build_cause(code: str, rule: str = "", **parameters: str | int) -> Cause:
     return Cause(code=code, rule=rule, parameters=parameters)
 
 
@@ -77,9 +77,9 @@ def cause(code: str, rule: str = "", **parameters: str | int) -> Cause:
 
 
 def test_empty_policy_refuses() -> None:
-    said = evaluate_request("")
-    assert said.mode is OutcomeKind.REFUSE
-    assert cause("no_authority") in said.causes
+    outcome = evaluate_request("")
+    assert outcome.mode is OutcomeKind.REFUSE
+    assert build_cause("no_authority") in outcome.causes
 
 
 def test_permit_rule_alone_gives_execute() -> None:
@@ -87,8 +87,8 @@ def test_permit_rule_alone_gives_execute() -> None:
 
 
 def test_unsatisfied_permit_rule_refuses_with_no_authority() -> None:
-    said = evaluate_request('@id("p") permit (principal in AuthorityClass::"finance", action, resource);')
-    assert (said.mode, cause("no_authority") in said.causes) == (OutcomeKind.REFUSE, True)
+    outcome = evaluate_request('@id("p") permit (principal in AuthorityClass::"finance", action, resource);')
+    assert (outcome.mode, build_cause("no_authority") in outcome.causes) == (OutcomeKind.REFUSE, True)
 
 
 @pytest.mark.parametrize(
@@ -103,38 +103,38 @@ def test_unsatisfied_permit_rule_refuses_with_no_authority() -> None:
 )
 def test_satisfied_forbid_rule_does_not_count_as_permit(forbid: str) -> None:
     """Cedar names no permit beside a satisfied forbid: a restriction alone must not be taken for one."""
-    said = evaluate_request(
+    outcome = evaluate_request(
         f'@id("f") {forbid} @id("c") permit (principal, action == Action::"include", resource);'
     )
-    assert said.mode is OutcomeKind.REFUSE
-    assert cause("no_authority") in said.causes
+    assert outcome.mode is OutcomeKind.REFUSE
+    assert build_cause("no_authority") in outcome.causes
 
 
 def test_columns_without_permit_rule_are_withheld() -> None:
-    said = evaluate_request(
+    outcome = evaluate_request(
         '@id("m") permit (principal, action == Action::"materialize", resource);'
         '@id("c") permit (principal, action == Action::"include", resource) when { resource.named };'
     )
-    assert said.mode is OutcomeKind.RESTRICT
-    assert said.extent == columns((1, 1), (4, 4))
-    assert said.causes == (cause("no_authority", columns="inst,age,note"),)
+    assert outcome.mode is OutcomeKind.RESTRICT
+    assert outcome.extent == build_extent((1, 1), (4, 4))
+    assert outcome.causes == (build_cause("no_authority", columns="inst,age,note"),)
 
 
 def test_output_without_columns_needs_no_column_permit() -> None:
     rules = '@id("m") permit (principal, action == Action::"materialize", resource);'
-    said = evaluate_request(rules, replace(REQUEST, columns=()))
-    assert said == Outcome(mode=OutcomeKind.EXECUTE, extent=build_full_extent(3, 0))
+    outcome = evaluate_request(rules, replace(REQUEST, columns=()))
+    assert outcome == Outcome(mode=OutcomeKind.EXECUTE, extent=build_full_extent(3, 0))
 
 
 # Each mode
 
 
 def test_refuse_rule_refuses_with_its_cause() -> None:
-    said = evaluate_request(
+    outcome = evaluate_request(
         BASE + '@id("f") @mode("refuse") @reason("wrong") forbid (principal, action, resource);'
     )
-    assert said.mode is OutcomeKind.REFUSE
-    assert said.causes == (cause("wrong", "f", columns="inst,time,age,note,status"),)
+    assert outcome.mode is OutcomeKind.REFUSE
+    assert outcome.causes == (build_cause("wrong", "f", columns="inst,time,age,note,status"),)
 
 
 def test_defer_rule_reports_its_needs() -> None:
@@ -143,14 +143,14 @@ def test_defer_rule_reports_its_needs() -> None:
         'forbid (principal, action == Action::"materialize", resource)'
         'unless { context.approvals.contains("health/dpo") };'
     )
-    said = evaluate_request(BASE + rule)
-    assert said.mode is OutcomeKind.DEFER
+    outcome = evaluate_request(BASE + rule)
+    assert outcome.mode is OutcomeKind.DEFER
     # In the order of their canonical bytes.
-    assert said.needs == (
+    assert outcome.needs == (
         Need(code="tier", parameters={"at_least": 2}),
         Need(code="approval", parameters={"class": "health/dpo"}),
     )
-    assert said.causes == (cause("dpo_missing", "f"),)
+    assert outcome.causes == (build_cause("dpo_missing", "f"),)
     assert (
         evaluate_request(BASE + rule, build_request_with_context(approvals=("health/dpo",))).mode
         is OutcomeKind.EXECUTE
@@ -164,26 +164,26 @@ LEAVE_OUT = (
 
 
 def test_column_restriction_withholds_and_lists_columns() -> None:
-    said = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""))
-    assert said.mode is OutcomeKind.RESTRICT
-    assert said.extent == columns((1, 1), (3, 4))
-    assert said.causes == (cause("quasi", "f", columns="inst,age"),)
+    outcome = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""))
+    assert outcome.mode is OutcomeKind.RESTRICT
+    assert outcome.extent == build_extent((1, 1), (3, 4))
+    assert outcome.causes == (build_cause("quasi", "f", columns="inst,age"),)
 
 
 @pytest.mark.parametrize(("mode", "more"), [("refuse", ""), ("defer", '@needs("approval(class=x)")')])
 def test_refusing_or_deferring_column_affects_whole_output(mode: str, more: str) -> None:
-    said = evaluate_request(BASE + LEAVE_OUT.format(mode, more))
-    assert (said.mode, said.extent) == (OutcomeKind(mode), FULL)
-    assert said.causes == (cause("quasi", "f", columns="inst,age"),)
+    outcome = evaluate_request(BASE + LEAVE_OUT.format(mode, more))
+    assert (outcome.mode, outcome.extent) == (OutcomeKind(mode), FULL)
+    assert outcome.causes == (build_cause("quasi", "f", columns="inst,age"),)
 
 
 def test_refuses_when_all_columns_are_withheld() -> None:
-    said = evaluate_request(
+    outcome = evaluate_request(
         BASE
         + '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource);'
     )
-    assert said.mode is OutcomeKind.REFUSE
-    assert cause("extent_empty") in said.causes
+    assert outcome.mode is OutcomeKind.REFUSE
+    assert build_cause("extent_empty") in outcome.causes
 
 
 def test_column_rule_has_no_effect_without_columns() -> None:
@@ -198,25 +198,27 @@ OBLIGE = (
 
 
 def test_asset_level_restriction_adds_obligation() -> None:
-    said = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"))
-    assert (said.mode, said.extent) == (OutcomeKind.RESTRICT, FULL)
-    assert said.obligations == (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
-    assert said.causes == (cause("small_groups", "f"),)
+    outcome = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"))
+    assert (outcome.mode, outcome.extent) == (OutcomeKind.RESTRICT, FULL)
+    assert outcome.obligations == (
+        Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),
+    )
+    assert outcome.causes == (build_cause("small_groups", "f"),)
 
 
 def test_obligation_keeps_column_specified_in_rule() -> None:
     request = replace(REQUEST, rows_by="")
-    said = evaluate_request(BASE + OBLIGE.format("min_group_rows(column=ward,rows=5);other"), request)
-    assert said.obligations == (
+    outcome = evaluate_request(BASE + OBLIGE.format("min_group_rows(column=ward,rows=5);other"), request)
+    assert outcome.obligations == (
         Obligation(code="other"),
         Obligation(code="min_group_rows", parameters={"column": "ward", "rows": 5}),
     )
 
 
 def test_min_group_rows_without_grouping_column_refuses() -> None:
-    said = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"), replace(REQUEST, rows_by=""))
-    assert (said.mode, said.obligations) == (OutcomeKind.REFUSE, ())
-    assert said.causes == (cause("small_groups", "f"), cause("rows_by_missing", "f"))
+    outcome = evaluate_request(BASE + OBLIGE.format("min_group_rows(rows=5)"), replace(REQUEST, rows_by=""))
+    assert (outcome.mode, outcome.obligations) == (OutcomeKind.REFUSE, ())
+    assert outcome.causes == (build_cause("small_groups", "f"), build_cause("rows_by_missing", "f"))
 
 
 def test_rule_matching_asset_and_columns_yields_one_cause() -> None:
@@ -224,7 +226,9 @@ def test_rule_matching_asset_and_columns_yields_one_cause() -> None:
         '@id("f") @mode("defer") @reason("r") @needs("tier(at_least=2)") forbid (principal, action, resource)'
         "when { context.tier < 2 };"
     )
-    assert evaluate_request(BASE + rule).causes == (cause("r", "f", columns="inst,time,age,note,status"),)
+    assert evaluate_request(BASE + rule).causes == (
+        build_cause("r", "f", columns="inst,time,age,note,status"),
+    )
 
 
 # Causes stay small
@@ -233,24 +237,24 @@ def test_rule_matching_asset_and_columns_yields_one_cause() -> None:
 def test_column_list_in_cause_is_truncated_at_name_boundary() -> None:
     names = [f"column_{number:03}" for number in range(40)]
     request = replace(REQUEST, columns=tuple(ColumnFacts(name, "quasi_identifier") for name in names))
-    (said,) = evaluate_request(BASE + LEAVE_OUT.format("defer", '@needs("x")'), request).causes
+    (actual_cause,) = evaluate_request(BASE + LEAVE_OUT.format("defer", '@needs("x")'), request).causes
     # 17 names of 10 characters with a comma after each but the last: 186; an eighteenth would make 197.
-    assert said.parameters == {"columns": ",".join(names[:18]), "columns_more": 22}
-    assert len(str(said.parameters["columns"])) == 197
+    assert actual_cause.parameters == {"columns": ",".join(names[:18]), "columns_more": 22}
+    assert len(str(actual_cause.parameters["columns"])) == 197
 
 
 def test_overlong_column_name_is_counted_instead_of_listed() -> None:
     request = replace(REQUEST, columns=(ColumnFacts("x" * 201, "quasi_identifier"), ColumnFacts("y")))
-    said = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""), request)
-    assert said.causes == (cause("quasi", "f", columns_more=1),)
+    outcome = evaluate_request(BASE + LEAVE_OUT.format("restrict", ""), request)
+    assert outcome.causes == (build_cause("quasi", "f", columns_more=1),)
 
 
 def test_refuses_when_column_groups_exceed_limit() -> None:
     kinds = tuple(ColumnFacts(f"c{n}", f"k{n}") for n in range(COLUMN_GROUPS_MAX + 1))
     assert evaluate_request(BASE, replace(REQUEST, columns=kinds[:-1])).mode is OutcomeKind.EXECUTE
-    said = evaluate_request(BASE, replace(REQUEST, columns=kinds))
-    assert said.mode is OutcomeKind.REFUSE
-    assert said.causes == (cause("column_groups_many", groups=33, groups_max=32),)
+    outcome = evaluate_request(BASE, replace(REQUEST, columns=kinds))
+    assert outcome.mode is OutcomeKind.REFUSE
+    assert outcome.causes == (build_cause("column_groups_many", groups=33, groups_max=32),)
 
 
 # Facts
@@ -258,7 +262,7 @@ def test_refuses_when_column_groups_exceed_limit() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("condition", "holds"),
+    ("condition", "is_satisfied"),
     [
         ('principal == Subject::"spiffe://clinic.example/agent/7f3a"', True),
         ('principal in AuthorityClass::"health/steward"', True),
@@ -280,12 +284,12 @@ def test_refuses_when_column_groups_exceed_limit() -> None:
         ("context.reversible || context.solo", False),
     ],
 )
-def test_rules_can_read_request_facts(condition: str, *, holds: bool) -> None:
+def test_rules_can_read_request_facts(condition: str, *, is_satisfied: bool) -> None:
     rule = (
         '@id("f") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource)'
     )
-    said = evaluate_request(f"{BASE}{rule} when {{ {condition} }};")
-    assert said.mode is (OutcomeKind.REFUSE if holds else OutcomeKind.EXECUTE)
+    outcome = evaluate_request(f"{BASE}{rule} when {{ {condition} }};")
+    assert outcome.mode is (OutcomeKind.REFUSE if is_satisfied else OutcomeKind.EXECUTE)
 
 
 @pytest.mark.parametrize("depth", [0, 1, 3])
@@ -341,7 +345,7 @@ def test_class_implies_its_ancestor_classes(facts: dict[str, Any], condition: st
 def test_column_rules_can_read_asset_facts(condition: str, left_out: str) -> None:
     rule = '@id("f") @mode("restrict") @reason("r") forbid (principal, action == Action::"include", resource)'
     assert evaluate_request(f"{BASE}{rule} when {{ {condition} }};").causes == (
-        cause("r", "f", columns=left_out),
+        build_cause("r", "f", columns=left_out),
     )
 
 
@@ -374,7 +378,7 @@ def test_mistyped_or_out_of_range_facts_raise_local_protocol_error(build: Any) -
 # Laws
 
 
-def permitted(rules: list[str]) -> str:
+def build_permitting_rules(rules: list[str]) -> str:
     return join_rules_with_ids(PERMIT_ALL, *rules)
 
 
@@ -382,9 +386,9 @@ def permitted(rules: list[str]) -> str:
 @given(forbids, st.integers(0, 2**32))
 def test_equal_facts_give_byte_identical_outcomes(rules: list[str], seed: int) -> None:
     first = generate_random_request(random.Random(seed))
-    again = generate_random_request(random.Random(seed))
-    assert encode(evaluate_request(permitted(rules), first)) == encode(
-        evaluate_request(permitted(rules), again)
+    same_seed_request = generate_random_request(random.Random(seed))
+    assert encode(evaluate_request(build_permitting_rules(rules), first)) == encode(
+        evaluate_request(build_permitting_rules(rules), same_seed_request)
     )
 
 
@@ -394,9 +398,9 @@ def test_outcome_is_independent_of_rule_order(
     some: list[str], rules: list[str], request: PolicyRequest, source: random.Random
 ) -> None:
     lines = join_rules_with_ids(*some, *rules).splitlines()
-    mixed = source.sample(lines, len(lines))
+    shuffled_lines = source.sample(lines, len(lines))
     assert encode(evaluate_request("\n".join(lines), request)) == encode(
-        evaluate_request("\n".join(mixed), request)
+        evaluate_request("\n".join(shuffled_lines), request)
     )
 
 
@@ -405,11 +409,11 @@ def test_outcome_is_independent_of_rule_order(
 def test_adding_forbid_rule_never_loosens_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
-    said = [
+    outcomes = [
         evaluate_request(join_rules_with_ids(*some, *rules[:count]), request)
         for count in range(len(rules) + 1)
     ]
-    for before, after in itertools.pairwise(said):
+    for before, after in itertools.pairwise(outcomes):
         assert after.mode.rank <= before.mode.rank
         assert is_extent_within(after.extent, before.extent)
         assert contains_all_reasons(after.obligations, before.obligations)
@@ -421,11 +425,11 @@ def test_adding_forbid_rule_never_loosens_outcome(
 def test_adding_permit_rule_never_tightens_outcome(
     some: list[str], rules: list[str], request: PolicyRequest
 ) -> None:
-    said = [
+    outcomes = [
         evaluate_request(join_rules_with_ids(*rules, *some[:count]), request)
         for count in range(len(some) + 1)
     ]
-    for before, after in itertools.pairwise(said):
+    for before, after in itertools.pairwise(outcomes):
         assert after.mode.rank >= before.mode.rank
         assert is_extent_within(before.extent, after.extent)
 
@@ -448,8 +452,10 @@ def test_policy_outcome_equals_combined_outcomes_of_each_forbid_rule(
 EVERYTHING = frozenset(
     {"member", "kind", "depth", "delegators", "writer", "realm", "name", "column_class", "named", "asset"}
 )
-OF_CODE = {f"code_{name}" for name in CodeFacts.__dataclass_fields__}
-FACTS = tuple(sorted(ContextFacts.__dataclass_fields__.keys() - {"code"} | OF_CODE | {"items", "columns"}))
+CODE_ATTRIBUTES = {f"code_{name}" for name in CodeFacts.__dataclass_fields__}
+FACTS = tuple(
+    sorted(ContextFacts.__dataclass_fields__.keys() - {"code"} | CODE_ATTRIBUTES | {"items", "columns"})
+)
 
 
 @pytest.mark.slow
@@ -461,17 +467,17 @@ def test_omitting_unused_facts_does_not_change_result(
     compiled = compile_rules(join_rules_with_ids(*some, *rules))
     groups = list(dict.fromkeys((column.column_class, column.named) for column in request.columns))
 
-    def ask() -> list[list[str]]:
+    def query_cedar() -> list[list[str]]:
         schema = cedarpy.Schema.from_str(read_cedar_schema())
         entities = cedarpy.Entities.from_json_str(build_entities_json(request, groups, EVERYTHING), schema)
-        found: list[list[str]] = []
+        satisfied_rules: list[list[str]] = []
         for action in ACTIONS:
             resources = [request.asset] if action == "materialize" else [str(n) for n in range(len(groups))]
             kind = "Asset" if action == "materialize" else "Column"
             part = getattr(compiled, action)
             text = "\n".join(rule.policy for rule in compiled.rules if action in rule.actions)
             for resource in resources:
-                answer = cedarpy.is_authorized(
+                response = cedarpy.is_authorized(
                     {
                         "principal": {"type": "Subject", "id": request.subject},
                         "action": {"type": "Action", "id": action},
@@ -482,17 +488,21 @@ def test_omitting_unused_facts_does_not_change_result(
                     entities,
                     schema,
                 )
-                assert answer.decision is not cedarpy.Decision.NoDecision, answer.diagnostics.errors
-                assert answer.diagnostics.errors == []
-                found.append(sorted(part.rules[int(reason[6:])].id for reason in answer.diagnostics.reasons))
-        return found
+                assert response.decision is not cedarpy.Decision.NoDecision, response.diagnostics.errors
+                assert response.diagnostics.errors == []
+                satisfied_rules.append(
+                    sorted(part.rules[int(reason[6:])].id for reason in response.diagnostics.reasons)
+                )
+        return satisfied_rules
 
-    satisfied = run_on_deep_stack(ask)
-    said = evaluate_request(join_rules_with_ids(*some, *rules), request)
-    fired = {rule for each in satisfied for rule in each}
+    satisfied = run_on_deep_stack(query_cedar)
+    outcome = evaluate_request(join_rules_with_ids(*some, *rules), request)
+    fired_rules = {rule for rule_ids in satisfied for rule in rule_ids}
     effects = {rule.id: rule.effect for rule in compiled.rules}
-    assert {each.rule for each in said.causes if each.rule} == {r for r in fired if effects[r] == "forbid"}
-    assert (Cause(code="no_authority") in said.causes) == (
+    assert {cause.rule for cause in outcome.causes if cause.rule} == {
+        r for r in fired_rules if effects[r] == "forbid"
+    }
+    assert (Cause(code="no_authority") in outcome.causes) == (
         not any(effects[rule] == "permit" for rule in satisfied[0])
     )
 
@@ -500,7 +510,7 @@ def test_omitting_unused_facts_does_not_change_result(
 def test_engine_results_are_cached_for_equal_facts() -> None:
     """Names count only where a rule names one."""
 
-    def asked(condition: str) -> int:
+    def count_queries(condition: str) -> int:
         rules = compile_rules(f'{BASE}@id("f") @mode("refuse") @reason("asked_once") {condition};')
         before = engine._query_cedar.cache_info().misses
         for number in range(5):
@@ -512,11 +522,11 @@ def test_engine_results_are_cached_for_equal_facts() -> None:
             )
         return engine._query_cedar.cache_info().misses - before
 
-    whole = 'forbid (principal, action == Action::"materialize", resource)'
-    assert asked(f"{whole} when {{ context.tier > 2 }}") == 1
-    assert asked(f'{whole} when {{ resource.name == "x" }}') == 5
-    assert asked(f'{whole} when {{ principal == Subject::"x" }}') == 5
-    assert asked('forbid (principal, action == Action::"materialize", resource == Asset::"x")') == 5
+    whole_asset_rule = 'forbid (principal, action == Action::"materialize", resource)'
+    assert count_queries(f"{whole_asset_rule} when {{ context.tier > 2 }}") == 1
+    assert count_queries(f'{whole_asset_rule} when {{ resource.name == "x" }}') == 5
+    assert count_queries(f'{whole_asset_rule} when {{ principal == Subject::"x" }}') == 5
+    assert count_queries('forbid (principal, action == Action::"materialize", resource == Asset::"x")') == 5
 
 
 # One outcome everywhere
@@ -543,8 +553,8 @@ def test_rule_error_returns_fault_instead_of_outcome() -> None:
         f'{BASE}@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource)'
         "when { context.weight * 9223372036854775807 > 1 };"
     )
-    said = evaluate_rules(rules, build_request_with_context(weight=2))
-    assert said == PolicyFault("policy_rule_error")
+    outcome = evaluate_rules(rules, build_request_with_context(weight=2))
+    assert outcome == PolicyFault("policy_rule_error")
     assert isinstance(evaluate_rules(rules, build_request_with_context(weight=1)), Outcome)
 
 
@@ -553,7 +563,9 @@ def test_random_requests_reach_every_outcome_kind() -> None:
     """The arbitrary requests reach every mode, so that the laws above are about something."""
     source = random.Random(1)
     modes = {
-        evaluate_request(permitted(source.sample(FORBIDS, 2)), generate_random_request(source)).mode
+        evaluate_request(
+            build_permitting_rules(source.sample(FORBIDS, 2)), generate_random_request(source)
+        ).mode
         for _ in range(40)
     }
     assert modes == set(OutcomeKind)

@@ -37,7 +37,7 @@ TOKENS: Final = len(split_rule_statements(RULE.format("true")).statements[0].tok
 TERMS: Final = (RULE_TOKENS_MAX - TOKENS) // 2
 
 
-def code_of(text: str) -> str | None:
+def get_problem_code(text: str) -> str | None:
     problems = split_rule_statements(text).problems
     return problems[0].code if problems else None
 
@@ -59,8 +59,8 @@ def code_of(text: str) -> str | None:
     ],
 )
 def test_each_limit_is_enforced_at_its_boundary(inside: str, outside: str, code: str) -> None:
-    assert code_of(RULE.format(inside)) is None
-    assert code_of(RULE.format(outside)) == code
+    assert get_problem_code(RULE.format(inside)) is None
+    assert get_problem_code(RULE.format(outside)) == code
 
 
 def test_limits_match_values_assumed_by_boundary_cases() -> None:
@@ -70,16 +70,16 @@ def test_limits_match_values_assumed_by_boundary_cases() -> None:
 
 def test_policy_text_is_limited_in_bytes_and_rule_count() -> None:
     rule = RULE.format("true")
-    assert code_of(rule * RULES_MAX) is None
-    assert code_of(rule * (RULES_MAX + 1)) == "rules_many"
-    assert code_of("//" + "é" * (TEXT_BYTES_MAX // 2 - 1)) is None
-    assert code_of("//" + "é" * (TEXT_BYTES_MAX // 2)) == "text_too_long"
+    assert get_problem_code(rule * RULES_MAX) is None
+    assert get_problem_code(rule * (RULES_MAX + 1)) == "rules_many"
+    assert get_problem_code("//" + "é" * (TEXT_BYTES_MAX // 2 - 1)) is None
+    assert get_problem_code("//" + "é" * (TEXT_BYTES_MAX // 2)) == "text_too_long"
 
 
 def test_limits_also_apply_to_unterminated_last_rule() -> None:
-    assert code_of("permit " + "1 + " * 10_000) == "rule_too_long"
-    assert code_of("permit (principal") == "brackets_unbalanced"
-    assert code_of("permit") == "rule_open"
+    assert get_problem_code("permit " + "1 + " * 10_000) == "rule_too_long"
+    assert get_problem_code("permit (principal") == "brackets_unbalanced"
+    assert get_problem_code("permit") == "rule_open"
 
 
 NEST: Final = "(" * 5_000 + "true" + ")" * 5_000
@@ -106,11 +106,14 @@ NEST: Final = "(" * 5_000 + "true" + ")" * 5_000
     ],
 )
 def test_nesting_cannot_be_hidden_from_the_guard(name: str, text: str, code: str) -> None:
-    assert code_of(text) == code, name
+    assert get_problem_code(text) == code, name
 
 
 def test_keywords_in_strings_attributes_and_comments_are_allowed() -> None:
-    assert code_of('@id("has") permit (principal, action, resource) when { a.has }; // has, if, (((') is None
+    assert (
+        get_problem_code('@id("has") permit (principal, action, resource) when { a.has }; // has, if, (((')
+        is None
+    )
 
 
 def test_problem_reports_line_and_column() -> None:
@@ -152,8 +155,8 @@ def test_arbitrary_text_compiles_or_raises_decode_error(text: str) -> None:
 def test_malicious_nesting_does_not_crash_interpreter() -> None:
     # From Python 3.12 on a process with threads is warned of forking, which is what is tried.
     command = [sys.executable, "-P", "-W", "ignore::DeprecationWarning", hostile_policies.__file__]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert (done.returncode, done.stdout, done.stderr[-2_000:]) == (0, "survived\n", "")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (result.returncode, result.stdout, result.stderr[-2_000:]) == (0, "survived\n", "")
 
 
 @pytest.mark.slow
@@ -164,18 +167,18 @@ def test_unguarded_cedar_crashes_on_deep_nesting() -> None:
         "resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
         f"cedarpy.policies_to_json_str({RULE.format(NEST)!r})"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=False)
-    assert done.returncode < 0
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=False)
+    assert result.returncode < 0
 
 
 # The thread with the deep stack
 
 
 def test_deep_stack_calls_share_one_thread_even_when_nested() -> None:
-    def nested() -> tuple[int, int]:
+    def get_thread_ids() -> tuple[int, int]:
         return threading.get_ident(), run_on_deep_stack(threading.get_ident)
 
-    outer, inner = run_on_deep_stack(nested)
+    outer, inner = run_on_deep_stack(get_thread_ids)
     assert outer == inner == run_on_deep_stack(threading.get_ident)
     assert outer != threading.get_ident()
 
@@ -205,10 +208,10 @@ def test_cedar_panic_becomes_engine_error() -> None:
     assert caught.value.code == "policy_engine_failed"
 
 
-@pytest.mark.parametrize("wish", [KeyboardInterrupt, SystemExit])
-def test_keyboard_interrupt_and_system_exit_propagate(wish: type[BaseException]) -> None:
+@pytest.mark.parametrize("exception_type", [KeyboardInterrupt, SystemExit])
+def test_keyboard_interrupt_and_system_exit_propagate(exception_type: type[BaseException]) -> None:
     def fail() -> None:
-        raise wish
+        raise exception_type
 
-    with pytest.raises(wish):
+    with pytest.raises(exception_type):
         call_engine(fail)

@@ -25,7 +25,7 @@ FORBID = '@id("f") @mode("refuse") @reason("r") forbid (principal, action, resou
 OVERFLOW = "context.weight * 9223372036854775807 > 1"
 
 
-def plainly(policies: str, context: dict[str, Any]) -> cedarpy.AuthzResult:
+def query_cedar(policies: str, context: dict[str, Any]) -> cedarpy.AuthzResult:
     """Ask the engine as its manual says."""
     entity = {"type": "T", "id": "t"}
     request = {
@@ -41,12 +41,12 @@ def test_erroring_forbid_rule_faults_instead_of_being_skipped() -> None:
     policies = (
         f"permit (principal, action, resource); forbid (principal, action, resource) when {{ {OVERFLOW} }};"
     )
-    assert plainly(policies, {"weight": 2}).allowed
+    assert query_cedar(policies, {"weight": 2}).allowed
 
-    said = evaluate_rules(
+    outcome = evaluate_rules(
         compile_rules(f"{BASE}{FORBID} when {{ {OVERFLOW} }};"), build_request_with_context(weight=2)
     )
-    assert said == PolicyFault("policy_rule_error")
+    assert outcome == PolicyFault("policy_rule_error")
 
 
 def test_erroring_permit_rule_faults() -> None:
@@ -57,15 +57,15 @@ def test_erroring_permit_rule_faults() -> None:
 
 def test_misspelled_attribute_is_rejected_at_compile_time() -> None:
     policies = "permit (principal, action, resource); forbid (principal, action, resource) when { context.teir < 2 };"
-    assert plainly(policies, {"tier": 0}).allowed
+    assert query_cedar(policies, {"tier": 0}).allowed
 
     with pytest.raises(DecodeError, match="attribute_unknown: context has no attribute `teir`"):
         compile_rules(f"{BASE}{FORBID} when {{ context.teir < 2 }};")
 
 
 def test_mistyped_fact_is_rejected_before_evaluation() -> None:
-    said = plainly("permit (principal, action, resource) when { context.tier > 1 };", {"tier": "2"})
-    assert said.diagnostics.errors
+    result = query_cedar("permit (principal, action, resource) when { context.tier > 1 };", {"tier": "2"})
+    assert result.diagnostics.errors
 
     with pytest.raises(LocalProtocolError):
         build_request_with_context(tier="2")
@@ -73,7 +73,7 @@ def test_mistyped_fact_is_rejected_before_evaluation() -> None:
 
 @pytest.mark.parametrize("rule", [BASE, f"{BASE}{FORBID} when {{ context.weight > 1 }};"])
 def test_rejects_floats_in_facts_and_rules(rule: str) -> None:
-    assert plainly(rule, {"weight": 0.5}).decision is cedarpy.Decision.NoDecision
+    assert query_cedar(rule, {"weight": 0.5}).decision is cedarpy.Decision.NoDecision
 
     with pytest.raises(LocalProtocolError):
         build_request_with_context(weight=0.5)
@@ -92,8 +92,8 @@ def test_rejects_datetime_and_duration_in_rules() -> None:
 def test_permit_rule_is_detected_even_when_forbid_rule_matches() -> None:
     forbid = "forbid (principal, action, resource);"
     permit = "permit (principal, action, resource);"
-    assert plainly(forbid, {}).diagnostics.reasons == ["policy0"]
-    assert plainly(forbid + permit, {}).diagnostics.reasons == ["policy0"]
+    assert query_cedar(forbid, {}).diagnostics.reasons == ["policy0"]
+    assert query_cedar(forbid + permit, {}).diagnostics.reasons == ["policy0"]
 
     rule = '@id("f") @mode("defer") @reason("r") @needs("x") forbid (principal, action, resource);'
     assert evaluate_request(rule).mode is OutcomeKind.REFUSE
@@ -118,8 +118,8 @@ def test_causes_are_sorted_deterministically() -> None:
         f'@id("f{n:02}") @mode("refuse") @reason("r") forbid (principal, action == Action::"materialize", resource);'
         for n in range(20)
     )
-    said = evaluate_request(BASE + rules)
-    assert [cause.rule for cause in said.causes] == [f"f{n:02}" for n in range(20)]
+    outcome = evaluate_request(BASE + rules)
+    assert [cause.rule for cause in outcome.causes] == [f"f{n:02}" for n in range(20)]
 
 
 def test_rejects_duplicate_rule_ids() -> None:
@@ -143,11 +143,11 @@ def test_fault_equality_ignores_version_specific_message() -> None:
 
 def test_fact_with_lone_surrogate_faults() -> None:
     """Half a surrogate pair has no UTF-8. No record can carry it; should one get here, there is no verdict."""
-    said = evaluate_rules(
+    outcome = evaluate_rules(
         compile_rules(f'{BASE}{FORBID} when {{ principal.member == "x" }};'),
         replace(REQUEST, member="\ud800"),
     )
-    assert said == PolicyFault("policy_engine_failed")
+    assert outcome == PolicyFault("policy_engine_failed")
 
 
 @pytest.mark.parametrize(
@@ -187,6 +187,6 @@ def test_cedar_parses_schema() -> None:
 
 
 def test_policy_fault_is_not_an_outcome_instance() -> None:
-    said = evaluate_request(BASE)
-    assert isinstance(said, Outcome)
+    outcome = evaluate_request(BASE)
+    assert isinstance(outcome, Outcome)
     assert not isinstance(PolicyFault("policy_rule_error"), Outcome)

@@ -16,14 +16,14 @@ FORBID = (
 )
 ANY = "forbid (principal, action, resource);"
 UNAPPROVED = "forbid (principal, action, resource) when { context.approvals.isEmpty() };"
-WHOLE = 'forbid (principal, action == Action::"materialize", resource);'
-EACH = 'forbid (principal, action == Action::"include", resource);'
+FORBID_MATERIALIZE = 'forbid (principal, action == Action::"materialize", resource);'
+FORBID_INCLUDE = 'forbid (principal, action == Action::"include", resource);'
 RESTRICT = '@id("a") @mode("restrict") @reason("r")'
 DEFER = RESTRICT.replace("restrict", "defer")
 ON_COLUMNS = FORBID.replace("materialize", "include")
 
 
-def marked(text: str) -> tuple[str, int, int]:
+def parse_caret(text: str) -> tuple[str, int, int]:
     """A text, and the line and column at which it was marked with a caret."""
     before, _, after = text.partition("^")
     return before + after, before.count("\n") + 1, len(before) - before.rfind("\n")
@@ -80,18 +80,22 @@ def marked(text: str) -> tuple[str, int, int]:
         (f'@id("a") @mode("refuse") @reason("r") @^needs("a") {ANY}', "annotation_unwanted", ""),
         (f'@id("a") @mode("refuse") @reason("r") @^obliges("a") {ANY}', "annotation_unwanted", ""),
         (f'@id("a") @mode(^"restrict") @reason("r") {ANY}', "restrict_actions", ""),
-        (f"{RESTRICT} ^{WHOLE}", "annotation_missing", ""),
-        (f'{RESTRICT} @^obliges("a") {EACH}', "annotation_unwanted", ""),
-        (f'{RESTRICT} @obliges(^"min_group_rows") {WHOLE}', "obligation_malformed", ""),
-        (f'{RESTRICT} @obliges(^"min_group_rows(rows=x)") {WHOLE}', "obligation_malformed", ""),
+        (f"{RESTRICT} ^{FORBID_MATERIALIZE}", "annotation_missing", ""),
+        (f'{RESTRICT} @^obliges("a") {FORBID_INCLUDE}', "annotation_unwanted", ""),
+        (f'{RESTRICT} @obliges(^"min_group_rows") {FORBID_MATERIALIZE}', "obligation_malformed", ""),
+        (f'{RESTRICT} @obliges(^"min_group_rows(rows=x)") {FORBID_MATERIALIZE}', "obligation_malformed", ""),
     ],
 )  # fmt: skip
 def test_error_has_position_and_hint_and_blocks_compilation(text: str, code: str, hint: str) -> None:
-    text, line, column = marked(text)
-    found = [(each.line, each.column, each.code) for each in lint_rules(text) if each.severity == "error"]
-    assert found == [(line, column, code)]
+    text, line, column = parse_caret(text)
+    errors = [
+        (problem.line, problem.column, problem.code)
+        for problem in lint_rules(text)
+        if problem.severity == "error"
+    ]
+    assert errors == [(line, column, code)]
     if hint:
-        assert [each.hint for each in lint_rules(text) if each.severity == "error"] == [hint]
+        assert [problem.hint for problem in lint_rules(text) if problem.severity == "error"] == [hint]
     with pytest.raises(DecodeError, match=f"{line}:{column}: {code}: "):
         compile_rules(text)
 
@@ -105,9 +109,9 @@ def test_error_has_position_and_hint_and_blocks_compilation(text: str, code: str
         (f'{FORBID} when {{ principal.kind == ^"Agent" || context.ticket }};', "comparison_constant", "agent?"),
         (f'{FORBID} when {{ resource.realm != ^"x" }};', "comparison_constant", "production | preview/name"),
         (f'{FORBID} when {{ context.approvals.contains(^"Health") || context.ticket }};', "comparison_constant", ""),
-        (f'{RESTRICT} @obliges(^"min_rows")\n{WHOLE}', "obligation_unknown", "min_group_rows?"),
+        (f'{RESTRICT} @obliges(^"min_rows")\n{FORBID_MATERIALIZE}', "obligation_unknown", "min_group_rows?"),
         (
-            f'{RESTRICT} @obliges(^"min_count(column=n)")\n{WHOLE}',
+            f'{RESTRICT} @obliges(^"min_count(column=n)")\n{FORBID_MATERIALIZE}',
             "obligation_unknown",
             "min_count(column=n, least=5)",
         ),
@@ -120,19 +124,19 @@ def test_error_has_position_and_hint_and_blocks_compilation(text: str, code: str
     ],
 )  # fmt: skip
 def test_warning_has_position_and_hint_and_allows_compilation(text: str, code: str, hint: str) -> None:
-    text, line, column = marked(text)
+    text, line, column = parse_caret(text)
     names = PolicyNames(
         authority_classes=frozenset({"health/dpo"}),
         data_classes=frozenset({"health/released"}),
         column_classes=frozenset({"quasi_identifier"}),
         purposes=frozenset({"survival"}),
     )
-    found = lint_rules(f"{text}\n{BASE}", names)
-    assert [(each.line, each.column, each.code, each.severity) for each in found] == [
+    problems = lint_rules(f"{text}\n{BASE}", names)
+    assert [(problem.line, problem.column, problem.code, problem.severity) for problem in problems] == [
         (line, column, code, "warning")
     ]
     if hint:
-        assert found[0].hint == hint
+        assert problems[0].hint == hint
     compile_rules(f"{text}\n{BASE}")
 
 
@@ -152,7 +156,7 @@ def test_warning_has_position_and_hint_and_allows_compilation(text: str, code: s
     ],
 )
 def test_warns_about_unsatisfiable_rule(condition: str) -> None:
-    assert "never_satisfied" in [each.code for each in lint_rules(f"{BASE}{FORBID} {condition};")]
+    assert "never_satisfied" in [problem.code for problem in lint_rules(f"{BASE}{FORBID} {condition};")]
 
 
 @pytest.mark.parametrize(
@@ -194,12 +198,15 @@ def test_rule_may_match_unclassified_columns() -> None:
     ],
 )
 def test_warns_about_actions_without_permit_rule(text: str, codes: list[str]) -> None:
-    assert [each.code for each in lint_rules(text)] == codes
+    assert [problem.code for problem in lint_rules(text)] == codes
 
 
 def test_lint_continues_after_invalid_rule() -> None:
     text = "permitt (principal, action, resource);\n" + BASE + '@id("c") permit (principal, action);\n'
-    assert [(each.line, each.code) for each in lint_rules(text)] == [(1, "effect_unknown"), (3, "syntax")]
+    assert [(problem.line, problem.code) for problem in lint_rules(text)] == [
+        (1, "effect_unknown"),
+        (3, "syntax"),
+    ]
 
 
 def test_problem_count_is_capped() -> None:

@@ -17,19 +17,22 @@ from memory_coalition import NORTH, SOUTH, build_policy_body
 MEMBERS = (NORTH, SOUTH)
 
 
-def entry(text: str) -> AssetRule:
+def parse_entry(text: str) -> AssetRule:
     """An entry from `PATTERN CLASS COLUMN=CLASS ...`."""
     pattern, data_class, *columns = text.split()
-    classed = (each.split("=") for each in columns)
-    return AssetRule(pattern, data_class, tuple(ColumnClass(name, kind) for name, kind in classed))
+    column_classes = (column.split("=") for column in columns)
+    return AssetRule(pattern, data_class, tuple(ColumnClass(name, kind) for name, kind in column_classes))
 
 
-def policy(*entries: str, purpose: tuple[str, ...] = ()) -> Policy:
-    return build_policy_body(assets=tuple(map(entry, entries)), purposes=(Purpose("study", purpose),))
+def build_policy(*entries: str, purpose: tuple[str, ...] = ()) -> Policy:
+    return build_policy_body(assets=tuple(map(parse_entry, entries)), purposes=(Purpose("study", purpose),))
 
 
-def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:
-    return [(each.key[1], each.code, each.hint) for each in lint_classification(written, members or None)]
+def lint(written: Policy, *members: str) -> list[tuple[object, str, str]]:
+    return [
+        (problem.key[1], problem.code, problem.hint)
+        for problem in lint_classification(written, members or None)
+    ]
 
 
 @pytest.mark.mostly_slow(2)
@@ -52,14 +55,14 @@ def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:
     ],
 )
 def test_warns_about_pattern_matching_no_member_asset(pattern: str, known: str, unknown: str) -> None:
-    written = policy(f"{pattern} health")
-    assert told(written, *MEMBERS) == ([(0, "pattern_unmatched", known)] if known else [])
-    assert told(written) == ([(0, "pattern_unmatched", unknown)] if unknown else [])
+    written = build_policy(f"{pattern} health")
+    assert lint(written, *MEMBERS) == ([(0, "pattern_unmatched", known)] if known else [])
+    assert lint(written) == ([(0, "pattern_unmatched", unknown)] if unknown else [])
 
 
 @pytest.mark.mostly_slow(11)
 @pytest.mark.parametrize(
-    ("entries", "behind"),
+    ("entries", "shadowed_indices"),
     [
         (("*/** data", "*/patients health"), [1]),
         (("*/** data", f"{NORTH}/a/b health"), [1]),
@@ -77,9 +80,13 @@ def test_warns_about_pattern_matching_no_member_asset(pattern: str, known: str, 
         ((f"{NORTH}/** north", "*/patients health"), []),
     ],
 )
-def test_warns_about_pattern_shadowed_by_earlier_entry(entries: tuple[str, ...], behind: list[int]) -> None:
-    found = told(policy(*entries), *MEMBERS)
-    assert [(index, code) for index, code, _ in found] == [(index, "pattern_behind") for index in behind]
+def test_warns_about_pattern_shadowed_by_earlier_entry(
+    entries: tuple[str, ...], shadowed_indices: list[int]
+) -> None:
+    problems = lint(build_policy(*entries), *MEMBERS)
+    assert [(index, code) for index, code, _ in problems] == [
+        (index, "pattern_behind") for index in shadowed_indices
+    ]
 
 
 def test_shadowing_message_distinguishes_entry_reachable_by_future_members() -> None:
@@ -96,7 +103,7 @@ def test_shadowing_message_distinguishes_entry_reachable_by_future_members() -> 
             ),
         ),
     ):
-        (doubt,) = lint_classification(policy(*entries), [NORTH])
+        (doubt,) = lint_classification(build_policy(*entries), [NORTH])
         assert doubt.message.startswith(message)
 
 
@@ -119,37 +126,37 @@ ASSETS = [
 @given(st.lists(PATTERNS, min_size=1, max_size=5))
 def test_entry_is_reported_exactly_when_no_asset_reaches_it(patterns: list[str]) -> None:
     """Law: with every entry saying something else, the named ones are those that hold for no asset."""
-    written = policy(*(f"{pattern} class{index}" for index, pattern in enumerate(patterns)))
-    reached = {
+    written = build_policy(*(f"{pattern} class{index}" for index, pattern in enumerate(patterns)))
+    reached_indices = {
         next((i for i, pattern in enumerate(patterns) if matches_pattern(pattern, asset)), None)
         for asset in ASSETS
     }
-    assert [index for index, _, _ in told(written)] == [
-        index for index in range(len(patterns)) if index not in reached
+    assert [index for index, _, _ in lint(written)] == [
+        index for index in range(len(patterns)) if index not in reached_indices
     ]
 
 
 def test_warns_about_unknown_columns_in_purpose() -> None:
-    classed = "*/released data time=plain sex=plain"
-    assert told(policy(classed, purpose=("time", "sx", "income")), *MEMBERS) == [
+    classified_entry = "*/released data time=plain sex=plain"
+    assert lint(build_policy(classified_entry, purpose=("time", "sx", "income")), *MEMBERS) == [
         (0, "unknown_column", "did you mean sex?"),
         (0, "unknown_column", "known columns: time, sex"),
     ]
     # An asset without listed columns may have any; a name that is nearly one of the others is still in doubt.
-    assert told(policy(classed, "*/open data", purpose=("time", "tme", "income"))) == [
+    assert lint(build_policy(classified_entry, "*/open data", purpose=("time", "tme", "income"))) == [
         (0, "unknown_column", "did you mean time?")
     ]
     # What another policy of the epoch lists is there, too.
-    other = policy("*/more data income=plain")
-    assert lint_classification(policy(classed, purpose=("income",)), MEMBERS, [other]) == []
+    other = build_policy("*/more data income=plain")
+    assert lint_classification(build_policy(classified_entry, purpose=("income",)), MEMBERS, [other]) == []
 
 
 def test_warns_about_conflicting_or_wildcard_column_entries() -> None:
-    assert told(policy("*/a data id=plain id=identifying")) == [
+    assert lint(build_policy("*/a data id=plain id=identifying")) == [
         (0, "column_twice", "remove one of the two entries")
     ]
-    assert told(policy("*/a data id=plain id=plain count(*)=plain")) == []
-    assert [code for _, code, _ in told(policy("*/a data id_*=identifying"))] == ["column_wildcard"]
+    assert lint(build_policy("*/a data id=plain id=plain count(*)=plain")) == []
+    assert [code for _, code, _ in lint(build_policy("*/a data id_*=identifying"))] == ["column_wildcard"]
 
 
 RULES = """
@@ -160,7 +167,7 @@ when { ["personal", "pii"].contains(resource.column_class) && principal.kind == 
 
 
 @pytest.mark.parametrize(
-    ("given", "meant"),
+    ("misspelling", "suggestion"),
     [
         ("persnal", "personal"),
         ("personall", "personal"),
@@ -170,22 +177,22 @@ when { ["personal", "pii"].contains(resource.column_class) && principal.kind == 
         ("plan", "plain"),
         ("quasiidentifier", "quasi_identifier"),
         *(
-            (each, "")
-            for each in ("personal", "impersonal", "phi", "persons", "level_2", "region_b", "plain")
+            (name, "")
+            for name in ("personal", "impersonal", "phi", "persons", "level_2", "region_b", "plain")
         ),
     ],
 )
-def test_suggests_fix_for_misspelled_column_class(given: str, meant: str) -> None:
+def test_suggests_fix_for_misspelled_column_class(misspelling: str, suggestion: str) -> None:
     others = "a=plain b=plain c=quasi_identifier d=quasi_identifier e=level_1 f=region_a g=region_a"
-    written = policy(f"*/a outgoing {others}", f"*/b outgoing name={given}")
-    doubts = lint_classification(msgspec.structs.replace(written, rules=RULES))
-    assert [(each.key, each.hint) for each in doubts] == (
-        [(("assets", 1, "columns", "name"), f"did you mean {meant}?")] if meant else []
+    written = build_policy(f"*/a outgoing {others}", f"*/b outgoing name={misspelling}")
+    warnings = lint_classification(msgspec.structs.replace(written, rules=RULES))
+    assert [(problem.key, problem.hint) for problem in warnings] == (
+        [(("assets", 1, "columns", "name"), f"did you mean {suggestion}?")] if suggestion else []
     )
 
 
 @pytest.mark.parametrize(
-    ("given", "meant"),
+    ("misspelling", "suggestion"),
     [
         ("outgiong", "outgoing"),
         ("outgong/partners", "outgoing/partners"),
@@ -195,7 +202,7 @@ def test_suggests_fix_for_misspelled_column_class(given: str, meant: str) -> Non
         ("outgoing/research", ""),
     ],
 )
-def test_suggests_fix_for_misspelled_data_class(given: str, meant: str) -> None:
-    written = policy("*/a internal", "*/b internal", "*/c outgoing/partners", f"*/d {given}")
-    found = told(msgspec.structs.replace(written, rules=RULES))
-    assert found == ([(3, "unknown_class", f"did you mean {meant}?")] if meant else [])
+def test_suggests_fix_for_misspelled_data_class(misspelling: str, suggestion: str) -> None:
+    written = build_policy("*/a internal", "*/b internal", "*/c outgoing/partners", f"*/d {misspelling}")
+    problems = lint(msgspec.structs.replace(written, rules=RULES))
+    assert problems == ([(3, "unknown_class", f"did you mean {suggestion}?")] if suggestion else [])

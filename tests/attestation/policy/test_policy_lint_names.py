@@ -31,23 +31,23 @@ UNKNOWN = "name_unpublished"
 @pytest.fixture(scope="module")
 def names() -> PolicyNames:
     """All that can be known of a bundle: taxonomy, classification and epoch."""
-    world = MemoryCoalition()
-    epoch = decode_body(world.genesis)
+    coalition = MemoryCoalition()
+    epoch = decode_body(coalition.genesis)
     assert isinstance(epoch, Epoch)
-    return PolicyNames.from_policy(world.policy, world.taxonomy, epoch)
+    return PolicyNames.from_policy(coalition.policy, coalition.taxonomy, epoch)
 
 
-def marked(text: str) -> tuple[str, int, int]:
+def parse_caret(text: str) -> tuple[str, int, int]:
     """A text, and the line and column at which it was marked with a caret."""
     before, _, after = text.partition("^")
     return before + after, before.count("\n") + 1, len(before) - before.rfind("\n")
 
 
-def told(text: str, names: PolicyNames | None) -> list[tuple[int, int, str, str]]:
-    found = lint_rules(f"{text}\n{BASE}", names)
-    assert all(problem.severity == "warning" for problem in found)
+def lint(text: str, names: PolicyNames | None) -> list[tuple[int, int, str, str]]:
+    problems = lint_rules(f"{text}\n{BASE}", names)
+    assert all(problem.severity == "warning" for problem in problems)
     compile_rules(f"{text}\n{BASE}")
-    return [(problem.line, problem.column, problem.code, problem.hint) for problem in found]
+    return [(problem.line, problem.column, problem.code, problem.hint) for problem in problems]
 
 
 @pytest.mark.parametrize(
@@ -84,11 +84,11 @@ def told(text: str, names: PolicyNames | None) -> list[tuple[int, int, str, str]
     ],
 )  # fmt: skip
 def test_warns_about_unknown_names(text: str, code: str, hint: str, names: PolicyNames) -> None:
-    text, line, column = marked(text)
-    found = [each for each in told(text, names) if each[2] != NEVER]
-    assert [each[:3] for each in found] == [(line, column, code)]
+    text, line, column = parse_caret(text)
+    problems = [problem for problem in lint(text, names) if problem[2] != NEVER]
+    assert [problem[:3] for problem in problems] == [(line, column, code)]
     if hint:
-        assert found[0][3] == hint
+        assert problems[0][3] == hint
 
 
 @pytest.mark.parametrize(
@@ -102,10 +102,10 @@ def test_warns_about_unknown_names(text: str, code: str, hint: str, names: Polic
     ],
 )
 def test_warns_about_comparison_with_impossible_value(text: str, hint: str, names: PolicyNames) -> None:
-    text, line, column = marked(text)
-    found = [each for each in told(text, names) if each[2] != NEVER]
-    assert [each[:3] for each in found] == [(line, column, "comparison_constant")]
-    assert found[0][3].startswith(hint)
+    text, line, column = parse_caret(text)
+    problems = [problem for problem in lint(text, names) if problem[2] != NEVER]
+    assert [problem[:3] for problem in problems] == [(line, column, "comparison_constant")]
+    assert problems[0][3].startswith(hint)
 
 
 def test_suggests_full_asset_id_when_no_assets_are_known() -> None:
@@ -113,10 +113,10 @@ def test_suggests_full_asset_id_when_no_assets_are_known() -> None:
         f'{HEAD}when {{ resource.name == "released" }};',
         WRITE.format(' == Asset::"released"') + ";",
     ):
-        found = [each for each in lint_rules(f"{text}\n{BASE}") if each.code != NEVER]
-        assert len(found) == 1
-        assert found[0].hint.startswith("use the full asset ID")
-        assert found[0].hint.endswith("such as clinic.example/released")
+        problems = [problem for problem in lint_rules(f"{text}\n{BASE}") if problem.code != NEVER]
+        assert len(problems) == 1
+        assert problems[0].hint.startswith("use the full asset ID")
+        assert problems[0].hint.endswith("such as clinic.example/released")
 
 
 @pytest.mark.parametrize(
@@ -131,11 +131,11 @@ def test_suggests_full_asset_id_when_no_assets_are_known() -> None:
     ],
 )
 def test_warns_about_always_false_condition(text: str, code: str) -> None:
-    text, line, column = marked(text) if "^" in text else (text, 0, 0)
-    found = told(text, None)
-    assert {each[2] for each in found} == {code, NEVER}
+    text, line, column = parse_caret(text) if "^" in text else (text, 0, 0)
+    problems = lint(text, None)
+    assert {problem[2] for problem in problems} == {code, NEVER}
     if line:
-        assert (line, column, code) in [each[:3] for each in found]
+        assert (line, column, code) in [problem[:3] for problem in problems]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_warns_about_always_false_condition(text: str, code: str) -> None:
     ],
 )
 def test_warns_about_always_true_condition(condition: str) -> None:
-    assert {each[2] for each in told(f"{HEAD}{condition};", None)} == {"comparison_constant"}
+    assert {problem[2] for problem in lint(f"{HEAD}{condition};", None)} == {"comparison_constant"}
 
 
 @pytest.mark.parametrize(
@@ -175,21 +175,21 @@ def test_warns_about_always_true_condition(condition: str) -> None:
     ],
 )
 def test_contradictory_condition_is_reported_as_never_satisfied(condition: str) -> None:
-    found = told(f"{HEAD}{condition};", None)
-    assert (2, 1) in [each[:2] for each in found if each[2] == NEVER]
+    problems = lint(f"{HEAD}{condition};", None)
+    assert (2, 1) in [problem[:2] for problem in problems if problem[2] == NEVER]
 
 
 def test_rule_is_assumed_satisfiable_beyond_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     rule = f"{HEAD}when {{ context.ticket && !context.ticket }};"
     monkeypatch.setattr("comity.attestation.policy.satisfiability.STEPS_MAX", 2)
-    assert told(rule, None) == []
+    assert lint(rule, None) == []
     monkeypatch.undo()
-    assert [each[2] for each in told(rule, None)] == [NEVER]
+    assert [problem[2] for problem in lint(rule, None)] == [NEVER]
 
 
 def test_detects_contradiction_between_scope_and_condition() -> None:
     text = WRITE.format(' in DataClass::"a/b"') + 'unless { resource in DataClass::"a" };'
-    assert [each[2] for each in told(text, None)] == [NEVER]
+    assert [problem[2] for problem in lint(text, None)] == [NEVER]
 
 
 @pytest.mark.parametrize(
@@ -214,11 +214,11 @@ def test_detects_contradiction_between_scope_and_condition() -> None:
     ],
 )
 def test_plausible_condition_has_no_warning(condition: str) -> None:
-    assert told(f"{HEAD}{condition};", None) == []
+    assert lint(f"{HEAD}{condition};", None) == []
 
 
 @pytest.mark.parametrize(
-    ("text", "satisfiable"),
+    ("text", "is_satisfiable"),
     [
         # Nothing that is pooled has columns of a class; nothing of that name is pooled; health has no parent.
         ('include", resource in DataClass::"pooled") when { resource.column_class == "plain" }', False),
@@ -241,27 +241,27 @@ def test_plausible_condition_has_no_warning(condition: str) -> None:
     ],
 )
 def test_warns_about_rule_unsatisfiable_under_current_classification(
-    text: str, *, satisfiable: bool, names: PolicyNames
+    text: str, *, is_satisfiable: bool, names: PolicyNames
 ) -> None:
     rule = f'@id("x") @mode("refuse") @reason("r")\nforbid (principal, action == Action::"{text};'
-    found = lint_rules(f"{rule}\n{BASE}", names)
-    patterns = {each.code for each in found}
-    if satisfiable:
+    problems = lint_rules(f"{rule}\n{BASE}", names)
+    patterns = {problem.code for problem in problems}
+    if is_satisfiable:
         assert patterns == set()
     else:
         assert patterns == {NEVER}
-        assert "current asset and column classes" in found[0].message
+        assert "current asset and column classes" in problems[0].message
     assert lint_rules(f"{rule}\n{BASE}") == ()
 
 
 def test_lint_classifies_asset_by_first_matching_entry() -> None:
-    names = columns_policy(AssetRule("*/raw", "pooled"), AssetRule("*/**", "released"))
+    names = build_column_policy(AssetRule("*/raw", "pooled"), AssetRule("*/**", "released"))
     text = HEAD + f'when {{ resource.name == "{NORTH}/{{}}" && resource in DataClass::"released" }};\n{BASE}'
-    assert [each.code for each in lint_rules(text.replace("{}", "raw"), names)] == [NEVER]
+    assert [problem.code for problem in lint_rules(text.replace("{}", "raw"), names)] == [NEVER]
     assert lint_rules(text.replace("{}", "raw2"), names) == ()
 
 
-def columns_policy(*assets: AssetRule) -> PolicyNames:
+def build_column_policy(*assets: AssetRule) -> PolicyNames:
     return PolicyNames.from_policy(
         Policy(
             salt=bytes(16),
@@ -316,27 +316,31 @@ NEEDLESS = (
 def test_warns_when_undeclared_columns_bypass_column_rules(
     rules: str, assets: Sequence[AssetRule], escapes: str
 ) -> None:
-    found = [each for each in lint_rules(rules, columns_policy(*assets)) if each.code == "columns_optional"]
-    assert [escapes in each.message for each in found] == ([True] if escapes else [])
-    assert [each for each in lint_rules(rules) if each.code == "columns_optional"] == []
+    problems = [
+        problem
+        for problem in lint_rules(rules, build_column_policy(*assets))
+        if problem.code == "columns_optional"
+    ]
+    assert [escapes in problem.message for problem in problems] == ([True] if escapes else [])
+    assert [problem for problem in lint_rules(rules) if problem.code == "columns_optional"] == []
 
 
 # Texts of which there is nothing to say
 
 
-def examples_of_the_pages() -> dict[str, str]:
-    found: dict[str, str] = {}
+def collect_docs_examples() -> dict[str, str]:
+    examples: dict[str, str] = {}
     for page in sorted((ROOT / "docs" / "spec").glob("*.md")):
         text = page.read_text(encoding="utf-8")
         for number, block in enumerate(re.findall(r"^```[a-z]*\n(.*?)^```", text, re.DOTALL | re.MULTILINE)):
             if block.startswith("@id("):
-                found[f"{page.stem}-{number}"] = block
+                examples[f"{page.stem}-{number}"] = block
         for number, quoted in enumerate(re.findall(r'rules: "((?:[^"\\]|\\.)*)"', text)):
-            found[f"{page.stem}-rules-{number}"] = quoted.replace('\\"', '"').replace("\\n", "\n")
-    return found
+            examples[f"{page.stem}-rules-{number}"] = quoted.replace('\\"', '"').replace("\\n", "\n")
+    return examples
 
 
-EXAMPLES = examples_of_the_pages()
+EXAMPLES = collect_docs_examples()
 
 
 @pytest.mark.parametrize("example", sorted(EXAMPLES))
@@ -356,14 +360,14 @@ def test_policy_templates_pass_lint(tmp_path: Path) -> None:
     ):
         (tmp_path / name).write_text(text, encoding="utf-8")
     assert lint_rules(RULES_TEMPLATE) == ()
-    assert site_problems(tmp_path) == ()
+    assert lint_site_policy(tmp_path) == ()
 
 
 def test_demo_policy_passes_lint() -> None:
-    assert site_problems(ROOT / "scripts" / "demo_main" / "site") == ()
+    assert lint_site_policy(ROOT / "scripts" / "demo_main" / "site") == ()
 
 
-def site_problems(site: Path) -> tuple[object, ...]:
+def lint_site_policy(site: Path) -> tuple[object, ...]:
     policy = read_policy(site / "policy.toml").policy
     return lint_rules(policy.rules, PolicyNames.from_policy(policy, read_taxonomy(site / "taxonomy.toml")))
 
@@ -377,26 +381,36 @@ def test_shared_test_rules_pass_lint(names: PolicyNames) -> None:
 def test_recognizes_names_from_other_policies_in_epoch() -> None:
     rule = HEAD + 'when { context.input_classes.contains("imaging") };\n' + BASE
     other = build_policy_body(assets=(AssetRule("*/scans", "imaging"),))
-    assert [each.code for each in lint_rules(rule, PolicyNames.from_policy(build_policy_body()))] == [UNKNOWN]
+    assert [problem.code for problem in lint_rules(rule, PolicyNames.from_policy(build_policy_body()))] == [
+        UNKNOWN
+    ]
     assert lint_rules(rule, PolicyNames.from_policy(build_policy_body(), others=(other,))) == ()
 
 
 def test_warns_about_like_pattern_matching_no_classified_asset() -> None:
-    text, line, column = marked(f'{HEAD}when {{ resource.name like ^"*/Released" }};\n{BASE}')
-    (found,) = lint_rules(text, columns_policy(LISTED, BARE))
-    assert (found.line, found.column, found.code, found.hint) == (line, column, UNKNOWN, "*/released?")
-    assert lint_rules(text.replace("Released", "released"), columns_policy(LISTED, BARE)) == ()
+    text, line, column = parse_caret(f'{HEAD}when {{ resource.name like ^"*/Released" }};\n{BASE}')
+    (problem,) = lint_rules(text, build_column_policy(LISTED, BARE))
+    assert (problem.line, problem.column, problem.code, problem.hint) == (
+        line,
+        column,
+        UNKNOWN,
+        "*/released?",
+    )
+    assert lint_rules(text.replace("Released", "released"), build_column_policy(LISTED, BARE)) == ()
 
 
-@pytest.mark.parametrize(("tier", "said"), [(3, {}), (4, {"warnings": 2, "errors": 0})])
+@pytest.mark.parametrize(("tier", "expected_counts"), [(3, {}), (4, {"warnings": 2, "errors": 0})])
 def test_warnings_fail_lint_command_only_in_strict_mode(
-    tmp_path: Path, tier: int, said: dict[str, int]
+    tmp_path: Path, tier: int, expected_counts: dict[str, int]
 ) -> None:
     rules = tmp_path / "policy.cedar"
     rules.write_text(f"{BASE}{HEAD}when {{ context.tier >= {tier} }};\n", encoding="utf-8")
-    relaxed = run_comity("policy", "lint", rules, "--json").json
-    assert said.items() <= relaxed.items()
-    assert run_comity("policy", "lint", rules, "--strict", "--json", status=int(bool(said))).json == relaxed
+    non_strict_report = run_comity("policy", "lint", rules, "--json").json
+    assert expected_counts.items() <= non_strict_report.items()
+    assert (
+        run_comity("policy", "lint", rules, "--strict", "--json", status=int(bool(expected_counts))).json
+        == non_strict_report
+    )
 
 
 def test_lint_command_checks_rules_against_classification(tmp_path: Path) -> None:
@@ -413,4 +427,4 @@ def test_lint_command_checks_rules_against_classification(tmp_path: Path) -> Non
 
 def test_condition_may_reference_action(names: PolicyNames) -> None:
     rule = '@id("x") permit (principal, action, resource) when { action == Action::"include" };'
-    assert told(rule, names) == []
+    assert lint(rule, names) == []

@@ -40,25 +40,27 @@ NAMES = PolicyNames(
 )
 
 
-def quoted(*texts: str) -> st.SearchStrategy[str]:
+def quoted_strings(*texts: str) -> st.SearchStrategy[str]:
     return st.sampled_from([f'"{text}"' for text in texts])
 
 
-def listed(texts: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
+def list_literals(texts: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
     return st.lists(texts, min_size=1, max_size=3).map(lambda elements: f"[{', '.join(elements)}]")
 
 
-WORDS = {
-    "member": quoted(*MEMBERS, "Clinic"),
-    "class": quoted(*CLASSES, "helth", "health/"),
-    "check": quoted("released:row_count", "plain/a:no_gaps", "row_count"),
-    "purpose": quoted("survival", "audit", "care"),
-    "kind": quoted("person", "agent", "automation", "robot"),
-    "realm": quoted("production", "preview/x", "preview"),
-    "name": quoted(*(f"{member}/released" for member in MEMBERS), "other.example/pooled", "released"),
-    "column class": quoted("", "quasi_identifier", "plain", "quasi"),
-    "person": quoted(*(f"spiffe://{member}/operator/1" for member in MEMBERS), "operator/1"),
-    "like": quoted("*", "clinic*", "*/released", "*/Released", "production", "preview*", "a*t", "*e*l*"),
+LITERALS = {
+    "member": quoted_strings(*MEMBERS, "Clinic"),
+    "class": quoted_strings(*CLASSES, "helth", "health/"),
+    "check": quoted_strings("released:row_count", "plain/a:no_gaps", "row_count"),
+    "purpose": quoted_strings("survival", "audit", "care"),
+    "kind": quoted_strings("person", "agent", "automation", "robot"),
+    "realm": quoted_strings("production", "preview/x", "preview"),
+    "name": quoted_strings(*(f"{member}/released" for member in MEMBERS), "other.example/pooled", "released"),
+    "column class": quoted_strings("", "quasi_identifier", "plain", "quasi"),
+    "person": quoted_strings(*(f"spiffe://{member}/operator/1" for member in MEMBERS), "operator/1"),
+    "like": quoted_strings(
+        "*", "clinic*", "*/released", "*/Released", "production", "preview*", "a*t", "*e*l*"
+    ),
 }
 SETS = {
     "context.approvals": "class",
@@ -80,17 +82,17 @@ NUMBERS = ("context.tier", "context.input_tier_min", "context.items", "context.c
 def atoms(draw: st.DrawFn, action: Action) -> list[st.SearchStrategy[str]]:
     """Comparisons of a few attributes only, so that a condition of several of them says much of one."""
     asset = "resource" if action == "materialize" else "resource.asset"
-    texts = TEXTS | {f"{asset}.{name}": word for name, word in ASSET_TEXTS.items()}
-    truths = ["context.fresh", "context.ticket", "true", "false"]
+    texts = TEXTS | {f"{asset}.{name}": text_literal for name, text_literal in ASSET_TEXTS.items()}
+    boolean_terms = ["context.fresh", "context.ticket", "true", "false"]
     if action == "include":
         texts["resource.column_class"] = "column class"
-        truths.append("resource.named")
+        boolean_terms.append("resource.named")
     text = draw(st.sampled_from(sorted(texts)))
-    many = draw(st.sampled_from(sorted(SETS)))
+    set_attribute = draw(st.sampled_from(sorted(SETS)))
     numbers = draw(st.lists(st.sampled_from(NUMBERS), min_size=1, max_size=2))
-    word = WORDS[texts[text]]
-    element = WORDS[SETS[many]]
-    classes = WORDS["class"]
+    text_literal = LITERALS[texts[text]]
+    element = LITERALS[SETS[set_attribute]]
+    classes = LITERALS["class"]
     number = st.one_of(
         st.integers(-1, 4).map(str),
         st.sampled_from(numbers),
@@ -99,34 +101,38 @@ def atoms(draw: st.DrawFn, action: Action) -> list[st.SearchStrategy[str]]:
             st.sampled_from(numbers), st.sampled_from("+-*"), st.sampled_from((*numbers, "-1", "2"))
         ).map(lambda sides: f"({sides[0]} {sides[1]} {sides[2]})"),
     )
-    compare = st.sampled_from(("==", "!=", "<", "<=", ">", ">="))
+    comparison_operator = st.sampled_from(("==", "!=", "<", "<=", ">", ">="))
     equal = st.sampled_from(("==", "!="))
-    each = st.sampled_from(("containsAll", "containsAny"))
-    themes = (
-        [st.tuples(number, compare, number).map(" ".join)],
+    set_method = st.sampled_from(("containsAll", "containsAny"))
+    atom_groups = (
+        [st.tuples(number, comparison_operator, number).map(" ".join)],
         [
-            st.tuples(equal, word).map(lambda d: f"{text} {d[0]} {d[1]}"),
-            st.tuples(equal, word).map(lambda d: f"{d[1]} {d[0]} {text}"),
-            WORDS["like"].map(lambda pattern: f"{text} like {pattern}"),
-            listed(word).map(lambda words: f"{words}.contains({text})"),
+            st.tuples(equal, text_literal).map(lambda d: f"{text} {d[0]} {d[1]}"),
+            st.tuples(equal, text_literal).map(lambda d: f"{d[1]} {d[0]} {text}"),
+            LITERALS["like"].map(lambda pattern: f"{text} like {pattern}"),
+            list_literals(text_literal).map(lambda literals: f"{literals}.contains({text})"),
             st.just(f"principal.member == {asset}.writer"),
         ],
         [
-            element.map(lambda literal: f"{many}.contains({literal})"),
-            st.tuples(each, listed(element)).map(lambda d: f"{many}.{d[0]}({d[1]})"),
-            st.tuples(each, listed(element)).map(lambda d: f"{d[1]}.{d[0]}({many})"),
-            listed(element).map(lambda words: f"{many} == {words}"),
-            st.just(f"{many}.isEmpty()"),
+            element.map(lambda literal: f"{set_attribute}.contains({literal})"),
+            st.tuples(set_method, list_literals(element)).map(lambda d: f"{set_attribute}.{d[0]}({d[1]})"),
+            st.tuples(set_method, list_literals(element)).map(lambda d: f"{d[1]}.{d[0]}({set_attribute})"),
+            list_literals(element).map(lambda literals: f"{set_attribute} == {literals}"),
+            st.just(f"{set_attribute}.isEmpty()"),
         ],
         [classes.map(lambda name: f"principal in AuthorityClass::{name}")],
         [
             classes.map(lambda name: f"resource in DataClass::{name}"),
             st.tuples(classes, classes).map(lambda d: f"resource in [DataClass::{d[0]}, DataClass::{d[1]}]"),
-            WORDS["name"].map(lambda name: f"resource in Asset::{name}"),
-            WORDS["name"].map(lambda name: f"{asset} == Asset::{name}"),
+            LITERALS["name"].map(lambda name: f"resource in Asset::{name}"),
+            LITERALS["name"].map(lambda name: f"{asset} == Asset::{name}"),
         ],
     )
-    return [st.sampled_from(truths), *draw(st.sampled_from(themes)), *draw(st.sampled_from(themes))]
+    return [
+        st.sampled_from(boolean_terms),
+        *draw(st.sampled_from(atom_groups)),
+        *draw(st.sampled_from(atom_groups)),
+    ]
 
 
 @st.composite
@@ -137,7 +143,7 @@ def conditions(draw: st.DrawFn, action: Action) -> str:
             lambda inner: st.one_of(
                 st.tuples(inner, inner).map(lambda d: f"({d[0]} && {d[1]})"),
                 st.tuples(inner, inner).map(lambda d: f"({d[0]} || {d[1]})"),
-                inner.map(lambda one: f"!({one})"),
+                inner.map(lambda first: f"!({first})"),
                 st.tuples(inner, inner, inner).map(lambda d: f"(if {d[0]} then {d[1]} else {d[2]})"),
             ),
             max_leaves=6,
@@ -146,7 +152,7 @@ def conditions(draw: st.DrawFn, action: Action) -> str:
     return chosen
 
 
-def classed(request: PolicyRequest) -> PolicyRequest:
+def classify_request(request: PolicyRequest) -> PolicyRequest:
     """A request as a bundle with the classification above makes it."""
     if not matches_pattern(RELEASED.pattern, request.asset):
         columns = tuple(ColumnFacts(column.name, "", named=column.named) for column in request.columns)
@@ -168,9 +174,9 @@ def test_rule_satisfied_in_engine_is_never_reported_unsatisfiable(data: st.DataO
         '@id("x") @mode("refuse") @reason("r")\n'
         f'forbid (principal, action == Action::"{action}", resource) {kind} {{ {condition} }};'
     )
-    examined = parse_rules(rule)
-    assert examined.problems == ()
-    (written,) = examined.rules
+    parsed_rules = parse_rules(rule)
+    assert parsed_rules.problems == ()
+    (written,) = parsed_rules.rules
     body = written.policy["conditions"][0]["body"]
     rules = compile_rules(BASE + rule)
     satisfied: set[bool] = set()
@@ -178,14 +184,14 @@ def test_rule_satisfied_in_engine_is_never_reported_unsatisfiable(data: st.DataO
         request = generate_random_request(
             random.Random(data.draw(st.integers(0, 10_000), label=f"seed {seed}"))
         )
-        request = classed(replace(request, writer=request.member))
-        said = evaluate_rules(rules, request)
-        if not isinstance(said, PolicyFault) and (action != "include" or request.columns):
-            satisfied.add("x" in {cause.rule for cause in said.causes})
+        request = classify_request(replace(request, writer=request.member))
+        outcome = evaluate_rules(rules, request)
+        if not isinstance(outcome, PolicyFault) and (action != "include" or request.columns):
+            satisfied.add("x" in {cause.rule for cause in outcome.causes})
     for names in (PolicyNames(), NAMES):
-        premises = RequestAssumptions(action, names)
-        assert is_satisfiable(premises, written.policy) or True not in satisfied
-        value = find_constant_value(premises, body)
+        assumptions = RequestAssumptions(action, names)
+        assert is_satisfiable(assumptions, written.policy) or True not in satisfied
+        value = find_constant_value(assumptions, body)
         if value is not None:
             assert satisfied <= {value == (kind == "when")}
 
@@ -294,7 +300,7 @@ def test_lint_handles_deepest_and_longest_rules() -> None:
 
 def test_every_literal_and_attribute_maps_to_its_source_token() -> None:
     texts = [
-        *(f'@id("x") {each}' for each in (*FORBIDS, *PERMITS)),
+        *(f'@id("x") {rule}' for rule in (*FORBIDS, *PERMITS)),
         (
             '@id("x") permit (principal in AuthorityClass::"a", action in [Action::"include"], resource)\n'
             'when { context["purpose"] == "a\\"b" && -context.tier < -1 && [1, 2].contains(context.tier + 3) }\n'
@@ -303,23 +309,23 @@ def test_every_literal_and_attribute_maps_to_its_source_token() -> None:
     ]
     for text in texts:
         (written,) = parse_rules(text).rules
-        places = ExpressionTokens(written)
+        tokens = ExpressionTokens(written)
         for condition in written.policy["conditions"]:
             for part in iter_subexpressions(condition["body"]):
                 value = part.get("Value")
                 if isinstance(value, str) or type(value) is int:
-                    said = places.find_token(part).text.strip('"').replace('\\"', '"')
-                    assert said == str(value).lstrip("-")
+                    token_text = tokens.find_token(part).text.strip('"').replace('\\"', '"')
+                    assert token_text == str(value).lstrip("-")
                 elif "." in part:
-                    assert places.find_token(part).text.strip('"') == part["."]["attr"]
+                    assert tokens.find_token(part).text.strip('"') == part["."]["attr"]
 
 
 @given(st.text("ab*", max_size=8), st.text("ab*", max_size=8), st.text("ab", max_size=6))
-def test_patterns_matching_same_string_overlap(one: str, other: str, text: str) -> None:
+def test_patterns_matching_same_string_overlap(first: str, other: str, text: str) -> None:
     literal = tuple(text)
-    assert globs_overlap(parse_glob(one), parse_glob(other)) == globs_overlap(
-        parse_glob(other), parse_glob(one)
+    assert globs_overlap(parse_glob(first), parse_glob(other)) == globs_overlap(
+        parse_glob(other), parse_glob(first)
     )
-    if globs_overlap(parse_glob(one), literal) and globs_overlap(parse_glob(other), literal):
-        assert globs_overlap(parse_glob(one), parse_glob(other))
+    if globs_overlap(parse_glob(first), literal) and globs_overlap(parse_glob(other), literal):
+        assert globs_overlap(parse_glob(first), parse_glob(other))
     assert globs_overlap(parse_glob(text), literal)

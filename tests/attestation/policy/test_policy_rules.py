@@ -63,10 +63,10 @@ def test_compiled_rules_are_cached() -> None:
 def test_compile_error_lists_problems_up_to_limit() -> None:
     with pytest.raises(DecodeError) as caught:
         compile_rules("permit (principal, action, resource);\n" * (REPORTED_MAX + 3))
-    said = str(caught.value)
-    assert said.startswith("invalid policy rules: 1:1: annotation_missing: ")
-    assert said.count("annotation_missing") == REPORTED_MAX
-    assert said.endswith("; and 3 more")
+    message = str(caught.value)
+    assert message.startswith("invalid policy rules: 1:1: annotation_missing: ")
+    assert message.count("annotation_missing") == REPORTED_MAX
+    assert message.endswith("; and 3 more")
 
 
 def test_effect_keyword_in_string_or_comment_is_not_rewritten() -> None:

@@ -93,11 +93,13 @@ class RecordingParameters(dict):
 @pytest.mark.parametrize("code", NEED_PARAMETERS)
 def test_accepted_parameters_of_a_need_are_those_that_are_evaluated_or_shown(code):
     entry = find_catalog_entry(code, "need")
-    evaluated = RecordingParameters()
-    assume_need_met(Need(code=code, parameters=evaluated))
-    shown = {*re.findall(r"\{(\w+)", entry.sentence + entry.deed), *entry.example}
+    evaluated_parameters = RecordingParameters()
+    assume_need_met(Need(code=code, parameters=evaluated_parameters))
+    displayed_parameters = {*re.findall(r"\{(\w+)", entry.sentence + entry.deed), *entry.example}
     # The node adds these two when it suggests a command.
-    assert (evaluated.keys() | shown) - {"intent", "review"} == set(NEED_PARAMETERS[code])
+    assert (evaluated_parameters.keys() | displayed_parameters) - {"intent", "review"} == set(
+        NEED_PARAMETERS[code]
+    )
 
 
 def is_enforceable(code, parameters):
@@ -139,12 +141,12 @@ def test_manual_examples_and_templates_use_only_accepted_parameters():
         "node/coalition/*.py",
         "node/dev/*.py",
     )
-    found = []
+    term_matches = []
     for pattern in patterns:
         for path in ROOT.glob(pattern):
-            found += re.findall(r'@(needs|obliges)\("([^"{]+)"\)', path.read_text(encoding="utf-8"))
-    assert len(found) > 20
-    for annotation, terms in found:
+            term_matches += re.findall(r'@(needs|obliges)\("([^"{]+)"\)', path.read_text(encoding="utf-8"))
+    assert len(term_matches) > 20
+    for annotation, terms in term_matches:
         table = NEED_PARAMETERS if annotation == "needs" else OBLIGATION_PARAMETERS
         for code, parameters in annotations.parse_terms(terms):
             assert parameters.keys() <= set(table[code]), terms

@@ -27,17 +27,17 @@ from memory_coalition import ENGINES, NORTH, SOUTH, START, MemoryCoalition
 OTHER = sha256(b"another")
 
 
-class Door:
+class VoterScenario:
     """North asks South."""
 
     def __init__(self) -> None:
-        self.world = MemoryCoalition()
-        self.north, self.south = self.world[NORTH], self.world[SOUTH]
+        self.memory_coalition = MemoryCoalition()
+        self.north, self.south = self.memory_coalition[NORTH], self.memory_coalition[SOUTH]
         self.intent = self.north.intent("plain/a")
         self.credential = self.north.credentials["automation/main"][1]
 
     def ask(self, t: int = START, *, author: SigningIdentity | None = None, **changes: Any) -> SignedRecord:
-        genesis = self.world.genesis.id
+        genesis = self.memory_coalition.genesis.id
         fields: dict[str, Any] = {
             "intent": self.intent.id,
             "epochs": (ScopeEpoch(scope=genesis, epoch=genesis),),
@@ -69,12 +69,12 @@ class Door:
 
 
 @pytest.fixture
-def door() -> Door:
-    return Door()
+def scenario() -> VoterScenario:
+    return VoterScenario()
 
 
 @pytest.mark.parametrize(
-    ("now", "said"),
+    ("now", "expected"),
     [
         (START + VOTE_REQUEST_PAST_S, "vote"),
         (START + VOTE_REQUEST_PAST_S + 1, "clock"),
@@ -82,113 +82,123 @@ def door() -> Door:
         (START - VOTE_REQUEST_AHEAD_S - 1, "clock"),
     ],
 )
-def test_request_time_must_be_within_clock_tolerance(door: Door, now: int, said: str) -> None:
-    assert door.answer(door.ask(), now) == said
+def test_request_time_must_be_within_clock_tolerance(
+    scenario: VoterScenario, now: int, expected: str
+) -> None:
+    assert scenario.answer(scenario.ask(), now) == expected
 
 
-def test_decline_reports_clock_skew(door: Door) -> None:
-    decline = door.decline(door.ask(), START + 40)
+def test_decline_reports_clock_skew(scenario: VoterScenario) -> None:
+    decline = scenario.decline(scenario.ask(), START + 40)
     assert decline.detail == "the request time differs from this node's clock by -40 s"
 
 
-@pytest.mark.parametrize(("after", "said"), [(START_MARGIN_S, "starting"), (START_MARGIN_S + 1, "vote")])
-def test_declines_request_time_within_startup_margin(door: Door, after: int, said: str) -> None:
-    door.south.voter = Voter(door.south.node, door.south.holdings, START - after)
-    assert door.answer(door.ask()) == said
+@pytest.mark.parametrize(("after", "expected"), [(START_MARGIN_S, "starting"), (START_MARGIN_S + 1, "vote")])
+def test_declines_request_time_within_startup_margin(
+    scenario: VoterScenario, after: int, expected: str
+) -> None:
+    scenario.south.voter = Voter(scenario.south.node, scenario.south.record_set, START - after)
+    assert scenario.answer(scenario.ask()) == expected
 
 
-def test_each_round_allows_one_vote_request_and_one_vote(door: Door) -> None:
-    ask = door.ask()
-    assert door.answer(ask) == "vote"
-    (first,) = [e for e in door.effects(ask) if isinstance(e, SendVote)]
-    (again,) = [e for e in door.effects(ask, START + 1) if isinstance(e, SendVote)]
-    assert first == again
-    assert door.answer(door.ask(relied=())) == "asked_twice"
-    assert door.answer(door.ask(START + 1)) == "vote"
+def test_each_round_allows_one_vote_request_and_one_vote(scenario: VoterScenario) -> None:
+    vote_request = scenario.ask()
+    assert scenario.answer(vote_request) == "vote"
+    (first,) = [e for e in scenario.effects(vote_request) if isinstance(e, SendVote)]
+    (repeated_vote,) = [e for e in scenario.effects(vote_request, START + 1) if isinstance(e, SendVote)]
+    assert first == repeated_vote
+    assert scenario.answer(scenario.ask(relied=())) == "asked_twice"
+    assert scenario.answer(scenario.ask(START + 1)) == "vote"
 
 
-def test_new_records_are_stored_before_voting(door: Door) -> None:
-    ask = door.ask()
-    effects = door.effects(ask)
+def test_new_records_are_stored_before_voting(scenario: VoterScenario) -> None:
+    vote_request = scenario.ask()
+    effects = scenario.effects(vote_request)
     assert isinstance(effects[0], StoreRecords)
-    assert {record.id for record in effects[0].records} == {ask.id, door.intent.id}
-    assert not any(isinstance(effect, StoreRecords) for effect in door.effects(ask))
+    assert {record.id for record in effects[0].records} == {vote_request.id, scenario.intent.id}
+    assert not any(isinstance(effect, StoreRecords) for effect in scenario.effects(vote_request))
 
 
-def test_declines_other_record_kind_as_vote_request(door: Door) -> None:
-    assert door.answer(door.intent) == "ask_unreadable"
+def test_declines_other_record_kind_as_vote_request(scenario: VoterScenario) -> None:
+    assert scenario.answer(scenario.intent) == "ask_unreadable"
 
 
-def test_decline_for_unknown_key_lists_missing_certificate(door: Door) -> None:
-    certificate = door.north.certify("n2")
-    ask = door.ask(author=door.north.build_node_identity("n2", certificate))
-    decline = door.decline(ask)
+def test_decline_for_unknown_key_lists_missing_certificate(scenario: VoterScenario) -> None:
+    certificate = scenario.north.certify("n2")
+    vote_request = scenario.ask(author=scenario.north.build_node_identity("n2", certificate))
+    decline = scenario.decline(vote_request)
     assert (decline.code, decline.missing) == ("records_missing", (certificate.id,))
-    answered = door.effects(ask, START, certificate, door.intent)
-    assert any(isinstance(effect, SendVote) for effect in answered)
+    effects = scenario.effects(vote_request, START, certificate, scenario.intent)
+    assert any(isinstance(effect, SendVote) for effect in effects)
 
 
-def test_declines_vote_request_with_invalid_signature(door: Door) -> None:
-    mine = SigningIdentity(
-        NORTH, door.south.node.signer, bytes(32), door.north.certificate.id, door.world.genesis.id
+def test_declines_vote_request_with_invalid_signature(scenario: VoterScenario) -> None:
+    borrowed_identity = SigningIdentity(
+        NORTH,
+        scenario.south.node.signer,
+        bytes(32),
+        scenario.north.certificate.id,
+        scenario.memory_coalition.genesis.id,
     )
-    assert door.answer(door.ask(author=mine)) == "ask_unreadable"
+    assert scenario.answer(scenario.ask(author=borrowed_identity)) == "ask_unreadable"
 
 
-def test_declines_without_taxonomy_or_policies(door: Door) -> None:
-    for lacking in ("taxonomy", "policy"):
-        holdings = RecordSet(ENGINES)
-        holdings.adopt_epoch(door.world.genesis)
-        holdings.admit([r for r in door.world.common if r.header.kind != lacking])
-        door.south.voter = Voter(door.south.node, holdings, START - 3_600)
-        assert door.answer(door.ask()) == "governance_missing"
+def test_declines_without_taxonomy_or_policies(scenario: VoterScenario) -> None:
+    for missing_kind in ("taxonomy", "policy"):
+        record_set = RecordSet(ENGINES)
+        record_set.adopt_epoch(scenario.memory_coalition.genesis)
+        record_set.admit([r for r in scenario.memory_coalition.common if r.header.kind != missing_kind])
+        scenario.south.voter = Voter(scenario.south.node, record_set, START - 3_600)
+        assert scenario.answer(scenario.ask()) == "governance_missing"
 
 
-def test_vote_request_must_specify_current_epoch_for_its_scope(door: Door) -> None:
-    genesis = door.world.genesis.id
+def test_vote_request_must_specify_current_epoch_for_its_scope(scenario: VoterScenario) -> None:
+    genesis = scenario.memory_coalition.genesis.id
     right = ScopeEpoch(scope=genesis, epoch=genesis)
-    assert door.answer(door.ask(epochs=(ScopeEpoch(scope=genesis, epoch=OTHER),))) == "epoch_other"
-    assert door.answer(door.ask(epochs=(ScopeEpoch(scope=OTHER, epoch=genesis),))) == "epoch_other"
+    assert scenario.answer(scenario.ask(epochs=(ScopeEpoch(scope=genesis, epoch=OTHER),))) == "epoch_other"
+    assert scenario.answer(scenario.ask(epochs=(ScopeEpoch(scope=OTHER, epoch=genesis),))) == "epoch_other"
     crossed = (ScopeEpoch(scope=genesis, epoch=OTHER), ScopeEpoch(scope=OTHER, epoch=genesis))
-    assert door.answer(door.ask(epochs=crossed)) == "epoch_other"
-    ask = door.ask(epochs=(right, ScopeEpoch(scope=OTHER, epoch=OTHER)))
-    (vote,) = [e.vote for e in door.effects(ask) if isinstance(e, SendVote)]
-    door.north.holdings.admit([vote])
-    held = door.north.holdings.get(vote.id)
-    assert held is not None
-    outcome = held.body.judgements[0].outcome
+    assert scenario.answer(scenario.ask(epochs=crossed)) == "epoch_other"
+    vote_request = scenario.ask(epochs=(right, ScopeEpoch(scope=OTHER, epoch=OTHER)))
+    (vote,) = [e.vote for e in scenario.effects(vote_request) if isinstance(e, SendVote)]
+    scenario.north.record_set.admit([vote])
+    stored_vote = scenario.north.record_set.get(vote.id)
+    assert stored_vote is not None
+    outcome = stored_vote.body.judgements[0].outcome
     assert (outcome.mode, {cause.code for cause in outcome.causes}) == (OutcomeKind.REFUSE, {"scope_wrong"})
 
 
-def test_decline_lists_missing_records_up_to_limit(door: Door) -> None:
-    decline = door.decline(door.ask(relied=tuple(sorted((OTHER, door.credential.id)))))
+def test_decline_lists_missing_records_up_to_limit(scenario: VoterScenario) -> None:
+    decline = scenario.decline(scenario.ask(relied=tuple(sorted((OTHER, scenario.credential.id)))))
     assert (decline.code, decline.missing) == ("records_missing", (OTHER,))
-    many = tuple(sorted(sha256(b"%d" % n) for n in range(FETCH_IDS_MAX)))
-    decline = door.decline(door.ask(intent=OTHER, relied=many))
+    record_ids = tuple(sorted(sha256(b"%d" % n) for n in range(FETCH_IDS_MAX)))
+    decline = scenario.decline(scenario.ask(intent=OTHER, relied=record_ids))
     assert len(decline.missing) == FETCH_IDS_MAX
     assert decline.missing[0] == OTHER
 
 
-def test_declines_vote_request_for_non_intent_record(door: Door) -> None:
-    assert door.answer(door.ask(intent=door.credential.id)) == "ask_unreadable"
+def test_declines_vote_request_for_non_intent_record(scenario: VoterScenario) -> None:
+    assert scenario.answer(scenario.ask(intent=scenario.credential.id)) == "ask_unreadable"
 
 
-def test_abstains_on_evaluation_fault(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abstains_on_evaluation_fault(scenario: VoterScenario, monkeypatch: pytest.MonkeyPatch) -> None:
     """A voter that cannot evaluate a request abstains, and an abstention supports no outcome."""
     fault = EvaluationFault("policy_fault", "policy_rule_error")
     monkeypatch.setattr("comity.attestation.state_machines.voter.evaluate_vote_request", lambda case: fault)
-    assert door.answer(door.ask()) == "policy_fault"
+    assert scenario.answer(scenario.ask()) == "policy_fault"
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 7])
 def test_voter_must_catch_up_with_rest_of_quorum_before_voting(members: int) -> None:
-    world = MemoryCoalition([f"m{number}.example" for number in range(members)])
-    own, *others = sorted(world.members)
-    voter = Voter(world[own].node, world[own].holdings, START - 3_600, sync_first=True)
-    due = world[own].holdings.epoch.quorum - 1
+    coalition = MemoryCoalition([f"m{number}.example" for number in range(members)])
+    own_member, *others = sorted(coalition.members)
+    voter = Voter(
+        coalition[own_member].node, coalition[own_member].record_set, START - 3_600, sync_first=True
+    )
+    due = coalition[own_member].record_set.epoch.quorum - 1
     for name in others[:due]:
         assert not voter.is_ready_to_vote(START)
-        voter.mark_synced(own)
+        voter.mark_synced(own_member)
         voter.mark_synced("stranger.example")
         voter.mark_synced(name)
         voter.mark_synced(name)

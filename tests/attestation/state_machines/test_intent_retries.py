@@ -45,19 +45,19 @@ PAUSES = (10, 20, 40, 80, 160, 320, 600)
 """After silence. The last one is that of all that follow."""
 
 
-class Waiting:
+class RetryScenario:
     """One intent of the north on virtual time, with nothing else that happens."""
 
     def __init__(self, *down: str) -> None:
-        self.world = MemoryCoalition()
+        self.memory_coalition = MemoryCoalition()
         self.down = frozenset(down)
         self.now = float(START)
-        self.wakes: list[float] = []
+        self.wakeups: list[float] = []
         self.asked: list[float] = []
         self.stored: list[SignedRecord] = []
         self.settled: list[str] = []
-        self.requester = self.world[NORTH].requester
-        self.intent = self.world[NORTH].intent("plain/a")
+        self.requester = self.memory_coalition[NORTH].requester
+        self.intent = self.memory_coalition[NORTH].intent("plain/a")
 
     def file(self, intent: SignedRecord | None = None) -> None:
         self.intent = intent or self.intent
@@ -71,28 +71,32 @@ class Waiting:
             match effect:
                 case StoreOwnRecords(records):
                     self.stored.extend(records)
-                case WakeAt(at):
-                    self.wakes.append(at)
-                case StatusChanged(_, standing):
-                    self.settled.append(standing)
+                case WakeAt(wake_time):
+                    self.wakeups.append(wake_time)
+                case StatusChanged(_, status):
+                    self.settled.append(status)
                 case SendVoteRequest():
                     self.asked.append(self.now - START)
-                    carried = self.requester
-                    self.note(tuple(self.world.dispatch_effects(carried, (effect,), self.now, self.down)))
+                    requester = self.requester
+                    self.note(
+                        tuple(
+                            self.memory_coalition.dispatch_effects(requester, (effect,), self.now, self.down)
+                        )
+                    )
 
-    def past(self, until: Callable[[], bool]) -> None:
+    def advance_until(self, until: Callable[[], bool]) -> None:
         """Let time pass from wake to wake, until something holds or nothing wakes it any more."""
-        while not until() and self.wakes:
-            at = min(self.wakes)
-            self.wakes.remove(at)
-            self.now = max(self.now, at)
+        while not until() and self.wakeups:
+            wake_time = min(self.wakeups)
+            self.wakeups.remove(wake_time)
+            self.now = max(self.now, wake_time)
             self.tell(TimePassed())
 
     @property
     def tracked(self) -> TrackedIntent:
-        found = self.requester.get_tracked_intent(self.intent.id)
-        assert found is not None
-        return found
+        tracked = self.requester.get_tracked_intent(self.intent.id)
+        assert tracked is not None
+        return tracked
 
     def standing(self) -> IntentStatus:
         return self.tracked.status
@@ -109,66 +113,72 @@ class Waiting:
     def resume(self) -> None:
         """A new process begins: what it knows of the intent is what was stored."""
         self.now += 3600
-        organization = self.world[NORTH]
+        organization = self.memory_coalition[NORTH]
         started = int(self.now) - 60
-        organization.requester = self.requester = Requester(organization.node, organization.holdings, started)
-        organization.voter = Voter(organization.node, organization.holdings, started)
-        self.wakes = []
+        organization.requester = self.requester = Requester(
+            organization.node, organization.record_set, started
+        )
+        organization.voter = Voter(organization.node, organization.record_set, started)
+        self.wakeups = []
         self.tell(IntentFiled(self.intent, after=max(self.asks()), request_count=len(self.asks())))
 
 
-def tell_of_officer(world: MemoryCoalition) -> None:
+def announce_officer(coalition: MemoryCoalition) -> None:
     """Somebody of the south may approve what the north makes."""
-    officer = world[SOUTH].credential(
+    officer = coalition[SOUTH].credential(
         "operator/dpo",
         classes=("data-protection-officer",),
         actions=("approve",),
         assets=(f"{NORTH}/**",),
     )
-    world.distribute_records(officer)
+    coalition.distribute_records(officer)
 
 
-def schedule(count: int) -> Iterator[float]:
+def generate_retry_times(count: int) -> Iterator[float]:
     """When an intent is asked for that nobody answers: each ask is waited for, and then there is a pause."""
-    at = 0.0
+    elapsed_s = 0.0
     for index in range(count):
-        yield at
-        at += VOTES_WAIT_S + PAUSES[min(index, len(PAUSES) - 1)]
+        yield elapsed_s
+        elapsed_s += VOTES_WAIT_S + PAUSES[min(index, len(PAUSES) - 1)]
 
 
 @pytest.fixture
-def held() -> Waiting:
+def scenario() -> RetryScenario:
     """A filed intent, with two of four members down."""
-    waiting = Waiting(SOUTH, BOARD)
+    waiting = RetryScenario(SOUTH, BOARD)
     waiting.file()
     return waiting
 
 
-def awaiting_approval(*down: str) -> tuple[Waiting, MemoryCoalition]:
-    held = Waiting(*down)
-    tell_of_officer(held.world)
-    held.file(held.world[NORTH].intent("pooled"))
-    return held, held.world
+def build_deferred_scenario(*down: str) -> tuple[RetryScenario, MemoryCoalition]:
+    scenario = RetryScenario(*down)
+    announce_officer(scenario.memory_coalition)
+    scenario.file(scenario.memory_coalition[NORTH].intent("pooled"))
+    return scenario, scenario.memory_coalition
 
 
-def test_intent_is_held_without_quorum_when_two_members_are_down(held: Waiting) -> None:
-    assert held.tracked.status == "asking"
-    held.past(lambda: held.tracked.status != "asking")
-    assert (held.tracked.status, held.now) == ("held", START + VOTES_WAIT_S)
-    (cause,) = held.tracked.causes
+def test_intent_is_held_without_quorum_when_two_members_are_down(scenario: RetryScenario) -> None:
+    assert scenario.tracked.status == "asking"
+    scenario.advance_until(lambda: scenario.tracked.status != "asking")
+    assert (scenario.tracked.status, scenario.now) == ("held", START + VOTES_WAIT_S)
+    (cause,) = scenario.tracked.causes
     assert (cause.code, dict(cause.parameters)) == ("no_quorum", {"votes": 2, "quorum": 3})
-    assert set(held.world.members) - set(held.tracked.votes) == {SOUTH, BOARD}
+    assert set(scenario.memory_coalition.members) - set(scenario.tracked.votes) == {SOUTH, BOARD}
 
 
-def test_withdrawal_stops_retries_but_does_not_undo_decision(held: Waiting) -> None:
-    held.past(lambda: held.tracked.status == "held")
-    asked = len(held.asked)
-    held.tell(IntentWithdrawn(held.intent.id))
-    held.tell(UpdatesArrived((SOUTH, BOARD)))
-    held.tell(RevoteRequested(held.intent.id))
-    held.past(lambda: False)
-    assert (held.tracked.status, held.settled[-1], len(held.asked)) == ("withdrawn", "withdrawn", asked)
-    decided = Waiting()
+def test_withdrawal_stops_retries_but_does_not_undo_decision(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    request_count = len(scenario.asked)
+    scenario.tell(IntentWithdrawn(scenario.intent.id))
+    scenario.tell(UpdatesArrived((SOUTH, BOARD)))
+    scenario.tell(RevoteRequested(scenario.intent.id))
+    scenario.advance_until(lambda: False)
+    assert (scenario.tracked.status, scenario.settled[-1], len(scenario.asked)) == (
+        "withdrawn",
+        "withdrawn",
+        request_count,
+    )
+    decided = RetryScenario()
     decided.file()
     assert decided.tracked.status == "permitted"
     decided.tell(IntentWithdrawn(decided.intent.id))
@@ -176,214 +186,222 @@ def test_withdrawal_stops_retries_but_does_not_undo_decision(held: Waiting) -> N
 
 
 @pytest.mark.slow
-def test_held_intent_expires_after_50_requests_with_backoff(held: Waiting) -> None:
-    held.past(lambda: held.tracked.status == "expired")
-    assert held.asked == list(schedule(VOTE_REQUESTS_PER_INTENT_MAX))
+def test_held_intent_expires_after_50_requests_with_backoff(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: scenario.tracked.status == "expired")
+    assert scenario.asked == list(generate_retry_times(VOTE_REQUESTS_PER_INTENT_MAX))
     assert (PAUSES[0], PAUSES[-1]) == (VOTE_REQUEST_BACKOFF_S_MIN, VOTE_REQUEST_BACKOFF_S_MAX)
     # It says so when the last ask was not answered, and not a pause later.
-    assert held.now == START + held.asked[-1] + VOTES_WAIT_S
-    assert held.settled[-1] == "expired"
-    assert "held" in held.settled
-    assert [cause.code for cause in held.tracked.causes] == ["no_quorum"]
+    assert scenario.now == START + scenario.asked[-1] + VOTES_WAIT_S
+    assert scenario.settled[-1] == "expired"
+    assert "held" in scenario.settled
+    assert [cause.code for cause in scenario.tracked.causes] == ["no_quorum"]
     # Nothing opens it again.
-    for event in (UpdatesArrived((SOUTH, BOARD)), RevoteRequested(held.intent.id), TimePassed()):
-        held.now += 10_000
-        held.tell(event)
-    assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
+    for event in (UpdatesArrived((SOUTH, BOARD)), RevoteRequested(scenario.intent.id), TimePassed()):
+        scenario.now += 10_000
+        scenario.tell(event)
+    assert len(scenario.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
-def test_held_intent_is_permitted_on_next_scheduled_retry(held: Waiting) -> None:
-    held.past(lambda: len(held.asked) == 4)
-    held.past(lambda: held.tracked.status == "held")
-    held.down = frozenset({SOUTH})
-    held.past(lambda: held.tracked.status not in ("held", "asking"))
-    assert held.tracked.status == "permitted"
-    assert held.asked == list(schedule(5))
+def test_held_intent_is_permitted_on_next_scheduled_retry(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: len(scenario.asked) == 4)
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    scenario.down = frozenset({SOUTH})
+    scenario.advance_until(lambda: scenario.tracked.status not in ("held", "asking"))
+    assert scenario.tracked.status == "permitted"
+    assert scenario.asked == list(generate_retry_times(5))
 
 
-def test_reconnecting_member_triggers_immediate_retry_of_same_intent(held: Waiting) -> None:
-    held.past(lambda: len(held.asked) == 8)
-    held.past(lambda: held.tracked.status == "held")
-    held.now += 100
-    held.down = frozenset({BOARD})
-    held.tell(UpdatesArrived((SOUTH,)))
-    assert held.asked[-1] == held.now - START
-    assert held.tracked.status == "permitted"
-    assert held.tracked.permit is not None
-    assert held.tracked.permit.body.intent == held.intent.id
+def test_reconnecting_member_triggers_immediate_retry_of_same_intent(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: len(scenario.asked) == 8)
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    scenario.now += 100
+    scenario.down = frozenset({BOARD})
+    scenario.tell(UpdatesArrived((SOUTH,)))
+    assert scenario.asked[-1] == scenario.now - START
+    assert scenario.tracked.status == "permitted"
+    assert scenario.tracked.permit is not None
+    assert scenario.tracked.permit.body.intent == scenario.intent.id
 
 
-def test_reconnect_during_vote_wait_triggers_retry_after_wait(held: Waiting) -> None:
-    held.past(lambda: len(held.asked) == 8)
-    held.now += 2
-    held.down = frozenset({BOARD})
-    held.tell(UpdatesArrived((SOUTH,)))
-    assert (held.tracked.status, len(held.asked)) == ("asking", 8)
-    held.past(lambda: held.tracked.status != "asking")
-    assert held.standing() == "permitted"
-    assert held.asked[8] - held.asked[7] == VOTES_WAIT_S
+def test_reconnect_during_vote_wait_triggers_retry_after_wait(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: len(scenario.asked) == 8)
+    scenario.now += 2
+    scenario.down = frozenset({BOARD})
+    scenario.tell(UpdatesArrived((SOUTH,)))
+    assert (scenario.tracked.status, len(scenario.asked)) == ("asking", 8)
+    scenario.advance_until(lambda: scenario.tracked.status != "asking")
+    assert scenario.standing() == "permitted"
+    assert scenario.asked[8] - scenario.asked[7] == VOTES_WAIT_S
 
 
-def test_reconnect_without_vote_does_not_reset_backoff(held: Waiting) -> None:
-    held.past(lambda: len(held.asked) == 4)
-    held.past(lambda: held.tracked.status == "held")
-    held.now += 30
-    held.tell(UpdatesArrived((SOUTH,)))
-    assert len(held.asked) == 5
-    held.past(lambda: len(held.asked) == 6)
-    assert held.asked[5] - held.asked[4] == VOTES_WAIT_S + PAUSES[4]
+def test_reconnect_without_vote_does_not_reset_backoff(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: len(scenario.asked) == 4)
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    scenario.now += 30
+    scenario.tell(UpdatesArrived((SOUTH,)))
+    assert len(scenario.asked) == 5
+    scenario.advance_until(lambda: len(scenario.asked) == 6)
+    assert scenario.asked[5] - scenario.asked[4] == VOTES_WAIT_S + PAUSES[4]
 
 
 @pytest.mark.slow
-def test_flapping_member_does_not_exhaust_retries(held: Waiting) -> None:
+def test_flapping_member_does_not_exhaust_retries(scenario: RetryScenario) -> None:
     """A liar that connects again every minute and never votes costs an intent a few asks, and not all of them."""
     for _ in range(300):
-        held.now += 60
-        held.past(lambda: min(held.wakes, default=0.0) > held.now)
-        held.tell(UpdatesArrived((SOUTH,)))
-    assert len(held.asked) <= 300 * 60 / VOTE_REQUEST_BACKOFF_S_MAX + len(PAUSES) + RECONNECT_RETRIES_MAX
-    assert held.tracked.reconnections == {SOUTH: RECONNECT_RETRIES_MAX}
+        scenario.now += 60
+        scenario.advance_until(lambda: min(scenario.wakeups, default=0.0) > scenario.now)
+        scenario.tell(UpdatesArrived((SOUTH,)))
+    assert len(scenario.asked) <= 300 * 60 / VOTE_REQUEST_BACKOFF_S_MAX + len(PAUSES) + RECONNECT_RETRIES_MAX
+    assert scenario.tracked.reconnections == {SOUTH: RECONNECT_RETRIES_MAX}
     # Another one is waited for none the less.
-    held.past(lambda: held.tracked.status == "held")
-    held.down = frozenset({SOUTH})
-    held.now += 2
-    held.tell(UpdatesArrived((BOARD,)))
-    (tracked,) = held.requester.list_tracked_intents()
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    scenario.down = frozenset({SOUTH})
+    scenario.now += 2
+    scenario.tell(UpdatesArrived((BOARD,)))
+    (tracked,) = scenario.requester.list_tracked_intents()
     assert tracked.status == "permitted"
 
 
 def test_deferred_intent_expires_after_seven_days_without_retries() -> None:
     """Nobody is silent, so nobody is asked again; nothing but its age ends it."""
-    held = Waiting()
-    held.file(held.world[NORTH].intent("pooled"))
-    assert held.tracked.status == "deferred"
-    held.past(lambda: held.tracked.status == "expired")
-    assert (held.settled[-1], held.now) == ("expired", START + VOTE_REQUEST_AGE_S_MAX + 1)
-    assert held.asked == [0.0]
+    scenario = RetryScenario()
+    scenario.file(scenario.memory_coalition[NORTH].intent("pooled"))
+    assert scenario.tracked.status == "deferred"
+    scenario.advance_until(lambda: scenario.tracked.status == "expired")
+    assert (scenario.settled[-1], scenario.now) == ("expired", START + VOTE_REQUEST_AGE_S_MAX + 1)
+    assert scenario.asked == [0.0]
     # What it waited for is still said.
-    assert [need.code for need in held.tracked.needs] == ["approval"]
+    assert [need.code for need in scenario.tracked.needs] == ["approval"]
 
 
-def test_reconnect_after_seven_days_triggers_no_retry(held: Waiting) -> None:
-    held.past(lambda: held.tracked.status == "held")
-    held.now = START + VOTE_REQUEST_AGE_S_MAX + 1.0
-    held.tell(UpdatesArrived((SOUTH, BOARD)))
-    assert (held.tracked.status, len(held.asked)) == ("expired", 1)
+def test_reconnect_after_seven_days_triggers_no_retry(scenario: RetryScenario) -> None:
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    scenario.now = START + VOTE_REQUEST_AGE_S_MAX + 1.0
+    scenario.tell(UpdatesArrived((SOUTH, BOARD)))
+    assert (scenario.tracked.status, len(scenario.asked)) == ("expired", 1)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("asks", [1, 3, 7])
-def test_restart_preserves_retry_count_and_backoff(held: Waiting, asks: int) -> None:
-    held.past(lambda: len(held.asked) == asks)
-    held.past(lambda: held.tracked.status == "held")
-    held.restart()
+@pytest.mark.parametrize("request_count", [1, 3, 7])
+def test_restart_preserves_retry_count_and_backoff(scenario: RetryScenario, request_count: int) -> None:
+    scenario.advance_until(lambda: len(scenario.asked) == request_count)
+    scenario.advance_until(lambda: scenario.tracked.status == "held")
+    scenario.restart()
     # It asks at once: what the members had said is forgotten.
-    assert held.asked[-1] == held.now - START
-    assert held.tracked.request_count == asks + 1
-    assert len(set(held.asks())) == asks + 1
-    held.past(lambda: held.tracked.status == "expired")
-    gaps = [later - earlier for earlier, later in zip(held.asked, held.asked[1:], strict=False)]
-    wanted = [VOTES_WAIT_S + PAUSES[min(i, len(PAUSES) - 1)] for i in range(len(gaps))]
-    assert gaps[asks:] == wanted[asks:]
-    assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
+    assert scenario.asked[-1] == scenario.now - START
+    assert scenario.tracked.request_count == request_count + 1
+    assert len(set(scenario.asks())) == request_count + 1
+    scenario.advance_until(lambda: scenario.tracked.status == "expired")
+    gaps = [later - earlier for earlier, later in zip(scenario.asked, scenario.asked[1:], strict=False)]
+    expected = [VOTES_WAIT_S + PAUSES[min(i, len(PAUSES) - 1)] for i in range(len(gaps))]
+    assert gaps[request_count:] == expected[request_count:]
+    assert len(scenario.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
-def test_vote_wait_starts_only_after_slow_startup_finishes(held: Waiting) -> None:
+def test_vote_wait_starts_only_after_slow_startup_finishes(scenario: RetryScenario) -> None:
     """Else the wait is over before anybody was asked, its own node is called silent, and a long pause follows."""
-    held.past(lambda: len(held.asked) == 7)
-    held.down = frozenset()
-    held.resume()
-    assert (held.standing(), len(held.asked)) == ("held", 7)
-    held.now += 2 * VOTES_WAIT_S
-    held.tell(TimePassed())
-    assert (held.standing(), held.asked[7]) == ("permitted", held.now - START)
+    scenario.advance_until(lambda: len(scenario.asked) == 7)
+    scenario.down = frozenset()
+    scenario.resume()
+    assert (scenario.standing(), len(scenario.asked)) == ("held", 7)
+    scenario.now += 2 * VOTES_WAIT_S
+    scenario.tell(TimePassed())
+    assert (scenario.standing(), scenario.asked[7]) == ("permitted", scenario.now - START)
 
 
 @pytest.mark.slow
-def test_repeated_restarts_do_not_exceed_50_vote_requests(held: Waiting) -> None:
+def test_repeated_restarts_do_not_exceed_50_vote_requests(scenario: RetryScenario) -> None:
     for _ in range(2 * VOTE_REQUESTS_PER_INTENT_MAX):
-        held.past(lambda: held.tracked.status != "asking")
-        held.restart()
-    assert held.tracked.status == "expired"
-    assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
+        scenario.advance_until(lambda: scenario.tracked.status != "asking")
+        scenario.restart()
+    assert scenario.tracked.status == "expired"
+    assert len(scenario.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_needed_approval_triggers_new_voting_round() -> None:
-    held, world = awaiting_approval()
-    assert [need.code for need in held.tracked.needs] == ["approval"]
-    held.now += 3600
-    held.tell(UpdatesArrived())
-    assert len(held.asked) == 1
-    world.distribute_records(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
-    held.tell(UpdatesArrived())
-    assert (held.tracked.status, len(held.asked)) == ("permitted", 2)
+    scenario, coalition = build_deferred_scenario()
+    assert [need.code for need in scenario.tracked.needs] == ["approval"]
+    scenario.now += 3600
+    scenario.tell(UpdatesArrived())
+    assert len(scenario.asked) == 1
+    coalition.distribute_records(
+        coalition[SOUTH].approve("operator/dpo", scenario.intent), recipients=(NORTH,)
+    )
+    scenario.tell(UpdatesArrived())
+    assert (scenario.tracked.status, len(scenario.asked)) == ("permitted", 2)
 
 
 def test_joint_outputs_all_wait_when_one_needs_approval() -> None:
-    held = Waiting()
-    world = held.world
-    tell_of_officer(world)
-    held.intent = world[NORTH].intent("plain/a", "pooled")
-    held.tell(IntentFiled(held.intent, together=True))
-    assert (held.standing(), [need.code for need in held.tracked.needs]) == ("deferred", ["approval"])
-    held.now += 3600
-    world.distribute_records(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
-    held.tell(UpdatesArrived())
-    assert held.standing() == "permitted"
-    assert held.tracked.permit is not None
-    assert [claim.index for claim in held.tracked.permit.body.claims] == [0, 1]
+    scenario = RetryScenario()
+    coalition = scenario.memory_coalition
+    announce_officer(coalition)
+    scenario.intent = coalition[NORTH].intent("plain/a", "pooled")
+    scenario.tell(IntentFiled(scenario.intent, together=True))
+    assert (scenario.standing(), [need.code for need in scenario.tracked.needs]) == ("deferred", ["approval"])
+    scenario.now += 3600
+    coalition.distribute_records(
+        coalition[SOUTH].approve("operator/dpo", scenario.intent), recipients=(NORTH,)
+    )
+    scenario.tell(UpdatesArrived())
+    assert scenario.standing() == "permitted"
+    assert scenario.tracked.permit is not None
+    assert [claim.index for claim in scenario.tracked.permit.body.claims] == [0, 1]
 
 
 def test_joint_outputs_do_not_wait_when_one_is_refused() -> None:
-    held = Waiting()
-    tell_of_officer(held.world)
-    held.intent = held.world[NORTH].intent("forbidden/x", "plain/a", "pooled")
-    held.tell(IntentFiled(held.intent, together=True))
-    assert held.standing() == "permitted"
-    assert held.tracked.permit is not None
-    assert [claim.index for claim in held.tracked.permit.body.claims] == [1]
+    scenario = RetryScenario()
+    announce_officer(scenario.memory_coalition)
+    scenario.intent = scenario.memory_coalition[NORTH].intent("forbidden/x", "plain/a", "pooled")
+    scenario.tell(IntentFiled(scenario.intent, together=True))
+    assert scenario.standing() == "permitted"
+    assert scenario.tracked.permit is not None
+    assert [claim.index for claim in scenario.tracked.permit.body.claims] == [1]
 
 
 def test_approval_during_vote_wait_is_used_in_next_round() -> None:
     """Nobody tells of it twice, and only the board is silent, on which nothing depends."""
-    held, world = awaiting_approval(BOARD)
-    assert held.tracked.status == "asking"
-    held.now += 1
-    world.distribute_records(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
-    held.tell(UpdatesArrived())
-    held.past(lambda: len(held.asked) == 2)
-    assert held.asked == [0.0, VOTES_WAIT_S]
-    held.past(lambda: held.tracked.status != "asking")
-    assert held.standing() == "permitted"
+    scenario, coalition = build_deferred_scenario(BOARD)
+    assert scenario.tracked.status == "asking"
+    scenario.now += 1
+    coalition.distribute_records(
+        coalition[SOUTH].approve("operator/dpo", scenario.intent), recipients=(NORTH,)
+    )
+    scenario.tell(UpdatesArrived())
+    scenario.advance_until(lambda: len(scenario.asked) == 2)
+    assert scenario.asked == [0.0, VOTES_WAIT_S]
+    scenario.advance_until(lambda: scenario.tracked.status != "asking")
+    assert scenario.standing() == "permitted"
 
 
 def test_declined_approval_triggers_no_retry_and_is_not_evidence() -> None:
-    held, world = awaiting_approval()
-    before = (held.tracked.causes, held.tracked.needs)
-    holder, _ = world[SOUTH].credentials["operator/dpo"]
-    shown = held.intent.header.body.digest
-    body = Observation(salt=NO_SALT, claim=DECLINED, shown=shown, parameters={"reason": "too early"})
-    said = holder.create_record("observation", body, START, subject=(held.intent.id,), outcome="observed")
-    world.distribute_records(said)
-    assert world[NORTH].holdings.get(said.id) is not None
-    held.now += 3600
-    held.tell(UpdatesArrived())
-    assert len(held.asked) == 1
-    held.tell(RevoteRequested(held.intent.id))
-    ask = held.tracked.ask
-    assert ask is not None
-    assert (len(held.asked), said.id in ask.body.relied) == (2, False)
-    assert (held.tracked.causes, held.tracked.needs) == before
+    scenario, coalition = build_deferred_scenario()
+    before = (scenario.tracked.causes, scenario.tracked.needs)
+    holder, _ = coalition[SOUTH].credentials["operator/dpo"]
+    intent_digest = scenario.intent.header.body.digest
+    body = Observation(salt=NO_SALT, claim=DECLINED, shown=intent_digest, parameters={"reason": "too early"})
+    approval = holder.create_record(
+        "observation", body, START, subject=(scenario.intent.id,), outcome="observed"
+    )
+    coalition.distribute_records(approval)
+    assert coalition[NORTH].record_set.get(approval.id) is not None
+    scenario.now += 3600
+    scenario.tell(UpdatesArrived())
+    assert len(scenario.asked) == 1
+    scenario.tell(RevoteRequested(scenario.intent.id))
+    vote_request = scenario.tracked.ask
+    assert vote_request is not None
+    assert (len(scenario.asked), approval.id in vote_request.body.relied) == (2, False)
+    assert (scenario.tracked.causes, scenario.tracked.needs) == before
 
 
 def test_adverse_report_leads_to_refusal_even_if_voters_receive_it_late() -> None:
-    held, world = awaiting_approval()
-    held.now += 3600
-    failed = world[NORTH].observe(held.intent.id, "failed")
-    world.distribute_records(failed, only=(NORTH,))
-    held.tell(UpdatesArrived())
-    assert (held.tracked.status, len(held.asked)) == ("deferred", 2)
-    world.distribute_records(failed)
-    held.now += VOTE_REQUEST_BACKOFF_S_MIN
-    held.tell(TimePassed())
-    assert (held.tracked.status, len(held.asked)) == ("refused", 3)
+    scenario, coalition = build_deferred_scenario()
+    scenario.now += 3600
+    failed = coalition[NORTH].observe(scenario.intent.id, "failed")
+    coalition.distribute_records(failed, recipients=(NORTH,))
+    scenario.tell(UpdatesArrived())
+    assert (scenario.tracked.status, len(scenario.asked)) == ("deferred", 2)
+    coalition.distribute_records(failed)
+    scenario.now += VOTE_REQUEST_BACKOFF_S_MIN
+    scenario.tell(TimePassed())
+    assert (scenario.tracked.status, len(scenario.asked)) == ("refused", 3)

@@ -25,33 +25,35 @@ WITHOUT_APPROVALS = """
 """
 
 
-def next_epoch(world: MemoryCoalition, rules: str, started: int) -> tuple[SignedRecord, SignedRecord]:
+def build_successor_epoch(
+    coalition: MemoryCoalition, rules: str, started: int
+) -> tuple[SignedRecord, SignedRecord]:
     """An epoch with other rules, signed by everybody, and its policy."""
     policy = build_policy_body(rules)
-    state = world[NORTH].holdings.epoch
+    state = coalition[NORTH].record_set.epoch
     body = msgspec.structs.replace(
         state.body, previous=state.id, started=started, policies=(sha256(encode(policy)),)
     )
-    author = world[NORTH].owner
+    author = coalition[NORTH].owner
     record = author.create_presalted_record("epoch", body, started, number=state.number + 1)
-    for name in world.members:
+    for name in coalition.members:
         record = add_signature(record, derive_test_key(name))
     return record, sign_with_own_salt(author, "policy", policy)
 
 
 def test_deferred_intent_is_retried_under_new_epoch() -> None:
-    world = MemoryCoalition()
-    north = world[NORTH]
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
     intent = north.intent("pooled")
-    assert world.decide(intent).status == "deferred"
+    assert coalition.decide(intent).status == "deferred"
     assert north.requester.handle(START + 10, UpdatesArrived()) == ()
-    epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
-    for member in world.members.values():
-        member.holdings.adopt_epoch(epoch)
-    world.distribute_records(policy)
+    epoch, policy = build_successor_epoch(coalition, WITHOUT_APPROVALS, START + 15)
+    for member in coalition.members.values():
+        member.record_set.adopt_epoch(epoch)
+    coalition.distribute_records(policy)
     effects = north.requester.handle(START + 20, UpdatesArrived())
     assert any(isinstance(effect, SendVoteRequest) for effect in effects)
-    world.dispatch_effects(north.requester, effects, START + 20, frozenset())
+    coalition.dispatch_effects(north.requester, effects, START + 20, frozenset())
     tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
     assert tracked.status == "permitted"
@@ -59,15 +61,17 @@ def test_deferred_intent_is_retried_under_new_epoch() -> None:
 
 def test_retries_quickly_when_members_lag_behind_new_epoch() -> None:
     """An intent that has waited for long would otherwise wait for minutes after each change of the coalition."""
-    world = MemoryCoalition()
-    north = world[NORTH]
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
     intent = north.intent("pooled")
-    tracked = world.decide(intent)
+    tracked = coalition.decide(intent)
     tracked.backoff = 160
-    epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
-    world.distribute_records(policy)
-    north.holdings.adopt_epoch(epoch)
+    epoch, policy = build_successor_epoch(coalition, WITHOUT_APPROVALS, START + 15)
+    coalition.distribute_records(policy)
+    north.record_set.adopt_epoch(epoch)
     now = START + 20
-    world.dispatch_effects(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
+    coalition.dispatch_effects(
+        north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset()
+    )
     assert set(tracked.declined.values()) == {"epoch_other"}
     assert tracked.next_request_at == now + START_MARGIN_S + 1

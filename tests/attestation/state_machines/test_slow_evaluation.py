@@ -17,37 +17,42 @@ from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, START, MemoryCoalit
 OTHERS = (SOUTH, INSTITUTE, BOARD)
 
 
-def vote_of(world: MemoryCoalition, member: str, ask: SendVoteRequest) -> VoteArrived:
-    answers = world[member].voter.handle(START, VoteRequestArrived(ask.ask, ask.attached))
-    (vote,) = (each.vote for each in answers if isinstance(each, SendVote))
-    return VoteArrived(ask.ask.id, vote)
+def collect_vote(coalition: MemoryCoalition, member: str, vote_request: SendVoteRequest) -> VoteArrived:
+    effects = coalition[member].voter.handle(
+        START, VoteRequestArrived(vote_request.ask, vote_request.attached)
+    )
+    (vote,) = (effect.vote for effect in effects if isinstance(effect, SendVote))
+    return VoteArrived(vote_request.ask.id, vote)
 
 
 def test_votes_received_during_slow_local_evaluation_count() -> None:
-    world = MemoryCoalition()
-    requester = world[NORTH].requester
-    intent = world[NORTH].intent("plain/a")
-    (ask,) = (e for e in requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest))
-    late = START + VOTES_WAIT_S + 3
+    coalition = MemoryCoalition()
+    requester = coalition[NORTH].requester
+    intent = coalition[NORTH].intent("plain/a")
+    (vote_request,) = (
+        e for e in requester.handle(START, IntentFiled(intent)) if isinstance(e, SendVoteRequest)
+    )
+    late_time = START + VOTES_WAIT_S + 3
     for member in (NORTH, *OTHERS):
-        requester.handle(late, vote_of(world, member, ask))
+        requester.handle(late_time, collect_vote(coalition, member, vote_request))
     tracked = requester.get_tracked_intent(intent.id)
     assert tracked is not None
     assert tracked.status == "permitted"
 
 
 def test_retries_quickly_while_member_is_still_receiving_lineage() -> None:
-    world = MemoryCoalition()
-    requester = world[NORTH].requester
-    intent = world[NORTH].intent("plain/a")
+    coalition = MemoryCoalition()
+    requester = coalition[NORTH].requester
+    intent = coalition[NORTH].intent("plain/a")
     now = float(START)
     effects = requester.handle(START, IntentFiled(intent))
     tracked = requester.get_tracked_intent(intent.id)
     assert tracked is not None
     for _ in range(3):
-        (ask,) = (each for each in effects if isinstance(each, SendVoteRequest))
+        (vote_request,) = (effect for effect in effects if isinstance(effect, SendVoteRequest))
         requester.handle(
-            now, VoterAbstained(SOUTH, ask.ask.id, "records_missing", (world.genesis.id, intent.id))
+            now,
+            VoterAbstained(SOUTH, vote_request.ask.id, "records_missing", (coalition.genesis.id, intent.id)),
         )
         now += VOTES_WAIT_S
         requester.handle(now, TimePassed())

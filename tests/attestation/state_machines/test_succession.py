@@ -49,31 +49,31 @@ Y = sha256(b"Y")
 
 
 @pytest.fixture
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition(ballots=True)
 
 
-def say(
-    world: MemoryCoalition, member: str, kind: str, ballot: int, epoch: bytes = X, **header: Any
+def sign_ballot_vote(
+    coalition: MemoryCoalition, member: str, kind: str, ballot: int, epoch: bytes = X, **header: Any
 ) -> SignedRecord:
-    form = Prepare if kind == "prepare" else Commit
-    author = replace(world[member].node, authority=None)
-    previous = header.pop("previous", world.genesis.id)
+    body_type = Prepare if kind == "prepare" else Commit
+    author = replace(coalition[member].node, authority=None)
+    previous = header.pop("previous", coalition.genesis.id)
     certificate = header.pop("certificate", b"")
-    body = form(NO_SALT, previous, ballot, epoch, certificate)
+    body = body_type(NO_SALT, previous, ballot, epoch, certificate)
     return author.create_record(kind, body, START, **{"subject": (epoch,), **header})
 
 
-def ballots_of(world: MemoryCoalition, *records: SignedRecord) -> BallotTracker:
-    world.distribute_records(*records, only=(NORTH,))
-    return world[NORTH].holdings.ballots
+def get_ballots(coalition: MemoryCoalition, *records: SignedRecord) -> BallotTracker:
+    coalition.distribute_records(*records, recipients=(NORTH,))
+    return coalition[NORTH].record_set.ballots
 
 
 # The rule
 
 
 @pytest.mark.parametrize(
-    ("said", "choice", "prepared", "allowed"),
+    ("member_state", "choice", "prepared", "allowed"),
     [
         (MemberBallotState(), BallotChoice(0, X), (), True),
         (MemberBallotState(3), BallotChoice(3, X), (), False),
@@ -90,13 +90,13 @@ def ballots_of(world: MemoryCoalition, *records: SignedRecord) -> BallotTracker:
     ],
 )
 def test_committed_member_prepares_other_epoch_only_after_later_quorum(
-    said: MemberBallotState, choice: BallotChoice, prepared: Iterable[BallotChoice], *, allowed: bool
+    member_state: MemberBallotState, choice: BallotChoice, prepared: Iterable[BallotChoice], *, allowed: bool
 ) -> None:
-    assert may_prepare(said, choice, frozenset(prepared)) == allowed
+    assert may_prepare(member_state, choice, frozenset(prepared)) == allowed
 
 
 @pytest.mark.parametrize(
-    ("said", "choice", "allowed"),
+    ("member_state", "choice", "allowed"),
     [
         (MemberBallotState(2), BallotChoice(2, X), True),
         (MemberBallotState(3), BallotChoice(2, X), False),
@@ -105,70 +105,87 @@ def test_committed_member_prepares_other_epoch_only_after_later_quorum(
     ],
 )
 def test_member_commits_only_once_and_in_its_latest_ballot(
-    said: MemberBallotState, choice: BallotChoice, *, allowed: bool
+    member_state: MemberBallotState, choice: BallotChoice, *, allowed: bool
 ) -> None:
-    assert may_commit(said, choice, frozenset({BallotChoice(2, X)})) == allowed
+    assert may_commit(member_state, choice, frozenset({BallotChoice(2, X)})) == allowed
 
 
 # Earlier statements
 
 
-def test_ballot_state_is_independent_of_arrival_order(world: MemoryCoalition) -> None:
-    records = [say(world, name, "prepare", 4) for name in (NORTH, SOUTH, BOARD)]
-    records += [say(world, SOUTH, "commit", 4), say(world, SOUTH, "prepare", 6, Y)]
-    world.distribute_records(*records)
-    held = [world[NORTH].holdings.peek(record.id) for record in records]
-    for order in permutations(held):
-        ballots = BallotTracker(world[NORTH].holdings.epoch, order)
+def test_ballot_state_is_independent_of_arrival_order(coalition: MemoryCoalition) -> None:
+    records = [sign_ballot_vote(coalition, name, "prepare", 4) for name in (NORTH, SOUTH, BOARD)]
+    records += [
+        sign_ballot_vote(coalition, SOUTH, "commit", 4),
+        sign_ballot_vote(coalition, SOUTH, "prepare", 6, Y),
+    ]
+    coalition.distribute_records(*records)
+    stored_records = [coalition[NORTH].record_set.peek(record.id) for record in records]
+    for order in permutations(stored_records):
+        ballots = BallotTracker(coalition[NORTH].record_set.epoch, order)
         assert ballots.prepared == {BallotChoice(4, X)}
         assert ballots.get_member_state(SOUTH) == MemberBallotState(6, BallotChoice(4, X))
 
 
-def test_ignores_ballot_statement_with_wrong_predecessor_or_subject(world: MemoryCoalition) -> None:
-    ballots = ballots_of(
-        world,
-        say(world, SOUTH, "prepare", 1, previous=Y),
-        say(world, SOUTH, "prepare", 2, subject=()),
-        say(world, SOUTH, "prepare", 3, subject=(Y,)),
+def test_ignores_ballot_statement_with_wrong_predecessor_or_subject(coalition: MemoryCoalition) -> None:
+    ballots = get_ballots(
+        coalition,
+        sign_ballot_vote(coalition, SOUTH, "prepare", 1, previous=Y),
+        sign_ballot_vote(coalition, SOUTH, "prepare", 2, subject=()),
+        sign_ballot_vote(coalition, SOUTH, "prepare", 3, subject=(Y,)),
     )
     assert ballots.get_member_state(SOUTH) == MemberBallotState()
 
 
-def test_epoch_is_chosen_by_quorum_of_commits_in_same_ballot(world: MemoryCoalition) -> None:
-    ballots = ballots_of(world, *(say(world, name, "commit", 7) for name in (NORTH, SOUTH)))
-    ballots = ballots_of(world, say(world, BOARD, "commit", 8), say(world, NORTH, "commit", 7, name="again"))
+def test_epoch_is_chosen_by_quorum_of_commits_in_same_ballot(coalition: MemoryCoalition) -> None:
+    ballots = get_ballots(
+        coalition, *(sign_ballot_vote(coalition, name, "commit", 7) for name in (NORTH, SOUTH))
+    )
+    ballots = get_ballots(
+        coalition,
+        sign_ballot_vote(coalition, BOARD, "commit", 8),
+        sign_ballot_vote(coalition, NORTH, "commit", 7, name="again"),
+    )
     assert not ballots.get_quorum_commits(X)
-    ballots = ballots_of(world, say(world, BOARD, "commit", 7))
+    ballots = get_ballots(coalition, sign_ballot_vote(coalition, BOARD, "commit", 7))
     assert {commit.header.member for commit in ballots.get_quorum_commits(X)} == {NORTH, SOUTH, BOARD}
 
 
-def test_member_backs_off_without_quorum_or_with_slow_messages(world: MemoryCoalition) -> None:
-    owned = [ballot for ballot in range(24) if sorted(FOUR_MEMBERS)[ballot % 4] == NORTH]
-    ballots = ballots_of(world, *(say(world, NORTH, "prepare", ballot) for ballot in owned))
+def test_member_backs_off_without_quorum_or_with_slow_messages(coalition: MemoryCoalition) -> None:
+    owned_ballots = [ballot for ballot in range(24) if sorted(FOUR_MEMBERS)[ballot % 4] == NORTH]
+    ballots = get_ballots(
+        coalition, *(sign_ballot_vote(coalition, NORTH, "prepare", ballot) for ballot in owned_ballots)
+    )
     assert ballots.compute_backoff_exponent(NORTH) == 6
-    ballots = ballots_of(world, *(say(world, name, "prepare", owned[1]) for name in (SOUTH, BOARD)))
+    ballots = get_ballots(
+        coalition,
+        *(sign_ballot_vote(coalition, name, "prepare", owned_ballots[1]) for name in (SOUTH, BOARD)),
+    )
     assert ballots.compute_backoff_exponent(NORTH) == 4
-    ballots = ballots_of(world, *(say(world, name, "prepare", owned[-1]) for name in (SOUTH, BOARD)))
+    ballots = get_ballots(
+        coalition,
+        *(sign_ballot_vote(coalition, name, "prepare", owned_ballots[-1]) for name in (SOUTH, BOARD)),
+    )
     assert ballots.compute_backoff_exponent(NORTH) == 2
-    assert ballots.list_opened_ballots(owned[1] + 1) == [BallotChoice(owned[1], X)]
+    assert ballots.list_opened_ballots(owned_ballots[1] + 1) == [BallotChoice(owned_ballots[1], X)]
 
 
 # Drafts
 
 
-def draft(world: MemoryCoalition, *signers: str, **changes: Any) -> SignedRecord:
+def build_draft(coalition: MemoryCoalition, *signers: str, **changes: Any) -> SignedRecord:
     return build_next_epoch(
-        world, changes.pop("started", START), signers=signers, **{"certificate": "ballot", **changes}
+        coalition, changes.pop("started", START), signers=signers, **{"certificate": "ballot", **changes}
     )
 
 
-def machine(world: MemoryCoalition, name: str) -> EpochDrafts:
-    return EpochDrafts(world[name].node, world[name].holdings)
+def build_epoch_drafts(coalition: MemoryCoalition, name: str) -> EpochDrafts:
+    return EpochDrafts(coalition[name].node, coalition[name].record_set)
 
 
-def test_signatures_from_draft_copies_are_merged(world: MemoryCoalition) -> None:
-    succession = machine(world, NORTH)
-    first = draft(world, SOUTH)
+def test_signatures_from_draft_copies_are_merged(coalition: MemoryCoalition) -> None:
+    succession = build_epoch_drafts(coalition, NORTH)
+    first = build_draft(coalition, SOUTH)
     assert succession.add_draft(first)
     assert not succession.add_draft(first)
     assert succession.add_draft(add_signature(first, derive_test_key(BOARD)))
@@ -177,216 +194,243 @@ def test_signatures_from_draft_copies_are_merged(world: MemoryCoalition) -> None
     assert succession.drafts[0].is_signed
 
 
-def test_drafts_per_author_are_capped_except_those_signed_by_quorum(world: MemoryCoalition) -> None:
-    succession = machine(world, NORTH)
-    signed = draft(world, SOUTH, BOARD, INSTITUTE, started=START - 1_000)
-    own = [draft(world, SOUTH, started=START + number) for number in range(DRAFTS_PER_MEMBER_MAX + 3)]
-    for record in (signed, draft(world, NORTH, started=START - 900), *own):
+def test_drafts_per_author_are_capped_except_those_signed_by_quorum(coalition: MemoryCoalition) -> None:
+    succession = build_epoch_drafts(coalition, NORTH)
+    signed = build_draft(coalition, SOUTH, BOARD, INSTITUTE, started=START - 1_000)
+    own_drafts = [
+        build_draft(coalition, SOUTH, started=START + number) for number in range(DRAFTS_PER_MEMBER_MAX + 3)
+    ]
+    for record in (signed, build_draft(coalition, NORTH, started=START - 900), *own_drafts):
         succession.add_draft(record)
-    held = {each.record.id for each in succession.drafts}
-    assert signed.id in held
-    assert len(held) == DRAFTS_PER_MEMBER_MAX + 2
-    assert not held & {record.id for record in own[:3]}
+    draft_ids = {stored_draft.record.id for stored_draft in succession.drafts}
+    assert signed.id in draft_ids
+    assert len(draft_ids) == DRAFTS_PER_MEMBER_MAX + 2
+    assert not draft_ids & {record.id for record in own_drafts[:3]}
 
 
-def test_invitee_cannot_draft_epoch(world: MemoryCoalition) -> None:
-    body = world[NORTH].holdings.epoch.body
-    newcomer = Member("new.example", (derive_test_key("new.example").public_key,), ("new.example",))
-    wider = msgspec.structs.replace(
+def test_invitee_cannot_draft_epoch(coalition: MemoryCoalition) -> None:
+    body = coalition[NORTH].record_set.epoch.body
+    invitee = Member("new.example", (derive_test_key("new.example").public_key,), ("new.example",))
+    expanded_body = msgspec.structs.replace(
         body,
-        previous=world.genesis.id,
+        previous=coalition.genesis.id,
         certificate="ballot",
-        members=(*body.members, newcomer),
+        members=(*body.members, invitee),
         ballot_keys=(*body.ballot_keys, derive_test_key("new.example/node/n1").public_key),
     )
-    author = replace(world[NORTH].owner, member="new.example", signer=derive_test_key("new.example"))
+    author = replace(coalition[NORTH].owner, member="new.example", signer=derive_test_key("new.example"))
     with pytest.raises(VerificationError, match="cannot draft an epoch"):
-        machine(world, NORTH).add_draft(author.create_record("epoch", wider, START, number=1))
+        build_epoch_drafts(coalition, NORTH).add_draft(
+            author.create_record("epoch", expanded_body, START, number=1)
+        )
 
 
 # Statements that are due
 
 
-def opener(world: MemoryCoalition, now: int) -> str:
+def get_ballot_opener(coalition: MemoryCoalition, now: int) -> str:
     """The member whose turn it is."""
-    ballots = world[NORTH].holdings.ballots
+    ballots = coalition[NORTH].record_set.ballots
     return ballots.get_leader((now - ballots.epoch.body.started) // BALLOT_S)
 
 
-def spoken(world: MemoryCoalition, names: Iterable[str], now: int) -> list[tuple[str, str]]:
+def exchange_ballot_votes(
+    coalition: MemoryCoalition, names: Iterable[str], now: int
+) -> list[tuple[str, str]]:
     """Let members say all that is due, and tell it to all. Returns who said what."""
-    found: list[tuple[str, str]] = []
-    machines = {name: machine(world, name) for name in names}
-    signed = draft(world, NORTH, SOUTH, BOARD)
+    sent_votes: list[tuple[str, str]] = []
+    machines = {name: build_epoch_drafts(coalition, name) for name in names}
+    signed = build_draft(coalition, NORTH, SOUTH, BOARD)
     for succession in machines.values():
         succession.add_draft(signed)
-    busy = True
-    while busy:
-        busy = False
+    has_progress = True
+    while has_progress:
+        has_progress = False
         for name, succession in machines.items():
-            said = succession.sign_next_ballot_vote(now)
-            if said is not None:
-                busy = True
-                found.append((name, said.header.kind))
-                world.distribute_records(said)
-    return found
+            ballot_vote = succession.sign_next_ballot_vote(now)
+            if ballot_vote is not None:
+                has_progress = True
+                sent_votes.append((name, ballot_vote.header.kind))
+                coalition.distribute_records(ballot_vote)
+    return sent_votes
 
 
-def test_members_prepare_and_commit_after_ballot_leader(world: MemoryCoalition) -> None:
-    first = opener(world, START)
+def test_members_prepare_and_commit_after_ballot_leader(coalition: MemoryCoalition) -> None:
+    first = get_ballot_opener(coalition, START)
     others = [name for name in FOUR_MEMBERS if name != first]
-    assert not spoken(world, others, START)
-    said = spoken(world, FOUR_MEMBERS, START)
-    assert said[0] == (first, "prepare")
-    assert [kind for _, kind in said[:3]] == ["prepare"] * 3
-    assert sorted(name for name, kind in said if kind == "commit") == sorted(FOUR_MEMBERS)
+    assert not exchange_ballot_votes(coalition, others, START)
+    sent_votes = exchange_ballot_votes(coalition, FOUR_MEMBERS, START)
+    assert sent_votes[0] == (first, "prepare")
+    assert [kind for _, kind in sent_votes[:3]] == ["prepare"] * 3
+    assert sorted(name for name, kind in sent_votes if kind == "commit") == sorted(FOUR_MEMBERS)
 
 
-def test_restarted_member_resumes_ballot_without_repeating_statements(world: MemoryCoalition) -> None:
+def test_restarted_member_resumes_ballot_without_repeating_statements(coalition: MemoryCoalition) -> None:
     """A new machine over the same records neither prepares again nor commits twice."""
-    first = opener(world, START)
+    first = get_ballot_opener(coalition, START)
     others = [name for name in FOUR_MEMBERS if name != first]
-    assert spoken(world, (first,), START) == [(first, "prepare")]
-    assert not spoken(world, (first,), START)
-    spoken(world, others, START)
-    assert spoken(world, (first,), START) == [(first, "commit")]
-    assert not spoken(world, FOUR_MEMBERS, START)
+    assert exchange_ballot_votes(coalition, (first,), START) == [(first, "prepare")]
+    assert not exchange_ballot_votes(coalition, (first,), START)
+    exchange_ballot_votes(coalition, others, START)
+    assert exchange_ballot_votes(coalition, (first,), START) == [(first, "commit")]
+    assert not exchange_ballot_votes(coalition, FOUR_MEMBERS, START)
 
 
-def test_no_new_ballot_opens_while_previous_one_can_commit(world: MemoryCoalition) -> None:
-    about = draft(world, NORTH, SOUTH, BOARD)
-    ballot = (START - world[NORTH].holdings.epoch.body.started) // BALLOT_S
-    world.distribute_records(
-        *(say(world, name, "prepare", ballot, about.id) for name in (SOUTH, BOARD, INSTITUTE))
+def test_no_new_ballot_opens_while_previous_one_can_commit(coalition: MemoryCoalition) -> None:
+    about = build_draft(coalition, NORTH, SOUTH, BOARD)
+    ballot = (START - coalition[NORTH].record_set.epoch.body.started) // BALLOT_S
+    coalition.distribute_records(
+        *(
+            sign_ballot_vote(coalition, name, "prepare", ballot, about.id)
+            for name in (SOUTH, BOARD, INSTITUTE)
+        )
     )
     later = START + BALLOT_S
-    following = opener(world, later)
-    assert spoken(world, (following,), later) == [(following, "commit")]
-    world.distribute_records(say(world, BOARD, "prepare", ballot + 2, about.id))
-    assert spoken(world, (following,), later) == [(following, "prepare")]
+    next_opener = get_ballot_opener(coalition, later)
+    assert exchange_ballot_votes(coalition, (next_opener,), later) == [(next_opener, "commit")]
+    coalition.distribute_records(sign_ballot_vote(coalition, BOARD, "prepare", ballot + 2, about.id))
+    assert exchange_ballot_votes(coalition, (next_opener,), later) == [(next_opener, "prepare")]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("off", [-4, 4])
-def test_ballot_completes_with_4_second_clock_skew(world: MemoryCoalition, off: int) -> None:
+@pytest.mark.parametrize("skew_s", [-4, 4])
+def test_ballot_completes_with_4_second_clock_skew(coalition: MemoryCoalition, skew_s: int) -> None:
     """The three members that are up need each other, and one of them has the wrong clock."""
-    up = [name for name in FOUR_MEMBERS if name != BOARD]
+    running_members = [name for name in FOUR_MEMBERS if name != BOARD]
     for now in range(START, START + 30):
-        for name in up:
-            spoken(world, (name,), now + (off if name == NORTH else 0))
-    chosen = draft(world, NORTH, SOUTH, BOARD)
-    assert world[SOUTH].holdings.ballots.get_quorum_commits(chosen.id)
+        for name in running_members:
+            exchange_ballot_votes(coalition, (name,), now + (skew_s if name == NORTH else 0))
+    chosen = build_draft(coalition, NORTH, SOUTH, BOARD)
+    assert coalition[SOUTH].record_set.ballots.get_quorum_commits(chosen.id)
 
 
-def test_no_ballot_statement_is_due_for_future_epoch(world: MemoryCoalition) -> None:
+def test_no_ballot_statement_is_due_for_future_epoch(coalition: MemoryCoalition) -> None:
     now = START
-    while opener(world, now) != NORTH:
+    while get_ballot_opener(coalition, now) != NORTH:
         now += BALLOT_S
-    succession = machine(world, NORTH)
-    succession.add_draft(draft(world, NORTH, SOUTH, BOARD, started=now + VOTE_REQUEST_AHEAD_S + 1))
+    succession = build_epoch_drafts(coalition, NORTH)
+    succession.add_draft(build_draft(coalition, NORTH, SOUTH, BOARD, started=now + VOTE_REQUEST_AHEAD_S + 1))
     assert succession.sign_next_ballot_vote(now) is None
-    assert succession.sign_next_ballot_vote(now + 1) is not None or opener(world, now + 1) != NORTH
+    assert (
+        succession.sign_next_ballot_vote(now + 1) is not None
+        or get_ballot_opener(coalition, now + 1) != NORTH
+    )
 
 
 # Comments on a draft
 
 
-def comment(world: MemoryCoalition, member: str, code: str, about: bytes, **parameters: Any) -> None:
+def post_comment(coalition: MemoryCoalition, member: str, code: str, about: bytes, **parameters: Any) -> None:
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
-    world.distribute_records(world[member].node.create_record("comment", body, START, subject=(about,)))
+    coalition.distribute_records(
+        coalition[member].node.create_record("comment", body, START, subject=(about,))
+    )
 
 
-def test_only_author_can_withdraw_draft_or_set_its_deadline(world: MemoryCoalition) -> None:
-    succession = machine(world, NORTH)
-    succession.add_draft(draft(world, SOUTH, NORTH, BOARD))
-    (held,) = succession.drafts
-    holdings = world[NORTH].holdings
-    assert read_proposal(holdings, held.verified).until == START + SIGNING_S_MAX
-    comment(world, NORTH, "epoch_proposed", held.record.id, until=START + 1, reason="mine")
-    comment(world, NORTH, "epoch_withdrawn", held.record.id, reason="mine")
-    comment(world, NORTH, "epoch_declined", held.record.id, reason="too_soon")
-    comment(world, SOUTH, "epoch_proposed", held.record.id, until=START + 3_600, reason="member_silent")
-    said = read_proposal(holdings, held.verified)
-    assert (said.until, said.reason, said.withdrawn) == (START + 3_600, "member_silent", False)
-    assert said.declined == {NORTH: "too_soon"}
-    comment(world, SOUTH, "epoch_proposed", held.record.id, until=START + 7_200)
-    said = read_proposal(holdings, held.verified)
-    assert (said.until, said.reason) == (START + 7_200, "member_silent")
-    comment(world, SOUTH, "epoch_withdrawn", held.record.id, reason="mistake")
-    said = read_proposal(holdings, held.verified)
-    assert (said.reason, said.withdrawn) == ("mistake", True)
+def test_only_author_can_withdraw_draft_or_set_its_deadline(coalition: MemoryCoalition) -> None:
+    succession = build_epoch_drafts(coalition, NORTH)
+    succession.add_draft(build_draft(coalition, SOUTH, NORTH, BOARD))
+    (stored_draft,) = succession.drafts
+    record_set = coalition[NORTH].record_set
+    assert read_proposal(record_set, stored_draft.verified).until == START + SIGNING_S_MAX
+    post_comment(coalition, NORTH, "epoch_proposed", stored_draft.record.id, until=START + 1, reason="mine")
+    post_comment(coalition, NORTH, "epoch_withdrawn", stored_draft.record.id, reason="mine")
+    post_comment(coalition, NORTH, "epoch_declined", stored_draft.record.id, reason="too_soon")
+    post_comment(
+        coalition,
+        SOUTH,
+        "epoch_proposed",
+        stored_draft.record.id,
+        until=START + 3_600,
+        reason="member_silent",
+    )
+    proposal = read_proposal(record_set, stored_draft.verified)
+    assert (proposal.until, proposal.reason, proposal.withdrawn) == (START + 3_600, "member_silent", False)
+    assert proposal.declined == {NORTH: "too_soon"}
+    post_comment(coalition, SOUTH, "epoch_proposed", stored_draft.record.id, until=START + 7_200)
+    proposal = read_proposal(record_set, stored_draft.verified)
+    assert (proposal.until, proposal.reason) == (START + 7_200, "member_silent")
+    post_comment(coalition, SOUTH, "epoch_withdrawn", stored_draft.record.id, reason="mistake")
+    proposal = read_proposal(record_set, stored_draft.verified)
+    assert (proposal.reason, proposal.withdrawn) == ("mistake", True)
 
 
 @pytest.mark.parametrize("prepared", [False, True])
 def test_withdrawn_draft_proceeds_only_if_quorum_had_prepared_it(
-    world: MemoryCoalition, *, prepared: bool
+    coalition: MemoryCoalition, *, prepared: bool
 ) -> None:
     """Somebody may have committed it then, and could never commit another."""
-    about = draft(world, NORTH, SOUTH, BOARD)
+    about = build_draft(coalition, NORTH, SOUTH, BOARD)
     if prepared:
-        world.distribute_records(
-            *(say(world, name, "prepare", 0, about.id) for name in (SOUTH, BOARD, INSTITUTE))
+        coalition.distribute_records(
+            *(sign_ballot_vote(coalition, name, "prepare", 0, about.id) for name in (SOUTH, BOARD, INSTITUTE))
         )
-    comment(world, NORTH, "epoch_withdrawn", about.id, reason="mistake")
-    assert bool(spoken(world, FOUR_MEMBERS, START)) == prepared
+    post_comment(coalition, NORTH, "epoch_withdrawn", about.id, reason="mistake")
+    assert bool(exchange_ballot_votes(coalition, FOUR_MEMBERS, START)) == prepared
 
 
-def test_rotated_node_signs_ballots_with_key_listed_in_epoch(world: MemoryCoalition) -> None:
-    north = world[NORTH]
-    draft = build_next_epoch(world, START, certificate="ballot")
-    renewed = replace(north.node, signer=derive_test_key("a new key"))
+def test_rotated_node_signs_ballots_with_key_listed_in_epoch(coalition: MemoryCoalition) -> None:
+    north = coalition[NORTH]
+    draft = build_next_epoch(coalition, START, certificate="ballot")
+    rekeyed_identity = replace(north.node, signer=derive_test_key("a new key"))
     earlier = (derive_test_key("an earlier key"), north.node.signer)
-    mute = EpochDrafts(renewed, north.holdings)
-    heard = EpochDrafts(renewed, north.holdings, earlier)
-    turns = range(START, START + len(FOUR_MEMBERS) * BALLOT_S)
-    for machine in (mute, heard):
+    without_old_keys = EpochDrafts(rekeyed_identity, north.record_set)
+    with_old_keys = EpochDrafts(rekeyed_identity, north.record_set, earlier)
+    timestamps = range(START, START + len(FOUR_MEMBERS) * BALLOT_S)
+    for machine in (without_old_keys, with_old_keys):
         machine.add_draft(draft)
-    assert not any(mute.sign_next_ballot_vote(now) for now in turns)
-    said = next(record for now in turns if (record := heard.sign_next_ballot_vote(now)) is not None)
-    assert said.header.key == north.node.signer.key_id
-    world.distribute_records(said)
+    assert not any(without_old_keys.sign_next_ballot_vote(now) for now in timestamps)
+    ballot_vote = next(
+        record for now in timestamps if (record := with_old_keys.sign_next_ballot_vote(now)) is not None
+    )
+    assert ballot_vote.header.key == north.node.signer.key_id
+    coalition.distribute_records(ballot_vote)
 
 
-def renewed(world: MemoryCoalition, node: str, at: int) -> EpochDrafts:
+def build_rekeyed_node(coalition: MemoryCoalition, node: str, certified_at: int) -> EpochDrafts:
     """A node of Clinic North whose key is new, and certified at a time."""
-    north = world[NORTH]
+    north = coalition[NORTH]
     new = derive_test_key(f"a new key of {node}")
     body: Any = decode_body(north.certify(node, key=new.public_key))
-    certificate = north.owner.create_record("node_certificate", body, at, name=node, number=at)
-    world.distribute_records(certificate)
-    return EpochDrafts(replace(north.node, signer=new, authority=certificate.id), north.holdings)
+    certificate = north.owner.create_record(
+        "node_certificate", body, certified_at, name=node, number=certified_at
+    )
+    coalition.distribute_records(certificate)
+    return EpochDrafts(replace(north.node, signer=new, authority=certificate.id), north.record_set)
 
 
 @pytest.mark.parametrize(
-    ("node", "certified", "is_heard"),
+    ("node", "certified_at", "can_vote"),
     [("n1", START, True), ("n1", START - 2 * YEAR, False), ("n2", START, False)],
     ids=["the node that had the key", "a certificate before the epoch", "another node"],
 )
 def test_node_that_lost_its_key_continues_ballots_with_replacement_key(
-    world: MemoryCoalition, node: str, certified: int, *, is_heard: bool
+    coalition: MemoryCoalition, node: str, certified_at: int, *, can_vote: bool
 ) -> None:
-    machine = renewed(world, node, certified)
-    machine.add_draft(draft(world, NORTH, SOUTH, BOARD))
-    turns = range(START, START + len(FOUR_MEMBERS) * BALLOT_S)
-    said = next((record for now in turns if (record := machine.sign_next_ballot_vote(now)) is not None), None)
-    assert (said is not None) == is_heard
-    if said is not None:
-        world.distribute_records(said)
-        assert world[SOUTH].holdings.ballots.get_member_state(NORTH).last >= 0
+    machine = build_rekeyed_node(coalition, node, certified_at)
+    machine.add_draft(build_draft(coalition, NORTH, SOUTH, BOARD))
+    timestamps = range(START, START + len(FOUR_MEMBERS) * BALLOT_S)
+    ballot_vote = next(
+        (record for now in timestamps if (record := machine.sign_next_ballot_vote(now)) is not None), None
+    )
+    assert (ballot_vote is not None) == can_vote
+    if ballot_vote is not None:
+        coalition.distribute_records(ballot_vote)
+        assert coalition[SOUTH].record_set.ballots.get_member_state(NORTH).last >= 0
 
 
-def test_replaced_key_is_ignored_once_epoch_lists_new_key(world: MemoryCoalition) -> None:
+def test_replaced_key_is_ignored_once_epoch_lists_new_key(coalition: MemoryCoalition) -> None:
     """Somebody who has stolen it still has its certificate."""
     new = derive_test_key("a new key").public_key
     keys = [
         new if name == NORTH else derive_test_key(f"{name}/node/n1").public_key
         for name in sorted(FOUR_MEMBERS)
     ]
-    epoch = draft(world, *FOUR_MEMBERS, ballot_keys=tuple(keys))
-    holdings = world[SOUTH].holdings
-    holdings.adopt_epoch(epoch, commits=sign_ballot_commits(world, epoch, FOUR_MEMBERS))
-    stolen = say(
-        world, NORTH, "prepare", 1, previous=epoch.id, certificate=world[NORTH].certificate.to_bytes()
+    epoch = build_draft(coalition, *FOUR_MEMBERS, ballot_keys=tuple(keys))
+    record_set = coalition[SOUTH].record_set
+    record_set.adopt_epoch(epoch, commits=sign_ballot_commits(coalition, epoch, FOUR_MEMBERS))
+    forged_vote = sign_ballot_vote(
+        coalition, NORTH, "prepare", 1, previous=epoch.id, certificate=coalition[NORTH].certificate.to_bytes()
     )
-    world.distribute_records(stolen, only=[SOUTH])
-    assert holdings.ballots.get_member_state(NORTH) == MemberBallotState()
+    coalition.distribute_records(forged_vote, recipients=[SOUTH])
+    assert record_set.ballots.get_member_state(NORTH) == MemberBallotState()

@@ -47,271 +47,295 @@ from memory_coalition import (
 from next_epochs import build_next_epoch
 
 
-def codes(tracked: Any) -> set[str]:
+def get_cause_codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
-def proof(world: MemoryCoalition, one: Any, other: Any, by: str = BOARD) -> SignedRecord:
-    body = build_misbehavior_proof(one, other)
+def build_proof(coalition: MemoryCoalition, first: Any, other: Any, reporter: str = BOARD) -> SignedRecord:
+    body = build_misbehavior_proof(first, other)
     assert body is not None
-    return world[by].node.create_record("misbehaviour", body, START, subject=(one.id, other.id))
+    return coalition[reporter].node.create_record("misbehaviour", body, START, subject=(first.id, other.id))
 
 
-def vote_of(world: MemoryCoalition, liar: str, run: str = "lied about") -> tuple[Any, Any]:
+def create_conflicting_votes(
+    coalition: MemoryCoalition, dishonest_member: str, run: str = "lied about"
+) -> tuple[Any, Any]:
     """Two votes of one member on one ask of the institute."""
-    institute = world[INSTITUTE]
-    tracked = world.decide(institute.intent("plain/lie", run=run))
-    vote = tracked.votes[liar]
+    institute = coalition[INSTITUTE]
+    tracked = coalition.decide(institute.intent("plain/lie", run=run))
+    vote = tracked.votes[dishonest_member]
     body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
-    other = world[liar].node.create_record("vote", body, START, subject=(tracked.intent.id,))
-    institute.holdings.admit([other])
-    return vote, institute.holdings.get(other.id)
+    other = coalition[dishonest_member].node.create_record("vote", body, START, subject=(tracked.intent.id,))
+    institute.record_set.admit([other])
+    return vote, institute.record_set.get(other.id)
 
 
-def made_twice(world: MemoryCoalition) -> tuple[Any, Any]:
+def materialize_twice(coalition: MemoryCoalition) -> tuple[Any, Any]:
     """Two promoted actuations of one slot of the institute's, each under a sound permit."""
-    institute = world[INSTITUTE]
-    made = [
-        institute.record_materialization(obtain_permit(world, institute.intent("plain/own", run=run)))
+    institute = coalition[INSTITUTE]
+    materializations = [
+        institute.record_materialization(obtain_permit(coalition, institute.intent("plain/own", run=run)))
         for run in ("1", "2")
     ]
-    one, two = (institute.holdings.get(record.id) for record in made)
-    return one, two
+    first, second = (institute.record_set.get(record.id) for record in materializations)
+    return first, second
 
 
 @pytest.fixture
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition()
 
 
-def vote_on(voter: Any, ask: SignedRecord, tracked: Any, reader: Any, now: int = START) -> Any:
+def collect_vote(voter: Any, vote_request: SignedRecord, tracked: Any, reader: Any, now: int = START) -> Any:
     """A member's vote on an ask, verified by the reader."""
-    effects = voter.voter.handle(now, VoteRequestArrived(ask, tracked.attached))
+    effects = voter.voter.handle(now, VoteRequestArrived(vote_request, tracked.attached))
     (vote,) = [effect.vote for effect in effects if isinstance(effect, SendVote)]
-    reader.holdings.admit([vote])
-    return reader.holdings.get(vote.id)
+    reader.record_set.admit([vote])
+    return reader.record_set.get(vote.id)
 
 
 @pytest.mark.slow
-def test_double_materialization_proof_affects_voters_that_have_only_one(world: MemoryCoalition) -> None:
+def test_double_materialization_proof_affects_voters_that_have_only_one(coalition: MemoryCoalition) -> None:
     """A consumer that was shown one of both refuses it as soon as anybody tells of the other."""
-    institute = world[INSTITUTE]
-    one, two = made_twice(world)
-    shown = proof(world, one, two)
+    institute = coalition[INSTITUTE]
+    first, second = materialize_twice(coalition)
+    proof_record = build_proof(coalition, first, second)
     for name in (NORTH, SOUTH, BOARD):
-        assert world[name].holdings.get(two.id) is None or world[name].holdings.get(one.id) is None
-    world.distribute_records(shown, only=[NORTH])
-    tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
+        assert (
+            coalition[name].record_set.get(second.id) is None
+            or coalition[name].record_set.get(first.id) is None
+        )
+    coalition.distribute_records(proof_record, recipients=[NORTH])
+    tracked = coalition.decide(institute.intent("plain/x", inputs=(first.id,)))
     vote = tracked.votes[NORTH].body
     assert vote.judgements[0].outcome.mode is OutcomeKind.REFUSE
-    assert shown.id in vote.adverse
+    assert proof_record.id in vote.adverse
     assert tracked.votes[SOUTH].body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
-    world.distribute_records(shown)
-    refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
+    coalition.distribute_records(proof_record)
+    refused = coalition.decide(institute.intent("plain/y", inputs=(first.id,)))
     assert refused.status == "refused"
     assert ("input_struck", "slot_twice") in {(c.code, c.parameters.get("reason")) for c in refused.causes}
 
 
 @pytest.mark.slow
-def test_vote_lists_only_one_of_several_equivalent_proofs(world: MemoryCoalition) -> None:
-    one, two = made_twice(world)
-    shown = [proof(world, one, two, by) for by in (NORTH, SOUTH, BOARD)]
-    world.distribute_records(*shown)
-    tracked = world.decide(world[INSTITUTE].intent("plain/x", inputs=(one.id,)))
-    assert tracked.votes[BOARD].body.adverse == (min(record.id for record in shown),)
+def test_vote_lists_only_one_of_several_equivalent_proofs(coalition: MemoryCoalition) -> None:
+    first, second = materialize_twice(coalition)
+    proofs = [build_proof(coalition, first, second, reporter) for reporter in (NORTH, SOUTH, BOARD)]
+    coalition.distribute_records(*proofs)
+    tracked = coalition.decide(coalition[INSTITUTE].intent("plain/x", inputs=(first.id,)))
+    assert tracked.votes[BOARD].body.adverse == (min(record.id for record in proofs),)
 
 
-def test_refusal_based_on_misbehavior_proof_verifies_offline(world: MemoryCoalition) -> None:
+def test_refusal_based_on_misbehavior_proof_verifies_offline(coalition: MemoryCoalition) -> None:
     """The bundle carries who vouches for what the proof shows, and not what it shows a second time."""
-    institute = world[INSTITUTE]
-    one, two = made_twice(world)
-    shown = proof(world, one, two)
-    world.distribute_records(shown)
-    refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
-    bundle = export_bundle((refused.refusal.id,), institute.holdings)
-    assert shown.id in {record.id for record in bundle.records}
-    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES)
+    institute = coalition[INSTITUTE]
+    first, second = materialize_twice(coalition)
+    proof_record = build_proof(coalition, first, second)
+    coalition.distribute_records(proof_record)
+    refused = coalition.decide(institute.intent("plain/y", inputs=(first.id,)))
+    bundle = export_bundle((refused.refusal.id,), institute.record_set)
+    assert proof_record.id in {record.id for record in bundle.records}
+    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(coalition), ENGINES)
     assert report.level == "re-judged"
-    alone = export_bundle((shown.id,), institute.holdings)
-    assert {record.header.kind for record in alone.records} == {"misbehaviour", "node_certificate"}
-    (described,) = verify_bundle(alone.to_bytes(), build_genesis_roots(world), ENGINES).targets
-    assert (described["rule"], described["accused"]) == ("two_actuations", INSTITUTE)
+    proof_bundle = export_bundle((proof_record.id,), institute.record_set)
+    assert {record.header.kind for record in proof_bundle.records} == {"misbehaviour", "node_certificate"}
+    (target,) = verify_bundle(proof_bundle.to_bytes(), build_genesis_roots(coalition), ENGINES).targets
+    assert (target["rule"], target["accused"]) == ("two_actuations", INSTITUTE)
 
 
-def test_proof_of_two_vote_requests_refuses_only_that_round(world: MemoryCoalition) -> None:
+def test_proof_of_two_vote_requests_refuses_only_that_round(coalition: MemoryCoalition) -> None:
     """Who holds the proof refuses that round, whichever of both it is asked; the next one is free."""
-    institute = world[INSTITUTE]
-    south = world[SOUTH]
-    first = world.decide(institute.intent("plain/a"))
+    institute = coalition[INSTITUTE]
+    south = coalition[SOUTH]
+    first = coalition.decide(institute.intent("plain/a"))
     body = msgspec.structs.replace(first.ask.body, salt=NO_SALT, relied=first.ask.body.relied[:-1])
     record = institute.node.create_record("ask", body, START, subject=(first.intent.id,))
-    institute.holdings.admit([record])
-    proofs = [proof(world, first.ask, institute.holdings.get(record.id), by) for by in (NORTH, BOARD)]
-    shown = min(proofs, key=lambda record: record.id)
+    institute.record_set.admit([record])
+    proofs = [
+        build_proof(coalition, first.ask, institute.record_set.get(record.id), reporter)
+        for reporter in (NORTH, BOARD)
+    ]
+    proof_record = min(proofs, key=lambda record: record.id)
     south.reset()
-    south.holdings.admit([*world.common, *proofs])
-    for ask in (first.ask.record, record):
-        south.voter = type(south.voter)(south.node, south.holdings, START - 3600)
-        vote = vote_on(south, ask, first, south)
-        (judgement,) = vote.body.judgements
-        assert judgement.outcome.mode is OutcomeKind.REFUSE
-        assert "asked_twice" in {c.code for c in judgement.outcome.causes}
-        assert vote.body.adverse == (shown.id,)
+    south.record_set.admit([*coalition.common, *proofs])
+    for vote_request in (first.ask.record, record):
+        south.voter = type(south.voter)(south.node, south.record_set, START - 3600)
+        vote = collect_vote(south, vote_request, first, south)
+        (evaluation,) = vote.body.judgements
+        assert evaluation.outcome.mode is OutcomeKind.REFUSE
+        assert "asked_twice" in {c.code for c in evaluation.outcome.causes}
+        assert vote.body.adverse == (proof_record.id,)
     later = msgspec.structs.replace(first.ask.body, salt=NO_SALT, t=START + 1)
-    honest = institute.node.create_record("ask", later, START + 1, subject=(first.intent.id,))
-    vote = vote_on(south, honest, first, south, START + 1)
+    honest_request = institute.node.create_record("ask", later, START + 1, subject=(first.intent.id,))
+    vote = collect_vote(south, honest_request, first, south, START + 1)
     assert vote.body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
 
 
-def test_vote_request_for_another_members_intent_does_not_use_up_round(world: MemoryCoalition) -> None:
+def test_vote_request_for_another_members_intent_does_not_use_up_round(coalition: MemoryCoalition) -> None:
     """A member that asks for everybody's intents at every t ahead would else have all of them deferred."""
-    north = world[NORTH]
-    south = world[SOUTH]
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
     intent = north.intent("plain/a")
-    for member in world.members.values():
-        member.holdings.admit([intent])
+    for member in coalition.members.values():
+        member.record_set.admit([intent])
     body = VoteRequest(
         salt=NO_SALT,
         intent=intent.id,
         t=START,
-        epochs=(ScopeEpoch(scope=world.genesis.id, epoch=world.genesis.id),),
+        epochs=(ScopeEpoch(scope=coalition.genesis.id, epoch=coalition.genesis.id),),
         relied=(),
     )
-    ask = south.node.create_record("ask", body, START, subject=(intent.id,))
-    for member in world.members.values():
-        answers = member.voter.handle(START, VoteRequestArrived(ask, (intent,)))
-        assert [e.code for e in answers if isinstance(e, SendDecline)] == ["ask_foreign"]
-    assert world.decide(intent).status == "permitted"
+    vote_request = south.node.create_record("ask", body, START, subject=(intent.id,))
+    for member in coalition.members.values():
+        effects = member.voter.handle(START, VoteRequestArrived(vote_request, (intent,)))
+        assert [e.code for e in effects if isinstance(e, SendDecline)] == ["ask_foreign"]
+    assert coalition.decide(intent).status == "permitted"
 
 
-def test_proven_double_voter_does_not_count_toward_quorum(world: MemoryCoalition) -> None:
+def test_proven_double_voter_does_not_count_toward_quorum(coalition: MemoryCoalition) -> None:
     """The others decide without it, and with one of them down nobody does."""
-    north = world[NORTH]
-    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
-    tracked = world.decide(north.intent("plain/a"))
+    north = coalition[NORTH]
+    coalition.distribute_records(build_proof(coalition, *create_conflicting_votes(coalition, SOUTH)))
+    tracked = coalition.decide(north.intent("plain/a"))
     assert tracked.status == "permitted"
     voters = {tracked_vote.member for tracked_vote in tracked.votes.values()} & {SOUTH}
     assert voters == {SOUTH}, "it votes, and is not counted"
-    carried = {north.holdings.get(i).member for i in tracked.permit.body.votes}
-    assert carried == set(FOUR_MEMBERS) - {SOUTH}
-    waiting = world.decide(north.intent("plain/b"), down=[BOARD])
+    permit_voters = {north.record_set.get(i).member for i in tracked.permit.body.votes}
+    assert permit_voters == set(FOUR_MEMBERS) - {SOUTH}
+    waiting = coalition.decide(north.intent("plain/b"), down=[BOARD])
     assert waiting.status == "deferred"
-    assert codes(waiting) == {"voted_twice"}
+    assert get_cause_codes(waiting) == {"voted_twice"}
     assert [(need.code, need.parameters) for need in waiting.needs] == [("epoch", {"member": SOUTH})]
 
 
-def test_misbehavior_proof_does_not_invalidate_existing_permit(world: MemoryCoalition) -> None:
+def test_misbehavior_proof_does_not_invalidate_existing_permit(coalition: MemoryCoalition) -> None:
     """Readers with and without the proof agree on what is valid; who holds it starts nothing under such a permit."""
-    north = world[NORTH]
-    before = world.decide(north.intent("plain/a"), down=[BOARD])
+    north = coalition[NORTH]
+    before = coalition.decide(north.intent("plain/a"), down=[BOARD])
     assert before.status == "permitted"
-    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
-    held = {i: north.holdings.get(i) for i in before.permit.body.votes}
-    epoch = north.holdings.epoch
-    assert find_permit_problem(before.permit, before.intent, held, epoch) is None
-    doubted = north.holdings.find_double_voters(epoch.id)
-    votes: list[Any] = list(held.values())
-    assert find_decisive_double_voters(votes, epoch, doubted) == (SOUTH,)
+    coalition.distribute_records(build_proof(coalition, *create_conflicting_votes(coalition, SOUTH)))
+    stored_votes = {i: north.record_set.get(i) for i in before.permit.body.votes}
+    epoch = north.record_set.epoch
+    assert find_permit_problem(before.permit, before.intent, stored_votes, epoch) is None
+    double_voters = north.record_set.find_double_voters(epoch.id)
+    votes: list[Any] = list(stored_votes.values())
+    assert find_decisive_double_voters(votes, epoch, double_voters) == (SOUTH,)
     assert find_decisive_double_voters(votes, epoch, frozenset()) == ()
-    made = north.record_materialization(before.permit.record)
-    copy_execution_records(world, NORTH, INSTITUTE)
-    world.distribute_records(north.owner_policy(any_=("standing", START + YEAR)))
-    after = world.decide(world[INSTITUTE].intent("plain/x", inputs=(made.id,)))
+    materialization = north.record_materialization(before.permit.record)
+    copy_execution_records(coalition, NORTH, INSTITUTE)
+    coalition.distribute_records(north.owner_policy(any_=("standing", START + YEAR)))
+    after = coalition.decide(coalition[INSTITUTE].intent("plain/x", inputs=(materialization.id,)))
     assert after.status == "permitted"
     assert all(vote.body.adverse == () for vote in after.votes.values())
 
 
 @pytest.mark.slow
-def test_consent_of_double_voting_owner_is_still_required(world: MemoryCoalition) -> None:
+def test_consent_of_double_voting_owner_is_still_required(coalition: MemoryCoalition) -> None:
     """Its vote makes up no quorum, and its say over what it owns is its own."""
-    institute = world[INSTITUTE]
-    source = materialize_released_asset(world, SOUTH)
-    copy_execution_records(world, SOUTH, INSTITUTE)
-    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
-    tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
+    institute = coalition[INSTITUTE]
+    source = materialize_released_asset(coalition, SOUTH)
+    copy_execution_records(coalition, SOUTH, INSTITUTE)
+    coalition.distribute_records(build_proof(coalition, *create_conflicting_votes(coalition, SOUTH)))
+    tracked = coalition.decide(institute.intent("plain/x", inputs=(source.id,)))
     assert tracked.status == "permitted"
-    assert {institute.holdings.get(i).member for i in tracked.permit.body.votes} == set(FOUR_MEMBERS)
-    silent = world.decide(institute.intent("plain/y", inputs=(source.id,)), down=[SOUTH])
-    assert silent.status == "deferred"
-    assert "owner_silent" in codes(silent)
+    assert {institute.record_set.get(i).member for i in tracked.permit.body.votes} == set(FOUR_MEMBERS)
+    decision_without_south = coalition.decide(institute.intent("plain/y", inputs=(source.id,)), down=[SOUTH])
+    assert decision_without_south.status == "deferred"
+    assert "owner_silent" in get_cause_codes(decision_without_south)
 
 
-@pytest.mark.parametrize("liars", [(), (SOUTH,), (SOUTH, BOARD)])
-def test_tally_excludes_double_voters(world: MemoryCoalition, liars: tuple[str, ...]) -> None:
-    tracked = world.decide(world[NORTH].intent("plain/a"))
-    holdings = world[NORTH].holdings
-    votes = [vote_on(world[name], tracked.ask.record, tracked, world[NORTH]) for name in FOUR_MEMBERS]
-    epoch = holdings.epoch
-    found = tally_votes(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
-    if len(liars) < 2:
-        assert isinstance(found, PermitTally)
-        assert len({vote.member for vote in found.votes} - set(liars)) == epoch.quorum == len(found.votes)
+@pytest.mark.parametrize("double_voters", [(), (SOUTH,), (SOUTH, BOARD)])
+def test_tally_excludes_double_voters(coalition: MemoryCoalition, double_voters: tuple[str, ...]) -> None:
+    tracked = coalition.decide(coalition[NORTH].intent("plain/a"))
+    record_set = coalition[NORTH].record_set
+    votes = [
+        collect_vote(coalition[name], tracked.ask.record, tracked, coalition[NORTH]) for name in FOUR_MEMBERS
+    ]
+    epoch = record_set.epoch
+    result = tally_votes(votes, tracked.ask, tracked.intent, epoch, frozenset(double_voters))
+    if len(double_voters) < 2:
+        assert isinstance(result, PermitTally)
+        assert (
+            len({vote.member for vote in result.votes} - set(double_voters))
+            == epoch.quorum
+            == len(result.votes)
+        )
     else:
-        assert isinstance(found, UndecidedTally)
-        assert {cause.parameters["member"] for cause in found.causes} == set(liars)
+        assert isinstance(result, UndecidedTally)
+        assert {cause.parameters["member"] for cause in result.causes} == set(double_voters)
 
 
-def test_does_not_wait_for_vote_of_excluded_member(world: MemoryCoalition) -> None:
+def test_does_not_wait_for_vote_of_excluded_member(coalition: MemoryCoalition) -> None:
     """Three are enough, and one permits less; the silent fourth could lift that only if it counted."""
-    north = world[NORTH]
-    tracked = world.decide(north.intent("plain/a"))
+    north = coalition[NORTH]
+    tracked = coalition.decide(north.intent("plain/a"))
     votes: list[Any] = [vote for vote in tracked.votes.values() if vote.member != SOUTH]
-    late = sorted({NORTH, BOARD, INSTITUTE} - {vote.member for vote in votes})
-    votes += [vote_on(world[name], tracked.ask.record, tracked, north) for name in late]
-    (judgement,) = votes[0].body.judgements
-    outcome = msgspec.structs.replace(judgement.outcome, mode=OutcomeKind.RESTRICT)
-    narrow = msgspec.structs.replace(judgement, outcome=outcome)
-    votes[0] = replace(votes[0], body=msgspec.structs.replace(votes[0].body, judgements=(narrow,)))
-    epoch = north.holdings.epoch
-    silent = frozenset({SOUTH})
-    for doubted in (frozenset[str](), silent):
-        found = tally_votes(votes, tracked.ask, tracked.intent, epoch, doubted)
-        assert isinstance(found, PermitTally)
-        more = can_permit_improve(found, votes, tracked.ask, tracked.intent, epoch, silent, doubted)
-        assert more is not bool(doubted)
+    late_voters = sorted({NORTH, BOARD, INSTITUTE} - {vote.member for vote in votes})
+    votes += [collect_vote(coalition[name], tracked.ask.record, tracked, north) for name in late_voters]
+    (evaluation,) = votes[0].body.judgements
+    outcome = msgspec.structs.replace(evaluation.outcome, mode=OutcomeKind.RESTRICT)
+    narrow_evaluation = msgspec.structs.replace(evaluation, outcome=outcome)
+    votes[0] = replace(votes[0], body=msgspec.structs.replace(votes[0].body, judgements=(narrow_evaluation,)))
+    epoch = north.record_set.epoch
+    excluded_members = frozenset({SOUTH})
+    for double_voters in (frozenset[str](), excluded_members):
+        result = tally_votes(votes, tracked.ask, tracked.intent, epoch, double_voters)
+        assert isinstance(result, PermitTally)
+        more = can_permit_improve(
+            result, votes, tracked.ask, tracked.intent, epoch, excluded_members, double_voters
+        )
+        assert more is not bool(double_voters)
 
 
-def test_non_vote_record_sent_as_vote_is_not_stored(world: MemoryCoalition) -> None:
-    north = world[NORTH]
-    tracked = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
-    revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
+def test_non_vote_record_sent_as_vote_is_not_stored(coalition: MemoryCoalition) -> None:
+    north = coalition[NORTH]
+    tracked = coalition.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
+    revocation = coalition[SOUTH].revoke(coalition[SOUTH].certificate.id)
     assert tracked.ask is not None
     tracked.status = "asking"
     assert north.requester.handle(START + 1, VoteArrived(tracked.ask.id, revocation)) == ()
-    assert north.holdings.peek(revocation.id) is None
+    assert north.record_set.peek(revocation.id) is None
 
 
-def test_double_voter_counts_again_in_next_epoch(world: MemoryCoalition) -> None:
+def test_double_voter_counts_again_in_next_epoch(coalition: MemoryCoalition) -> None:
     """Who belongs is the members' to say: under the epoch after it the proof is history."""
-    world.distribute_records(proof(world, *vote_of(world, SOUTH)))
-    north = world[NORTH]
-    first = north.holdings.epoch
-    assert north.holdings.find_double_voters(first.id) == {SOUTH}
-    for member in world.members.values():
-        member.holdings.adopt_epoch(build_next_epoch(world, START - 60))
-    second = north.holdings.epoch
+    coalition.distribute_records(build_proof(coalition, *create_conflicting_votes(coalition, SOUTH)))
+    north = coalition[NORTH]
+    first = north.record_set.epoch
+    assert north.record_set.find_double_voters(first.id) == {SOUTH}
+    for member in coalition.members.values():
+        member.record_set.adopt_epoch(build_next_epoch(coalition, START - 60))
+    second = north.record_set.epoch
     assert second.number == first.number + 1
-    assert north.holdings.find_double_voters(second.id) == frozenset()
-    assert world.decide(north.intent("plain/a"), down=[BOARD]).status == "permitted"
+    assert north.record_set.find_double_voters(second.id) == frozenset()
+    assert coalition.decide(north.intent("plain/a"), down=[BOARD]).status == "permitted"
 
 
 @pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])
-def test_early_incorrect_vote_enters_permit_only_as_last_resort(world: MemoryCoalition, others) -> None:
-    institute = world[INSTITUTE]
+def test_early_incorrect_vote_enters_permit_only_as_last_resort(coalition: MemoryCoalition, others) -> None:
+    institute = coalition[INSTITUTE]
     intent = institute.intent("plain/x")
     requester = institute.requester
     (sent,) = (
-        each for each in requester.handle(START, IntentFiled(intent, ())) if isinstance(each, SendVoteRequest)
+        effect
+        for effect in requester.handle(START, IntentFiled(intent, ()))
+        if isinstance(effect, SendVoteRequest)
     )
     for name in (BOARD, *others):
-        answers = world[name].voter.handle(START, VoteRequestArrived(sent.ask, sent.attached))
-        (vote,) = (each.vote for each in answers if isinstance(each, SendVote))
+        voter_effects = coalition[name].voter.handle(START, VoteRequestArrived(sent.ask, sent.attached))
+        (vote,) = (effect.vote for effect in voter_effects if isinstance(effect, SendVote))
         if name == BOARD:
-            false = msgspec.structs.replace(decode_body(vote), salt=NO_SALT, working=bytes(32))
-            vote = world[BOARD].node.create_record("vote", false, START, subject=vote.header.subject)
+            false_body = msgspec.structs.replace(decode_body(vote), salt=NO_SALT, working=bytes(32))
+            vote = coalition[BOARD].node.create_record("vote", false_body, START, subject=vote.header.subject)
         requester.handle(START, VoteArrived(sent.ask.id, vote))
-    effects = (each for n in (1, 2, 3) for each in requester.handle(START + n * VOTES_WAIT_S, TimePassed()))
-    again = [(each.ask, each.members) for each in effects if isinstance(each, SendVoteRequest)]
-    assert again == [(sent.ask, (SOUTH,))] * (0 if SOUTH in others else 2)
+    effects = (
+        effect for n in (1, 2, 3) for effect in requester.handle(START + n * VOTES_WAIT_S, TimePassed())
+    )
+    repeated_requests = [
+        (effect.ask, effect.members) for effect in effects if isinstance(effect, SendVoteRequest)
+    ]
+    assert repeated_requests == [(sent.ask, (SOUTH,))] * (0 if SOUTH in others else 2)
     votes = requester.get_tracked_intent(intent.id).permit.body.votes
-    assert (BOARD in {institute.holdings.get(each).member for each in votes}) == (len(others) == 2)
+    assert (BOARD in {institute.record_set.get(vote_event).member for vote_event in votes}) == (
+        len(others) == 2
+    )

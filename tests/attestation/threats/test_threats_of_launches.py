@@ -22,41 +22,41 @@ pytestmark = pytest.mark.slow_file
 WHO = "operator/a"
 
 
-def with_operator() -> tuple[MemoryCoalition, Any, SignedRecord]:
-    world = MemoryCoalition()
-    north = world[NORTH]
-    world.distribute_records(north.credential(WHO))
-    return world, north, one_use(north)
+def build_operator_scenario() -> tuple[MemoryCoalition, Any, SignedRecord]:
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
+    coalition.distribute_records(north.credential(WHO))
+    return coalition, north, create_single_use_ticket(north)
 
 
-def one_use(north: Any, **changes: Any) -> SignedRecord:
+def create_single_use_ticket(north: Any, **changes: Any) -> SignedRecord:
     ticket: SignedRecord = north.ticket(WHO, ["plain/**"], run="", **changes)
     return ticket
 
 
-def causes(tracked: Any) -> list[tuple[str, dict[str, Any]]]:
+def list_causes(tracked: Any) -> list[tuple[str, dict[str, Any]]]:
     return [(cause.code, dict(cause.parameters)) for cause in tracked.causes]
 
 
 def test_ticket_without_run_id_covers_all_steps_of_first_run() -> None:
-    world, north, ticket = with_operator()
+    coalition, north, ticket = build_operator_scenario()
     for asset in ("plain/a", "plain/b"):
         intent = north.intent(asset, who=WHO, run="run-1", under=ticket)
-        assert world.decide(intent, (ticket,)).status == "permitted"
+        assert coalition.decide(intent, (ticket,)).status == "permitted"
 
 
 @pytest.mark.quick
 def test_ticket_reuse_in_second_run_is_refused() -> None:
-    world, north, ticket = with_operator()
+    coalition, north, ticket = build_operator_scenario()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
-    assert world.decide(first, (ticket,)).status == "permitted"
-    second = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
+    assert coalition.decide(first, (ticket,)).status == "permitted"
+    second = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
     assert second.status == "refused"
-    assert causes(second) == [("ticket_used", {"ticket": ticket.id.hex()[:16], "run": "run-1"})]
+    assert list_causes(second) == [("ticket_used", {"ticket": ticket.id.hex()[:16], "run": "run-1"})]
     # Each vote names what it rests on, so a stranger judges it again to the byte.
     assert all(vote.body.adverse == (first.id,) for vote in second.votes.values())
-    bundle = export_bundle((second.refusal.id,), world[NORTH].holdings)
-    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(world), ENGINES)
+    bundle = export_bundle((second.refusal.id,), coalition[NORTH].record_set)
+    report = verify_bundle(bundle.to_bytes(), build_genesis_roots(coalition), ENGINES)
     assert (report.level, report.votes_rejudged) == ("re-judged", len(second.votes))
     assert first.id in {record.id for record in bundle.records}
 
@@ -64,70 +64,70 @@ def test_ticket_reuse_in_second_run_is_refused() -> None:
 @pytest.mark.quick
 def test_ticket_reuse_is_refused_even_if_one_voter_missed_first_run() -> None:
     """Two quorums have an honest member in common, and that one has seen both."""
-    world, north, ticket = with_operator()
+    coalition, north, ticket = build_operator_scenario()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
-    assert world.decide(first, (ticket,), down=(SOUTH,)).status == "permitted"
-    second = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
+    assert coalition.decide(first, (ticket,), down=(SOUTH,)).status == "permitted"
+    second = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
     modes = {member: str(vote.body.judgements[0].outcome.mode) for member, vote in second.votes.items()}
     assert modes == {NORTH: "refuse", SOUTH: "execute", INSTITUTE: "refuse", BOARD: "refuse"}
     assert second.status == "refused"
 
 
 def test_another_members_intent_does_not_use_up_ticket() -> None:
-    world, north, ticket = with_operator()
-    foreign = world[SOUTH].intent("plain/a", run="run-of-south", under=ticket)
-    for member in world.members.values():
-        member.holdings.admit([foreign])
-    own = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
-    assert world.decide(own, (ticket,)).status == "permitted"
+    coalition, north, ticket = build_operator_scenario()
+    foreign_intent = coalition[SOUTH].intent("plain/a", run="run-of-south", under=ticket)
+    for member in coalition.members.values():
+        member.record_set.admit([foreign_intent])
+    own_intent = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
+    assert coalition.decide(own_intent, (ticket,)).status == "permitted"
 
 
 def test_runs_with_different_tickets_are_independent() -> None:
-    world, north, _ = with_operator()
+    coalition, north, _ = build_operator_scenario()
     for name in ("run-1", "run-2"):
-        ticket = one_use(north, purpose="care" if name == "run-1" else "")
+        ticket = create_single_use_ticket(north, purpose="care" if name == "run-1" else "")
         intent = north.intent("plain/a", who=WHO, run=name, under=ticket)
-        assert world.decide(intent, (ticket,)).status == "permitted"
+        assert coalition.decide(intent, (ticket,)).status == "permitted"
 
 
 def test_ticket_with_run_id_is_valid_only_for_that_run() -> None:
-    world, north, _ = with_operator()
+    coalition, north, _ = build_operator_scenario()
     ticket = north.ticket(WHO, ["plain/**"], run="run-1")
     intent = north.intent("plain/a", who=WHO, run="run-1")
-    assert world.decide(intent, (ticket,)).status == "permitted"
-    other = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
-    assert causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
+    assert coalition.decide(intent, (ticket,)).status == "permitted"
+    other = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
+    assert list_causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
 
 
 @pytest.fixture(scope="module")
 def three_runs() -> tuple[list[SignedRecord], Any]:
     """Six intents under one ticket, and the keys that verify them."""
-    _, north, ticket = with_operator()
+    _, north, ticket = build_operator_scenario()
     intents = [north.intent(f"plain/{n}", who=WHO, run=f"run-{n % 3}", under=ticket) for n in range(6)]
-    return intents, north.holdings.directory
+    return intents, north.record_set.directory
 
 
 @settings(max_examples=40, deadline=None)
-@given(order=st.permutations(range(6)), forgotten=st.booleans())
+@given(order=st.permutations(range(6)), is_forgotten=st.booleans())
 def test_ticket_reuse_is_detected_in_any_order_and_after_restart(
     three_runs: tuple[list[SignedRecord], Any],
     order: list[int],
-    forgotten: bool,  # noqa: FBT001  drawn, not passed by anybody
+    is_forgotten: bool,  # noqa: FBT001  drawn, not passed by anybody
 ) -> None:
     """Also after a restart, from no more than what was told to be kept."""
     intents, directory = three_runs
-    kept: dict[bytes, SignedRecord] = {}
+    stored_records: dict[bytes, SignedRecord] = {}
     launches = TicketRunIndex()
     for number in order:
         verified = verify_record(intents[number], directory)
         if launches.add(verified) is not None:
-            kept[verified.id] = verified.record
-    assert len(kept) == RUNS_PER_TICKET_MAX
-    if forgotten:
-        launches = TicketRunIndex(lambda _: [kept[i] for i in sorted(kept)])
+            stored_records[verified.id] = verified.record
+    assert len(stored_records) == RUNS_PER_TICKET_MAX
+    if is_forgotten:
+        launches = TicketRunIndex(lambda _: [stored_records[i] for i in sorted(stored_records)])
     for intent in intents:
         verified = verify_record(intent, directory)
         others = launches.list_other_run_intents(verified)
         assert others
-        runs = {decode_body(kept[i]).run.run for i in others}
+        runs = {decode_body(stored_records[i]).run.run for i in others}
         assert verified.body.run.run not in runs

@@ -41,98 +41,107 @@ from memory_coalition import (
 )
 
 
-def verified(
-    world: MemoryCoalition, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES
+def verify(
+    coalition: MemoryCoalition, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES
 ) -> BundleReport:
-    bundle = export_bundle(targets, world[INSTITUTE].holdings)
-    return verify_bundle(bundle.to_bytes(), build_genesis_roots(world), engines)
+    bundle = export_bundle(targets, coalition[INSTITUTE].record_set)
+    return verify_bundle(bundle.to_bytes(), build_genesis_roots(coalition), engines)
 
 
-def codes(tracked: Any) -> set[str]:
+def get_cause_codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
-def made(world: MemoryCoalition, run: str = "made") -> SignedRecord:
-    institute = world[INSTITUTE]
-    return institute.record_materialization(obtain_permit(world, institute.intent("plain/own", run=run)))
+def materialize(coalition: MemoryCoalition, run: str = "made") -> SignedRecord:
+    institute = coalition[INSTITUTE]
+    return institute.record_materialization(obtain_permit(coalition, institute.intent("plain/own", run=run)))
 
 
-def made_late(world: MemoryCoalition) -> SignedRecord:
+def materialize_late(coalition: MemoryCoalition) -> SignedRecord:
     """Something that was started after its permit's end."""
-    institute = world[INSTITUTE]
-    honest = institute.holdings.get(made(world).id)
-    assert honest is not None
-    start, permit = (institute.holdings.get(i) for i in (honest.body.start, honest.body.permit))
+    institute = coalition[INSTITUTE]
+    honest_version = institute.record_set.get(materialize(coalition).id)
+    assert honest_version is not None
+    start, permit = (
+        institute.record_set.get(i) for i in (honest_version.body.start, honest_version.body.permit)
+    )
     assert start is not None
     assert permit is not None
-    late = institute.node.create_record(
+    late_start = institute.node.create_record(
         "start", msgspec.structs.replace(start.body, salt=NO_SALT), permit.body.expires
     )
     record = institute.node.create_record(
         "actuation",
-        msgspec.structs.replace(honest.body, start=late.id, salt=NO_SALT),
+        msgspec.structs.replace(honest_version.body, start=late_start.id, salt=NO_SALT),
         START + 9,
         outcome="promoted",
-        governance=honest.header.governance,
+        governance=honest_version.header.governance,
     )
-    institute.holdings.admit([late, record])
+    institute.record_set.admit([late_start, record])
     return record
 
 
-def made_without_a_quorum(world: MemoryCoalition) -> SignedRecord:
+def materialize_without_quorum(coalition: MemoryCoalition) -> SignedRecord:
     """Something whose permit names two votes of four."""
-    institute = world[INSTITUTE]
-    honest = institute.holdings.get(obtain_permit(world, institute.intent("plain/own", run="thin")).id)
-    assert honest is not None
-    body = msgspec.structs.replace(honest.body, votes=honest.body.votes[:2], salt=NO_SALT)
-    thin = institute.node.create_record("permit", body, START, subject=(honest.body.intent,))
-    institute.holdings.admit([thin])
-    return institute.record_materialization(thin)
+    institute = coalition[INSTITUTE]
+    honest_version = institute.record_set.get(
+        obtain_permit(coalition, institute.intent("plain/own", run="thin")).id
+    )
+    assert honest_version is not None
+    body = msgspec.structs.replace(honest_version.body, votes=honest_version.body.votes[:2], salt=NO_SALT)
+    permit_without_quorum = institute.node.create_record(
+        "permit", body, START, subject=(honest_version.body.intent,)
+    )
+    institute.record_set.admit([permit_without_quorum])
+    return institute.record_materialization(permit_without_quorum)
 
 
 @pytest.fixture
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition()
 
 
-def reason_of(world: MemoryCoalition, targets: Sequence[bytes]) -> str:
+def get_rejection_reason(coalition: MemoryCoalition, targets: Sequence[bytes]) -> str:
     with pytest.raises(VerificationError) as caught:
-        verified(world, targets)
+        verify(coalition, targets)
     return caught.value.reason
 
 
 @pytest.mark.parametrize(
-    ("making", "code"), [(made_late, "permit_expired"), (made_without_a_quorum, "no_quorum")]
+    ("materialize_invalid", "code"),
+    [(materialize_late, "permit_expired"), (materialize_without_quorum, "no_quorum")],
 )
-def test_refusal_for_invalid_lineage_verifies_offline(world: MemoryCoalition, making: Any, code: str) -> None:
-    institute = world[INSTITUTE]
-    bad = making(world)
-    tracked = world.decide(institute.intent("plain/x", inputs=(bad.id,)))
+def test_refusal_for_invalid_lineage_verifies_offline(
+    coalition: MemoryCoalition, materialize_invalid: Any, code: str
+) -> None:
+    institute = coalition[INSTITUTE]
+    invalid_version = materialize_invalid(coalition)
+    tracked = coalition.decide(institute.intent("plain/x", inputs=(invalid_version.id,)))
     assert tracked.status == "refused"
-    assert code in codes(tracked) | {c.parameters.get("reason", "") for c in tracked.causes}
-    assert verified(world, [tracked.refusal.id]).level == "re-judged"
-    assert reason_of(world, [bad.id]) == code
+    assert code in get_cause_codes(tracked) | {c.parameters.get("reason", "") for c in tracked.causes}
+    assert verify(coalition, [tracked.refusal.id]).level == "re-judged"
+    assert get_rejection_reason(coalition, [invalid_version.id]) == code
 
 
-def test_refusal_for_double_materialization_verifies_offline(world: MemoryCoalition) -> None:
-    institute = world[INSTITUTE]
-    one = made(world, "one")
-    two = made(world, "two")
+def test_refusal_for_double_materialization_verifies_offline(coalition: MemoryCoalition) -> None:
+    institute = coalition[INSTITUTE]
+    first = materialize(coalition, "one")
+    second = materialize(coalition, "two")
     for name in (NORTH, SOUTH, BOARD):
-        copy_execution_records(world, INSTITUTE, name)
-    tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
+        copy_execution_records(coalition, INSTITUTE, name)
+    tracked = coalition.decide(institute.intent("plain/x", inputs=(first.id,)))
     assert tracked.status == "refused"
-    assert all(two.id in vote.body.adverse for vote in tracked.votes.values())
-    report = verified(world, [tracked.refusal.id])
+    assert all(second.id in vote.body.adverse for vote in tracked.votes.values())
+    report = verify(coalition, [tracked.refusal.id])
     assert report.level == "re-judged"
     assert report.votes_rejudged == 3
-    assert reason_of(world, [one.id, two.id]) == "slot_twice"
+    assert get_rejection_reason(coalition, [first.id, second.id]) == "slot_twice"
 
 
-def test_slot_conflict_is_detected_despite_different_previous_versions(world: MemoryCoalition) -> None:
+def test_slot_conflict_is_detected_despite_different_previous_versions(coalition: MemoryCoalition) -> None:
     """What voters strike no bundle lets pass: who made it, what, which partition and which generation."""
-    institute = world[INSTITUTE]
-    first = made(world, "first")
+    institute = coalition[INSTITUTE]
+    first = materialize(coalition, "first")
     targets = []
     for run, previous in (("one", None), ("two", first.id)):
         intent = institute.intent("plain/twin", run=run)
@@ -142,42 +151,48 @@ def test_slot_conflict_is_detected_despite_different_previous_versions(world: Me
         groups = (msgspec.structs.replace(group, items=(item,)),)
         targets.append(
             institute.record_materialization(
-                obtain_permit(world, institute.intent(groups=groups, run=run))
+                obtain_permit(coalition, institute.intent(groups=groups, run=run))
             ).id
         )
-    assert reason_of(world, targets) == "slot_twice"
+    assert get_rejection_reason(coalition, targets) == "slot_twice"
     for name in (NORTH, SOUTH, BOARD):
-        copy_execution_records(world, INSTITUTE, name)
-    assert world.decide(institute.intent("plain/x", inputs=(targets[0],))).status == "refused"
+        copy_execution_records(coalition, INSTITUTE, name)
+    assert coalition.decide(institute.intent("plain/x", inputs=(targets[0],))).status == "refused"
 
 
-def test_verifier_checks_intent_input_omitted_from_materialization_record(world: MemoryCoalition) -> None:
+def test_verifier_checks_intent_input_omitted_from_materialization_record(coalition: MemoryCoalition) -> None:
     """Who names fewer inputs than were claimed hides none from a stranger."""
-    institute = world[INSTITUTE]
-    source = made(world, "source")
-    permit = obtain_permit(world, institute.intent("plain/x", inputs=(source.id,)))
+    institute = coalition[INSTITUTE]
+    source = materialize(coalition, "source")
+    permit = obtain_permit(coalition, institute.intent("plain/x", inputs=(source.id,)))
     record = institute.record_materialization(permit, inputs=())
-    twin = made(world, "twin")
-    assert verified(world, [record.id]).votes_rejudged == 6
-    assert reason_of(world, [record.id, twin.id]) == "slot_twice"
+    other_version = materialize(coalition, "twin")
+    assert verify(coalition, [record.id]).votes_rejudged == 6
+    assert get_rejection_reason(coalition, [record.id, other_version.id]) == "slot_twice"
 
 
-def test_reevaluation_excludes_intent_from_its_own_dependencies(world: MemoryCoalition) -> None:
-    institute = world[INSTITUTE]
-    tracked = world.decide(institute.intent("plain/x"))
+def test_reevaluation_excludes_intent_from_its_own_dependencies(coalition: MemoryCoalition) -> None:
+    institute = coalition[INSTITUTE]
+    tracked = coalition.decide(institute.intent("plain/x"))
     vote = tracked.votes[NORTH]
-    ask = with_body_changes(tracked.ask, relied=tuple(sorted((*tracked.ask.body.relied, tracked.intent.id))))
-    held = {i: r for i in ask.body.relied if (r := institute.holdings.get(i)) is not None}
-    held |= {ask.id: ask, tracked.intent.id: tracked.intent}
-    governance = institute.holdings.get_governance()
+    vote_request = with_body_changes(
+        tracked.ask, relied=tuple(sorted((*tracked.ask.body.relied, tracked.intent.id)))
+    )
+    stored_records = {
+        i: r for i in vote_request.body.relied if (r := institute.record_set.get(i)) is not None
+    }
+    stored_records |= {vote_request.id: vote_request, tracked.intent.id: tracked.intent}
+    governance = institute.record_set.get_governance()
     assert governance is not None
-    assert set(build_vote_context(vote, held, governance).dependency_records) == set(tracked.ask.body.relied)
+    assert set(build_vote_context(vote, stored_records, governance).dependency_records) == set(
+        tracked.ask.body.relied
+    )
 
 
 # Bounds of what is made
 
 
-def obliging(count: int) -> MemoryCoalition:
+def build_coalition_with_obligations(count: int) -> MemoryCoalition:
     rules = '@id("base") permit(principal, action, resource);\n'
     for rows in range(2, 2 + count):
         rules += (
@@ -190,40 +205,40 @@ def obliging(count: int) -> MemoryCoalition:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [STATE_ENTRIES_MAX, STATE_ENTRIES_MAX + 1])
 def test_refuses_when_obligations_exceed_record_limit(count: int) -> None:
-    world = obliging(count)
-    institute = world[INSTITUTE]
-    tracked = world.decide(institute.intent("released", columns=COLUMNS))
+    coalition = build_coalition_with_obligations(count)
+    institute = coalition[INSTITUTE]
+    tracked = coalition.decide(institute.intent("released", columns=COLUMNS))
     if count > STATE_ENTRIES_MAX:
         assert tracked.status == "refused"
-        assert "classes_many" in codes(tracked)
-        assert verified(world, [tracked.refusal.id]).level == "re-judged"
+        assert "classes_many" in get_cause_codes(tracked)
+        assert verify(coalition, [tracked.refusal.id]).level == "re-judged"
     else:
         assert tracked.status == "permitted"
         record = institute.record_materialization(tracked.permit.record)
-        assert verified(world, [record.id]).level == "re-judged"
+        assert verify(coalition, [record.id]).level == "re-judged"
 
 
-def test_no_permit_when_combined_vote_obligations_exceed_record_limit(world: MemoryCoalition) -> None:
+def test_no_permit_when_combined_vote_obligations_exceed_record_limit(coalition: MemoryCoalition) -> None:
     """Each has room for its own; a claim that has none for those of all is no permit, and the cause is told."""
-    institute = world[INSTITUTE]
-    tracked = world.decide(institute.intent("plain/x"))
+    institute = coalition[INSTITUTE]
+    tracked = coalition.decide(institute.intent("plain/x"))
     votes = []
     for number, vote in enumerate(tracked.votes.values()):
-        own = (Obligation("min_group_rows", {"rows": 100 * number + rows}) for rows in range(12))
-        judgement = vote.body.judgements[0]
+        own_obligations = (Obligation("min_group_rows", {"rows": 100 * number + rows}) for rows in range(12))
+        evaluation = vote.body.judgements[0]
         outcome = msgspec.structs.replace(
-            judgement.outcome,
-            mode=type(judgement.outcome.mode)("restrict"),
-            obligations=merge_reasons(tuple(own)),
+            evaluation.outcome,
+            mode=type(evaluation.outcome.mode)("restrict"),
+            obligations=merge_reasons(tuple(own_obligations)),
         )
         votes.append(
-            with_body_changes(vote, judgements=(msgspec.structs.replace(judgement, outcome=outcome),))
+            with_body_changes(vote, judgements=(msgspec.structs.replace(evaluation, outcome=outcome),))
         )
-    epoch = institute.holdings.epoch
-    found = tally_votes(votes[:3], tracked.ask, tracked.intent, epoch)
-    assert isinstance(found, UndecidedTally)
+    epoch = institute.record_set.epoch
+    result = tally_votes(votes[:3], tracked.ask, tracked.intent, epoch)
+    assert isinstance(result, UndecidedTally)
     assert ("classes_many", {"classes_max": STATE_ENTRIES_MAX}) in [
-        (c.code, c.parameters) for c in found.causes
+        (c.code, c.parameters) for c in result.causes
     ]
     claim = msgspec.structs.replace(
         tracked.permit.body.claims[0],
@@ -236,17 +251,17 @@ def test_no_permit_when_combined_vote_obligations_exceed_record_limit(world: Mem
     assert problem.cause.code == "classes_many"
 
 
-def test_vote_expires_with_newer_consent_known_only_to_voter(world: MemoryCoalition) -> None:
+def test_vote_expires_with_newer_consent_known_only_to_voter(coalition: MemoryCoalition) -> None:
     """A newer policy that only voters hold ends the vote where its consent ends."""
-    institute = world[INSTITUTE]
-    south = world[SOUTH]
-    source = materialize_released_asset(world, SOUTH)
-    copy_execution_records(world, SOUTH, INSTITUTE)
-    world.distribute_records(south.owner_policy(1, released=("standing", START + YEAR)))
-    world.distribute_records(
-        south.owner_policy(2, released=("standing", START + 90)), only=[NORTH, BOARD, SOUTH]
+    institute = coalition[INSTITUTE]
+    south = coalition[SOUTH]
+    source = materialize_released_asset(coalition, SOUTH)
+    copy_execution_records(coalition, SOUTH, INSTITUTE)
+    coalition.distribute_records(south.owner_policy(1, released=("standing", START + YEAR)))
+    coalition.distribute_records(
+        south.owner_policy(2, released=("standing", START + 90)), recipients=[NORTH, BOARD, SOUTH]
     )
-    tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
+    tracked = coalition.decide(institute.intent("plain/x", inputs=(source.id,)))
     assert tracked.votes[NORTH].body.expires == START + 90
 
 
@@ -254,7 +269,7 @@ def test_vote_expires_with_newer_consent_known_only_to_voter(world: MemoryCoalit
 
 
 @pytest.mark.parametrize(
-    ("kind", "field", "form"),
+    ("kind", "field", "body_type"),
     [
         ("ask", "relied", VoteRequest),
         ("vote", "adverse", Vote),
@@ -263,26 +278,26 @@ def test_vote_expires_with_newer_consent_known_only_to_voter(world: MemoryCoalit
     ],
 )
 def test_rejects_unsorted_or_duplicate_ids(
-    world: MemoryCoalition, kind: str, field: str, form: type[Any]
+    coalition: MemoryCoalition, kind: str, field: str, body_type: type[Any]
 ) -> None:
-    institute = world[INSTITUTE]
-    permitted = world.decide(institute.intent("plain/x"))
-    refused = world.decide(institute.intent("forbidden/x"))
+    institute = coalition[INSTITUTE]
+    permitted = coalition.decide(institute.intent("plain/x"))
+    refused = coalition.decide(institute.intent("forbidden/x"))
     body = {
         "ask": permitted.ask,
         "vote": permitted.votes[NORTH],
         "permit": permitted.permit,
         "refusal": refused.refusal,
     }[kind].body
-    one = bytes(32)
-    two = b"\1" * 32
-    assert getattr(msgspec.structs.replace(body, **{field: (one, two)}), field) == (one, two)
-    fields = {name: getattr(body, name) for name in form.__struct_fields__}
-    for ids in ((two, one), (one, one)):
+    first = bytes(32)
+    second = b"\1" * 32
+    assert getattr(msgspec.structs.replace(body, **{field: (first, second)}), field) == (first, second)
+    fields = {name: getattr(body, name) for name in body_type.__struct_fields__}
+    for ids in ((second, first), (first, first)):
         with pytest.raises(ValueError, match="must be sorted in ascending order"):
-            form(**{**fields, field: ids})
+            body_type(**{**fields, field: ids})
         # As a liar writes it, who asks no form.
         raw = {**msgspec.to_builtins(body, builtin_types=(bytes,), order="sorted"), field: list(ids)}
         written = encode({name: value for name, value in raw.items() if value not in ((), [], 0, "")})
         with pytest.raises(DecodeError, match="must be sorted in ascending order"):
-            decode(written, form, BODY_BYTES_MAX)
+            decode(written, body_type, BODY_BYTES_MAX)

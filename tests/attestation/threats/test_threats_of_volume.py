@@ -17,7 +17,7 @@ from comity.attestation.authority.waiting_records import (
 )
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.evaluation import evaluator as judgement_module
+from comity.attestation.evaluation import evaluator as evaluator_module
 from comity.attestation.evaluation import tally as tally_module
 from comity.attestation.evaluation.lineage import verify_input
 from comity.attestation.evaluation.tally import PermitTally, tally_votes
@@ -48,111 +48,124 @@ THIRTEEN = tuple(sorted((*FOUR_MEMBERS, *(f"m{number}.example" for number in ran
 
 
 @pytest.fixture
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition()
 
 
 def test_input_referenced_thousands_of_times_is_checked_once_per_voter(
-    world: MemoryCoalition, monkeypatch: pytest.MonkeyPatch
+    coalition: MemoryCoalition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its certificate is checked once for the judgement, not once for each mention."""
-    north = world[NORTH]
-    made = north.record_materialization(obtain_permit(world, north.intent("plain/a")))
-    items = tuple(OutputPartition(generation=1, partition=str(n), inputs=(made.id,) * 64) for n in range(100))
+    north = coalition[NORTH]
+    materialization = north.record_materialization(obtain_permit(coalition, north.intent("plain/a")))
+    items = tuple(
+        OutputPartition(generation=1, partition=str(n), inputs=(materialization.id,) * 64) for n in range(100)
+    )
     groups = tuple(
-        PartitionGroup(asset=f"{NORTH}/plain/big-{n}", items=items, inputs=(made.id,), reversible=True)
+        PartitionGroup(
+            asset=f"{NORTH}/plain/big-{n}", items=items, inputs=(materialization.id,), reversible=True
+        )
         for n in range(2)
     )
     intent = north.intent(groups=groups, run="again")
     read: list[bytes] = []
 
-    def counted(actuation_id: bytes, *rest: Any) -> Any:
+    def counting_wrapper(actuation_id: bytes, *rest: Any) -> Any:
         read.append(actuation_id)
         return verify_input(actuation_id, *rest)
 
-    monkeypatch.setattr(judgement_module, "verify_input", counted)
-    tracked = world.decide(intent)
+    monkeypatch.setattr(evaluator_module, "verify_input", counting_wrapper)
+    tracked = coalition.decide(intent)
     assert tracked.status == "permitted"
-    assert read == [made.id] * len(FOUR_MEMBERS)
+    assert read == [materialization.id] * len(FOUR_MEMBERS)
 
 
-def test_verifier_rejects_vote_referencing_wrong_record_kinds(world: MemoryCoalition) -> None:
+def test_verifier_rejects_vote_referencing_wrong_record_kinds(coalition: MemoryCoalition) -> None:
     """A stranger's bundle of it is refused with a reason."""
-    north = world[NORTH]
-    permit = obtain_permit(world, north.intent("plain/a"))
-    vote = north.holdings.get(north.holdings.get(permit.id).body.votes[0])
+    north = coalition[NORTH]
+    permit = obtain_permit(coalition, north.intent("plain/a"))
+    vote = north.record_set.get(north.record_set.get(permit.id).body.votes[0])
     assert vote is not None
-    ask = vote.body.ask
+    vote_request = vote.body.ask
     intent = vote.body.intent
-    for changes in ({"ask": intent}, {"intent": ask}, {"ask": vote.authority}, {"intent": vote.authority}):
+    for changes in (
+        {"ask": intent},
+        {"intent": vote_request},
+        {"ask": vote.authority},
+        {"intent": vote.authority},
+    ):
         body = msgspec.structs.replace(vote.body, **changes)
-        spliced = north.node.create_record("vote", body, at=START, subject=(intent,))
-        north.holdings.admit([spliced])
-        bundle = export_bundle((spliced.id,), north.holdings).to_bytes()
+        spliced_vote = north.node.create_record("vote", body, at=START, subject=(intent,))
+        north.record_set.admit([spliced_vote])
+        bundle = export_bundle((spliced_vote.id,), north.record_set).to_bytes()
         with pytest.raises(VerificationError, match=r"vote_wrong|record_missing"):
-            verify_bundle(bundle, build_genesis_roots(world), ENGINES)
+            verify_bundle(bundle, build_genesis_roots(coalition), ENGINES)
 
 
 @pytest.mark.parametrize("columns", [(), COLUMNS])
 def test_permits_intent_with_maximum_output_count(columns: tuple[str, ...]) -> None:
-    world = MemoryCoalition((NORTH, SOUTH))
-    north = world[NORTH]
+    coalition = MemoryCoalition((NORTH, SOUTH))
+    north = coalition[NORTH]
     names = [f"plain/asset_number_{n}" for n in range(PARTITION_GROUPS_MAX)]
-    tracked = world.decide(north.intent(*names, columns=columns, purpose="survival_study"))
+    tracked = coalition.decide(north.intent(*names, columns=columns, purpose="survival_study"))
     assert (tracked.status, tracked.declined) == ("permitted", {})
 
 
 def test_oversized_vote_becomes_refusal_with_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Silence would be `no_quorum` for a week. Whoever judges again arrives at the same vote."""
     bounds = {
-        edition: dataclasses.replace(each, vote_bytes=2_000) for edition, each in EDITION_LIMITS.items()
+        edition: dataclasses.replace(limits, vote_bytes=2_000) for edition, limits in EDITION_LIMITS.items()
     }
     monkeypatch.setattr("comity.attestation.state_machines.voter.EDITION_LIMITS", bounds)
-    world = MemoryCoalition()
-    north = world[NORTH]
-    tracked = world.decide(
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
+    tracked = coalition.decide(
         north.intent(*[f"plain/a{n}" for n in range(8)], columns=COLUMNS, purpose="survival_study")
     )
     assert tracked.status == "refused"
     assert {cause.code for cause in tracked.causes} == {"vote_large"}
     assert tracked.refusal is not None
-    bundle = export_bundle((tracked.refusal.id,), north.holdings).to_bytes()
-    assert verify_bundle(bundle, build_genesis_roots(world), ENGINES).level == "re-judged"
+    bundle = export_bundle((tracked.refusal.id,), north.record_set).to_bytes()
+    assert verify_bundle(bundle, build_genesis_roots(coalition), ENGINES).level == "re-judged"
 
 
-def test_refuses_undeclared_columns_when_policy_classifies_columns(world: MemoryCoalition) -> None:
+def test_refuses_undeclared_columns_when_policy_classifies_columns(coalition: MemoryCoalition) -> None:
     """Which columns may be written is not evaded by naming none."""
-    north = world[NORTH]
-    tracked = world.decide(north.intent("released", columns=(), purpose="survival_study"))
+    north = coalition[NORTH]
+    tracked = coalition.decide(north.intent("released", columns=(), purpose="survival_study"))
     assert tracked.status == "refused"
     assert "columns_undeclared" in {cause.code for cause in tracked.causes}
-    declared = world.decide(north.intent("released", columns=COLUMNS, purpose="survival_study", run="run-2"))
+    declared = coalition.decide(
+        north.intent("released", columns=COLUMNS, purpose="survival_study", run="run-2")
+    )
     assert declared.status == "permitted"
 
 
-def notes_of(tracked: Any) -> list[Cause]:
+def list_causes(tracked: Any) -> list[Cause]:
     return [
         cause
         for vote in tracked.votes.values()
-        for judgement in vote.body.judgements
-        for cause in judgement.outcome.causes
+        for evaluation in vote.body.judgements
+        for cause in evaluation.outcome.causes
         if cause.code == "approval_not_counted"
     ]
 
 
-def approved(world: MemoryCoalition, flood: list[SignedRecord]) -> str:
+def get_status_after_approval(coalition: MemoryCoalition, flood: list[SignedRecord]) -> str:
     """How an intent that needs an approval stands after it, where somebody has published a flood."""
-    north = world[NORTH]
-    board = world[BOARD]
-    world.distribute_records(
+    north = coalition[NORTH]
+    board = coalition[BOARD]
+    coalition.distribute_records(
         board.credential("operator/dpo", classes=(DPO,), actions=("approve",), assets=("*/**",))
     )
-    world.distribute_records(*flood)
+    coalition.distribute_records(*flood)
     intent = north.intent("pooled")
-    assert world.decide(intent).status == "deferred"
-    world.distribute_records(board.approve("operator/dpo", intent))
-    for at, event in ((START + 20, UpdatesArrived()), (START + 40, RevoteRequested(intent.id))):
-        world.dispatch_effects(north.requester, north.requester.handle(at, event), at, frozenset())
+    assert coalition.decide(intent).status == "deferred"
+    coalition.distribute_records(board.approve("operator/dpo", intent))
+    for timestamp, event in ((START + 20, UpdatesArrived()), (START + 40, RevoteRequested(intent.id))):
+        coalition.dispatch_effects(
+            north.requester, north.requester.handle(timestamp, event), timestamp, frozenset()
+        )
     tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
     return tracked.status
@@ -160,9 +173,9 @@ def approved(world: MemoryCoalition, flood: list[SignedRecord]) -> str:
 
 def test_reference_value_flood_does_not_displace_approval() -> None:
     for publishers in ((), (SOUTH,)):
-        world = MemoryCoalition(publishers=publishers)
+        coalition = MemoryCoalition(publishers=publishers)
         flood = [
-            world[SOUTH].owner.create_record(
+            coalition[SOUTH].owner.create_record(
                 "reference_values",
                 ReferenceValues(salt=NO_SALT, code=(sha256(str(n).encode()),)),
                 START - 9,
@@ -170,13 +183,13 @@ def test_reference_value_flood_does_not_displace_approval() -> None:
             )
             for n in range(DEPENDENCY_RECORDS_MAX + 4)
         ]
-        quiet = approved(MemoryCoalition(publishers=publishers), [])
-        assert approved(world, flood) == quiet == "permitted"
+        baseline_status = get_status_after_approval(MemoryCoalition(publishers=publishers), [])
+        assert get_status_after_approval(coalition, flood) == baseline_status == "permitted"
 
 
-def test_approval_flood_does_not_displace_valid_approval(world: MemoryCoalition) -> None:
-    south = world[SOUTH]
-    north_intent = world[NORTH].intent("pooled")
+def test_approval_flood_does_not_displace_valid_approval(coalition: MemoryCoalition) -> None:
+    south = coalition[SOUTH]
+    north_intent = coalition[NORTH].intent("pooled")
     body = Observation(salt=NO_SALT, claim="approval", shown=north_intent.header.body.digest)
     flood = [
         south.node.create_record(
@@ -184,122 +197,134 @@ def test_approval_flood_does_not_displace_valid_approval(world: MemoryCoalition)
         )
         for n in range(DEPENDENCY_RECORDS_MAX)
     ]
-    world.distribute_records(north_intent)
-    assert approved(world, flood) == "permitted"
+    coalition.distribute_records(north_intent)
+    assert get_status_after_approval(coalition, flood) == "permitted"
 
 
-def test_invalid_approvals_are_reported_once_per_member_and_only_on_deferral(world: MemoryCoalition) -> None:
+def test_invalid_approvals_are_reported_once_per_member_and_only_on_deferral(
+    coalition: MemoryCoalition,
+) -> None:
     """They are noted where something waits for approvals, once for each member, and never where nothing does."""
-    north = world[NORTH]
-    south = world[SOUTH]
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
     waiting = north.intent("pooled")
     right = north.intent(*[f"plain/a{n}" for n in range(10)], columns=COLUMNS, purpose="survival_study")
     for intent in (waiting, right):
-        world.distribute_records(intent)
+        coalition.distribute_records(intent)
         for number in range(8):
             body = Observation(salt=NO_SALT, claim="approval", not_after=number)
-            world.distribute_records(
+            coalition.distribute_records(
                 south.node.create_record("observation", body, START, subject=(intent.id,), outcome="approved")
             )
-    permitted = world.decide(right)
+    permitted = coalition.decide(right)
     assert permitted.status == "permitted"
-    assert notes_of(permitted) == []
-    deferred = world.decide(waiting)
-    assert [note.parameters["member"] for note in notes_of(deferred)] == [SOUTH] * len(deferred.votes)
+    assert list_causes(permitted) == []
+    deferred_decision = coalition.decide(waiting)
+    assert [note.parameters["member"] for note in list_causes(deferred_decision)] == [SOUTH] * len(
+        deferred_decision.votes
+    )
 
 
 def test_tally_tries_few_subsets_when_one_vote_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """With thirteen votes there are more than a thousand subsets that are a quorum; with one liar, three are tried."""
-    world = MemoryCoalition(THIRTEEN)
-    north = world[NORTH]
-    tracked = world.decide(north.intent("plain/a"))
+    coalition = MemoryCoalition(THIRTEEN)
+    north = coalition[NORTH]
+    tracked = coalition.decide(north.intent("plain/a"))
     assert tracked.ask is not None
     votes: list[Any] = []
-    for member in world.members.values():
+    for member in coalition.members.values():
         for effect in member.voter.handle(START, VoteRequestArrived(tracked.ask.record, tracked.attached)):
             if isinstance(effect, SendVote):
-                north.holdings.admit([effect.vote])
-                votes.append(north.holdings.get(effect.vote.id))
+                north.record_set.admit([effect.vote])
+                votes.append(north.record_set.get(effect.vote.id))
     outcome = votes[0].body.judgements[0].outcome
-    lie = msgspec.structs.replace(
+    false_outcome = msgspec.structs.replace(
         outcome, mode=OutcomeKind.RESTRICT, causes=(Cause(code="x"),), obligations=(Obligation(code="o"),)
     )
-    judgement = msgspec.structs.replace(votes[0].body.judgements[0], outcome=lie)
-    liar = tracked_vote(world, tracked, judgement)
-    tried = 0
-    real = tally_module._build_joint_permit
+    evaluation = msgspec.structs.replace(votes[0].body.judgements[0], outcome=false_outcome)
+    dishonest_vote = create_dishonest_vote(coalition, tracked, evaluation)
+    attempts = 0
+    original = tally_module._build_joint_permit
 
-    def counted(*rest: Any) -> Any:
-        nonlocal tried
-        tried += 1
-        return real(*rest)
+    def counting_wrapper(*rest: Any) -> Any:
+        nonlocal attempts
+        attempts += 1
+        return original(*rest)
 
-    monkeypatch.setattr(tally_module, "_build_joint_permit", counted)
-    result = tally_votes([liar, *votes[1:]], tracked.ask, tracked.intent, north.holdings.epoch)
+    monkeypatch.setattr(tally_module, "_build_joint_permit", counting_wrapper)
+    result = tally_votes([dishonest_vote, *votes[1:]], tracked.ask, tracked.intent, north.record_set.epoch)
     assert isinstance(result, PermitTally)
     assert result.claims[0].mode is OutcomeKind.EXECUTE
-    assert liar not in result.votes
-    assert tried <= 3
+    assert dishonest_vote not in result.votes
+    assert attempts <= 3
 
 
-def tracked_vote(world: MemoryCoalition, tracked: Any, judgement: Any) -> Any:
+def create_dishonest_vote(coalition: MemoryCoalition, tracked: Any, evaluation: Any) -> Any:
     """A vote of the first member that says something else."""
     name = THIRTEEN[0]
     vote = next(v for v in tracked.votes.values())
-    body = msgspec.structs.replace(vote.body, judgements=(judgement,))
-    record = world[name].node.create_record("vote", body, at=START, subject=(tracked.intent.id,))
-    holdings = world[NORTH].holdings
-    holdings.admit([record])
-    return holdings.get(record.id)
+    body = msgspec.structs.replace(vote.body, judgements=(evaluation,))
+    record = coalition[name].node.create_record("vote", body, at=START, subject=(tracked.intent.id,))
+    record_set = coalition[NORTH].record_set
+    record_set.admit([record])
+    return record_set.get(record.id)
 
 
 # Records that nobody vouches for yet
 
 
-def orphan(world: MemoryCoalition, number: int, size: int = 10) -> SignedRecord:
+def create_orphan_record(coalition: MemoryCoalition, number: int, size: int = 10) -> SignedRecord:
     """A record by a key that no record here vouches for."""
-    author = world[SOUTH].node
-    stray = type(author)(
+    author = coalition[SOUTH].node
+    unknown_author = type(author)(
         author.member, author.signer, author.salt_key, sha256(str(number).encode()), author.coalition
     )
-    ask = VoteRequest(
+    vote_request = VoteRequest(
         salt=NO_SALT, intent=bytes(32), t=START, epochs=(ScopeEpoch(bytes(32), bytes(32)),), relied=()
     )
-    relied = tuple(sorted(sha256(bytes([i])) for i in range(size)))
-    return stray.create_record("ask", msgspec.structs.replace(ask, relied=relied), START)
+    relied_ids = tuple(sorted(sha256(bytes([i])) for i in range(size)))
+    return unknown_author.create_record(
+        "ask", msgspec.structs.replace(vote_request, relied=relied_ids), START
+    )
 
 
-def test_flooding_peer_does_not_evict_other_peers_parked_records(world: MemoryCoalition) -> None:
-    parking = WaitingRecords()
-    honest = orphan(world, 0)
-    parking.enqueue(honest, "honest", sha256(b"0"))
+def test_flooding_peer_does_not_evict_other_peers_parked_records(coalition: MemoryCoalition) -> None:
+    waiting_records = WaitingRecords()
+    honest_record = create_orphan_record(coalition, 0)
+    waiting_records.enqueue(honest_record, "honest", sha256(b"0"))
     for number in range(1, WAITING_RECORDS_MAX + 50):
-        parking.enqueue(waiting := orphan(world, number), "flood", waiting.header.authority or b"")
-    assert (honest, "honest") in parking.pop_for_authority(sha256(b"0"))
-    assert len(parking.list_missing_authorities()) == WAITING_RECORDS_MAX
-    big = [orphan(world, n, size=250) for n in range(1_000, 1_600)]
-    for record in big:
-        parking.enqueue(record, "bytes", record.header.authority or b"")
-    held = [r for r in big if parking.pop_for_authority(r.header.authority or b"")]
-    assert 0 < sum(len(r.header_bytes) + len(r.body_bytes or b"") for r in held) < WAITING_BYTES_MAX
+        waiting_records.enqueue(
+            waiting := create_orphan_record(coalition, number), "flood", waiting.header.authority or b""
+        )
+    assert (honest_record, "honest") in waiting_records.pop_for_authority(sha256(b"0"))
+    assert len(waiting_records.list_missing_authorities()) == WAITING_RECORDS_MAX
+    large_records = [create_orphan_record(coalition, n, size=250) for n in range(1_000, 1_600)]
+    for record in large_records:
+        waiting_records.enqueue(record, "bytes", record.header.authority or b"")
+    retained_records = [
+        r for r in large_records if waiting_records.pop_for_authority(r.header.authority or b"")
+    ]
+    assert (
+        0 < sum(len(r.header_bytes) + len(r.body_bytes or b"") for r in retained_records) < WAITING_BYTES_MAX
+    )
     for number in range(SOURCES_MAX + 1):
-        parking.enqueue(honest, f"source {number}", sha256(b"0"))
-    assert len(parking.pop_for_authority(sha256(b"0"))) == SOURCES_MAX
+        waiting_records.enqueue(honest_record, f"source {number}", sha256(b"0"))
+    assert len(waiting_records.pop_for_authority(sha256(b"0"))) == SOURCES_MAX
 
 
-def test_copy_with_invalid_signature_does_not_replace_parked_record(world: MemoryCoalition) -> None:
+def test_copy_with_invalid_signature_does_not_replace_parked_record(coalition: MemoryCoalition) -> None:
     """An id says nothing of signatures: what waits is the copy, and the good one verifies when its time comes."""
-    north = world[NORTH]
+    north = coalition[NORTH]
     leaf = north.credential("operator/late", kind="person")
-    spoken = north.credential("operator/below", under="operator/late", kind="person")
-    wrong = tuple(forged(s) for s in spoken.signatures)
-    bad = assemble_record(spoken.header_bytes, spoken.body_bytes, wrong)
-    holdings: RecordSet = world[SOUTH].holdings
-    assert holdings.admit([spoken], "honest").parked == (spoken,)
-    holdings.admit([bad], "liar")
-    holdings.admit([bad], "honest")
-    assert [r.id for r in holdings.admit([leaf], "honest").admitted] == [leaf.id, spoken.id]
+    credential = north.credential("operator/below", under="operator/late", kind="person")
+    forged_signatures = tuple(forge_signature(s) for s in credential.signatures)
+    forged_record = assemble_record(credential.header_bytes, credential.body_bytes, forged_signatures)
+    record_set: RecordSet = coalition[SOUTH].record_set
+    assert record_set.admit([credential], "honest").parked == (credential,)
+    record_set.admit([forged_record], "liar")
+    record_set.admit([forged_record], "honest")
+    assert [r.id for r in record_set.admit([leaf], "honest").admitted] == [leaf.id, credential.id]
 
 
-def forged(signature: Any) -> Any:
+def forge_signature(signature: Any) -> Any:
     return type(signature)(signature.key, signature.suite, bytes(64))

@@ -26,32 +26,34 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from memory_coalition import BOARD, COLUMNS, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
 
-Lie = Callable[[Vote], Vote]
+VoteTransform = Callable[[Vote], Vote]
 
 
-def lying(world: MemoryCoalition, name: str, lie: Lie) -> None:
+def make_dishonest(coalition: MemoryCoalition, name: str, transform: VoteTransform) -> None:
     """Have a member sign other votes than it arrives at."""
-    organization = world[name]
-    honest = organization.voter.handle
+    organization = coalition[name]
+    original_handle = organization.voter.handle
 
     def handle(now: int, event: VoteRequestArrived) -> tuple[Any, ...]:
-        said: list[Any] = []
-        for effect in honest(now, event):
+        effects: list[Any] = []
+        for effect in original_handle(now, event):
             if isinstance(effect, SendVote):
                 body: Any = decode_body(effect.vote)
-                vote = organization.node.create_record("vote", lie(body), at=now, subject=(body.intent,))
-                said.append(SendVote(effect.ask, vote))
+                vote = organization.node.create_record(
+                    "vote", transform(body), at=now, subject=(body.intent,)
+                )
+                effects.append(SendVote(effect.ask, vote))
             else:
-                said.append(effect)
-        return tuple(said)
+                effects.append(effect)
+        return tuple(effects)
 
     organization.voter.handle = handle
 
 
-def judged(**changes: Any) -> Lie:
+def override_outcome(**changes: Any) -> VoteTransform:
     """A lie about the outcome of every class."""
 
-    def lie(vote: Vote) -> Vote:
+    def transform(vote: Vote) -> Vote:
         return msgspec.structs.replace(
             vote,
             judgements=tuple(
@@ -60,10 +62,10 @@ def judged(**changes: Any) -> Lie:
             ),
         )
 
-    return lie
+    return transform
 
 
-def expiring(expires: int) -> Lie:
+def override_expiry(expires: int) -> VoteTransform:
     return lambda vote: msgspec.structs.replace(vote, expires=expires)
 
 
@@ -73,42 +75,42 @@ TINY = Extent(items=((0, 0),), columns=((0, 0),))
 @pytest.mark.parametrize("expires", [START + 1, START + 2, START, 0, START + LEASE_S + 1])
 def test_vote_with_false_expiry_does_not_shorten_permit(expires: int) -> None:
     """It counts for nothing, or no other's permit ends with it."""
-    world = MemoryCoalition()
-    lying(world, SOUTH, expiring(expires))
-    tracked = world.decide(world[INSTITUTE].intent("plain/x"))
+    coalition = MemoryCoalition()
+    make_dishonest(coalition, SOUTH, override_expiry(expires))
+    tracked = coalition.decide(coalition[INSTITUTE].intent("plain/x"))
     assert tracked.status == "permitted"
     assert tracked.permit is not None
     assert tracked.permit.body.expires == START + LEASE_S
-    holdings = world[INSTITUTE].holdings
+    record_set = coalition[INSTITUTE].record_set
     assert SOUTH not in {
-        vote.member for i in tracked.permit.body.votes if (vote := holdings.get(i)) is not None
+        vote.member for i in tracked.permit.body.votes if (vote := record_set.get(i)) is not None
     }
 
 
 @pytest.mark.mostly_slow(9)
 @pytest.mark.parametrize(
-    "lie",
+    "transform",
     [
-        judged(mode=OutcomeKind.RESTRICT, extent=TINY, causes=(Cause(code="x"),)),
-        judged(
+        override_outcome(mode=OutcomeKind.RESTRICT, extent=TINY, causes=(Cause(code="x"),)),
+        override_outcome(
             mode=OutcomeKind.RESTRICT, obligations=(Obligation(code="unknown"),), causes=(Cause(code="x"),)
         ),
-        expiring(START + 1),
+        override_expiry(START + 1),
     ],
     ids=["tiny", "obligation", "short"],
 )
-@pytest.mark.parametrize("quick", [0, 1, 2])
-def test_early_dishonest_vote_does_not_narrow_permit(lie: Lie, quick: int) -> None:
+@pytest.mark.parametrize("arrival_index", [0, 1, 2])
+def test_early_dishonest_vote_does_not_narrow_permit(transform: VoteTransform, arrival_index: int) -> None:
     """With a lie among the first quorum the requester waits for who has not answered yet, and takes the best."""
-    world = MemoryCoalition()
-    institute = world[INSTITUTE]
-    lying(world, SOUTH, lie)
+    coalition = MemoryCoalition()
+    institute = coalition[INSTITUTE]
+    make_dishonest(coalition, SOUTH, transform)
     intent = institute.intent("plain/x", columns=COLUMNS)
     order = [INSTITUTE, NORTH, BOARD]
-    order.insert(quick, SOUTH)
-    standing = carried_in_order(world, intent, order)
+    order.insert(arrival_index, SOUTH)
+    statuses = deliver_votes_in_order(coalition, intent, order)
     tracked = institute.requester.get_tracked_intent(intent.id)
-    assert standing == ["asking"] * 3 + ["permitted"]
+    assert statuses == ["asking"] * 3 + ["permitted"]
     assert tracked is not None
     assert tracked.permit is not None
     (claim,) = tracked.permit.body.claims
@@ -122,58 +124,68 @@ def test_early_dishonest_vote_does_not_narrow_permit(lie: Lie, quick: int) -> No
 
 def test_agreeing_quorum_decides_without_waiting_for_other_votes() -> None:
     """Nothing better can come where the silent member could only agree: nobody waits for it."""
-    world = MemoryCoalition()
-    intent = world[INSTITUTE].intent("plain/x", columns=COLUMNS)
-    assert carried_in_order(world, intent, [INSTITUTE, NORTH, BOARD]) == ["asking", "asking", "permitted"]
-    restricted = world[NORTH].intent("released", columns=COLUMNS, purpose="survival_study")
-    assert carried_in_order(world, restricted, [NORTH, BOARD, SOUTH]) == ["asking", "asking", "permitted"]
+    coalition = MemoryCoalition()
+    intent = coalition[INSTITUTE].intent("plain/x", columns=COLUMNS)
+    assert deliver_votes_in_order(coalition, intent, [INSTITUTE, NORTH, BOARD]) == [
+        "asking",
+        "asking",
+        "permitted",
+    ]
+    restricted = coalition[NORTH].intent("released", columns=COLUMNS, purpose="survival_study")
+    assert deliver_votes_in_order(coalition, restricted, [NORTH, BOARD, SOUTH]) == [
+        "asking",
+        "asking",
+        "permitted",
+    ]
 
 
-def carried_in_order(world: MemoryCoalition, intent: SignedRecord, order: list[str]) -> list[str]:
+def deliver_votes_in_order(coalition: MemoryCoalition, intent: SignedRecord, order: list[str]) -> list[str]:
     """File an intent and deliver the members' votes one by one. Returns the standing after each."""
-    requester = world[intent.header.member].requester
+    requester = coalition[intent.header.member].requester
     effects = requester.handle(START, IntentFiled(intent))
-    (asked,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
-    standing: list[str] = []
+    (request_effect,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
+    statuses: list[str] = []
     for name in order:
-        for effect in world[name].voter.handle(START, VoteRequestArrived(asked.ask, asked.attached)):
+        for effect in coalition[name].voter.handle(
+            START, VoteRequestArrived(request_effect.ask, request_effect.attached)
+        ):
             if isinstance(effect, SendVote):
-                requester.handle(START, VoteArrived(asked.ask.id, effect.vote))
+                requester.handle(START, VoteArrived(request_effect.ask.id, effect.vote))
         tracked = requester.get_tracked_intent(intent.id)
         assert tracked is not None
-        standing.append(tracked.status)
-    return standing
+        statuses.append(tracked.status)
+    return statuses
 
 
 @pytest.mark.slow
 def test_trickle_of_irrelevant_records_does_not_exhaust_retries() -> None:
     """Fifty small records of a liar would else end every intent that waits; the approval still lifts it."""
-    world = MemoryCoalition(publishers=(SOUTH,))
-    north = world[NORTH]
-    south = world[SOUTH]
-    board = world[BOARD]
-    world.distribute_records(
+    coalition = MemoryCoalition(publishers=(SOUTH,))
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
+    board = coalition[BOARD]
+    coalition.distribute_records(
         board.credential(
             "operator/dpo", classes=("data-protection-officer",), actions=("approve",), assets=("*/**",)
         )
     )
     intent = north.intent("pooled")
-    tracked = world.decide(intent)
+    tracked = coalition.decide(intent)
     assert (tracked.status, tracked.request_count) == ("deferred", 1)
     now = START
     for number in range(60):
         now += int(MIN_REQUEST_INTERVAL_S) + 1
         body = ReferenceValues(salt=NO_SALT, code=(sha256(str(number).encode()),))
-        world.distribute_records(
+        coalition.distribute_records(
             south.owner.create_record("reference_values", body, START, name=f"n{number}")
         )
-        world.distribute_records(south.observe(intent.id, "passed", claim=f"check_{number}"))
-        world.dispatch_effects(
+        coalition.distribute_records(south.observe(intent.id, "passed", claim=f"check_{number}"))
+        coalition.dispatch_effects(
             north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset()
         )
     assert (tracked.status, tracked.request_count) == ("deferred", 1)
-    world.distribute_records(board.approve("operator/dpo", intent))
-    world.dispatch_effects(
+    coalition.distribute_records(board.approve("operator/dpo", intent))
+    coalition.dispatch_effects(
         north.requester, north.requester.handle(now + 9, UpdatesArrived()), now + 9, frozenset()
     )
     assert tracked.status == "permitted"

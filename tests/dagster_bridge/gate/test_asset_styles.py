@@ -34,12 +34,12 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.PreviewWarning"),
 ]
 
-Note: TypeAlias = Callable[[], None]
+RunCallback: TypeAlias = Callable[[], None]
 """Called by each function of a form when it runs."""
 
 
 @dataclass(frozen=True)
-class Form:
+class AssetStyle:
     """Assets, how they are run, and which files they make."""
 
     assets: list[Runnable]
@@ -51,7 +51,7 @@ class Form:
     dynamic: list[str] = field(default_factory=list[str])
 
 
-def source() -> dg.AssetsDefinition:
+def build_source() -> dg.AssetsDefinition:
     @dg.asset(name="patients")
     def made() -> pd.DataFrame:
         return pd.DataFrame({"inst": [901, 902], "time": [5, 6]})
@@ -62,117 +62,117 @@ def source() -> dg.AssetsDefinition:
 RETRY = dg.RetryPolicy(max_retries=2)
 
 
-def copying(note: Note, **options: Any) -> dg.AssetsDefinition:
+def build_copying_asset(on_run: RunCallback, **options: Any) -> dg.AssetsDefinition:
     @dg.asset(retry_policy=RETRY, **options)
     def released(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
+        on_run()
         return patients
 
     return released
 
 
-def plain(note: Note) -> Form:
-    return Form([copying(note)])
+def plain(on_run: RunCallback) -> AssetStyle:
+    return AssetStyle([build_copying_asset(on_run)])
 
 
-def renamed_input(note: Note) -> Form:
+def renamed_input(on_run: RunCallback) -> AssetStyle:
     @dg.asset(ins={"table": dg.AssetIn(key="patients")}, retry_policy=RETRY)
     def released(table):
-        note()
+        on_run()
         return table
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def arrow(note: Note) -> Form:
+def arrow(on_run: RunCallback) -> AssetStyle:
     @dg.asset(retry_policy=RETRY)
     def released(context: dg.AssetExecutionContext, patients: pa.Table) -> pa.Table:
-        note()
+        on_run()
         return patients
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def coroutine(note: Note) -> Form:
+def coroutine(on_run: RunCallback) -> AssetStyle:
     @dg.asset(retry_policy=RETRY)
     async def released(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
+        on_run()
         return patients
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def output(note: Note) -> Form:
+def output(on_run: RunCallback) -> AssetStyle:
     @dg.asset(retry_policy=RETRY)
     def released(patients: pd.DataFrame) -> dg.Output[pd.DataFrame]:
-        note()
+        on_run()
         return dg.Output(patients, metadata={"rows": 2}, data_version=dg.DataVersion("seven"))
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def generator(note: Note) -> Form:
+def generator(on_run: RunCallback) -> AssetStyle:
     @dg.asset(retry_policy=RETRY)
     def released(patients: pd.DataFrame) -> Iterator[object]:
-        note()
+        on_run()
         yield dg.AssetObservation("patients", metadata={"seen": 1})
         yield dg.Output(patients)
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def returned_generator(note: Note) -> Form:
+def returned_generator(on_run: RunCallback) -> AssetStyle:
     def outputs(table: pd.DataFrame) -> Iterator[object]:
         yield dg.Output(table)
 
     @dg.asset(retry_policy=RETRY)
     def released(patients: pd.DataFrame) -> Any:
-        note()
+        on_run()
         return outputs(patients)
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def materialize_result(note: Note) -> Form:
+def materialize_result(on_run: RunCallback) -> AssetStyle:
     @dg.asset(retry_policy=RETRY, check_specs=[dg.AssetCheckSpec("whole", asset="released")])
     def released(patients: pd.DataFrame):
-        note()
+        on_run()
         return dg.MaterializeResult(
             value=patients, metadata={"rows": 2}, check_results=[dg.AssetCheckResult(passed=True)]
         )
 
-    return Form([released])
+    return AssetStyle([released])
 
 
-def multi_asset(note: Note) -> Form:
+def multi_asset(on_run: RunCallback) -> AssetStyle:
     @dg.multi_asset(
         outs={name: dg.AssetOut(is_required=False) for name in ("left", "menu", "released")},
         can_subset=True,
         retry_policy=RETRY,
     )
     def several(context: dg.AssetExecutionContext, patients: pd.DataFrame) -> Iterator[dg.Output[Any]]:
-        note()
+        on_run()
         for name in sorted(context.op_execution_context.selected_output_names):
             yield dg.Output(patients, name)
 
-    return Form([several], files=["menu", "released"], select=["menu", "released"])
+    return AssetStyle([several], files=["menu", "released"], select=["menu", "released"])
 
 
-def multi_asset_of_results(note: Note) -> Form:
+def multi_asset_of_results(on_run: RunCallback) -> AssetStyle:
     names = ["left", "released"]
 
     @dg.multi_asset(outs={name: dg.AssetOut() for name in names}, retry_policy=RETRY)
     def several(patients: pd.DataFrame):
-        note()
+        on_run()
         return tuple(dg.MaterializeResult(asset_key=name, value=patients) for name in names)
 
-    return Form([several], files=names)
+    return AssetStyle([several], files=names)
 
 
-def graph_asset(note: Note) -> Form:
+def graph_asset(on_run: RunCallback) -> AssetStyle:
     @dg.op(retry_policy=RETRY)
     def clean(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
+        on_run()
         return patients
 
     @dg.op(out=dg.DynamicOut())
@@ -187,21 +187,21 @@ def graph_asset(note: Note) -> Form:
     def released(patients: pd.DataFrame) -> Any:
         return join(split(clean(patients)).collect())
 
-    return Form([dg.graph_asset(released)])
+    return AssetStyle([dg.graph_asset(released)])
 
 
-def graph_multi_asset(note: Note) -> Form:
+def graph_multi_asset(on_run: RunCallback) -> AssetStyle:
     @dg.op(retry_policy=RETRY, out={"one": dg.Out(), "two": dg.Out()})
     def halves(patients: pd.DataFrame) -> tuple[Any, Any]:
-        note()
+        on_run()
         return patients, patients
 
     def several(patients: pd.DataFrame) -> Any:
-        one, two = halves(patients)
-        return {"left": one, "released": two}
+        first, second = halves(patients)
+        return {"left": first, "released": second}
 
     outs = {"left": dg.AssetOut(), "released": dg.AssetOut()}
-    return Form([dg.graph_multi_asset(outs=outs)(several)], files=["left", "released"])
+    return AssetStyle([dg.graph_multi_asset(outs=outs)(several)], files=["left", "released"])
 
 
 class Settings(dg.Config):
@@ -212,61 +212,61 @@ class Registry(dg.ConfigurableResource[Any]):
     name: str
 
 
-def config_and_resources(note: Note) -> Form:
+def config_and_resources(on_run: RunCallback) -> AssetStyle:
     @dg.asset(retry_policy=RETRY)
     def released(patients: pd.DataFrame, config: Settings, registry: Registry) -> pd.DataFrame:
-        note()
+        on_run()
         assert registry.name == "hospital"
         return patients.head(config.rows)
 
-    return Form([released], resources={"registry": Registry(name="hospital")})
+    return AssetStyle([released], resources={"registry": Registry(name="hospital")})
 
 
-def other_key(note: Note) -> Form:
-    released = copying(note, io_manager_key="files", key=["exports", "released"])
-    return Form([released], files=["exports/released"])
+def other_key(on_run: RunCallback) -> AssetStyle:
+    released = build_copying_asset(on_run, io_manager_key="files", key=["exports", "released"])
+    return AssetStyle([released], files=["exports/released"])
 
 
-def of_static_partitions(note: Note) -> Form:
-    released = copying(note, partitions_def=dg.StaticPartitionsDefinition(["north", "south"]))
-    return Form([released], files=["released/partition=south"], partition="south")
+def of_static_partitions(on_run: RunCallback) -> AssetStyle:
+    released = build_copying_asset(on_run, partitions_def=dg.StaticPartitionsDefinition(["north", "south"]))
+    return AssetStyle([released], files=["released/partition=south"], partition="south")
 
 
-def of_days_in_one_run(note: Note) -> Form:
+def of_days_in_one_run(on_run: RunCallback) -> AssetStyle:
     @dg.asset(
         retry_policy=RETRY,
         partitions_def=dg.DailyPartitionsDefinition("2024-01-01"),
         backfill_policy=dg.BackfillPolicy.single_run(),
     )
     def released(context: dg.AssetExecutionContext, patients: pd.DataFrame) -> dict[str, pd.DataFrame]:
-        note()
+        on_run()
         return dict.fromkeys(context.partition_keys, patients)
 
     days = ["2024-01-05", "2024-01-06"]
     tags: dict[str, str] = dict(zip(RANGE, days, strict=True))
-    return Form([released], files=[f"released/partition={day}" for day in days], tags=tags)
+    return AssetStyle([released], files=[f"released/partition={day}" for day in days], tags=tags)
 
 
 RANGE = ("dagster/asset_partition_range_start", "dagster/asset_partition_range_end")
 
 
-def of_two_dimensions(note: Note) -> Form:
+def of_two_dimensions(on_run: RunCallback) -> AssetStyle:
     dimensions = {
         "day": dg.DailyPartitionsDefinition("2024-01-01"),
         "site": dg.StaticPartitionsDefinition(["north"]),
     }
 
-    released = copying(note, partitions_def=dg.MultiPartitionsDefinition(dimensions))
+    released = build_copying_asset(on_run, partitions_def=dg.MultiPartitionsDefinition(dimensions))
     partition = dg.MultiPartitionKey({"day": "2024-01-05", "site": "north"})
-    return Form([released], files=["released/partition=2024-01-05%7Cnorth"], partition=partition)
+    return AssetStyle([released], files=["released/partition=2024-01-05%7Cnorth"], partition=partition)
 
 
-def of_dynamic_partitions(note: Note) -> Form:
-    released = copying(note, partitions_def=dg.DynamicPartitionsDefinition(name="sites"))
-    return Form([released], files=["released/partition=a"], partition="a", dynamic=["a", "b"])
+def of_dynamic_partitions(on_run: RunCallback) -> AssetStyle:
+    released = build_copying_asset(on_run, partitions_def=dg.DynamicPartitionsDefinition(name="sites"))
+    return AssetStyle([released], files=["released/partition=a"], partition="a", dynamic=["a", "b"])
 
 
-def of_its_own_yesterday(note: Note) -> Form:
+def of_its_own_yesterday(on_run: RunCallback) -> AssetStyle:
     days = dg.DailyPartitionsDefinition("2024-01-01")
     before = dg.TimeWindowPartitionMapping(
         start_offset=-1, end_offset=-1, allow_nonexistent_upstream_partitions=True
@@ -278,14 +278,14 @@ def of_its_own_yesterday(note: Note) -> Form:
         ins={"yesterday": dg.AssetIn("released", partition_mapping=before)},
     )
     def released(yesterday: Any, patients: pd.DataFrame) -> pd.DataFrame:
-        note()
+        on_run()
         assert yesterday is None
         return patients
 
-    return Form([released], files=["released/partition=2024-01-01"], partition="2024-01-01")
+    return AssetStyle([released], files=["released/partition=2024-01-01"], partition="2024-01-01")
 
 
-FORMS = [
+STYLES = [
     plain,
     renamed_input,
     arrow,
@@ -306,54 +306,54 @@ FORMS = [
     of_dynamic_partitions,
     of_its_own_yesterday,
 ]
-every_form = pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
+parametrize_styles = pytest.mark.parametrize("form", STYLES, ids=lambda form: form.__name__)
 
 
-MADE: list[tuple[dict[str, bytes], tuple[str, str]]] = []
+CACHED_SOURCE: list[tuple[dict[str, bytes], tuple[str, str]]] = []
 """What lies there once `patients` is made, and its entry in the node's ledger."""
 
 
-class Bench:
+class StyleBench:
     """Runs a form on `patients`, which are there under lineage."""
 
-    def __init__(self, node: FakeNode, folder: Path, form: Callable[[Note], Form]) -> None:
+    def __init__(self, node: FakeNode, folder: Path, form: Callable[[RunCallback], AssetStyle]) -> None:
         self.node = node
-        self.ran: list[str] = []
+        self.executed_styles: list[str] = []
         self.base = folder / "own"
         self.begun: list[set[tuple[str, str]]] = []
         self.form = form(self._note)
         self._name = form.__name__
         files = GovernedFilesIOManager(base=str(self.base))
         self.resources = {"io_manager": files, "files": files, **self.form.resources}
-        node.otherwise = decide_execute
-        self.source = source()
-        self._lay_down_patients()
+        node.default_decision = decide_execute
+        self.source = build_source()
+        self._seed_patients()
 
     def _note(self) -> None:
-        self.ran.append(self._name)
+        self.executed_styles.append(self._name)
         starts = self.node.list_requests("/v1/starts", StartRequest)
-        self.begun.append({(each.asset, day) for each in starts for day in (each.partition, *each.also)})
+        self.begun.append({(start.asset, day) for start in starts for day in (start.partition, *start.also)})
 
-    def _lay_down_patients(self) -> None:
+    def _seed_patients(self) -> None:
         """Make them once, and for every other bench lay down what was made, with its record."""
         key = (f"{MEMBER}/patients", "")
-        if not MADE:
+        if not CACHED_SOURCE:
             assert dagster_runs.materialize(self.node, self.source, resources=self.resources).success
             self.node.calls.clear()
-            made = {path.name: path.read_bytes() for path in self.base.glob("patients.*")}
-            MADE.append((made, self.node.ledger[key]))
+            contents = {path.name: path.read_bytes() for path in self.base.glob("patients.*")}
+            CACHED_SOURCE.append((contents, self.node.ledger[key]))
             return
-        made, self.node.ledger[key] = MADE[0]
+        contents, self.node.ledger[key] = CACHED_SOURCE[0]
         self.base.mkdir(parents=True)
-        for name, data in made.items():
+        for name, data in contents.items():
             (self.base / name).write_bytes(data)
 
     def run(self, *, governed: bool = True) -> dg.ExecuteInProcessResult:
         assets = [self.source, *self.form.assets]
         names = self.form.select or sorted(
             "/".join(key.path)
-            for made in self.form.assets
-            for key in (made.keys if isinstance(made, dg.AssetsDefinition) else [made.key])
+            for asset in self.form.assets
+            for key in (asset.keys if isinstance(asset, dg.AssetsDefinition) else [asset.key])
         )
         with dg.DagsterInstance.ephemeral() as instance:
             if self.form.dynamic:
@@ -374,38 +374,38 @@ class Bench:
 
     def files(self) -> list[str]:
         """What lies there besides the source and values between ops."""
-        found = (path.relative_to(self.base) for path in self.base.rglob("*.parquet"))
-        return sorted(str(path.with_suffix("")) for path in found if str(path) != "patients.parquet")
+        paths = (path.relative_to(self.base) for path in self.base.rglob("*.parquet"))
+        return sorted(str(path.with_suffix("")) for path in paths if str(path) != "patients.parquet")
 
 
-def unit(result: dg.ExecuteInProcessResult) -> str:
+def get_failed_step(result: dg.ExecuteInProcessResult) -> str:
     """The step that failed first."""
     return next(event.step_key or "" for event in result.all_events if event.is_step_failure)
 
 
 @pytest.fixture
-def bench(node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]) -> Bench:
-    return Bench(node, tmp_path, form)
+def bench(node: FakeNode, tmp_path: Path, form: Callable[[RunCallback], AssetStyle]) -> StyleBench:
+    return StyleBench(node, tmp_path, form)
 
 
-@every_form
-def test_refused_asset_does_not_read_run_or_retry(node: FakeNode, bench: Bench) -> None:
-    node.otherwise = decide_refuse
+@parametrize_styles
+def test_refused_asset_does_not_read_run_or_retry(node: FakeNode, bench: StyleBench) -> None:
+    node.default_decision = decide_refuse
     result = bench.run()
-    _, metadata = get_step_failure(result, unit(result))
+    _, metadata = get_step_failure(result, get_failed_step(result))
     assert metadata["comity/outcome"] == "refuse"
     assert metadata["comity/causes"][0]["code"] == "purpose_not_allowed"
     assert metadata["comity/votes"]["clinic-south.example"] == "refuse"
     assert not any(event.is_step_up_for_retry for event in result.all_events)
-    assert (bench.ran, bench.files(), node.reads) == ([], [], [])
+    assert (bench.executed_styles, bench.files(), node.reads) == ([], [], [])
     assert get_materialization_metadata(result) == {}
 
 
-@every_form
+@parametrize_styles
 def test_restriction_is_applied_to_files_of_every_asset_style(
-    node: FakeNode, form: Callable[[Note], Form], bench: Bench
+    node: FakeNode, form: Callable[[RunCallback], AssetStyle], bench: StyleBench
 ) -> None:
-    node.otherwise = make_restrict_decider(["time"])
+    node.default_decision = make_restrict_decider(["time"])
     result = bench.run()
     assert result.success
     assert bench.files() == sorted(bench.form.files)
@@ -414,59 +414,59 @@ def test_restriction_is_applied_to_files_of_every_asset_style(
         assert pq.read_table(path).to_pydict() == {"time": [5, 6]}
         assert b"inst" not in path.read_bytes()
         assert path.with_name(f"{path.name}.comity").exists()
-    made = get_materialization_metadata(result)
-    assert len(made) == len(bench.form.files)
-    for metadata in made.values():
+    materializations = get_materialization_metadata(result)
+    assert len(materializations) == len(bench.form.files)
+    for metadata in materializations.values():
         assert (metadata["comity/content"], metadata["comity/columns_withheld"]) == ("bound", ["inst"])
         # Of a graph, the op that makes the asset is not the one that loads what it is made from.
-        loaded = {each["asset"] for each in metadata.get("comity/inputs", ())}
+        loaded = {input_entry["asset"] for input_entry in metadata.get("comity/inputs", ())}
         assert loaded == ({"clinic-north.example/patients"} if form is not graph_asset else set())
-    assert {each.asset for each in node.reads} == {"patients"}
+    assert {read.asset for read in node.reads} == {"patients"}
     # Each output's start is recorded before any function of the form runs; the ops of a graph go on under it.
-    slots = {(each.asset, each.partition) for each in node.materializations}
+    slots = {(materialization.asset, materialization.partition) for materialization in node.materializations}
     assert len(slots) == len(node.materializations) == len(bench.form.files)
-    assert bench.begun == [slots] * len(bench.ran)
-    anew = [each for each in node.list_requests("/v1/starts", StartRequest) if not each.goes_on]
-    assert sum(1 + len(each.also) for each in anew) == (
+    assert bench.begun == [slots] * len(bench.executed_styles)
+    new_starts = [start for start in node.list_requests("/v1/starts", StartRequest) if not start.goes_on]
+    assert sum(1 + len(start.also) for start in new_starts) == (
         0 if form in (graph_asset, graph_multi_asset) else len(slots)
     )
 
 
-@every_form
+@parametrize_styles
 def test_rejected_input_is_never_parsed(
-    node: FakeNode, monkeypatch: pytest.MonkeyPatch, bench: Bench
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch, bench: StyleBench
 ) -> None:
     pq.write_table(pa.table({"inst": [1], "time": [1]}), bench.base / "patients.parquet")
     parsed: list[bytes] = []
     monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
     result = bench.run()
-    text, metadata = get_step_failure(result, unit(result))
+    text, metadata = get_step_failure(result, get_failed_step(result))
     assert re.search(r"patients \(.+\) was rejected: the bytes are not those that were made", text)
     assert metadata["comity/causes"][0]["code"] == "digest_differs"
     assert not any(event.is_step_up_for_retry for event in result.all_events)
-    assert (bench.ran, bench.files(), parsed) == ([], [], [])
+    assert (bench.executed_styles, bench.files(), parsed) == ([], [], [])
 
 
-@every_form
+@parametrize_styles
 def test_govern_does_not_change_event_log_of_ungoverned_asset(
-    node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]
+    node: FakeNode, tmp_path: Path, form: Callable[[RunCallback], AssetStyle]
 ) -> None:
-    bench = Bench(node, tmp_path / "governed", form)
-    node.otherwise = decide_ungoverned
+    bench = StyleBench(node, tmp_path / "governed", form)
+    node.default_decision = decide_ungoverned
     governed = bench.run()
     assert governed.success
-    assert bench.ran
-    plain = Bench(node, tmp_path / "plain", form)
+    assert bench.executed_styles
+    plain = StyleBench(node, tmp_path / "plain", form)
     node.set_governed_patterns("elsewhere.example/**")
     plain.resources |= {
         key: GovernedFilesIOManager(base=str(plain.base), home=str(node.home))
         for key in ("io_manager", "files")
     }
     expected = plain.run(governed=False)
-    assert [each for each in normalize_event_log(governed) if "comity/" in each] == []
-    assert without_place(governed, bench.base) == without_place(expected, plain.base)
+    assert [line for line in normalize_event_log(governed) if "comity/" in line] == []
+    assert normalize_log_paths(governed, bench.base) == normalize_log_paths(expected, plain.base)
     assert [path.name for path in bench.base.rglob("*.comity")] == ["patients.parquet.comity"]
 
 
-def without_place(result: dg.ExecuteInProcessResult, folder: Path) -> list[str]:
-    return [each.replace(str(folder), "") for each in normalize_event_log(result)]
+def normalize_log_paths(result: dg.ExecuteInProcessResult, folder: Path) -> list[str]:
+    return [line.replace(str(folder), "") for line in normalize_event_log(result)]

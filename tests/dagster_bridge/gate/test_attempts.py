@@ -24,27 +24,27 @@ JOBS: dict[str, dg.JobDefinition] = {}
 """What Dagster builds anew for each run, which has to be the same: its functions are the test's."""
 
 
-def job_of(folder: str) -> dg.JobDefinition:
+def get_job(folder: str) -> dg.JobDefinition:
     return JOBS[folder]
 
 
 class Study:
     """A job of governed assets whose runs are executed again as Dagster does it."""
 
-    def __init__(self, house: InProcessNode, base: Path, *assets: dg.AssetsDefinition | dg.AssetSpec) -> None:
-        self.house = house
+    def __init__(self, node: InProcessNode, base: Path, *assets: dg.AssetsDefinition | dg.AssetSpec) -> None:
+        self.node = node
         self.instance = dg.DagsterInstance.ephemeral()
-        home = str(house.home.path)
+        home = str(node.home.path)
         job = dg.define_asset_job("study", executor_def=dg.in_process_executor)
         resources = {"io_manager": GovernedFilesIOManager(base=str(base), home=home)}
         defs = dg.Definitions(assets=list(assets), jobs=[job], resources=resources)
         govern(defs, home=home, purpose="survival_study", wait_max_s=20.0)
         JOBS[str(base)] = defs.resolve_job_def("study")
-        self.job = dg.build_reconstructable_job(__name__, job_of.__name__, (str(base),))
+        self.job = dg.build_reconstructable_job(__name__, get_job.__name__, (str(base),))
 
-    async def run(self, again: str = "") -> Any:
+    async def run(self, parent_run_id: str = "") -> Any:
         """Execute the job, or that of a run again, from where it failed."""
-        options = dg.ReexecutionOptions.from_failure(again, self.instance) if again else None
+        options = dg.ReexecutionOptions.from_failure(parent_run_id, self.instance) if parent_run_id else None
         call = functools.partial(
             dg.execute_job,
             self.job,
@@ -57,10 +57,10 @@ class Study:
     async def made(self, result: Any, asset: str) -> tuple[Any, int]:
         """The body of the intent of an asset that a run made, and the number of its attempt."""
         metadata = get_materialization_metadata(result)[asset]
-        record = await self.house.call_api(
+        record = await self.node.call_api(
             lambda client: client.get_record(metadata["comity/record"]), "reader"
         )
-        intent = await self.house.call_api(
+        intent = await self.node.call_api(
             lambda client: client.get_intent(metadata["comity/intent"]), "reader"
         )
         return intent["body"], record["body"]["attempt"]
@@ -73,43 +73,43 @@ class Study:
         return str(event.asset_materialization.metadata["comity/record"].value)
 
 
-def failing(times: int, retry: dg.RetryPolicy | None = None) -> dg.AssetsDefinition:
+def build_failing_asset(times: int, retry: dg.RetryPolicy | None = None) -> dg.AssetsDefinition:
     """An asset whose function fails so often."""
-    left = [times]
+    remaining_failures = [times]
 
     @dg.asset(key=["plain", "a"], retry_policy=retry)
     def made() -> pd.DataFrame:
-        left[0] -= 1
-        if left[0] >= 0:
+        remaining_failures[0] -= 1
+        if remaining_failures[0] >= 0:
             raise RuntimeError("not yet")
         return pd.DataFrame({"n": [1]})
 
     return made
 
 
-async def test_step_retries_increment_attempt_number(place: Path) -> None:
+async def test_step_retries_increment_attempt_number(temp_dir: Path) -> None:
     """More of them than a few: each is begun before it works."""
-    async with run_solo_node(place) as house:
-        study = Study(house, place / "own", failing(12, dg.RetryPolicy(max_retries=12)))
+    async with run_solo_node(temp_dir) as node:
+        study = Study(node, temp_dir / "own", build_failing_asset(12, dg.RetryPolicy(max_retries=12)))
         _, attempt = await study.made(await study.run(), "plain/a")
         assert attempt == 13
 
 
-async def test_reexecuted_run_continues_under_same_permit(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        study = Study(house, place / "own", failing(2))
+async def test_reexecuted_run_continues_under_same_permit(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        study = Study(node, temp_dir / "own", build_failing_asset(2))
         first = await study.run()
-        second = await study.run(again=first.run_id)
+        second = await study.run(parent_run_id=first.run_id)
         assert not second.success
-        third = await study.run(again=second.run_id)
+        third = await study.run(parent_run_id=second.run_id)
         intent, attempt = await study.made(third, "plain/a")
         assert attempt == 3
         assert intent["run"]["run"] == first.run_id
 
 
-async def test_new_run_after_failure_gets_new_intent(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        study = Study(house, place / "own", failing(1))
+async def test_new_run_after_failure_gets_new_intent(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        study = Study(node, temp_dir / "own", build_failing_asset(1))
         assert not (await study.run()).success
         second = await study.run()
         intent, attempt = await study.made(second, "plain/a")
@@ -120,27 +120,27 @@ async def test_new_run_after_failure_gets_new_intent(place: Path) -> None:
 @pytest.mark.quick
 def test_only_finished_runs_are_resumed() -> None:
     """Of a group of executions, as Dagster's page and daemon make them, those count that are over."""
-    over = dg.DagsterRunStatus.FAILURE
-    works = dg.DagsterRunStatus.STARTED
+    finished_status = dg.DagsterRunStatus.FAILURE
+    running_status = dg.DagsterRunStatus.STARTED
     first, second, third = (f"{number}" * 8 for number in range(3))
-    above: dict[str, Any] = {"root_run_id": first, "parent_run_id": first}
+    parent_ids: dict[str, Any] = {"root_run_id": first, "parent_run_id": first}
     for statuses, expected in (
-        ((over, over), (first, second)),
-        ((over, works), (first,)),
-        ((works, over), (second,)),
+        ((finished_status, finished_status), (first, second)),
+        ((finished_status, running_status), (first,)),
+        ((running_status, finished_status), (second,)),
     ):
         with dg.DagsterInstance.ephemeral() as instance:
             tags = {"dagster/root_run_id": first}
             instance.run_storage.add_run(dg.DagsterRun("study", first, status=statuses[0]))
             instance.run_storage.add_run(
-                dg.DagsterRun("study", second, status=statuses[1], tags=tags, **above)
+                dg.DagsterRun("study", second, status=statuses[1], tags=tags, **parent_ids)
             )
-            again = dg.DagsterRun("study", third, tags=tags, **above)
-            assert list_reexecuted_runs(instance, again) == expected
+            third_run = dg.DagsterRun("study", third, tags=tags, **parent_ids)
+            assert list_reexecuted_runs(instance, third_run) == expected
             assert list_reexecuted_runs(instance, dg.DagsterRun("study", third)) == ()
 
 
-def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
+def build_graph_asset(should_fail: Callable[[], bool]) -> dg.AssetsDefinition:
     retry = dg.RetryPolicy(max_retries=1)
 
     @dg.op
@@ -149,7 +149,7 @@ def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
 
     @dg.op(retry_policy=retry)
     def table(count: int) -> pd.DataFrame:
-        if fails():
+        if should_fail():
             raise RuntimeError("not yet")
         return pd.DataFrame({"n": range(count)})
 
@@ -160,18 +160,22 @@ def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
 
 
 @pytest.mark.parametrize(("failures", "attempts"), [([False], 1), ([True, False], 2)])
-async def test_ops_of_graph_asset_share_one_attempt(place: Path, failures: list[bool], attempts: int) -> None:
-    async with run_solo_node(place) as house:
-        study = Study(house, place / "own", graph(lambda: failures.pop(0)))
+async def test_ops_of_graph_asset_share_one_attempt(
+    temp_dir: Path, failures: list[bool], attempts: int
+) -> None:
+    async with run_solo_node(temp_dir) as node:
+        study = Study(node, temp_dir / "own", build_graph_asset(lambda: failures.pop(0)))
         _, attempt = await study.made(await study.run(), "plain/a")
         assert attempt == attempts
 
 
 @pytest.mark.parametrize("failures", [[], [True]])
-async def test_graph_asset_records_input_version_it_actually_read(place: Path, failures: list[bool]) -> None:
+async def test_graph_asset_records_input_version_it_actually_read(
+    temp_dir: Path, failures: list[bool]
+) -> None:
     """Also where its input has a newer version before its next op begins."""
-    async with run_solo_node(place) as house:
-        source = Study(house, place / "own", failing(0))
+    async with run_solo_node(temp_dir) as node:
+        source = Study(node, temp_dir / "own", build_failing_asset(0))
         await source.run()
         first = await source.newest("plain/a")
 
@@ -190,11 +194,11 @@ async def test_graph_asset_records_input_version_it_actually_read(place: Path, f
             return table(rows(a))
 
         ins = {"a": dg.AssetIn(["plain", "a"])}
-        both = (dg.AssetSpec(["plain", "a"]), dg.graph_asset(name="b", key_prefix=["plain"], ins=ins)(made))
-        study = Study(house, place / "own" / ".." / "own", *both)
+        assets = (dg.AssetSpec(["plain", "a"]), dg.graph_asset(name="b", key_prefix=["plain"], ins=ins)(made))
+        study = Study(node, temp_dir / "own" / ".." / "own", *assets)
         result = await study.run()
         if not result.success:
-            result = await study.run(again=result.run_id)
+            result = await study.run(parent_run_id=result.run_id)
         intent, _ = await study.made(result, "plain/b")
         assert await source.newest("plain/a") != first
         assert first in str(intent["classes"])

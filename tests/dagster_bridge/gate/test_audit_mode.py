@@ -31,11 +31,11 @@ from warehouse_clinic import materialize_governed, run_warehouse_clinic
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 
-def lung() -> pd.DataFrame:
+def build_lung_table() -> pd.DataFrame:
     return pd.DataFrame({name: [1] * 5 + [2] * 5 + [99] for name in COLUMNS})
 
 
-def project() -> list[Any]:
+def build_project() -> list[Any]:
     """A project that knows nothing of Comity. Policy covers all of its assets but `menu`."""
     attempts: list[int] = []
 
@@ -44,7 +44,7 @@ def project() -> list[Any]:
         attempts.append(1)
         if len(attempts) == 1:
             raise ValueError("once")
-        return lung().assign(time=len(attempts))
+        return build_lung_table().assign(time=len(attempts))
 
     @dg.asset
     def released(patients: pd.DataFrame) -> dg.Output[pd.DataFrame]:
@@ -56,8 +56,8 @@ def project() -> list[Any]:
 
     @dg.multi_asset(outs={"a": dg.AssetOut(key=["plain", "a"]), "menu": dg.AssetOut()})
     def several() -> Iterator[dg.Output[Any]]:
-        yield dg.Output(lung(), "a")
-        yield dg.Output(lung(), "menu")
+        yield dg.Output(build_lung_table(), "a")
+        yield dg.Output(build_lung_table(), "menu")
 
     @dg.asset(key=["forbidden", "x"], deps=[released])
     def x() -> None:
@@ -70,46 +70,47 @@ def project() -> list[Any]:
     return [patients, released, plausible, several, x, pooled]
 
 
-def made_in(result: dg.ExecuteInProcessResult) -> dict[str, str]:
+def get_outcomes(result: dg.ExecuteInProcessResult) -> dict[str, str]:
     """The outcome of each asset that was made; empty for those that no policy decided."""
     return {
-        name: said.get("comity/outcome", "") for name, said in get_materialization_metadata(result).items()
+        name: metadata.get("comity/outcome", "")
+        for name, metadata in get_materialization_metadata(result).items()
     }
 
 
 async def test_project_runs_unchanged_until_audit_mode_ends_for_each_asset(
-    place: Path,
+    temp_dir: Path,
 ) -> None:
     """`docs/audit-mode.md` has the way of one asset; here are all kinds of steps, side by side."""
-    async with run_solo_node(place) as house:
-        home = house.home.path
-        resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}
+    async with run_solo_node(temp_dir) as node:
+        home = node.home.path
+        resources = {"io_manager": GovernedFilesIOManager(base=str(temp_dir / "own"), home=str(home))}
 
-        async def typed(line: str) -> str:
+        async def run_command(line: str) -> str:
             call = functools.partial(run_comity, *shlex.split(line), "--home", home)
-            said = await trio.to_thread.run_sync(call)
-            return said.output + said.errors
+            result = await trio.to_thread.run_sync(call)
+            return result.output + result.errors
 
-        assert "No policy covers clinic-north.example/relesed" in await typed("observe end relesed")
-        await typed("observe start '*/**'")
-        parts = project()
+        assert "No policy covers clinic-north.example/relesed" in await run_command("observe end relesed")
+        await run_command("observe start '*/**'")
+        parts = build_project()
         govern(dg.Definitions(assets=parts), home=home, purpose="survival_study")
         assert normalize_event_log(await materialize_in_thread(parts)) == normalize_event_log(
-            await materialize_in_thread(project())
+            await materialize_in_thread(build_project())
         )
-        assert await house.call_api(lambda client: client.list_intents(), "reader") == []
-        found = (await house.call_api(lambda client: client.get_audit_mode_report(), "reader"))[
+        assert await node.call_api(lambda client: client.list_intents(), "reader") == []
+        report = (await node.call_api(lambda client: client.get_audit_mode_report(), "reader"))[
             "observations"
         ]
-        assert {each["asset"].partition("/")[2] for each in found} == {
+        assert {entry["asset"].partition("/")[2] for entry in report} == {
             *("forbidden/x", "patients", "plain/a", "pooled", "released")
         }
         # A retry counts no run twice.
-        assert {each["runs"] for each in found} == {1}
+        assert {entry["runs"] for entry in report} == {1}
 
         # One function that makes an enforced asset is enforced as a whole. Observed steps read what is enforced.
-        await typed("observe end patients plain/a")
-        assert made_in(await materialize_in_thread(parts, resources=resources)) == {
+        await run_command("observe end patients plain/a")
+        assert get_outcomes(await materialize_in_thread(parts, resources=resources)) == {
             "patients": "execute",
             "released": "",
             "plain/a": "execute",
@@ -118,14 +119,16 @@ async def test_project_runs_unchanged_until_audit_mode_ends_for_each_asset(
             "pooled": "",
         }
         # The record of an enforced version does not vouch for data that an observed step has put in its place.
-        await typed("observe start patients")
-        await typed("observe end released")
-        again = await materialize_in_thread(parts, resources=resources, selection=["patients", "released"])
-        said, _ = get_step_failure(again, "released")
-        assert "`comity audit-mode end patients`" in said
+        await run_command("observe start patients")
+        await run_command("observe end released")
+        second_result = await materialize_in_thread(
+            parts, resources=resources, selection=["patients", "released"]
+        )
+        message, _ = get_step_failure(second_result, "released")
+        assert "`comity audit-mode end patients`" in message
 
 
-def _chain() -> list[dg.AssetsDefinition]:
+def _build_chain() -> list[dg.AssetsDefinition]:
     @dg.asset
     def patients() -> int:
         return 1
@@ -150,10 +153,10 @@ def test_step_too_large_for_intent_runs_in_audit_mode(home: Path) -> None:
 
     node = FakeNode(home)
     node.set_governed_patterns(f"{NORTH}/total")
-    for observed in (False, True):
-        node.set_audit_mode_patterns(*(["*/**"] if observed else []))
+    for is_observed in (False, True):
+        node.set_audit_mode_patterns(*(["*/**"] if is_observed else []))
         result = dagster_runs.materialize(node, days, total, select=["total"])
-        assert result.success is observed
+        assert result.success is is_observed
     assert "comity" not in str(normalize_event_log(result))
 
 
@@ -161,18 +164,18 @@ def test_assets_in_audit_mode_run_unchanged_while_node_is_down(home: Path) -> No
     node = FakeNode(home)
     node.set_audit_mode_patterns("*/**")
     with dg.DagsterInstance.ephemeral() as instance:
-        plain = normalize_event_log(dg.materialize(_chain(), instance=instance))
+        plain = normalize_event_log(dg.materialize(_build_chain(), instance=instance))
         # This is before the node's first start: it has not said yet what policy covers.
-        assert normalize_event_log(dagster_runs.materialize(node, *_chain())) == plain
+        assert normalize_event_log(dagster_runs.materialize(node, *_build_chain())) == plain
         node.set_governed_patterns("*/**")
         with FakeNode(home, status=500, raw=b"{}").serve():
-            assert normalize_event_log(dagster_runs.materialize(node, *_chain())) == plain
+            assert normalize_event_log(dagster_runs.materialize(node, *_build_chain())) == plain
         node.set_audit_mode_patterns("*/**", f"!{NORTH}/patients", f"!{NORTH}/report")
         for name, runs in (("patients", False), ("released", True), ("report", False)):
-            result = dagster_runs.materialize(node, *_chain(), select=[name], instance=instance)
+            result = dagster_runs.materialize(node, *_build_chain(), select=[name], instance=instance)
             assert result.success is runs
     (home / "observed.json").write_text(json.dumps({"all": True}))
-    assert not dagster_runs.materialize(node, *_chain()).success
+    assert not dagster_runs.materialize(node, *_build_chain()).success
 
 
 @pytest.mark.parametrize("partition", [None, "north"])
@@ -182,7 +185,7 @@ def test_unverified_input_is_refused_after_audit_mode(is_hashed, partition):
 
     def run(name):
         def write():
-            return lung() if is_hashed else None
+            return build_lung_table() if is_hashed else None
 
         write.__annotations__ = {"return": pd.DataFrame if is_hashed else None}
         source = dg.asset(key=["own", "source"], partitions_def=partitions)(write)

@@ -35,23 +35,26 @@ def warehouse(request):
 
 
 @pytest.fixture
-def duck():
+def duckdb_warehouse():
     return with_patients("duckdb")
 
 
 def with_patients(dialect):
-    found = create_warehouse(dialect)
-    found.run(PATIENTS)
-    return found
+    warehouse = create_warehouse(dialect)
+    warehouse.run(PATIENTS)
+    return warehouse
 
 
 def run(node, warehouse, *assets, resources=None, digest=True, **options):
     data = {"*": comity.Table(f"{warehouse.schema}.{{name}}", "warehouse", digest=digest)}
-    given = {"warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection), **(resources or {})}
-    return materialize_governed(node, list(assets), resources=given, data=data, **options)
+    all_resources = {
+        "warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection),
+        **(resources or {}),
+    }
+    return materialize_governed(node, list(assets), resources=all_resources, data=data, **options)
 
 
-def writing(warehouse, key, *statements, **options):
+def build_writing_asset(warehouse, key, *statements, **options):
     """An asset that runs statements, and a list that counts its runs."""
     runs = []
 
@@ -63,34 +66,35 @@ def writing(warehouse, key, *statements, **options):
     return asset, runs
 
 
-def refusal(result):
-    (step,) = (each.step_key for each in result.all_events if each.is_step_failure)
-    message, said = get_step_failure(result, step)
+def get_refusal(result):
+    (step,) = (event.step_key for event in result.all_events if event.is_step_failure)
+    message, metadata = get_step_failure(result, step)
     assert not get_materialization_metadata(result)
-    return said["comity/causes"][0]["code"], message
+    return metadata["comity/causes"][0]["code"], message
 
 
-def cure(message):
+def parse_fix_statements(message):
     return message.partition("clear these columns with: ")[2].partition("\n")[0].split("; ")
 
 
 def test_table_with_forbidden_column_is_refused_until_column_is_cleared(node, warehouse):
-    asset, _ = writing(warehouse, "listed/much", f"create table {{s}}.much as {ALL}")
-    code, message = refusal(run(node, warehouse, asset))
+    asset, _ = build_writing_asset(warehouse, "listed/much", f"create table {{s}}.much as {ALL}")
+    code, message = get_refusal(run(node, warehouse, asset))
     assert code == "column_not_permitted"
     assert "The function ran, but" in message
     assert re.search(rf"""'email' in \S*"{warehouse.schema}"\."much"\.""", message)
     assert "mail.example" not in message
     assert len(warehouse.rows("much")[0]) == 4
 
-    mended, runs = writing(warehouse, "listed/much", "insert into {s}.much (id) values (4)")
-    assert (refusal(run(node, warehouse, mended))[0], runs) == ("column_not_permitted", [])
-    warehouse.run(*cure(message))
-    said = get_materialization_metadata(run(node, warehouse, mended))["listed/much"]
-    assert said["comity/enforcement"] == "checked"
-    assert "comity/columns_withheld" not in said
+    fixed_asset, runs = build_writing_asset(warehouse, "listed/much", "insert into {s}.much (id) values (4)")
+    assert (get_refusal(run(node, warehouse, fixed_asset))[0], runs) == ("column_not_permitted", [])
+    warehouse.run(*parse_fix_statements(message))
+    metadata = get_materialization_metadata(run(node, warehouse, fixed_asset))["listed/much"]
+    assert metadata["comity/enforcement"] == "checked"
+    assert "comity/columns_withheld" not in metadata
     assert (
-        said["comity/summary"] == "Allowed with restrictions. Comity checked the table but did not write it."
+        metadata["comity/summary"]
+        == "Allowed with restrictions. Comity checked the table but did not write it."
     )
     version = node.get_latest_version("listed/much")
     assert (version["columns"], version["rows"], version["bound"]) == (["id", "ward", "days"], 4, True)
@@ -111,32 +115,36 @@ CHILD = "create table {s}.parts__notes as select 'a' as _dlt_parent_id, "
         ("", ["create table {s}.parts__email as select 'x' as value"], "value"),
     ],
 )
-def test_withheld_column_is_detected_at_any_nesting_depth(node, duck, folder, columns, more, column):
-    patients, _ = writing(duck, "patients", "select 1")
-    made = f"create table {{s}}.parts as select id{columns} from {{s}}.patients"
-    asset, _ = writing(duck, f"{folder}/parts", made, *more, deps=["patients"])
-    result = run(node, duck, patients, asset)
+def test_withheld_column_is_detected_at_any_nesting_depth(
+    node, duckdb_warehouse, folder, columns, more, column
+):
+    patients, _ = build_writing_asset(duckdb_warehouse, "patients", "select 1")
+    statement = f"create table {{s}}.parts as select id{columns} from {{s}}.patients"
+    asset, _ = build_writing_asset(duckdb_warehouse, f"{folder}/parts", statement, *more, deps=["patients"])
+    result = run(node, duckdb_warehouse, patients, asset)
     assert f"{column!r} in " in get_step_failure(result, f"{folder}__parts")[0]
 
 
 def test_aggregate_passes_and_other_assets_table_is_not_treated_as_child(node, warehouse):
-    patients, _ = writing(warehouse, "patients", "select 1")
-    made = "create table {s}.sums as select ward, count(*) as people from {s}.patients group by ward"
-    sums, _ = writing(warehouse, "out/sums", made, deps=["patients"])
-    sibling, _ = writing(warehouse, "own/sums__raw", f"create table {{s}}.sums__raw as {ALL}")
-    reader, _ = writing(warehouse, "own/reader", "create table {s}.reader as select 1 as n", deps=[sums])
-    every = patients, sums, sibling, reader
+    patients, _ = build_writing_asset(warehouse, "patients", "select 1")
+    statement = "create table {s}.sums as select ward, count(*) as people from {s}.patients group by ward"
+    sums, _ = build_writing_asset(warehouse, "out/sums", statement, deps=["patients"])
+    sibling, _ = build_writing_asset(warehouse, "own/sums__raw", f"create table {{s}}.sums__raw as {ALL}")
+    reader, _ = build_writing_asset(
+        warehouse, "own/reader", "create table {s}.reader as select 1 as n", deps=[sums]
+    )
+    assets = patients, sums, sibling, reader
     for selected in (["patients", "own/sums__raw"], ["out/sums"]):
-        assert run(node, warehouse, *every, select=selected).success
+        assert run(node, warehouse, *assets, select=selected).success
     assert node.get_latest_version("out/sums")["columns"] == ["ward", "people"]
     warehouse.run("delete from {s}.sums__raw")
-    assert run(node, warehouse, *every, select=["own/reader"]).success
+    assert run(node, warehouse, *assets, select=["own/reader"]).success
 
 
 def test_empty_view_with_forbidden_column_is_refused(node, warehouse):
-    view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {ALL} where id > 3")
-    warehouse.run(*cure(refusal(run(node, warehouse, view))[1]))
-    view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {WITHOUT}")
+    view, _ = build_writing_asset(warehouse, "listed/seen", f"create view {{s}}.seen as {ALL} where id > 3")
+    warehouse.run(*parse_fix_statements(get_refusal(run(node, warehouse, view))[1]))
+    view, _ = build_writing_asset(warehouse, "listed/seen", f"create view {{s}}.seen as {WITHOUT}")
     assert run(node, warehouse, view).success
     assert node.get_latest_version("listed/seen")["rows"] == 3
 
@@ -159,43 +167,50 @@ def test_rows_hidden_by_row_level_security_are_not_treated_as_empty(node, dialec
             connection.commit()
             yield connection
 
-    asset, _ = writing(owner, "listed/hidden", "select 1")
+    asset, _ = build_writing_asset(owner, "listed/hidden", "select 1")
     reader = replace(owner, connection=connect)
-    owner.run(*cure(refusal(run(node, reader, asset))[1]))
+    owner.run(*parse_fix_statements(get_refusal(run(node, reader, asset))[1]))
     assert owner.columns("hidden") == ["id", "ward", "days"]
 
 
-def test_step_does_not_start_if_inspection_cannot_enforce_permit(node, duck):
+def test_step_does_not_start_if_inspection_cannot_enforce_permit(node, duckdb_warehouse):
     columns = dg.TableSchema([dg.TableColumn("id"), dg.TableColumn("email")])
     for key, metadata in (("own/pseudonyms", {}), ("listed/declared", {"dagster/column_schema": columns})):
-        asset, runs = writing(duck, key, "select 1", metadata=metadata)
-        assert (refusal(run(node, duck, asset))[0], runs) == ("restriction_not_enforceable", [])
+        asset, runs = build_writing_asset(duckdb_warehouse, key, "select 1", metadata=metadata)
+        assert (get_refusal(run(node, duckdb_warehouse, asset))[0], runs) == (
+            "restriction_not_enforceable",
+            [],
+        )
 
 
-def test_misnamed_table_and_small_groups_are_refused(node, duck):
-    asset, _ = writing(duck, "own/groups", f"create table {{s}}.other as {WITHOUT}")
-    assert "Cannot find" in refusal(run(node, duck, asset))[1]
-    asset, _ = writing(duck, "own/groups", f"create table {{s}}.groups as {WITHOUT}")
-    assert "min_group_rows on 'ward'" in refusal(run(node, duck, asset))[1]
-    duck.run("delete from {s}.groups where ward = 'B'")
-    assert run(node, duck, writing(duck, "own/groups", "select 1")[0]).success
+def test_misnamed_table_and_small_groups_are_refused(node, duckdb_warehouse):
+    asset, _ = build_writing_asset(duckdb_warehouse, "own/groups", f"create table {{s}}.other as {WITHOUT}")
+    assert "Cannot find" in get_refusal(run(node, duckdb_warehouse, asset))[1]
+    asset, _ = build_writing_asset(duckdb_warehouse, "own/groups", f"create table {{s}}.groups as {WITHOUT}")
+    assert "min_group_rows on 'ward'" in get_refusal(run(node, duckdb_warehouse, asset))[1]
+    duckdb_warehouse.run("delete from {s}.groups where ward = 'B'")
+    assert run(
+        node, duckdb_warehouse, build_writing_asset(duckdb_warehouse, "own/groups", "select 1")[0]
+    ).success
     assert "may contain rows from earlier runs" in node.run_for_output("lineage", "show", "own/groups")
     assert "only checked that it complies with the permit" in node.run_for_output("why", "own/groups")
 
 
-def test_existing_rows_keep_their_classes_until_values_are_cleared(node, duck):
-    patients, _ = writing(duck, "patients", "select 1")
-    first, _ = writing(duck, "own/log", f"create table {{s}}.log as {ALL}", deps=["patients"])
-    assert run(node, duck, patients, first).success
+def test_existing_rows_keep_their_classes_until_values_are_cleared(node, duckdb_warehouse):
+    patients, _ = build_writing_asset(duckdb_warehouse, "patients", "select 1")
+    first, _ = build_writing_asset(
+        duckdb_warehouse, "own/log", f"create table {{s}}.log as {ALL}", deps=["patients"]
+    )
+    assert run(node, duckdb_warehouse, patients, first).success
 
     # Its source does not show whether it returns a table.
     @dg.asset(key=["own", "log"])
     def later():
-        return duck.run("insert into {s}.log (id, email) values (4, 'none')")[0][0]
+        return duckdb_warehouse.run("insert into {s}.log (id, email) values (4, 'none')")[0][0]
 
-    assert refusal(run(node, duck, later))[0] == "older_rows_classed"
-    duck.run("update {s}.log set email = null")
-    assert run(node, duck, later).success
+    assert get_refusal(run(node, duckdb_warehouse, later))[0] == "older_rows_classed"
+    duckdb_warehouse.run("update {s}.log set email = null")
+    assert run(node, duckdb_warehouse, later).success
 
 
 @pytest.mark.quick
@@ -203,7 +218,7 @@ def test_unsupported_engine_records_only_columns_and_refuses_restrictions(node, 
     def connect():
         return closing(sqlite3.connect(tmp_path / "clinic.db"))
 
-    def made(folder, **options):
+    def materialize_in_folder(folder, **options):
         @dg.asset(key=[folder, "plain"])
         def asset() -> None:
             with connect() as connection:
@@ -211,15 +226,15 @@ def test_unsupported_engine_records_only_columns_and_refuses_restrictions(node, 
 
         return materialize_governed(node, [asset], data={"*": comity.Table("plain", connect)}, **options)
 
-    message = refusal(made("listed"))[1]
+    message = get_refusal(materialize_in_folder("listed"))[1]
     assert "Cannot start materializing" in message
     assert "in sqlite3" in message
-    assert refusal(made("own", unbound_writes="refuse"))[0] == "output_not_bound"
-    assert made("own").success
+    assert get_refusal(materialize_in_folder("own", unbound_writes="refuse"))[0] == "output_not_bound"
+    assert materialize_in_folder("own").success
     assert "The record includes only its column names." in node.run_for_output("lineage", "show", "own/plain")
 
 
-def shapes(warehouse):
+def build_shape_variants(warehouse):
     """Definitions of `listed/shape` that write their table in other ways."""
     key = dg.AssetKey(["listed", "shape"])
 
@@ -262,13 +277,20 @@ def shapes(warehouse):
 
 
 @pytest.mark.parametrize("shape", ["number", "async", "sling", "graph"])
-def test_table_is_checked_for_every_asset_definition_style(node, duck, shape):
-    given = SimpleNamespace(run=duck.run, rows=duck.rows, selected="id, email")
-    assert refusal(run(node, duck, shapes(given)[shape]))[0] == "column_not_permitted"
-    duck.run("drop table {s}.shape")
-    given.selected = "id"
+def test_table_is_checked_for_every_asset_definition_style(node, duckdb_warehouse, shape):
+    fake_warehouse = SimpleNamespace(
+        run=duckdb_warehouse.run, rows=duckdb_warehouse.rows, selected="id, email"
+    )
     assert (
-        get_materialization_metadata(run(node, duck, shapes(given)[shape]))["listed/shape"]["comity/content"]
+        get_refusal(run(node, duckdb_warehouse, build_shape_variants(fake_warehouse)[shape]))[0]
+        == "column_not_permitted"
+    )
+    duckdb_warehouse.run("drop table {s}.shape")
+    fake_warehouse.selected = "id"
+    assert (
+        get_materialization_metadata(
+            run(node, duckdb_warehouse, build_shape_variants(fake_warehouse)[shape])
+        )["listed/shape"]["comity/content"]
         == "bound"
     )
 
@@ -287,11 +309,11 @@ def test_duckdb_table_written_by_pipes_subprocess_is_checked(node, tmp_path):
 
     file = str(tmp_path / "clinic.duckdb")
 
-    def piped(email):
+    def run_with_pipes(email):
         @dg.asset(key=["listed", "piped"])
         def asset(context, pipes: dg.PipesSubprocessClient):
-            words = [sys.executable, "-c", SCRIPT, file, email]
-            return pipes.run(command=words, context=context).get_materialize_result()
+            arguments = [sys.executable, "-c", SCRIPT, file, email]
+            return pipes.run(command=arguments, context=context).get_materialize_result()
 
         @dg.asset(key=["own", "counted"], deps=[asset])
         def counted(warehouse: DuckDBResource):
@@ -302,13 +324,14 @@ def test_duckdb_table_written_by_pipes_subprocess_is_checked(node, tmp_path):
         data = {"*": comity.Table("{name}", "warehouse")}
         return materialize_governed(node, [asset, counted], resources=resources, data=data)
 
-    assert {each["comity/enforcement"] for each in get_materialization_metadata(piped("null")).values()} == {
-        "checked"
-    }
-    assert refusal(piped("'ada@mail.example'"))[0] == "column_not_permitted"
+    assert {
+        metadata["comity/enforcement"]
+        for metadata in get_materialization_metadata(run_with_pipes("null")).values()
+    } == {"checked"}
+    assert get_refusal(run_with_pipes("'ada@mail.example'"))[0] == "column_not_permitted"
 
 
-def shown(node, name, folder):
+def collect_command_output(node, name, folder):
     """Everything that the commands say of an asset."""
     node.comity("lineage", "export", name, "--out", folder / "bundle")
     node.comity("lineage", "export", name, "--out", folder / "prov", "--format", "prov")
@@ -322,39 +345,44 @@ def shown(node, name, folder):
         "json": json.dumps(node.comity("lineage", "show", name)),
         "prov": (folder / "prov").read_text(),
         "verify": command("verify", folder / "bundle", *roots).output,
-        "audit": "".join(each.read_text() for each in (folder / "report").glob("*.jsonl")),
+        "audit": "".join(path.read_text() for path in (folder / "report").glob("*.jsonl")),
     }
 
 
 @pytest.mark.quick
-def test_commands_do_not_report_withheld_columns_for_checked_table(node, duck, tmp_path):
-    asset, _ = writing(duck, "listed/shown", f"create table {{s}}.shown as {WITHOUT}")
-    assert run(node, duck, asset).success
-    said = shown(node, "listed/shown", tmp_path)
-    for name, text in said.items():
+def test_commands_do_not_report_withheld_columns_for_checked_table(node, duckdb_warehouse, tmp_path):
+    asset, _ = build_writing_asset(duckdb_warehouse, "listed/shown", f"create table {{s}}.shown as {WITHOUT}")
+    assert run(node, duckdb_warehouse, asset).success
+    output = collect_command_output(node, "listed/shown", tmp_path)
+    for name, text in output.items():
         assert "but did not write it. The record includes" in text, name
         assert "column names and content hash." in text, name
         assert "withh" not in text.lower() or name in ("json", "audit"), name
-    assert "does not allow the column email, which was absent when Comity checked the table" in said["column"]
+    assert (
+        "does not allow the column email, which was absent when Comity checked the table" in output["column"]
+    )
     for name in ("json", "audit"):
-        assert '"columns_withheld":[]' in said[name].replace(" ", "")
+        assert '"columns_withheld":[]' in output[name].replace(" ", "")
     assert node.get_latest_version("listed/shown")["columns_not_allowed"] == ["email"]
     compared = ("verification", "publish", "listed/shown", "--file", tmp_path / "prov")
     assert "cannot be compared with a file" in node.run_for_output(*compared, status=2)
 
 
-def test_record_shows_whether_permit_was_applied_and_content_was_hashed(node, duck):
+def test_record_shows_whether_permit_was_applied_and_content_was_hashed(node, duckdb_warehouse):
     @dg.asset(key=["listed", "queried"])
     def queried() -> comity.Query:
-        return duck.query(ALL)
+        return duckdb_warehouse.query(ALL)
 
-    assert run(node, duck, queried).success
-    said = node.run_for_output("lineage", "show", "listed/queried")
-    assert "Comity applied the permit to the table in duckdb" in said
-    assert "withheld columns: email" in said
+    assert run(node, duckdb_warehouse, queried).success
+    output = node.run_for_output("lineage", "show", "listed/queried")
+    assert "Comity applied the permit to the table in duckdb" in output
+    assert "withheld columns: email" in output
 
-    large, _ = writing(duck, "large/whole", f"create table {{s}}.whole as {WITHOUT}")
-    assert run(node, duck, large, digest=False).success
+    large, _ = build_writing_asset(duckdb_warehouse, "large/whole", f"create table {{s}}.whole as {WITHOUT}")
+    assert run(node, duckdb_warehouse, large, digest=False).success
     assert "The record includes only its column names." in node.run_for_output("why", "large/whole")
-    small, runs = writing(duck, "own/small", "select 1")
-    assert (refusal(run(node, duck, small, digest=False))[0], runs) == ("output_not_bound", [])
+    small_asset, runs = build_writing_asset(duckdb_warehouse, "own/small", "select 1")
+    assert (get_refusal(run(node, duckdb_warehouse, small_asset, digest=False))[0], runs) == (
+        "output_not_bound",
+        [],
+    )

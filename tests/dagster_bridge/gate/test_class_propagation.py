@@ -38,19 +38,21 @@ POLICY = build_policy_body(
 FROM_PATIENTS = f"Names stay here. (class personal, assigned in {NORTH}/patients)"
 
 
-async def typed(home: Path, line: str) -> str:
+async def run_command(home: Path, line: str) -> str:
     call = functools.partial(run_comity, *shlex.split(line), "--home", home, status=None)
-    said = await trio.to_thread.run_sync(call)
-    return " ".join((said.output + said.errors).split())
+    result = await trio.to_thread.run_sync(call)
+    return " ".join((result.output + result.errors).split())
 
 
-def schema(*names: str, **classes: str) -> dict[str, Any]:
+def build_schema_metadata(*names: str, **classes: str) -> dict[str, Any]:
     columns = [dg.TableColumn(name) for name in names]
-    columns += [dg.TableColumn(name, tags={"comity/data_class": given}) for name, given in classes.items()]
+    columns += [
+        dg.TableColumn(name, tags={"comity/data_class": data_class}) for name, data_class in classes.items()
+    ]
     return {"dagster/column_schema": dg.TableSchema(columns)}
 
 
-def project(got: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
+def build_project(received_columns: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
     """Only `patients` has an entry that classes columns."""
     lineage = dg.TableColumnLineage({"who": [dg.TableColumnDep(dg.AssetKey("cleaned"), "NAME")]})
 
@@ -62,11 +64,14 @@ def project(got: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
     def cleaned(patients: pd.DataFrame) -> pd.DataFrame:
         return patients.rename(columns={"name": "NAME"})
 
-    @dg.asset(metadata=schema("who", "days", "email", town="personal") | {"dagster/column_lineage": lineage})
+    @dg.asset(
+        metadata=build_schema_metadata("who", "days", "email", town="personal")
+        | {"dagster/column_lineage": lineage}
+    )
     def renamed(cleaned: pd.DataFrame) -> pd.DataFrame:
         return cleaned.rename(columns={"NAME": "who"}).assign(email="")
 
-    @dg.asset(key=["out", "declared"], metadata=schema("who", "days"))
+    @dg.asset(key=["out", "declared"], metadata=build_schema_metadata("who", "days"))
     def declared(renamed: pd.DataFrame) -> pd.DataFrame:
         return renamed[["who", "days"]]
 
@@ -76,7 +81,7 @@ def project(got: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
 
     @dg.asset(ins={"one": dg.AssetIn(["out", "declared"]), "other": dg.AssetIn(["out", "undeclared"])})
     def reader(one: pd.DataFrame, other: pd.DataFrame) -> pd.DataFrame:
-        got.update(declared=list(one.columns), undeclared=list(other.columns))
+        received_columns.update(declared=list(one.columns), undeclared=list(other.columns))
         return one
 
     @dg.asset(key=["out", "letter"])
@@ -86,60 +91,62 @@ def project(got: dict[str, list[str]]) -> list[dg.AssetsDefinition]:
     return [patients, cleaned, renamed, declared, undeclared, reader, letter]
 
 
-async def test_class_propagates_through_unclassified_assets(place: Path) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
-        home = house.home.path
-        got = dict[str, list[str]]()
-        parts = project(got)
+async def test_class_propagates_through_unclassified_assets(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        home = node.home.path
+        received_columns = dict[str, list[str]]()
+        parts = build_project(received_columns)
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
-        resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}
+        resources = {"io_manager": GovernedFilesIOManager(base=str(temp_dir / "own"), home=str(home))}
         result = await materialize_in_thread(parts, resources=resources)
-        assert got == {"declared": ["days"], "undeclared": ["days", "email", "weeks"]}
+        assert received_columns == {"declared": ["days"], "undeclared": ["days", "email", "weeks"]}
         assert "a str instead of a table" in get_step_failure(result, "out__letter")[0]
-        assert FROM_PATIENTS in await typed(home, "why out/declared.who")
+        assert FROM_PATIENTS in await run_command(home, "why out/declared.who")
         intent = get_materialization_metadata(result)["renamed"]["comity/intent"]
-        assert "column town, class personal column who, derived from NAME" in await typed(
+        assert "column town, class personal column who, derived from NAME" in await run_command(
             home, f"intent show {intent}"
         )
-        said = await typed(home, "why out/undeclared")
-        assert "all columns except those in a withheld class" in said
-        assert f"assigned in {NORTH}/patients, {NORTH}/renamed)" in said
-        assert FROM_PATIENTS in await typed(home, "intent explain --asset out/new --input cleaned")
+        output = await run_command(home, "why out/undeclared")
+        assert "all columns except those in a withheld class" in output
+        assert f"assigned in {NORTH}/patients, {NORTH}/renamed)" in output
+        assert FROM_PATIENTS in await run_command(home, "intent explain --asset out/new --input cleaned")
 
-        (place / "policy.cedar").write_text(RULES.replace('"outgoing"', '"internal"'))
-        (place / "policy.toml").write_text(
+        (temp_dir / "policy.cedar").write_text(RULES.replace('"outgoing"', '"internal"'))
+        (temp_dir / "policy.toml").write_text(
             'rules = "policy.cedar"\n[[assets]]\npattern = "*/**"\ndata_class = "internal"\n'
         )
-        assert f"assigned in {NORTH}/patients" in await typed(home, f"policy test {place / 'policy.toml'}")
+        assert f"assigned in {NORTH}/patients" in await run_command(
+            home, f"policy test {temp_dir / 'policy.toml'}"
+        )
 
 
-async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns(place: Path) -> None:
+async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns(temp_dir: Path) -> None:
     """This policy has no entry for `cleaned` and `renamed`."""
     policy = build_policy_body(RULES, assets=ENTRIES, sentences={"stays": "Names stay here."})
-    async with run_solo_node(place, policy=policy) as house:
-        home = house.home.path
-        parts = project({})[:3]
-        await typed(home, "observe start '*/**'")
+    async with run_solo_node(temp_dir, policy=policy) as node:
+        home = node.home.path
+        parts = build_project({})[:3]
+        await run_command(home, "observe start '*/**'")
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         assert (await materialize_in_thread(parts)).success
-        said = await typed(home, "observe report")
+        output = await run_command(home, "observe report")
         assert (
             f"{NORTH}/cleaned: no policy pattern matches this asset, so column classes inherited from {NORTH}/patients"
-            in said
+            in output
         )
-        assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in said
+        assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in output
 
 
-async def test_classes_propagate_in_audit_mode(place: Path) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
-        home = house.home.path
-        parts = project({})[:4]
-        await typed(home, "observe start '*/**'")
+async def test_classes_propagate_in_audit_mode(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        home = node.home.path
+        parts = build_project({})[:4]
+        await run_command(home, "observe start '*/**'")
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         assert (await materialize_in_thread(parts)).success
-        said = await typed(home, "observe report")
-        assert f"{FROM_PATIENTS} [stays] (columns who)" in said
-        assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in said
+        output = await run_command(home, "observe report")
+        assert f"{FROM_PATIENTS} [stays] (columns who)" in output
+        assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in output
 
 
 FILES = {
@@ -156,12 +163,12 @@ FILES = {
 
 @pytest.mark.xdist_group("dbt")
 async def test_class_propagates_through_renamed_dbt_columns(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)
     defs = build_dbt_definitions(write_project(tmp_path / "study", FILES))
-    async with run_solo_node(place, policy=POLICY) as house:
-        govern(defs, home=house.home.path, purpose="care", wait_max_s=20.0)
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        govern(defs, home=node.home.path, purpose="care", wait_max_s=20.0)
         assert (await materialize_in_thread(defs.assets, resources=defs.resources)).success
     with duckdb.connect(tmp_path / "study/study.duckdb") as database:
         assert database.sql("select * from main_out.report").columns == ["days", "persons"]

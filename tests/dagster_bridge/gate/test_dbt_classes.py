@@ -67,25 +67,25 @@ FILES = {
 
 
 async def test_personal_names_never_reach_outgoing_dbt_tables(
-    tmp_path: Path, place: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, temp_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     use_forked_dbt(monkeypatch)
     folder = tmp_path / "study"
     policy = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
-    def columns(table: str) -> list[str]:
+    def list_columns(table: str) -> list[str]:
         with duckdb.connect(folder / "study.duckdb") as database:
-            found = database.sql(f"from main_out.{table}")
-            assert "ada" not in str(found.fetchall()).lower(), table
-            return found.columns
+            relation = database.sql(f"from main_out.{table}")
+            assert "ada" not in str(relation.fetchall()).lower(), table
+            return relation.columns
 
-    async with run_solo_node(place, policy=policy) as house:
+    async with run_solo_node(temp_dir, policy=policy) as node:
 
         async def run(files: dict[str, str], *selection: str) -> Any:
             manifest = write_project(folder, files)
             # dagster-dbt reads each path only once.
             defs = build_dbt_definitions(manifest.rename(manifest.with_stem(f"manifest-{len(selection)}")))
-            govern(defs, home=str(house.home.path), purpose="care", wait_max_s=20.0)
+            govern(defs, home=str(node.home.path), purpose="care", wait_max_s=20.0)
             chosen = {"selection": selection} if selection else {}
             return get_materialization_metadata(
                 await materialize_in_thread(list(defs.assets or ()), resources=defs.resources, **chosen)
@@ -94,19 +94,28 @@ async def test_personal_names_never_reach_outgoing_dbt_tables(
         folder.mkdir()
         with duckdb.connect(folder / "study.duckdb") as database:
             database.execute("create table kept as select 'Ada' as text, 3 as days")
-        made = await run(FILES)
-        said = "".join(capsys.readouterr())
-        assert {"lost", "kept"} & made.keys() == {"lost"}
+        materializations = await run(FILES)
+        output = "".join(capsys.readouterr())
+        assert {"lost", "kept"} & materializations.keys() == {"lost"}
         request = ColumnClassesRequest("lost", ["name_2", "days"])
-        found = await house.call_api(lambda client: client.find_column_classes(request))
-        assert [name for name, classes in found.classes.items() if "personal" in classes] == ["name_2"]
-        assert "existing rows contain values in column 'text', which a permit now withholds" in said
-        assert [columns(each) for each in ("unpacked", "united", "looped")] == [["days"], ["beds"], ["days"]]
-        assert made["out/united"]["comity/columns_withheld"] == ["label"]
-        assert {name for name in made if name.startswith("closed/")} == {"closed/latest", "closed/fields"}
-        assert made["closed/latest"]["comity/columns_withheld"] == ["name"]
-        assert "The withheld columns include days. A column inherits the classes of its sources" in said
+        column_classes = await node.call_api(lambda client: client.find_column_classes(request))
+        assert [name for name, classes in column_classes.classes.items() if "personal" in classes] == [
+            "name_2"
+        ]
+        assert "existing rows contain values in column 'text', which a permit now withholds" in output
+        assert [list_columns(name) for name in ("unpacked", "united", "looped")] == [
+            ["days"],
+            ["beds"],
+            ["days"],
+        ]
+        assert materializations["out/united"]["comity/columns_withheld"] == ["label"]
+        assert {name for name in materializations if name.startswith("closed/")} == {
+            "closed/latest",
+            "closed/fields",
+        }
+        assert materializations["closed/latest"]["comity/columns_withheld"] == ["name"]
+        assert "The withheld columns include days. A column inherits the classes of its sources" in output
 
         changed = FILES | {"models/today.sql": f"select label as who, beds as days from {WARDS}"}
         assert len(await run(changed, "today", "history", "out/letters")) == 3
-        assert columns("letters") == ["days"]
+        assert list_columns("letters") == ["days"]

@@ -112,9 +112,11 @@ class Clinic:
         )
         write_project(self.folder / "transform", files, json.dumps(warehouse.target(self.schema)))
         self._file.parent.mkdir()
-        login = {**warehouse.profile, "schema": self.schema}
+        profile = {**warehouse.profile, "schema": self.schema}
         self._file.write_text(
-            DEFINITIONS.format(login=login, dbt=DBT, home=str(self.node.home), is_snowflake=self.is_snowflake)
+            DEFINITIONS.format(
+                login=profile, dbt=DBT, home=str(self.node.home), is_snowflake=self.is_snowflake
+            )
         )
 
     def replace_people(self, *ids):
@@ -279,12 +281,14 @@ def test_models_cite_their_own_tenants_input_in_several_coalitions_and_after_a_r
 def test_restore_preserves_pseudonyms_and_rechecks_rows_added_after_the_backup(clinic):
     harness = clinic.harness
     node = clinic.node
-    pseudonymized = 'outgoing\nkeep = ["id"]\npseudonymize = ["email"]'
-    harness.create_coalition("home", [node], build_policy(out_table=pseudonymized))
+    pseudonymizing_policy = 'outgoing\nkeep = ["id"]\npseudonymize = ["email"]'
+    harness.create_coalition("home", [node], build_policy(out_table=pseudonymizing_policy))
     # The backup predates the first pseudonym, and a policy that let the incremental model store names.
     backup = back_up_node(node)
-    lenient = MASKED.replace('"id"', '"id", "name"')
-    harness.change_policy("home", [node], build_policy(out_table=pseudonymized, out_incremental=lenient))
+    lenient_policy = MASKED.replace('"id"', '"id", "name"')
+    harness.change_policy(
+        "home", [node], build_policy(out_table=pseudonymizing_policy, out_incremental=lenient_policy)
+    )
     assert clinic.build() == [*EXPORTS, "people"], clinic.log
     before = clinic.warehouse.read_schema(clinic.schema)
     assert MARK in str(before["out_incremental"])
@@ -323,15 +327,15 @@ def test_rows_whose_classes_were_lost_in_a_restore_are_not_exported(clinic):
     when { resource.column_class == "personal" };
     """
     harness.create_coalition("home", [node], policy, rule)
-    wards = "select id, ward as label from {{ ref('people') }}"
+    wards_sql = "select id, ward as label from {{ ref('people') }}"
     clinic.edit_exports(
-        incremental=wards,
+        incremental=wards_sql,
         view="select * from {{ ref('out_incremental') }}",
         table="select * from {{ ref('out_view') }}",
     )
     assert clinic.build() == [*EXPORTS, "people"], clinic.log
     backup = back_up_node(node)
-    clinic.edit_exports(incremental=wards.replace("ward", "name"))
+    clinic.edit_exports(incremental=wards_sql.replace("ward", "name"))
     assert clinic.build("out_incremental") == ["out_incremental"], clinic.log
     restore_node(harness, node, backup)
     node.comity("node", "restore", "--confirm")
@@ -339,7 +343,7 @@ def test_rows_whose_classes_were_lost_in_a_restore_are_not_exported(clinic):
     for reader in ("out_view", "out_table"):
         assert clinic.build(reader) == []
         assert "out_incremental was materialized after the node's backup" in clinic.log
-    clinic.edit_exports(incremental=wards)
+    clinic.edit_exports(incremental=wards_sql)
     assert clinic.build(*EXPORTS) == []
     assert "has no record of those rows" in clinic.log
 
@@ -362,10 +366,10 @@ def test_combinations_on_snowflake(request, tmp_path):
     without_plugins = [f"-pno:{name}" for name in ("schemathesis", "anyio", "cacheprovider")]
     with start_dbt_warehouse("snowflake", tmp_path / "snowflake") as warehouse:
         file.write_bytes(pickle.dumps(warehouse))
-        done = warehouse.run(
+        result = warehouse.run(
             [*pytest_command, *without_plugins, __file__, "-k", f"not {request.node.originalname}"],
             request.config.rootpath,
             **{WAREHOUSE_VARIABLE: str(file)},
         )
-        assert done.returncode == 0, done.stdout.decode()
+        assert result.returncode == 0, result.stdout.decode()
         assert "out_view" in warehouse.read_query_log()

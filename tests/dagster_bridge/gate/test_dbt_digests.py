@@ -39,30 +39,32 @@ def test_large_dbt_model_is_verified_in_database(tmp_path: Path, monkeypatch: py
     use_forked_dbt(monkeypatch)
     defs = build_dbt_definitions(write_project(tmp_path, FILES))
     database = str(tmp_path / "study.duckdb")
-    unhashed = {
+    unhashed_tables = {
         name: comity.Table(name.replace("/", "."), lambda: duckdb.connect(database), digest=False)
         for name in ("large/allowed", "own/denied")
     }
     assets = [*defs.assets, total]
-    given = {
+    options = {
         "resources": {**defs.resources, "io_manager": DuckDBPandasIOManager(database=database)},
-        "data": unhashed,
+        "data": unhashed_tables,
     }
     with run_warehouse_clinic() as node:
         result = materialize_governed(
-            node, assets, select=["own/many", "large/allowed", "own/denied"], **given
+            node, assets, select=["own/many", "large/allowed", "own/denied"], **options
         )
         assert "Set `unbound = true`" in get_step_failure(result, "study")[0]
-        made = get_materialization_metadata(result)
-        assert made.keys() == {"own/many", "large/allowed"}
-        assert made["large/allowed"]["comity/content"] == "not bound"
+        materializations = get_materialization_metadata(result)
+        assert materializations.keys() == {"own/many", "large/allowed"}
+        assert materializations["large/allowed"]["comity/content"] == "not bound"
 
         read = get_materialization_metadata(
-            materialize_governed(node, assets, select=["own/total"], **given)
+            materialize_governed(node, assets, select=["own/total"], **options)
         )["own/total"]["comity/inputs"]
-        assert made["own/many"]["comity/record"] in [each["actuation"] for each in read]
+        assert materializations["own/many"]["comity/record"] in [
+            input_entry["actuation"] for input_entry in read
+        ]
         with duckdb.connect(database) as connection:
             assert connection.execute("from own.total").fetchall() == [(1_000_002,)]
             connection.execute("update own.many set n = 7 where rowid = 5")
-        result = materialize_governed(node, assets, select=["own/total"], **given)
+        result = materialize_governed(node, assets, select=["own/total"], **options)
         assert get_step_failure(result, "own__total")[1]["comity/causes"][0]["code"] == "content_changed"

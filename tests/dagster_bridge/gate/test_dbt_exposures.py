@@ -27,7 +27,7 @@ exposures: [{name: sync, type: application, owner: {name: Marketing}, depends_on
 }
 
 
-async def test_exposure_is_reported_without_blocking_its_model(tmp_path, place, monkeypatch):
+async def test_exposure_is_reported_without_blocking_its_model(tmp_path, temp_dir, monkeypatch):
     use_forked_dbt(monkeypatch)
     defs = build_dbt_definitions(write_project(tmp_path, FILES))
     tables = discover_tables(defs)
@@ -41,7 +41,7 @@ async def test_exposure_is_reported_without_blocking_its_model(tmp_path, place, 
 
     warnings = []
     monkeypatch.setattr(dg.DagsterLogManager, "warning", lambda _, text, *args: warnings.append(text % args))
-    async with run_solo_node(place, policy=source.policy) as node:
+    async with run_solo_node(temp_dir, policy=source.policy) as node:
         govern(defs, home=str(node.home.path), purpose="operations")
         result = await materialize_in_thread(list(defs.assets), resources=defs.resources)
     assert result.success

@@ -62,9 +62,16 @@ def project(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
         yield write_project(folder, FILES), lambda: duckdb.connect(folder / "study.duckdb")
         return
     with run_postgresql("UTC") as url:
-        place = {"host": url.partition("host=")[2], "port": 5432, "user": "comity", "dbname": "postgres"}
-        target = json.dumps({"type": "postgres", "password": "-", "schema": "main", "threads": 2, **place})
-        yield write_project(folder, FILES, target), lambda: psycopg2.connect(**place)
+        connection_options = {
+            "host": url.partition("host=")[2],
+            "port": 5432,
+            "user": "comity",
+            "dbname": "postgres",
+        }
+        target = json.dumps(
+            {"type": "postgres", "password": "-", "schema": "main", "threads": 2, **connection_options}
+        )
+        yield write_project(folder, FILES, target), lambda: psycopg2.connect(**connection_options)
 
 
 def load(connect: Any) -> None:
@@ -81,7 +88,7 @@ def load(connect: Any) -> None:
         connection.commit()
 
 
-def rows(connect: Any, table: str) -> Any:
+def read_rows(connect: Any, table: str) -> Any:
     with closing(connect()) as connection:
         cursor = connection.cursor()
         cursor.execute(f"select * from {table}")
@@ -89,7 +96,7 @@ def rows(connect: Any, table: str) -> Any:
 
 
 async def test_dbt_models_are_masked_and_filtered_by_withdrawal_list(
-    project: Any, place: Path, capsys: pytest.CaptureFixture[str]
+    project: Any, temp_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     manifest, connect = project
     load(connect)
@@ -101,11 +108,11 @@ async def test_dbt_models_are_masked_and_filtered_by_withdrawal_list(
 
     defs = build_dbt_definitions(manifest)
     assets = [*(defs.assets or ()), withdrawals]
-    async with run_solo_node(place, policy=build_masking_policy()) as house:
-        home = str(house.home.path)
+    async with run_solo_node(temp_dir, policy=build_masking_policy()) as node:
+        home = str(node.home.path)
         resources = {
             **(defs.resources or {}),
-            "io_manager": GovernedFilesIOManager(base=str(place), home=home),
+            "io_manager": GovernedFilesIOManager(base=str(temp_dir), home=home),
         }
         govern(
             dg.Definitions(assets, resources=resources), home=home, purpose="survival_study", wait_max_s=20.0
@@ -117,37 +124,37 @@ async def test_dbt_models_are_masked_and_filtered_by_withdrawal_list(
             )
 
         listed = await run("plain/withdrawals")
-        made = await run(
+        materializations = await run(
             "released/table", "released/growing", "released/shown", "released/hooked", "plain/below"
         )
-        said = "".join(capsys.readouterr())
-        assert sorted(made) == ["plain/below", "released/growing", "released/table"], said
-        key = derive_data_key(house.home, "pseudonym survival_study")
+        output = "".join(capsys.readouterr())
+        assert sorted(materializations) == ["plain/below", "released/growing", "released/table"], output
+        key = derive_data_key(node.home, "pseudonym survival_study")
         for table in ('main_released."table"', "main_released.growing", "main_plain.below"):
-            assert rows(connect, table) == build_expected_rows(key)
-        assert made["released/growing"]["comity/columns_withheld"] == ["refused"]
-        assert made["released/table"]["comity/rows_withheld"] == 4
+            assert read_rows(connect, table) == build_expected_rows(key)
+        assert materializations["released/growing"]["comity/columns_withheld"] == ["refused"]
+        assert materializations["released/table"]["comity/rows_withheld"] == 4
         for name in ("released/table", "released/growing"):
-            summary = next(iter(made[name].values()))
+            summary = next(iter(materializations[name].values()))
             assert summary.startswith("Allowed with restrictions. Withheld columns: refused. ")
             assert "Masked columns: notes. Pseudonymized columns: id." in summary
         lineage = json.dumps(
-            await house.call_api(lambda client: client.get_lineage("released/table"), "reader")
+            await node.call_api(lambda client: client.get_lineage("released/table"), "reader")
         )
         assert listed["plain/withdrawals"]["comity/record"] in lineage
-        assert "materialized as view. Set materialized='table'" in said
-        assert "table is now empty" in said
-        assert rows(connect, "main_released.hooked") == []
+        assert "materialized as view. Set materialized='table'" in output
+        assert "table is now empty" in output
+        assert read_rows(connect, "main_released.hooked") == []
 
         # Patient 1 withdraws, and patient 4 consents again. The incremental model would keep patient 1.
         withdrawn[:] = [1]
         await run("plain/withdrawals")
         assert list(await run("released/table", "released/growing")) == ["released/table"]
-        assert [row[1] for row in rows(connect, 'main_released."table"')] == ["1970", "1990"]
-        said += "".join(capsys.readouterr())
-        assert "Run dbt with --full-refresh, or set" in said
+        assert [row[1] for row in read_rows(connect, 'main_released."table"')] == ["1970", "1990"]
+        output += "".join(capsys.readouterr())
+        assert "Run dbt with --full-refresh, or set" in output
 
-    require_no_trace(key, said, manifest.parents[1])
+    require_no_trace(key, output, manifest.parents[1])
 
 
 def require_no_trace(key: bytes, output: str, project: Path) -> None:
@@ -157,7 +164,7 @@ def require_no_trace(key: bytes, output: str, project: Path) -> None:
         *project.glob("logs/*"),
         *project.parent.glob("comity-dbt-*/*"),
     ]
-    assert any(each.name == "dbt.log" for each in files)
+    assert any(path.name == "dbt.log" for path in files)
     contents = [output.encode()]
     for file in files:
         # The garbage collector may remove a folder of plans meanwhile.

@@ -77,7 +77,7 @@ def test_withheld_rows_report_lists_all_row_obligations() -> None:
 
 @pytest.mark.slow
 async def test_dbt_models_are_decided_and_recorded_individually(
-    manifest: Path, place: Path, capsys: pytest.CaptureFixture[str]
+    manifest: Path, temp_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     database = str(manifest.parents[1] / "study.duckdb")
     defs = build_dbt_definitions(manifest)
@@ -86,43 +86,46 @@ async def test_dbt_models_are_decided_and_recorded_individually(
         **(defs.resources or {}),
         "io_manager": DuckDBPandasIOManager(database=database, schema="main"),
     }
-    async with run_solo_node(place) as house:
+    async with run_solo_node(temp_dir) as node:
         govern(
             dg.Definitions(assets=assets, resources=resources),
-            home=str(house.home.path),
+            home=str(node.home.path),
             purpose="survival_study",
             wait_max_s=20.0,
         )
         result = await materialize_in_thread(assets, resources=resources)
-        made = get_materialization_metadata(result)
-        assert " ".join(sorted(made)) == "patients plain/coded plain/codes plain/summary released survival"
+        materializations = get_materialization_metadata(result)
+        assert (
+            " ".join(sorted(materializations))
+            == "patients plain/coded plain/codes plain/summary released survival"
+        )
 
         # Refused models, and those that are made from them, are left out, and the run's log says why.
-        said = capsys.readouterr().err
-        assert "forbidden/secret: forbidden_class" in said
-        assert "below: this output depends on clinic-north.example/forbidden/secret" in said
+        output = capsys.readouterr().err
+        assert "forbidden/secret: forbidden_class" in output
+        assert "below: this output depends on clinic-north.example/forbidden/secret" in output
 
-        assert "4 rows were filtered out of released" in said
+        assert "4 rows were filtered out of released" in output
 
         # Columns and small groups that the permit withholds are never built.
         with duckdb.connect(database) as connection:
             assert connection.execute("select * from released").df().columns.tolist() == ["time", "status"]
             assert connection.execute("select n from survival").fetchall() == [(8,)]
-        assert made["released"]["comity/columns_withheld"] == ["age", "inst"]
-        assert made["released"]["comity/rows_withheld"] == 4
+        assert materializations["released"]["comity/columns_withheld"] == ["age", "inst"]
+        assert materializations["released"]["comity/rows_withheld"] == 4
 
         # Each record names the versions that the same run of dbt made it from, and the tests that it passed.
-        lineage = json.dumps(await house.call_api(lambda client: client.get_lineage("survival"), "reader"))
-        assert made["released"]["comity/record"] in lineage
-        assert made["patients"]["comity/record"] in lineage
+        lineage = json.dumps(await node.call_api(lambda client: client.get_lineage("survival"), "reader"))
+        assert materializations["released"]["comity/record"] in lineage
+        assert materializations["patients"]["comity/record"] in lineage
 
         # A model reads a table of a Python asset.
-        lineage = json.dumps(await house.call_api(lambda client: client.get_lineage("plain/coded"), "reader"))
-        assert made["plain/codes"]["comity/record"] in lineage
+        lineage = json.dumps(await node.call_api(lambda client: client.get_lineage("plain/coded"), "reader"))
+        assert materializations["plain/codes"]["comity/record"] in lineage
 
         # A Python asset reads a model through its IO manager, and only as dbt made it.
-        (read,) = made["plain/summary"]["comity/inputs"]
-        assert read["actuation"] == made["survival"]["comity/record"]
+        (read,) = materializations["plain/summary"]["comity/inputs"]
+        assert read["actuation"] == materializations["survival"]["comity/record"]
         with duckdb.connect(database) as connection:
             view = connection.execute(
                 "select sql from duckdb_views() where view_name = 'survival'"
@@ -136,14 +139,14 @@ async def test_dbt_models_are_decided_and_recorded_individually(
 
 
 @pytest.mark.slow
-async def test_dbt_model_declaring_subject_column_is_refused(manifest: Path, place: Path) -> None:
-    said = json.loads(await trio.Path(manifest).read_text())
-    said["nodes"]["model.study.released"]["config"]["meta"] = {"comity": {"subject": "time"}}
+async def test_dbt_model_declaring_subject_column_is_refused(manifest: Path, temp_dir: Path) -> None:
+    manifest_data = json.loads(await trio.Path(manifest).read_text())
+    manifest_data["nodes"]["model.study.released"]["config"]["meta"] = {"comity": {"subject": "time"}}
     changed = manifest.with_name("subjects.json")
-    changed.write_text(json.dumps(said))
+    changed.write_text(json.dumps(manifest_data))
     defs = build_dbt_definitions(changed)
-    async with run_solo_node(place) as house:
-        govern(defs, home=str(house.home.path), purpose="survival_study", wait_max_s=20.0)
+    async with run_solo_node(temp_dir) as node:
+        govern(defs, home=str(node.home.path), purpose="survival_study", wait_max_s=20.0)
         result = await materialize_in_thread(
             defs.assets, resources=defs.resources, selection=["patients", "released"]
         )
@@ -151,27 +154,29 @@ async def test_dbt_model_declaring_subject_column_is_refused(manifest: Path, pla
     assert not get_materialization_metadata(result)
 
 
-@pytest.mark.parametrize("answer", [decide_execute, make_restrict_decider(["time"])])
-def test_externally_built_model_requires_unrestricted_permit(node: FakeNode, answer: Any) -> None:
-    def model(name: str, *deps: str) -> dg.AssetSpec:
+@pytest.mark.parametrize("response", [decide_execute, make_restrict_decider(["time"])])
+def test_externally_built_model_requires_unrestricted_permit(node: FakeNode, response: Any) -> None:
+    def build_model_spec(name: str, *deps: str) -> dg.AssetSpec:
         return dg.AssetSpec(name, deps=deps, metadata={"dagster_dbt/unique_id": f"model.study.{name}"})
 
-    @dg.multi_asset(specs=[model("released", "patients"), model("survival", "released")])
+    @dg.multi_asset(
+        specs=[build_model_spec("released", "patients"), build_model_spec("survival", "released")]
+    )
     def dbt_cloud() -> Any:
         yield dg.MaterializeResult("released")
         yield dg.MaterializeResult("survival")
 
-    node.decisions["dbt_cloud"] = answer
+    node.decisions["dbt_cloud"] = response
     result = materialize(node, dbt_cloud)
-    made = get_materialization_metadata(result)
-    if answer is decide_execute:
-        assert made["released"]["comity/content"] == "not bound"
+    materializations = get_materialization_metadata(result)
+    if response is decide_execute:
+        assert materializations["released"]["comity/content"] == "not bound"
         # Each model names only the sources that it reads itself.
-        assert made["released"]["comity/inputs_not_bound"] == ["patients"]
-        assert "comity/inputs_not_bound" not in made["survival"]
+        assert materializations["released"]["comity/inputs_not_bound"] == ["patients"]
+        assert "comity/inputs_not_bound" not in materializations["survival"]
     else:
         assert "The permit allows only part of" in get_step_failure(result, "dbt_cloud")[0]
-        assert not made
+        assert not materializations
 
 
 @pytest.mark.parametrize("is_ordered", [True, False])
@@ -209,12 +214,14 @@ def test_dagster_checks_model_order_without_recomputing_output_keys(
     ],
 )
 def test_model_that_dbt_cloud_builds_keeps_doubtful_sources(code: str, source: str) -> None:
-    model = {"resource_type": "model", "name": "people", "language": "sql", "raw_code": code}
-    manifest = SimpleNamespace(manifest={"nodes": {"people": model}, "sources": {}})
+    build_model_spec = {"resource_type": "model", "name": "people", "language": "sql", "raw_code": code}
+    manifest = SimpleNamespace(manifest={"nodes": {"people": build_model_spec}, "sources": {}})
     local = {"dagster_dbt/unique_id": "people", "dagster_dbt/manifest": manifest}
-    cloud = local | {"dagster_dbt/cloud_project_id": 7}
+    cloud_metadata = local | {"dagster_dbt/cloud_project_id": 7}
 
     assert not build_column_annotations(local)
     assert hash_dbt_model_code(local)
-    assert {note.name: note.sources for note in build_column_annotations(cloud)}["who"] == [source]
-    assert not hash_dbt_model_code(cloud)
+    assert {annotation.name: annotation.sources for annotation in build_column_annotations(cloud_metadata)}[
+        "who"
+    ] == [source]
+    assert not hash_dbt_model_code(cloud_metadata)

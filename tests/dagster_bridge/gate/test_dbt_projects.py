@@ -38,7 +38,7 @@ FILES = {
 
 
 async def test_postgresql_partitions_are_built_from_seeds_of_another_step(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)
     with run_postgresql("UTC") as url:
@@ -72,31 +72,31 @@ async def test_postgresql_partitions_are_built_from_seeds_of_another_step(
 
         assets = [seeds, models]
         resources = {"dbt": DbtCliResource(project_dir=str(manifest.parents[1]), dbt_executable=DBT)}
-        async with run_solo_node(place) as house:
+        async with run_solo_node(temp_dir) as node:
             govern(
                 dg.Definitions(assets=assets, resources=resources),
-                home=str(house.home.path),
+                home=str(node.home.path),
                 purpose="survival_study",
                 wait_max_s=20.0,
             )
             result = await materialize_in_thread(assets, resources=resources, partition_key="mon")
-            made = get_materialization_metadata(result)
-            assert " ".join(sorted(made)) == "patients plain/growing[mon] released[mon]"
+            materializations = get_materialization_metadata(result)
+            assert " ".join(sorted(materializations)) == "patients plain/growing[mon] released[mon]"
             lineage = json.dumps(
-                await house.call_api(lambda client: client.get_lineage("released", "mon"), "reader")
+                await node.call_api(lambda client: client.get_lineage("released", "mon"), "reader")
             )
-            assert made["patients"]["comity/record"] in lineage
+            assert materializations["patients"]["comity/record"] in lineage
             (checked,) = result.get_asset_check_evaluations()
             assert checked.passed
 
             # A run of one model adds to its table, and leaves the others alone.
-            again = await materialize_in_thread(
+            second_result = await materialize_in_thread(
                 assets,
                 selection=dg.AssetSelection.assets(["plain", "growing"]),
                 resources=resources,
                 partition_key="mon",
             )
-            assert " ".join(get_materialization_metadata(again)) == "plain/growing[mon]"
+            assert " ".join(get_materialization_metadata(second_result)) == "plain/growing[mon]"
         connection = psycopg2.connect(host=host, user="comity", dbname="postgres")
         with connection, connection.cursor() as cursor:
             cursor.execute("select day, count(*) from main_plain.growing group by day order by day")
@@ -131,26 +131,26 @@ root_module = "study"
 
 
 async def test_dagster_dbt_component_is_governed(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)
     monkeypatch.setenv("PATH", str(Path(DBT).parent), prepend=os.pathsep)
     monkeypatch.syspath_prepend(str(tmp_path))
     write_project(tmp_path / "shop", FILES)
-    async with run_solo_node(place) as house:
+    async with run_solo_node(temp_dir) as node:
         for name, text in COMPONENT.items():
             path = tmp_path / name
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text.replace("HOME", repr(str(house.home.path))))
+            path.write_text(text.replace("HOME", repr(str(node.home.path))))
         defs = importlib.import_module("study.definitions").defs()
         job = defs.resolve_implicit_global_asset_job_def()
         result = await trio.to_thread.run_sync(job.execute_in_process)
         assert " ".join(sorted(get_materialization_metadata(result))) == "patients plain/growing released"
         # A reviewer gets the digest of each model from the files alone.
-        (made, *_) = (await house.call_api(lambda client: client.get_lineage("released"), "reader"))[
+        (version, *_) = (await node.call_api(lambda client: client.get_lineage("released"), "reader"))[
             "actuations"
         ]
-        asked = await house.call_api(lambda client: client.get_intent(made["intent"]), "reader")
-        for group in asked["body"]["classes"]:
-            (found,) = find_asset_sources(tmp_path, [group["asset"].partition("/")[2]])
-            assert found.digest.hex() == group["source"]
+        intent = await node.call_api(lambda client: client.get_intent(version["intent"]), "reader")
+        for group in intent["body"]["classes"]:
+            (source,) = find_asset_sources(tmp_path, [group["asset"].partition("/")[2]])
+            assert source.digest.hex() == group["source"]

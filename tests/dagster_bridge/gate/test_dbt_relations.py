@@ -191,11 +191,11 @@ def test_unrecorded_table_of_another_target_is_read_only_if_it_is_a_copy(shop):
 def test_deferral_is_refused_unless_it_reads_the_recorded_table(shop):
     shop.set_policy()
     shutil.copytree(shop.folder / "target", shop.folder / "state")
-    deferred = "build --defer --favor-state --state state"
+    defer_command = "build --defer --favor-state --state state"
     assert shop.run("people"), shop.log
-    assert shop.run("agency/feed", target="dev", command=deferred), shop.log
+    assert shop.run("agency/feed", target="dev", command=defer_command), shop.log
     assert shop.run("people", target="dev"), shop.log
-    assert not shop.run("agency/feed", target="dev", command=deferred)
+    assert not shop.run("agency/feed", target="dev", command=defer_command)
     assert shop.list_refusal_codes("agency/feed") == {"relation_mismatch"}
 
 
@@ -296,10 +296,10 @@ def test_plain_op_builds_only_models_without_an_enforced_policy(shop):
 
 
 def test_run_warns_about_stored_failures_of_a_classified_model(shop):
-    tested = [
+    tested_models = [
         {"name": name, "columns": [{"name": "id", "data_tests": ["not_null"]}]} for name in ("people", "feed")
     ]
-    shop.write({"models/tests.yml": json.dumps({"models": tested})})
+    shop.write({"models/tests.yml": json.dumps({"models": tested_models})})
     entries = {
         "agency/feed": 'outgoing\nkeep = ["id"]',
         "people": 'internal\ncolumn_classes = { personal = ["*name"] }',

@@ -45,7 +45,7 @@ FILES = {
 }
 
 
-async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypatch):
+async def test_source_classes_protect_renamed_columns(tmp_path, temp_dir, monkeypatch):
     use_forked_dbt(monkeypatch)
     defs = build_dbt_definitions(write_project(tmp_path, FILES))
     assert list(iter_dbt_targets(defs)) == [("dev", ["dev"])]
@@ -58,7 +58,7 @@ async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypat
     )
     files["policy.toml"] = files["policy.toml"].replace('a_export"\n', 'a_export"\nkeep = ["*"]\n')
     write_missing_policy_files(tmp_path, files)
-    async with run_solo_node(place, policy=read_policy(tmp_path / "policy.toml").policy) as node:
+    async with run_solo_node(temp_dir, policy=read_policy(tmp_path / "policy.toml").policy) as node:
         govern(defs, home=str(node.home.path), purpose="operations")
         warnings = []
         monkeypatch.setattr(
@@ -67,8 +67,8 @@ async def test_source_classes_protect_renamed_columns(tmp_path, place, monkeypat
         await materialize_in_thread(list(defs.assets), resources=defs.resources)
         for asset, column, expected in (("looped", "icd_z", "health"), ("undeclared", "z_1", "personal")):
             request = ColumnClassesRequest(asset, [column])
-            found = await node.call_api(methodcaller("find_column_classes", request))
-            assert found.classes[column] == [expected]
+            column_classes = await node.call_api(methodcaller("find_column_classes", request))
+            assert column_classes.classes[column] == [expected]
     with duckdb.connect(tmp_path / "study.duckdb") as database:
         assert database.sql("from a_export").columns == ["plan"]
     assert ["one, two" in text for text in warnings if "unclassified" in text] == [True]

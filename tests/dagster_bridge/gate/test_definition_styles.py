@@ -32,15 +32,15 @@ class Study:
 
     def __init__(self, node: FakeNode, folder: Path) -> None:
         self.node = node
-        self.ran: list[str] = []
+        self.executed_assets: list[str] = []
         self.base = folder / "own"
         self.resources = {"io_manager": GovernedFilesIOManager(base=str(self.base))}
 
     def asset(self, name: str = "released", **options: Any) -> dg.AssetsDefinition:
-        ran = self.ran
+        executed_assets = self.executed_assets
 
         def made() -> pd.DataFrame:
-            ran.append(name)
+            executed_assets.append(name)
             return pd.DataFrame({"inst": [901], "time": [5]})
 
         return dg.asset(name=name, retry_policy=dg.RetryPolicy(max_retries=2), **options)(made)
@@ -50,7 +50,7 @@ class Study:
         defs = dg.Definitions(**options)
         return govern(defs, home=self.node.home, wait_max_s=0.0)
 
-    def merged_job(self, part: dg.Definitions) -> dg.JobDefinition:
+    def build_merged_job(self, part: dg.Definitions) -> dg.JobDefinition:
         defs = dg.Definitions.merge(part, dg.Definitions(resources=self.resources))
         return govern(defs, home=self.node.home, wait_max_s=0.0).resolve_implicit_global_asset_job_def()
 
@@ -60,14 +60,14 @@ class Study:
 
 @pytest.fixture
 def study(node: FakeNode, tmp_path: Path) -> Study:
-    node.otherwise = make_restrict_decider(["time"])
+    node.default_decision = make_restrict_decider(["time"])
     return Study(node, tmp_path)
 
 
 def of_a_job(study: Study) -> dg.JobDefinition:
     job = dg.define_asset_job("nightly", selection=dg.AssetSelection.groups("exports"))
-    made = study.asset(group_name="exports")
-    return study.govern(assets=[made, study.asset("other")], jobs=[job]).resolve_job_def("nightly")
+    asset = study.asset(group_name="exports")
+    return study.govern(assets=[asset, study.asset("other")], jobs=[job]).resolve_job_def("nightly")
 
 
 def of_a_job_with_an_own_executor(study: Study) -> dg.JobDefinition:
@@ -99,19 +99,19 @@ def of_a_sensor(study: Study) -> dg.JobDefinition:
 
     defs = study.govern(assets=[study.asset()], sensors=[changed], jobs=[job])
     with dg.DagsterInstance.ephemeral() as instance:
-        ticked = changed.evaluate_tick(dg.build_sensor_context(instance, definitions=defs))
-    assert len(ticked.run_requests or ()) == 1
+        tick = changed.evaluate_tick(dg.build_sensor_context(instance, definitions=defs))
+    assert len(tick.run_requests or ()) == 1
     return defs.resolve_job_def("on_change")
 
 
 def of_an_automation(study: Study) -> dg.JobDefinition:
-    made = study.asset(automation_condition=dg.AutomationCondition.eager())
+    asset = study.asset(automation_condition=dg.AutomationCondition.eager())
     sensor = dg.AutomationConditionSensorDefinition("automatic", target=dg.AssetSelection.all())
-    return study.govern(assets=[made], sensors=[sensor]).resolve_implicit_global_asset_job_def()
+    return study.govern(assets=[asset], sensors=[sensor]).resolve_implicit_global_asset_job_def()
 
 
 def of_merged_definitions(study: Study) -> dg.JobDefinition:
-    return study.merged_job(dg.Definitions(assets=[study.asset()]))
+    return study.build_merged_job(dg.Definitions(assets=[study.asset()]))
 
 
 def of_definitions_governed_before_they_are_merged(study: Study) -> dg.JobDefinition:
@@ -121,13 +121,13 @@ def of_definitions_governed_before_they_are_merged(study: Study) -> dg.JobDefini
 
 
 def of_assets_with_their_resources(study: Study) -> dg.JobDefinition:
-    made = dg.with_resources([study.asset()], study.resources)
-    return study.govern(assets=made, resources={}).resolve_implicit_global_asset_job_def()
+    assets = dg.with_resources([study.asset()], study.resources)
+    return study.govern(assets=assets, resources={}).resolve_implicit_global_asset_job_def()
 
 
 def of_assets_that_are_changed_after(study: Study) -> dg.JobDefinition:
-    study.govern(assets=[made := study.asset()])
-    changed = dg.map_asset_specs(lambda spec: spec.replace_attributes(group_name="late"), [made])
+    study.govern(assets=[asset := study.asset()])
+    changed = dg.map_asset_specs(lambda spec: spec.replace_attributes(group_name="late"), [asset])
     defs = dg.Definitions(assets=changed, resources=study.resources)
     return defs.resolve_implicit_global_asset_job_def()
 
@@ -135,8 +135,8 @@ def of_assets_that_are_changed_after(study: Study) -> dg.JobDefinition:
 class Exports(dg.Component):
     """A component, as a library ships them: it makes the assets that its file of settings asks for."""
 
-    def __init__(self, made: dg.AssetsDefinition) -> None:
-        self.made = made
+    def __init__(self, asset: dg.AssetsDefinition) -> None:
+        self.made = asset
 
     def build_defs(self, context: dg.ComponentLoadContext) -> dg.Definitions:
         return dg.Definitions(assets=[self.made])
@@ -144,10 +144,10 @@ class Exports(dg.Component):
 
 def of_a_component(study: Study) -> dg.JobDefinition:
     context = dg.ComponentTree.for_test().load_context
-    return study.merged_job(Exports(study.asset()).build_defs(context))
+    return study.build_merged_job(Exports(study.asset()).build_defs(context))
 
 
-WAYS = [
+JOB_BUILDERS = [
     of_a_job,
     of_a_job_with_an_own_executor,
     of_all_assets,
@@ -162,35 +162,35 @@ WAYS = [
 ]
 
 
-@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+@pytest.mark.parametrize("build_job", JOB_BUILDERS, ids=lambda build_job: build_job.__name__)
 def test_every_kind_of_job_is_gated_and_restricted(
-    study: Study, way: Callable[[Study], dg.JobDefinition]
+    study: Study, build_job: Callable[[Study], dg.JobDefinition]
 ) -> None:
-    job = way(study)
+    job = build_job(study)
     assert job.execute_in_process().success
     assert study.columns() == ["time"]
-    study.ran.clear()
-    study.node.otherwise = decide_refuse
+    study.executed_assets.clear()
+    study.node.default_decision = decide_refuse
     result = job.execute_in_process(raise_on_error=False)
     assert get_step_failure(result, "released")[1]["comity/outcome"] == "refuse"
     assert not any(event.is_step_up_for_retry for event in result.all_events)
-    assert study.ran == []
-    study.node.otherwise = decide_ungoverned
+    assert study.executed_assets == []
+    study.node.default_decision = decide_ungoverned
     result = job.execute_in_process()
-    assert [each for each in normalize_event_log(result) if "comity/" in each] == []
+    assert [line for line in normalize_event_log(result) if "comity/" in line] == []
 
 
 def test_materialize_to_memory_enforces_permit(study: Study) -> None:
-    made = study.asset()
-    study.govern(assets=[made])
-    result = dg.materialize_to_memory([made])
+    asset = study.asset()
+    study.govern(assets=[asset])
+    result = dg.materialize_to_memory([asset])
     assert get_materialization_metadata(result)["released"]["comity/columns_withheld"] == ["inst"]
     assert study.node.materializations[0].columns == ["time"]
-    study.node.otherwise = decide_ungoverned
-    assert dg.materialize_to_memory([made]).success
+    study.node.default_decision = decide_ungoverned
+    assert dg.materialize_to_memory([asset]).success
 
 
-class Text(dg.UPathIOManager):
+class TextIOManager(dg.UPathIOManager):
     """As people write them: how one value becomes one file."""
 
     extension = ".txt"
@@ -202,13 +202,13 @@ class Text(dg.UPathIOManager):
         return path.read_text()
 
 
-class TextFiles(dg.ConfigurableIOManagerFactory[Text]):
+class TextFiles(dg.ConfigurableIOManagerFactory[TextIOManager]):
     base: str
 
-    def create_io_manager(self, context: dg.InitResourceContext) -> Text:
+    def create_io_manager(self, context: dg.InitResourceContext) -> TextIOManager:
         from upath import UPath
 
-        return Text(base_path=UPath(self.base))
+        return TextIOManager(base_path=UPath(self.base))
 
 
 @dg.io_manager
@@ -220,7 +220,7 @@ MANAGERS: dict[str, Callable[[Path], Any]] = {
     "upath": lambda folder: TextFiles(base=str(folder)),
     "pickle": lambda folder: dg.FilesystemIOManager(base_dir=str(folder)),
     "old style": lambda folder: old_style,
-    "bare": lambda folder: Text(),
+    "bare": lambda folder: TextIOManager(),
 }
 
 
@@ -231,11 +231,11 @@ def test_custom_io_manager_receives_only_permitted_columns(
     # The bare one writes where it is called.
     monkeypatch.chdir(tmp_path)
     options: dict[str, Any] = {"resources": {"io_manager": manager(tmp_path / "theirs")}}
-    made = get_materialization_metadata(materialize(study.node, study.asset(), **options))["released"]
-    assert (made["comity/content"], made["comity/columns_withheld"]) == ("bound", ["inst"])
+    metadata = get_materialization_metadata(materialize(study.node, study.asset(), **options))["released"]
+    assert (metadata["comity/content"], metadata["comity/columns_withheld"]) == ("bound", ["inst"])
     assert study.node.materializations[-1].columns == ["time"]
     assert all(b"901" not in file.read_bytes() for file in tmp_path.rglob("*released*") if file.is_file())
-    study.node.otherwise = decide_ungoverned
+    study.node.default_decision = decide_ungoverned
     governed = materialize(study.node, study.asset(), **options)
     assert normalize_event_log(governed) == normalize_event_log(dg.materialize([study.asset()], **options))
 
@@ -243,7 +243,7 @@ def test_custom_io_manager_receives_only_permitted_columns(
 def test_non_table_output_is_refused_under_restricted_permit(study: Study) -> None:
     @dg.asset
     def released() -> dict[str, int]:
-        study.ran.append("released")
+        study.executed_assets.append("released")
         return {"inst": 901}
 
     @dg.asset(name="released")
@@ -255,45 +255,47 @@ def test_non_table_output_is_refused_under_restricted_permit(study: Study) -> No
     assert "The permit allows only part of" in text
     assert "a dict instead of a table" in text
     assert metadata["comity/causes"][0]["code"] == "restriction_not_enforceable"
-    assert study.ran == []
+    assert study.executed_assets == []
     text, _ = get_step_failure(materialize(study.node, untyped, resources=resources), "released")
     assert "a dict instead of a table" in text
     assert study.node.materializations == []
 
 
 def test_function_returning_none_is_recorded_without_content_hash(study: Study) -> None:
-    def writes_itself() -> dg.AssetsDefinition:
+    def build_self_writing_asset() -> dg.AssetsDefinition:
         @dg.asset(deps=["raw"])
         def released() -> None:
-            study.ran.append("released")
+            study.executed_assets.append("released")
 
         return released
 
-    study.node.otherwise = decide_execute
+    study.node.default_decision = decide_execute
     options: dict[str, Any] = {"resources": study.resources}
-    made = get_materialization_metadata(materialize(study.node, writes_itself(), **options))["released"]
-    assert (made["comity/content"], made["comity/inputs_not_bound"]) == ("not bound", ["raw"])
+    metadata = get_materialization_metadata(materialize(study.node, build_self_writing_asset(), **options))[
+        "released"
+    ]
+    assert (metadata["comity/content"], metadata["comity/inputs_not_bound"]) == ("not bound", ["raw"])
     assert study.node.materializations[0].bound_by == "nothing"
-    for refusing in ({"unbound_reads": "refuse"}, {"unbound_writes": "refuse"}):
-        study.ran.clear()
-        assert not materialize(study.node, writes_itself(), **options, **refusing).success
-        assert study.ran == []
+    for strict_options in ({"unbound_reads": "refuse"}, {"unbound_writes": "refuse"}):
+        study.executed_assets.clear()
+        assert not materialize(study.node, build_self_writing_asset(), **options, **strict_options).success
+        assert study.executed_assets == []
     # The coalition's rules are those of a release whose records cannot say it.
-    study.node.otherwise = lambda form: replace(decide_execute(form), records_unbound=False)
-    text, _ = get_step_failure(materialize(study.node, writes_itself(), **options), "released")
+    study.node.default_decision = lambda request: replace(decide_execute(request), records_unbound=False)
+    text, _ = get_step_failure(materialize(study.node, build_self_writing_asset(), **options), "released")
     assert "its function (which returns no value) does not report where the data is stored" in text
-    assert study.ran == []
-    result = materialize(study.node, writes_itself(), unbound_writes="allow", **options)
+    assert study.executed_assets == []
+    result = materialize(study.node, build_self_writing_asset(), unbound_writes="allow", **options)
     assert get_materialization_metadata(result)["released"]["comity/content"] == "not bound"
     assert len(study.node.materializations) == 1
     # A restriction is never waived by an option.
-    study.node.otherwise = make_restrict_decider(["time"])
-    study.ran.clear()
-    result = materialize(study.node, writes_itself(), unbound_writes="allow", **options)
+    study.node.default_decision = make_restrict_decider(["time"])
+    study.executed_assets.clear()
+    result = materialize(study.node, build_self_writing_asset(), unbound_writes="allow", **options)
     assert (
         get_step_failure(result, "released")[1]["comity/causes"][0]["code"] == "restriction_not_enforceable"
     )
-    assert study.ran == []
+    assert study.executed_assets == []
 
 
 @pytest.mark.quick
@@ -313,7 +315,7 @@ def test_directly_written_data_is_hashed_at_declared_location(study: Study, tmp_
 
     @dg.asset(deps=[parts], metadata={"comity/data": lambda: {"etag": "7"}})
     def uploaded() -> None:
-        study.ran.append("uploaded")
+        study.executed_assets.append("uploaded")
 
     def run(*select: str) -> dg.ExecuteInProcessResult:
         data = {"parts": folder}
@@ -321,21 +323,26 @@ def test_directly_written_data_is_hashed_at_declared_location(study: Study, tmp_
             study.node, days, parts, uploaded, select=list(select), resources=study.resources, data=data
         )
 
-    study.node.otherwise = decide_execute
-    made = get_materialization_metadata(run("days", "parts", "uploaded"))
-    assert {name: said["comity/content"] for name, said in made.items()} == dict.fromkeys(made, "bound")
-    assert [(each.bound_by, each.rows, each.columns) for each in study.node.materializations] == [
+    study.node.default_decision = decide_execute
+    materializations = get_materialization_metadata(run("days", "parts", "uploaded"))
+    assert {name: metadata["comity/content"] for name, metadata in materializations.items()} == dict.fromkeys(
+        materializations, "bound"
+    )
+    assert [
+        (materialization.bound_by, materialization.rows, materialization.columns)
+        for materialization in study.node.materializations
+    ] == [
         ("", 1, ["time"]),
         ("", 0, []),
         ("value", 0, []),
     ]
-    assert made["uploaded"]["comity/inputs"][0]["asset"] == "clinic-north.example/parts"
+    assert materializations["uploaded"]["comity/inputs"][0]["asset"] == "clinic-north.example/parts"
     (folder / "b.bin").write_bytes(b"2")
-    study.ran.clear()
+    study.executed_assets.clear()
     assert get_step_failure(run("uploaded"), "uploaded")[1]["comity/causes"][0]["code"] == "content_changed"
     file.unlink()
     assert get_step_failure(run("parts"), "parts")[1]["comity/causes"][0]["code"] == "file_missing"
-    assert study.ran == []
+    assert study.executed_assets == []
 
 
 PROJECT = """
@@ -373,12 +380,12 @@ DIRECT = "\ndefs = made()\n"
 LAZY = "\n@dg.definitions\ndef defs() -> dg.Definitions:\n    return made()\n"
 
 
-@pytest.mark.parametrize("ending", [DIRECT, LAZY], ids=["direct", "lazy"])
+@pytest.mark.parametrize("suffix", [DIRECT, LAZY], ids=["direct", "lazy"])
 def test_dagster_cli_runs_governed_steps(
-    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suffix: str
 ) -> None:
     file = tmp_path / "definitions.py"
-    file.write_text(PROJECT + ending)
+    file.write_text(PROJECT + suffix)
     (tmp_path / "dagster").mkdir()
     for name, value in {
         "BASE": str(tmp_path / "own"),
@@ -386,19 +393,19 @@ def test_dagster_cli_runs_governed_steps(
         "DAGSTER_HOME": str(tmp_path / "dagster"),
     }.items():
         monkeypatch.setenv(name, value)
-    node.otherwise = make_restrict_decider(["time"])
+    node.default_decision = make_restrict_decider(["time"])
     node.decisions = {"mail": decide_refuse}
 
-    def command(group: Any, *words: str) -> int:
-        return CliRunner().invoke(group, [*words, "-f", str(file)]).exit_code
+    def run_cli(group: Any, *arguments: str) -> int:
+        return CliRunner().invoke(group, [*arguments, "-f", str(file)]).exit_code
 
-    assert command(asset_cli, "materialize", "--select", "released", "--partition-range", "a...b") == 0
+    assert run_cli(asset_cli, "materialize", "--select", "released", "--partition-range", "a...b") == 0
     written = sorted((tmp_path / "own" / "released").glob("*.parquet"))
     assert [path.stem for path in written] == ["partition=a", "partition=b"]
     assert {tuple(pq.read_table(path).column_names) for path in written} == {("time",)}
-    assert [each.partition for each in node.steps[0].outputs] == ["a", "b"]
-    assert command(job_cli, "execute", "-j", "nightly") != 0
-    assert [form.step for form in node.steps] == ["released", "mail"]
+    assert [output.partition for output in node.steps[0].outputs] == ["a", "b"]
+    assert run_cli(job_cli, "execute", "-j", "nightly") != 0
+    assert [request.step for request in node.steps] == ["released", "mail"]
 
 
 @pytest.mark.quick
@@ -427,10 +434,10 @@ def test_definitions_loaded_from_defs_folder_are_governed(
         "    return pd.DataFrame({'inst': [1], 'time': [5]})\n"
     )
     monkeypatch.syspath_prepend(str(root / "src"))
-    job = study.merged_job(dg.load_from_defs_folder(path_within_project=folder))
+    job = study.build_merged_job(dg.load_from_defs_folder(path_within_project=folder))
     assert job.execute_in_process().success
     assert study.columns() == ["time"]
-    study.node.otherwise = decide_refuse
+    study.node.default_decision = decide_refuse
     assert not job.execute_in_process(raise_on_error=False).success
 
 
@@ -440,7 +447,7 @@ def test_asset_shared_by_two_definitions_is_gated_once_per_run(study: Study) -> 
         defs = study.govern(assets=[made, *others])
         assert defs.resolve_implicit_global_asset_job_def().execute_in_process().success
     # One gate stands before the shared asset: one intent for each of three steps.
-    assert sorted(form.step for form in study.node.steps) == ["other", "released", "released"]
+    assert sorted(request.step for request in study.node.steps) == ["other", "released", "released"]
 
 
 def test_refused_read_is_not_retried(study: Study) -> None:
@@ -448,7 +455,7 @@ def test_refused_read_is_not_retried(study: Study) -> None:
     def report(released: pd.DataFrame) -> pd.DataFrame:
         return released
 
-    study.node.otherwise = decide_execute
+    study.node.default_decision = decide_execute
     made = study.asset()
     assert materialize(study.node, made, resources=study.resources).success
     with (study.base / "released.parquet").open("ab") as file:

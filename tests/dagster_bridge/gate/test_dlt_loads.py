@@ -33,7 +33,7 @@ def node():
         yield member
 
 
-def loading(destination, schema, folder, disposition, *, has_logins):
+def build_dlt_assets(destination, schema, folder, disposition, *, has_logins):
     """The assets of a source with two resources. Each row has a nested author, and a list of comments."""
 
     def rows():
@@ -55,7 +55,7 @@ def loading(destination, schema, folder, disposition, *, has_logins):
     return assets
 
 
-def store(dialect, folder):
+def create_destination(dialect, folder):
     """A warehouse, and the same as a destination of dlt."""
     if dialect == "duckdb":
         file = str(folder / "clinic.duckdb")
@@ -66,8 +66,8 @@ def store(dialect, folder):
     with warehouse.connection() as connection:
         folder = connection.info.host
     # The server listens on a Unix socket alone, and asks for no password.
-    given = {"host": "localhost", "username": "comity", "password": "none", "database": "postgres"}
-    return warehouse, dlt.destinations.postgres(given | {"query": {"host": folder}})
+    credentials = {"host": "localhost", "username": "comity", "password": "none", "database": "postgres"}
+    return warehouse, dlt.destinations.postgres(credentials | {"query": {"host": folder}})
 
 
 @pytest.mark.parametrize(
@@ -79,9 +79,9 @@ def test_dlt_load_is_refused_until_withheld_column_is_removed(
 ):
     monkeypatch.setenv("RUNTIME__DLTHUB_TELEMETRY", "false")
     monkeypatch.setenv("DLT_DATA_DIR", str(tmp_path))
-    warehouse, destination = store(dialect, tmp_path)
+    warehouse, destination = create_destination(dialect, tmp_path)
     tables = {f"dlt_desk_{name}": warehouse.table(name) for name in ("tickets", "ideas")}
-    assets = partial(loading, destination, warehouse.schema, tmp_path, disposition)
+    assets = partial(build_dlt_assets, destination, warehouse.schema, tmp_path, disposition)
     run = partial(materialize_governed, node, resources={"loader": DagsterDltResource()}, data=tables)
 
     message, _ = get_step_failure(run([assets(has_logins=True)]), "desk")
@@ -104,11 +104,11 @@ def test_dlt_load_is_refused_until_withheld_column_is_removed(
     def reader() -> None:
         pass
 
-    every = [assets(has_logins=False), reader]
-    assert set(get_materialization_metadata(run(every, select=["dlt_desk_tickets", "own/reader"]))) == {
+    all_assets = [assets(has_logins=False), reader]
+    assert set(get_materialization_metadata(run(all_assets, select=["dlt_desk_tickets", "own/reader"]))) == {
         "dlt_desk_tickets",
         "own/reader",
     }
     warehouse.run("update {s}.tickets__comments set text = 'Changed.'")
-    _, said = get_step_failure(run(every, select=["own/reader"]), "own__reader")
-    assert said["comity/causes"][0]["code"] == "content_changed"
+    _, metadata = get_step_failure(run(all_assets, select=["own/reader"]), "own__reader")
+    assert metadata["comity/causes"][0]["code"] == "content_changed"

@@ -59,14 +59,14 @@ def warehouse():
     return create_warehouse("duckdb")
 
 
-def assets_in(warehouse):
-    place = {"comity/data": comity.Table(f"{warehouse.schema}.{{name}}", warehouse.connection)}
+def build_assets(warehouse):
+    metadata = {"comity/data": comity.Table(f"{warehouse.schema}.{{name}}", warehouse.connection)}
 
-    @dg.asset(metadata=place)
+    @dg.asset(metadata=metadata)
     def patients() -> None:
         warehouse.run("drop table if exists {s}.patients", PATIENTS)
 
-    @dg.asset(key=["out", "export"], deps=[patients], metadata=place)
+    @dg.asset(key=["out", "export"], deps=[patients], metadata=metadata)
     def export() -> comity.Query:
         return warehouse.query("from {s}.patients")
 
@@ -74,22 +74,25 @@ def assets_in(warehouse):
 
 
 def test_partner_verifies_table_and_invalidated_input_blocks_export(warehouse):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        here.create_coalition("home", [north], POLICY, RULES)
-        here.create_coalition(
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        harness.create_coalition("home", [north], POLICY, RULES)
+        harness.create_coalition(
             "study", [north, institute], build_policy_toml({"*/out/**": "released", "*/pooled": "pooled"})
         )
-        assert materialize_governed(north, assets_in(warehouse)).success
+        assert materialize_governed(north, build_assets(warehouse)).success
         assert (
             north.get_latest_version("out/export", "study")["digest"]
             == north.get_latest_version("out/export", "home")["digest"]
         )
 
-        def pool():
-            theirs = {"comity/asset": f"{NORTH}/out/export", "comity/data": warehouse.table("export")}
-            copy = dg.AssetSpec([NORTH, "out", "export"], metadata=theirs)
+        def materialize_pooled():
+            partner_metadata = {
+                "comity/asset": f"{NORTH}/out/export",
+                "comity/data": warehouse.table("export"),
+            }
+            copy = dg.AssetSpec([NORTH, "out", "export"], metadata=partner_metadata)
 
             @dg.asset(deps=[copy], metadata={"comity/data": warehouse.table("pooled")})
             def pooled() -> comity.Query:
@@ -97,16 +100,19 @@ def test_partner_verifies_table_and_invalidated_input_blocks_export(warehouse):
 
             return materialize_governed(institute, [copy, pooled], wait_max_s=2.0)
 
-        said = wait_until_truthy(lambda: get_materialization_metadata(pool()))["pooled"]
-        assert [each["asset"] for each in said["comity/inputs"]] == [f"{NORTH}/out/export"]
+        metadata = wait_until_truthy(lambda: get_materialization_metadata(materialize_pooled()))["pooled"]
+        assert [input_entry["asset"] for input_entry in metadata["comity/inputs"]] == [f"{NORTH}/out/export"]
         warehouse.run("update {s}.export set days = days + 1")
-        assert get_step_failure(pool(), "pooled")[1]["comity/causes"][0]["code"] == "content_changed"
+        assert (
+            get_step_failure(materialize_pooled(), "pooled")[1]["comity/causes"][0]["code"]
+            == "content_changed"
+        )
         warehouse.run("update {s}.export set days = days - 1")
         north.comity(
             "verification", "publish", "patients", "--failed", "--check", "wrong", "--coalition", "home"
         )
         assert not materialize_governed(
-            north, assets_in(warehouse), select=["out/export"], wait_max_s=0.0
+            north, build_assets(warehouse), select=["out/export"], wait_max_s=0.0
         ).success
         assert len(warehouse.rows("export")) == 3
 
@@ -114,17 +120,21 @@ def test_partner_verifies_table_and_invalidated_input_blocks_export(warehouse):
 def test_audit_mode_withholds_nothing(warehouse):
     with run_warehouse_clinic() as node:
         node.comity("observe", "start", "*/**")
-        assert materialize_governed(node, assets_in(warehouse)).success
+        assert materialize_governed(node, build_assets(warehouse)).success
     assert "email" in warehouse.columns("export")
 
 
 def test_local_node_with_policy_refuses_to_write_tables(warehouse, monkeypatch):
     warehouse.run(PATIENTS)
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         monkeypatch.delenv("COMITY_HOME", raising=False)
-        for name, value in {"COMITY_LOCAL": "1", "HOME": place, "XDG_STATE_HOME": place / "state"}.items():
+        for name, value in {
+            "COMITY_LOCAL": "1",
+            "HOME": directory,
+            "XDG_STATE_HOME": directory / "state",
+        }.items():
             monkeypatch.setenv(name, str(value))
-        (rules := place / "project" / "comity").mkdir(parents=True)
+        (rules := directory / "project" / "comity").mkdir(parents=True)
         monkeypatch.chdir(rules.parent)
         (rules / "policy.toml").write_text(build_policy_toml({"*/out/**": "released"}))
         (rules / "policy.cedar").write_text(BASE)
@@ -136,7 +146,7 @@ def test_local_node_with_policy_refuses_to_write_tables(warehouse, monkeypatch):
             )
             result = defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
         finally:
-            for pid in find_local_node_pids(place):
+            for pid in find_local_node_pids(directory):
                 os.kill(pid, signal.SIGKILL)
     for name in ("out__export", "free"):
         assert get_step_failure(result, name)[1]["comity/causes"][0]["code"] == "preview_not_apart"
@@ -153,7 +163,7 @@ def test_query_that_only_drops_columns_does_not_import_pandas(tmp_path):
             "COMITY_HOME": str(node.home),
             "WAREHOUSE_FILE": "w.duckdb",
         }
-        words = [
+        arguments = [
             sys.executable,
             "-m",
             "dagster",
@@ -164,9 +174,9 @@ def test_query_that_only_drops_columns_does_not_import_pandas(tmp_path):
             "--select",
             "*",
         ]
-        done = subprocess.run(
-            words, cwd=tmp_path, env=os.environ | variables, capture_output=True, check=False
+        result = subprocess.run(
+            arguments, cwd=tmp_path, env=os.environ | variables, capture_output=True, check=False
         )
-        assert done.returncode == 0, done.stderr.decode()
+        assert result.returncode == 0, result.stderr.decode()
         assert node.get_latest_version("listed/export")["columns"] == ["id", "ward", "days"]
     assert not {"pandas", "pyarrow"} & set(json.loads((tmp_path / "modules.json").read_text()))

@@ -20,7 +20,7 @@ def warehouse(request):
     return create_warehouse(request.param)
 
 
-def patients_in(warehouse):
+def build_patients_asset(warehouse):
     @dg.asset(metadata={"comity/data": warehouse.table("patients")})
     def patients() -> None:
         warehouse.run("drop table if exists {s}.patients", PATIENTS)
@@ -28,7 +28,7 @@ def patients_in(warehouse):
     return patients
 
 
-def queried(warehouse, key, sql="select * from {s}.patients"):
+def build_query_asset(warehouse, key, sql="select * from {s}.patients"):
     table = comity.Table(f"{warehouse.schema}.{{name}}", "warehouse")
 
     @dg.asset(key=key.split("/"), deps=["patients"], metadata={"comity/data": table})
@@ -40,7 +40,9 @@ def queried(warehouse, key, sql="select * from {s}.patients"):
 
 def run(node, warehouse, *assets, **options):
     resources = {"warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection)}
-    return materialize_governed(node, [patients_in(warehouse), *assets], resources=resources, **options)
+    return materialize_governed(
+        node, [build_patients_asset(warehouse), *assets], resources=resources, **options
+    )
 
 
 @pytest.mark.slow
@@ -49,23 +51,23 @@ def test_permit_is_applied_to_query_in_database(node, warehouse):
         result = run(
             node,
             warehouse,
-            *(queried(warehouse, each) for each in ("out/export", "own/pseudonyms", "own/groups")),
+            *(build_query_asset(warehouse, name) for name in ("out/export", "own/pseudonyms", "own/groups")),
         )
         assert result.success
         assert warehouse.rows("export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
         assert {cell[:2] for row in warehouse.rows("pseudonyms") for cell in row[:2]} == {"p_"}
         assert [row[0] for row in warehouse.rows("groups")] == [1, 2]
-    said = get_materialization_metadata(result)
-    assert said["out/export"]["comity/columns_withheld"] == ["email"]
-    assert said["own/groups"]["comity/rows_withheld"] == 1
-    assert "Pseudonymized columns: " in next(iter(said["own/pseudonyms"].values()))
+    materializations = get_materialization_metadata(result)
+    assert materializations["out/export"]["comity/columns_withheld"] == ["email"]
+    assert materializations["own/groups"]["comity/rows_withheld"] == 1
+    assert "Pseudonymized columns: " in next(iter(materializations["own/pseudonyms"].values()))
     assert node.get_latest_version("out/export")["columns"] == ["id", "ward", "days"]
 
 
 def test_modified_input_table_is_refused(node, warehouse):
     assert run(node, warehouse).success
     warehouse.run("update {s}.patients set days = 4 where id = 1")
-    result = run(node, warehouse, queried(warehouse, "out/export"), select=["out/export"])
+    result = run(node, warehouse, build_query_asset(warehouse, "out/export"), select=["out/export"])
     assert get_step_failure(result, "out__export")[1]["comity/causes"][0]["code"] == "content_changed"
 
 

@@ -40,23 +40,23 @@ def broken(patients: pd.DataFrame) -> pd.DataFrame:
     raise ValueError(len(patients))
 
 
-async def test_failure_after_restricted_read_reports_withheld_columns(place: Path) -> None:
-    async with run_solo_node(place) as house:
+async def test_failure_after_restricted_read_reports_withheld_columns(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
         parts: list[Any] = [patients, released, mean, broken]
-        govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study")
+        govern(dg.Definitions(assets=parts), home=node.home.path, purpose="survival_study")
         run = functools.partial(dg.materialize, parts, raise_on_error=False)
         result = await trio.to_thread.run_sync(run)
         assert set(get_materialization_metadata(result)) == {"patients", "released"}
-        errors = {each.step_key: each.step_failure_data.error for each in result.get_step_failure_events()}
-        said = errors["plain__mean"].cause.message
-        assert said.startswith("KeyError: ")
-        assert "Comity: Input released is missing the columns age, inst, meal_cal, nickname: " in said
-        assert "[quasi-identifiers]" in said or "the rule quasi-identifiers" in said
-        assert "neither the asset definition nor a policy lists nickname" in said
+        errors = {event.step_key: event.step_failure_data.error for event in result.get_step_failure_events()}
+        message = errors["plain__mean"].cause.message
+        assert message.startswith("KeyError: ")
+        assert "Comity: Input released is missing the columns age, inst, meal_cal, nickname: " in message
+        assert "[quasi-identifiers]" in message or "the rule quasi-identifiers" in message
+        assert "neither the asset definition nor a policy lists nickname" in message
         # Nothing was withheld from the input of this step.
         assert "Comity" not in errors["plain__broken"].cause.message
 
-        why = functools.partial(run_comity, "why", result.run_id, "--home", house.home.path)
+        why = functools.partial(run_comity, "why", result.run_id, "--home", node.home.path)
         text = (await trio.to_thread.run_sync(why)).output
         assert "plain/mean failed after it was permitted: " in text
         assert "Failed in your code location at " in text

@@ -24,7 +24,7 @@ pytestmark = [
 DAYS = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
 
 
-class Loads(dg.IOManager):
+class RecordingIOManager(dg.IOManager):
     """A pickling IO manager's stand-in: it says what it is made to load."""
 
     def __init__(self) -> None:
@@ -39,15 +39,15 @@ class Loads(dg.IOManager):
 
 
 @pytest.fixture
-def loads() -> Loads:
-    return Loads()
+def loads() -> RecordingIOManager:
+    return RecordingIOManager()
 
 
-def files(folder: Path, **options: Any) -> GovernedFilesIOManager:
+def build_files_manager(folder: Path, **options: Any) -> GovernedFilesIOManager:
     return GovernedFilesIOManager(base=str(folder / "own"), **options)
 
 
-def released() -> dg.AssetsDefinition:
+def build_released_asset() -> dg.AssetsDefinition:
     @dg.asset(name="released")
     def made() -> pd.DataFrame:
         return pd.DataFrame({"time": [1, 2]})
@@ -55,21 +55,26 @@ def released() -> dg.AssetsDefinition:
     return made
 
 
-def reads_only(form: StepRequest) -> StepResponse:
+def decide_read_only(request: StepRequest) -> StepResponse:
     """What a node says of a step that makes nothing and reads governed assets: their whole ids."""
-    names = [each.asset if "." in each.asset else f"{MEMBER}/{each.asset}" for each in form.inputs]
+    names = [
+        input_entry.asset if "." in input_entry.asset else f"{MEMBER}/{input_entry.asset}"
+        for input_entry in request.inputs
+    ]
     return StepResponse(intent="", outcome="ungoverned", governed_inputs=names)
 
 
-def made_and_altered(node: FakeNode, folder: Path) -> dg.AssetsDefinition:
+def build_tampered_asset(node: FakeNode, folder: Path) -> dg.AssetsDefinition:
     """An asset under lineage whose file was altered since, in definitions that nothing governs yet."""
-    node.otherwise = decide_execute
-    assert materialize(node, released(), resources={"io_manager": files(folder)}).success
+    node.default_decision = decide_execute
+    assert materialize(
+        node, build_released_asset(), resources={"io_manager": build_files_manager(folder)}
+    ).success
     pq.write_table(pa.table({"time": [9, 9]}), folder / "own" / "released.parquet")
-    return released()
+    return build_released_asset()
 
 
-def loaded_by_an_asset(made: dg.AssetsDefinition) -> list[Runnable]:
+def loaded_by_an_asset(asset: dg.AssetsDefinition) -> list[Runnable]:
     @dg.asset(io_manager_key="files")
     def reader(released: pd.DataFrame) -> pd.DataFrame:
         return released
@@ -77,7 +82,7 @@ def loaded_by_an_asset(made: dg.AssetsDefinition) -> list[Runnable]:
     return [reader]
 
 
-def loaded_by_an_input_manager(made: dg.AssetsDefinition) -> list[Runnable]:
+def loaded_by_an_input_manager(asset: dg.AssetsDefinition) -> list[Runnable]:
     @dg.asset(ins={"table": dg.AssetIn("released", input_manager_key="pickles")}, io_manager_key="files")
     def reader(table: pd.DataFrame) -> pd.DataFrame:
         return table
@@ -85,15 +90,15 @@ def loaded_by_an_input_manager(made: dg.AssetsDefinition) -> list[Runnable]:
     return [reader]
 
 
-def loaded_by_a_check(made: dg.AssetsDefinition) -> list[Runnable]:
-    @dg.asset_check(asset=made, name="reader")
+def loaded_by_a_check(asset: dg.AssetsDefinition) -> list[Runnable]:
+    @dg.asset_check(asset=asset, name="reader")
     def check(released: pd.DataFrame) -> dg.AssetCheckResult:
         return dg.AssetCheckResult(passed=True)
 
     return [check]
 
 
-def loaded_by_a_graph(made: dg.AssetsDefinition) -> list[Runnable]:
+def loaded_by_a_graph(asset: dg.AssetsDefinition) -> list[Runnable]:
     @dg.op
     def inner(released: pd.DataFrame) -> pd.DataFrame:
         return released
@@ -105,16 +110,19 @@ def loaded_by_a_graph(made: dg.AssetsDefinition) -> list[Runnable]:
 
 
 @pytest.mark.parametrize(
-    "form", [loaded_by_an_asset, loaded_by_an_input_manager, loaded_by_a_check, loaded_by_a_graph]
+    "build_assets", [loaded_by_an_asset, loaded_by_an_input_manager, loaded_by_a_check, loaded_by_a_graph]
 )
 def test_input_loaded_by_custom_io_manager_requires_record(
-    node: FakeNode, tmp_path: Path, loads: Loads, form: Callable[[dg.AssetsDefinition], list[Runnable]]
+    node: FakeNode,
+    tmp_path: Path,
+    loads: RecordingIOManager,
+    build_assets: Callable[[dg.AssetsDefinition], list[Runnable]],
 ) -> None:
-    made = released()
-    node.decisions = {"released": decide_ungoverned, "released_reader": reads_only}
-    node.otherwise = decide_execute
-    resources = {"io_manager": loads, "pickles": loads, "files": files(tmp_path)}
-    result = materialize(node, made, *form(made), resources=resources)
+    asset = build_released_asset()
+    node.decisions = {"released": decide_ungoverned, "released_reader": decide_read_only}
+    node.default_decision = decide_execute
+    resources = {"io_manager": loads, "pickles": loads, "files": build_files_manager(tmp_path)}
+    result = materialize(node, asset, *build_assets(asset), resources=resources)
     step = next(event.step_key or "" for event in result.all_events if event.is_step_failure)
     text, metadata = get_step_failure(result, step)
     assert re.search(r"released \(.+\) was rejected: nothing vouches for it", text)
@@ -123,62 +131,69 @@ def test_input_loaded_by_custom_io_manager_requires_record(
     assert not any(event.is_step_up_for_retry for event in result.all_events)
 
 
-def test_refused_step_loads_no_inputs(node: FakeNode, loads: Loads) -> None:
-    made = released()
+def test_refused_step_loads_no_inputs(node: FakeNode, loads: RecordingIOManager) -> None:
+    asset = build_released_asset()
     node.decisions = {"released": decide_ungoverned, "reader": decide_refuse}
     result = materialize(
-        node, made, *loaded_by_an_asset(made), resources={"io_manager": loads, "files": loads}
+        node, asset, *loaded_by_an_asset(asset), resources={"io_manager": loads, "files": loads}
     )
     assert get_step_failure(result, "reader")[1]["comity/outcome"] == "refuse"
     assert loads.names == []
 
 
-def test_ungoverned_step_loads_inputs_with_its_own_io_manager(node: FakeNode, loads: Loads) -> None:
-    made = released()
+def test_ungoverned_step_loads_inputs_with_its_own_io_manager(
+    node: FakeNode, loads: RecordingIOManager
+) -> None:
+    made = build_released_asset()
     resources = {"io_manager": loads, "files": loads}
     assert materialize(node, made, *loaded_by_an_asset(made), resources=resources).success
     assert loads.names == ["released"]
 
 
 def test_governed_input_of_asset_check_is_verified(node: FakeNode, tmp_path: Path) -> None:
-    made = made_and_altered(node, tmp_path)
-    check = loaded_by_a_check(made)
-    node.decisions = {"released_reader": reads_only}
-    options: dict[str, Any] = {"resources": {"io_manager": files(tmp_path)}}
-    govern(dg.Definitions(assets=[made], asset_checks=check), home=node.home, wait_max_s=0.0)
-    alone = dg.materialize(
-        [made, *check],
+    asset = build_tampered_asset(node, tmp_path)
+    check = loaded_by_a_check(asset)
+    node.decisions = {"released_reader": decide_read_only}
+    options: dict[str, Any] = {"resources": {"io_manager": build_files_manager(tmp_path)}}
+    govern(dg.Definitions(assets=[asset], asset_checks=check), home=node.home, wait_max_s=0.0)
+    check_only_result = dg.materialize(
+        [asset, *check],
         selection=dg.AssetSelection.checks(dg.AssetCheckKey(dg.AssetKey("released"), "reader")),
         raise_on_error=False,
         **options,
     )
-    assert get_step_failure(alone, "released_reader")[1]["comity/causes"][0]["code"] == "digest_differs"
-    assert alone.get_asset_check_evaluations() == []
+    assert (
+        get_step_failure(check_only_result, "released_reader")[1]["comity/causes"][0]["code"]
+        == "digest_differs"
+    )
+    assert check_only_result.get_asset_check_evaluations() == []
     # Made anew, its bytes are those that were made.
-    both = dg.materialize([made, *check], **options)
-    assert [each.passed for each in both.get_asset_check_evaluations()] == [True]
-    assert [each.asset for each in node.reads] == ["released", "released"]
+    combined_result = dg.materialize([asset, *check], **options)
+    assert [evaluation.passed for evaluation in combined_result.get_asset_check_evaluations()] == [True]
+    assert [read.asset for read in node.reads] == ["released", "released"]
 
 
-def op_of_a_job(made: dg.AssetsDefinition, seen: list[object]) -> dg.JobDefinition:
+def build_op_job(asset: dg.AssetsDefinition, seen: list[object]) -> dg.JobDefinition:
     @dg.op
     def export(table: pd.DataFrame) -> None:
         seen.append(table)
 
     @dg.job
     def nightly() -> None:
-        export(made.to_source_asset())
+        export(asset.to_source_asset())
 
     return nightly
 
 
-def test_governed_input_of_plain_op_is_verified(node: FakeNode, tmp_path: Path, loads: Loads) -> None:
-    made = made_and_altered(node, tmp_path)
+def test_governed_input_of_plain_op_is_verified(
+    node: FakeNode, tmp_path: Path, loads: RecordingIOManager
+) -> None:
+    asset = build_tampered_asset(node, tmp_path)
     seen = list[object]()
-    node.decisions = {"export": reads_only}
-    for manager, code in ((files(tmp_path), "digest_differs"), (loads, "content_changed")):
+    node.decisions = {"export": decide_read_only}
+    for manager, code in ((build_files_manager(tmp_path), "digest_differs"), (loads, "content_changed")):
         defs = dg.Definitions(
-            assets=[made], jobs=[op_of_a_job(made, seen)], resources={"io_manager": manager}
+            assets=[asset], jobs=[build_op_job(asset, seen)], resources={"io_manager": manager}
         )
         govern(defs, home=node.home, wait_max_s=0.0)
         result = defs.resolve_job_def("nightly").execute_in_process(raise_on_error=False)
@@ -188,7 +203,7 @@ def test_governed_input_of_plain_op_is_verified(node: FakeNode, tmp_path: Path, 
 
 
 @pytest.mark.quick
-def test_op_input_declared_with_asset_key_is_verified(node: FakeNode, loads: Loads) -> None:
+def test_op_input_declared_with_asset_key_is_verified(node: FakeNode, loads: RecordingIOManager) -> None:
     key = dg.AssetKey("released")
 
     @dg.op(ins={"table": dg.In(asset_key=key, input_manager_key="pickles")})
@@ -200,22 +215,22 @@ def test_op_input_declared_with_asset_key_is_verified(node: FakeNode, loads: Loa
         export()
 
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
-    node.otherwise = reads_only
+    node.default_decision = decide_read_only
     result = nightly.execute_in_process(raise_on_error=False)
     assert get_step_failure(result, "export")[1]["comity/causes"][0]["code"] == "lineage_missing"
 
 
 def test_undeclared_load_asset_value_call_is_verified(node: FakeNode, tmp_path: Path) -> None:
-    made = made_and_altered(node, tmp_path)
-    got = list[object]()
+    made = build_tampered_asset(node, tmp_path)
+    received = list[object]()
 
     @dg.asset(io_manager_key="mem")
     def report() -> int:
-        got.append(defs.load_asset_value("released"))
+        received.append(defs.load_asset_value("released"))
         return 1
 
-    node.otherwise = decide_ungoverned
-    resources = {"io_manager": files(tmp_path), "mem": dg.mem_io_manager}
+    node.default_decision = decide_ungoverned
+    resources = {"io_manager": build_files_manager(tmp_path), "mem": dg.mem_io_manager}
     node.set_governed_patterns("*/released")
     defs = govern(dg.Definitions(assets=[made, report], resources=resources), home=node.home, wait_max_s=0.0)
 
@@ -226,11 +241,11 @@ def test_undeclared_load_asset_value_call_is_verified(node: FakeNode, tmp_path: 
     text, metadata = get_step_failure(run(), "report")
     assert re.search(r"released \(.+\) was rejected", text)
     assert metadata["comity/causes"][0]["code"] == "digest_differs"
-    assert got == []
+    assert received == []
     # The node's list says that nobody governs it.
     node.set_governed_patterns("*/elsewhere")
     assert run().success
-    assert len(got) == 1
+    assert len(received) == 1
 
 
 def external(folder: Path) -> list[Runnable]:
@@ -249,11 +264,11 @@ def observed(folder: Path) -> list[Runnable]:
     return [released]
 
 
-@pytest.mark.parametrize("form", [external, source, observed])
+@pytest.mark.parametrize("build_assets", [external, source, observed])
 def test_external_and_source_assets_are_verified(
-    node: FakeNode, tmp_path: Path, form: Callable[[Path], list[Runnable]]
+    node: FakeNode, tmp_path: Path, build_assets: Callable[[Path], list[Runnable]]
 ) -> None:
-    made_and_altered(node, tmp_path)
+    build_tampered_asset(node, tmp_path)
     seen: list[object] = []
 
     @dg.asset
@@ -261,11 +276,15 @@ def test_external_and_source_assets_are_verified(
         seen.append(released)
         return released
 
-    options: dict[str, Any] = {"resources": {"io_manager": files(tmp_path), "files": files(tmp_path)}}
-    result = materialize(node, *form(tmp_path), pooled, select=["pooled"], **options)
+    options: dict[str, Any] = {
+        "resources": {"io_manager": build_files_manager(tmp_path), "files": build_files_manager(tmp_path)}
+    }
+    result = materialize(node, *build_assets(tmp_path), pooled, select=["pooled"], **options)
     assert get_step_failure(result, "pooled")[1]["comity/causes"][0]["code"] == "digest_differs"
-    assert materialize(node, released(), resources={"io_manager": files(tmp_path)}).success
-    result = materialize(node, *form(tmp_path), pooled, select=["pooled"], **options)
+    assert materialize(
+        node, build_released_asset(), resources={"io_manager": build_files_manager(tmp_path)}
+    ).success
+    result = materialize(node, *build_assets(tmp_path), pooled, select=["pooled"], **options)
     assert result.success
     assert (
         get_materialization_metadata(result)["pooled"]["comity/inputs"][0]["asset"]
@@ -275,21 +294,21 @@ def test_external_and_source_assets_are_verified(
 
 
 def test_multi_observable_source_asset_is_gated(node: FakeNode) -> None:
-    ran: list[str] = []
+    executed_steps: list[str] = []
 
     @dg.multi_observable_source_asset(specs=[dg.AssetSpec("left"), dg.AssetSpec("right")])
     def sources() -> Iterator[dg.ObserveResult]:
-        ran.append("sources")
+        executed_steps.append("sources")
         yield dg.ObserveResult(asset_key="left", data_version=dg.DataVersion("1"))
         yield dg.ObserveResult(asset_key="right", metadata={"rows": 3})
 
     defs = govern(dg.Definitions(assets=[sources]), home=node.home, wait_max_s=0.0)
     job = defs.resolve_implicit_global_asset_job_def()
-    node.otherwise = decide_refuse
+    node.default_decision = decide_refuse
     assert not job.execute_in_process(raise_on_error=False).success
-    assert ran == []
+    assert executed_steps == []
     assert node.steps[0].inputs == [InputSpec("left"), InputSpec("right")]
-    node.otherwise = decide_ungoverned
+    node.default_decision = decide_ungoverned
     assert job.execute_in_process().success
 
 
@@ -304,12 +323,12 @@ def test_multiple_partitions_load_as_mapping_and_each_is_verified(node: FakeNode
 
     @dg.asset(partitions_def=DAYS, ins={"visits": dg.AssetIn("visits", partition_mapping=last_three)})
     def window(context: dg.AssetExecutionContext, visits: Any) -> pd.DataFrame:
-        got[context.partition_key] = visits if isinstance(visits, dict) else {"": visits}
-        return pd.concat(got[context.partition_key].values())
+        received[context.partition_key] = visits if isinstance(visits, dict) else {"": visits}
+        return pd.concat(received[context.partition_key].values())
 
-    got: dict[str, dict[str, pd.DataFrame]] = {}
-    node.otherwise = decide_execute
-    resources = {"io_manager": files(tmp_path)}
+    received: dict[str, dict[str, pd.DataFrame]] = {}
+    node.default_decision = decide_execute
+    resources = {"io_manager": build_files_manager(tmp_path)}
     with dg.DagsterInstance.ephemeral() as instance:
         options: dict[str, Any] = {"instance": instance, "resources": resources}
         keys = [f"2024-01-0{day}" for day in (1, 2, 3, 4)]
@@ -318,19 +337,19 @@ def test_multiple_partitions_load_as_mapping_and_each_is_verified(node: FakeNode
         for key in (keys[0], keys[3]):
             result = materialize(node, visits, window, select=["window"], partition=key, **options)
             assert result.success
-        assert list(got[keys[0]]) == [""]
-        assert list(got[keys[3]]) == keys[1:]
-        assert [(each.asset, each.partition) for each in node.reads] == [
+        assert list(received[keys[0]]) == [""]
+        assert list(received[keys[3]]) == keys[1:]
+        assert [(read.asset, read.partition) for read in node.reads] == [
             ("visits", key) for key in (keys[0], *keys[1:])
         ]
         assert node.steps[-1].inputs == [InputSpec("visits", key) for key in keys[1:]]
         # One altered partition of three, and none of them is given on.
         with (tmp_path / "own" / "visits" / f"partition={keys[2]}.parquet").open("ab") as file:
             file.write(b" ")
-        got.clear()
+        received.clear()
         result = materialize(node, visits, window, select=["window"], partition=keys[3], **options)
     assert get_step_failure(result, "window")[1]["comity/causes"][0]["code"] == "digest_differs"
-    assert got == {}
+    assert received == {}
 
 
 def test_self_dependent_asset_verifies_its_previous_partition(node: FakeNode, tmp_path: Path) -> None:
@@ -342,8 +361,8 @@ def test_self_dependent_asset_verifies_its_previous_partition(node: FakeNode, tm
     def total(past: Any) -> pd.DataFrame:
         return pd.DataFrame({"n": [1 if past is None else int(past["n"][0]) + 1]})
 
-    node.otherwise = decide_execute
-    options: dict[str, Any] = {"resources": {"io_manager": files(tmp_path)}}
+    node.default_decision = decide_execute
+    options: dict[str, Any] = {"resources": {"io_manager": build_files_manager(tmp_path)}}
     for key in ("2024-01-01", "2024-01-02"):
         assert materialize(node, total, partition=key, **options).success
     assert node.steps[-1].inputs == [InputSpec("total", "2024-01-01")]
@@ -365,16 +384,18 @@ def test_partition_range_run_reads_matching_input_partitions(node: FakeNode, tmp
     def cleaned(visits: dict[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
         return visits
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     tags = {
         "dagster/asset_partition_range_start": "2024-01-02",
         "dagster/asset_partition_range_end": "2024-01-04",
     }
-    result = materialize(node, visits, cleaned, tags=tags, resources={"io_manager": files(tmp_path)})
+    result = materialize(
+        node, visits, cleaned, tags=tags, resources={"io_manager": build_files_manager(tmp_path)}
+    )
     assert result.success
     keys = ["2024-01-02", "2024-01-03", "2024-01-04"]
-    assert [each.partition for each in node.steps[-1].inputs] == keys
-    assert [each.partition for each in node.reads] == keys
+    assert [input_entry.partition for input_entry in node.steps[-1].inputs] == keys
+    assert [read.partition for read in node.reads] == keys
     assert set(get_materialization_metadata(result)) == {
         f"{name}[{key}]" for name in ("visits", "cleaned") for key in keys
     }

@@ -22,10 +22,10 @@ pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::
 PEOPLE = pd.DataFrame({"name": ["Ada"], "days": [3]})
 
 
-def listed(form: Any) -> Any:
+def decide_with_listed_column(request: Any) -> Any:
     """A policy lists the column `days`, and withholds nothing."""
-    answer = decide_execute(form)
-    return replace(answer, outputs=[replace(each, columns=["days"]) for each in answer.outputs])
+    response = decide_execute(request)
+    return replace(response, outputs=[replace(output, columns=["days"]) for output in response.outputs])
 
 
 def same(value: Any) -> Any:
@@ -67,7 +67,7 @@ def by_pipes(pipes: dg.PipesSubprocessClient):
 
 
 def as_rows():
-    return [{"days": each} for each in range(2)]
+    return [{"days": index} for index in range(2)]
 
 
 def rebound():
@@ -94,32 +94,34 @@ def test_return_type_is_inferred_from_annotation_or_source_only_when_certain() -
     }
     for kind, functions in expected.items():
         for function in functions:
-            made = dg.asset(function)
-            assert AssetProducer(made.key, made.op, made.op.output_defs[0]).infer_value_type() is kind, (
+            asset = dg.asset(function)
+            assert AssetProducer(asset.key, asset.op, asset.op.output_defs[0]).infer_value_type() is kind, (
                 function.__name__
             )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("decide", [make_restrict_decider(["days"]), listed], ids=["restricted", "listed"])
+@pytest.mark.parametrize(
+    "decide", [make_restrict_decider(["days"]), decide_with_listed_column], ids=["restricted", "listed"]
+)
 def test_function_returning_no_value_is_refused_before_or_after_running(
     node: FakeNode, tmp_path: Path, decide: Any
 ) -> None:
-    ran: list[str] = []
+    executed_assets: list[str] = []
 
     @dg.asset
     def known():
-        ran.append("known")
+        executed_assets.append("known")
         return dg.MaterializeResult()
 
     @dg.op
     def first():
-        ran.append("first")
+        executed_assets.append("first")
         return 1
 
     @dg.op
     def last(number) -> None:
-        ran.append("last")
+        executed_assets.append("last")
 
     @dg.graph_asset
     def graph():
@@ -127,17 +129,21 @@ def test_function_returning_no_value_is_refused_before_or_after_running(
 
     @dg.asset
     def hidden():
-        ran.append("hidden")
+        executed_assets.append("hidden")
         return same(dg.MaterializeResult())
 
     @dg.asset(io_manager_key="files")
     def path():
         return same(tmp_path / "written.csv")
 
-    node.otherwise = decide
+    node.default_decision = decide
     resources = {"files": GovernedFilesIOManager(base=str(tmp_path))}
     result = materialize(node, known, graph, hidden, path, resources=resources)
-    assert (ran, node.materializations, get_materialization_metadata(result)) == (["hidden"], [], {})
+    assert (executed_assets, node.materializations, get_materialization_metadata(result)) == (
+        ["hidden"],
+        [],
+        {},
+    )
     for step in ("known", "graph.first"):
         text, metadata = get_step_failure(result, step)
         assert "The step was not started" in text
@@ -171,25 +177,27 @@ def test_column_allowlist_is_enforced_for_every_value_type(node: FakeNode, tmp_p
         "tuples": [("Ada", 3)],
     }
 
-    def returning(name: str) -> dg.AssetsDefinition:
+    def build_returning_asset(name: str) -> dg.AssetsDefinition:
         return dg.asset(name=name)(lambda: dg.Output(values[name], metadata={"first": "Ada"}))
 
-    node.otherwise = listed
+    node.default_decision = decide_with_listed_column
     resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(tmp_path))}
-    result = materialize(node, *map(returning, values), resources=resources)
-    made = get_materialization_metadata(result)
-    assert {name: said["comity/columns_withheld"] for name, said in made.items()} == {
+    result = materialize(node, *map(build_returning_asset, values), resources=resources)
+    materializations = get_materialization_metadata(result)
+    assert {name: metadata["comity/columns_withheld"] for name, metadata in materializations.items()} == {
         name: ["name"] for name in ("rows", "lists", "indexed")
     }
-    assert [each.columns for each in node.materializations] == [["days"]] * 3
-    assert "Ada" not in str(made)
+    assert [materialization.columns for materialization in node.materializations] == [["days"]] * 3
+    assert "Ada" not in str(materializations)
     assert not [file for file in tmp_path.iterdir() if b"Ada" in file.read_bytes()]
     assert "does not allow ('name')" in get_step_failure(result, "objects")[0]
     assert "cannot inspect the asset's columns" in get_step_failure(result, "tuples")[0]
 
 
 def test_columns_at_declared_location_are_inspected(node: FakeNode, tmp_path: Path) -> None:
-    def writing(name: str, columns: list[str], value: Any = None, **options: Any) -> dg.AssetsDefinition:
+    def build_writing_asset(
+        name: str, columns: list[str], value: Any = None, **options: Any
+    ) -> dg.AssetsDefinition:
         @dg.asset(name=name, metadata={"comity/data": str(tmp_path / name)}, **options)
         def made():
             (tmp_path / name).mkdir()
@@ -206,20 +214,28 @@ def test_columns_at_declared_location_are_inspected(node: FakeNode, tmp_path: Pa
     def only_columns() -> None:
         pass
 
-    beyond = {
-        "beyond": writing("beyond", ["name", "days"]),
-        "both": writing("both", ["name", "days"], PEOPLE),
-        "ours": writing("ours", ["name", "days"], PEOPLE, io_manager_key="files"),
+    unlisted_assets = {
+        "beyond": build_writing_asset("beyond", ["name", "days"]),
+        "both": build_writing_asset("both", ["name", "days"], PEOPLE),
+        "ours": build_writing_asset("ours", ["name", "days"], PEOPLE, io_manager_key="files"),
     }
-    node.otherwise = listed
+    node.default_decision = decide_with_listed_column
     resources = {"files": GovernedFilesIOManager(base=str(tmp_path / "own"))}
     result = materialize(
-        node, writing("within", ["days"]), declared, only_columns, *beyond.values(), resources=resources
+        node,
+        build_writing_asset("within", ["days"]),
+        declared,
+        only_columns,
+        *unlisted_assets.values(),
+        resources=resources,
     )
-    recorded = {each.asset.partition("/")[2]: each.columns for each in node.materializations}
+    recorded = {
+        materialization.asset.partition("/")[2]: materialization.columns
+        for materialization in node.materializations
+    }
     assert recorded == {"within": ["days"], "declared": []}
     assert "contains column 'name'" in get_step_failure(result, "only_columns")[0]
-    for name in beyond:
+    for name in unlisted_assets:
         text, _ = get_step_failure(result, name)
         assert "still contains values in column 'name'" in text
         assert f"check for that data in {tmp_path / name}" in text

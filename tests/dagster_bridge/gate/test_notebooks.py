@@ -51,8 +51,8 @@ def test_notebook_cells_are_measured_and_can_be_rerun(
     notebook.run("LEAST = 2", GOVERN, RUN)
     (tmp_path / "beside.py").write_text("a = 1\n")
     notebook.run(GOVERN, RUN)
-    first, same, changed, beside = node.steps
-    assert (first.code, changed.code) == (same.code, beside.code)
+    first, same, changed, neighbor = node.steps
+    assert (first.code, changed.code) == (same.code, neighbor.code)
     assert first.code != changed.code
     assert (first.purpose, changed.purpose) == ("first", "second")
 

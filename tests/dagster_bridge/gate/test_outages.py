@@ -45,17 +45,17 @@ SEND = NodeClient._send_request
 
 @pytest.fixture(scope="module")
 def running_study():
-    with pytest.MonkeyPatch.context() as patch, run_study_harness() as here:
+    with pytest.MonkeyPatch.context() as patch, run_study_harness() as harness:
         rules = build_asset_rule("approved", DEFERRED, APPROVED)
         study = create_shared_study(
-            here, SEALED_POLICY, rules, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}"
+            harness, SEALED_POLICY, rules, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}"
         )
         study.north.comity("share", "export", "--to", INSTITUTE)
-        here.create_coalition("home", [study.north], UNSEALED_POLICY)
+        harness.create_coalition("home", [study.north], UNSEALED_POLICY)
         study.variables = study.north.comity("worker", "issue", "etl", "--asset", "**")["variables"]
         study.clock = ShiftedClock(patch)
-        (here.place / "code").mkdir()
-        (here.place / "code/pipeline.py").touch()
+        (harness.place / "code").mkdir()
+        (harness.place / "code/pipeline.py").touch()
         back_up_node(study.north)
         study.release(1, "patients")
         study.release(1, "visits")
@@ -143,12 +143,12 @@ def read_as_partner(study, name):
 def test_step_survives_a_long_outage_at_each_kind_of_request(study, monkeypatch, run):
     name = run(study, 1)
     generation = study.north.get_latest_version(name, "study")["generation"]
-    interrupted = set()
+    interrupted_routes = set()
 
     def restart_once(path, send):
-        if (route := path.partition("?")[0]) in interrupted or route.startswith("/v1/steps/"):
+        if (route := path.partition("?")[0]) in interrupted_routes or route.startswith("/v1/steps/"):
             return send()
-        interrupted.add(route)
+        interrupted_routes.add(route)
         study.north.stop()
         study.clock.second += OUTAGE_S
         try:
@@ -158,7 +158,7 @@ def test_step_survives_a_long_outage_at_each_kind_of_request(study, monkeypatch,
 
     intercept_requests(monkeypatch, restart_once)
     run(study, 2)
-    assert {"/v1/steps", "/v1/reads", "/v1/starts", "/v1/actuations"} < interrupted
+    assert {"/v1/steps", "/v1/reads", "/v1/starts", "/v1/actuations"} < interrupted_routes
     assert study.north.get_latest_version(name, "study")["generation"] == generation + 1
     assert read_as_partner(study, name) == {2}
 

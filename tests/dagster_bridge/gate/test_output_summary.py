@@ -33,7 +33,7 @@ def define_people() -> dg.AssetsDefinition:
 
 @pytest.mark.parametrize("kind", ["project", "comity"])
 def test_summary_precedes_project_metadata(node: FakeNode, tmp_path: Path, kind: str) -> None:
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     result = materialize(node, define_people(), resources=build_resources(kind, tmp_path))
     assert list(get_materialization_metadata(result)["people"].items())[:3] == [
         ("comity/summary", "Allowed."),
@@ -44,11 +44,11 @@ def test_summary_precedes_project_metadata(node: FakeNode, tmp_path: Path, kind:
 
 @pytest.mark.parametrize("kind", ["project", "comity"])
 def test_summary_lists_strictest_mask_of_stored_columns(node: FakeNode, tmp_path: Path, kind: str) -> None:
-    answer = node.handle_request
+    handle_request = node.handle_request
     node.handle_request = lambda method, path, body: (
-        PermitValues() if path == "/v1/values" else answer(method, path, body)
+        PermitValues() if path == "/v1/values" else handle_request(method, path, body)
     )
-    node.otherwise = make_restrict_decider(
+    node.default_decision = make_restrict_decider(
         ["ward", "days"],
         CodedReason("coarser", {"columns": "ward", "first": 1}),
         CodedReason("coarser", {"columns": "days", "step": 10}),

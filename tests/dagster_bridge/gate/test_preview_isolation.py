@@ -97,9 +97,9 @@ class Project:
 
 @pytest.fixture(scope="module")
 def member() -> Iterator[StudyMember]:
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition(
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition(
             "home", [north], build_policy_toml({"*/governed": "plain", "*/audited": "plain"})
         )
         north.comity("audit-mode", "start", "*/audited")
@@ -223,18 +223,18 @@ def test_refuses_an_invalid_or_conflicting_tag(
 
 
 def test_preview_check_neither_blocks_nor_unblocks_production(project: Project) -> None:
-    def check(**variables: str) -> Any:
+    def run_check(**variables: str) -> Any:
         with override_environment({"CHECK": "1", **variables}):
             assert project.load("checks").execute_in_process().get_asset_check_evaluations()
         return project.snapshot_production()
 
     project.member.comity("preview", "start", "pr-14", "--class", "data-steward")
     assert project.run("governed").success
-    unchecked = project.snapshot_production()
-    assert check(VALUE="2", COMITY_PREVIEW="pr-14") == unchecked
-    blocked = check(VALUE="2")
-    assert blocked != unchecked
-    assert check(VALUE="1", COMITY_PREVIEW="pr-14") == blocked
+    unchecked_snapshot = project.snapshot_production()
+    assert run_check(VALUE="2", COMITY_PREVIEW="pr-14") == unchecked_snapshot
+    blocked_snapshot = run_check(VALUE="2")
+    assert blocked_snapshot != unchecked_snapshot
+    assert run_check(VALUE="1", COMITY_PREVIEW="pr-14") == blocked_snapshot
 
 
 @pytest.mark.usefixtures("project")

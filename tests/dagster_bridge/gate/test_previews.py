@@ -62,7 +62,7 @@ def test_launch_ticket_is_ignored_in_preview() -> None:
     assert select_credential_or_ticket("ab" * 32, "ticket") == ("", "ticket")
 
 
-def project() -> list[Any]:
+def build_assets() -> list[Any]:
     @dg.asset
     def plain() -> int:
         return 1
@@ -78,29 +78,33 @@ def test_preview_refuses_to_write_to_project_stores_unless_allowed(
 ) -> None:
     """They would put its data in the place of production's."""
     node.set_governed_patterns("*/**")
-    node.otherwise = lambda form: dataclasses.replace(decide_execute(form), apart="preview/pr-12")
+    node.default_decision = lambda request: dataclasses.replace(
+        decide_execute(request), apart="preview/pr-12"
+    )
     monkeypatch.setenv("COMITY_PREVIEW", "pr-12")
     monkeypatch.setenv("COMITY_TICKET", "of-production")
-    for option, succeeds in (("refuse", False), ("allow", True)):
-        result = dagster_runs.materialize(node, *project(), credential="ab" * 32, preview_writes=option)
-        assert result.success is succeeds
-        if not succeeds:
+    for option, should_succeed in (("refuse", False), ("allow", True)):
+        result = dagster_runs.materialize(node, *build_assets(), credential="ab" * 32, preview_writes=option)
+        assert result.success is should_succeed
+        if not should_succeed:
             for name in ("plain", "by_itself"):
-                said, _ = get_step_failure(result, name)
-                assert "would overwrite production data" in said
-    assert {form.credential for form in node.steps} == {"preview/pr-12"}
+                message, _ = get_step_failure(result, name)
+                assert "would overwrite production data" in message
+    assert {request.credential for request in node.steps} == {"preview/pr-12"}
     # No policy covers these, so the node does not say where their data belong.
-    node.otherwise = lambda _: StepResponse("", "ungoverned", governed_inputs=[])
-    result = dagster_runs.materialize(node, *project())
+    node.default_decision = lambda _: StepResponse("", "ungoverned", governed_inputs=[])
+    result = dagster_runs.materialize(node, *build_assets())
     assert "no policy is enforced for plain" in get_step_failure(result, "plain")[0]
-    assert dagster_runs.materialize(node, *project(), preview_writes="allow").success
+    assert dagster_runs.materialize(node, *build_assets(), preview_writes="allow").success
     # Dagster+ does not provide separate stores for branch deployments.
     monkeypatch.setenv("DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT", "1")
-    assert not dagster_runs.materialize(node, *project()).success
+    assert not dagster_runs.materialize(node, *build_assets()).success
     # Comity's IO managers keep values that are no tables in Dagster's own store, which does not know previews.
-    node.otherwise = lambda form: dataclasses.replace(decide_execute(form), apart="preview/pr-12")
+    node.default_decision = lambda request: dataclasses.replace(
+        decide_execute(request), apart="preview/pr-12"
+    )
     governed = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))}
-    result = dagster_runs.materialize(node, *project(), resources=governed)
+    result = dagster_runs.materialize(node, *build_assets(), resources=governed)
     assert "would overwrite production data" in get_step_failure(result, "plain")[0]
     with pytest.raises(ConfigError, match="Invalid value 'yes' for preview_writes"):
         govern(dg.Definitions(), home=node.home, preview_writes="yes")
@@ -119,31 +123,31 @@ class OwnStore(dg.IOManager):
         return 1
 
 
-RAN: list[str] = []
+EXECUTED_STEPS: list[str] = []
 """Functions that ran, and may have stored something by themselves."""
 
 
 @dg.asset
 def no_table() -> int:
-    RAN.append("no_table")
+    EXECUTED_STEPS.append("no_table")
     return 1
 
 
 @dg.asset
 def without_annotation():
-    RAN.append("without_annotation")
+    EXECUTED_STEPS.append("without_annotation")
 
 
 @dg.asset
 def with_result():
-    RAN.append("with_result")
+    EXECUTED_STEPS.append("with_result")
     return dg.MaterializeResult(metadata={"rows": 1})
 
 
 @dg.multi_asset(specs=[dg.AssetSpec("one"), dg.AssetSpec("two")])
 def several() -> Iterator[dg.MaterializeResult[Any]]:
     for name in ("one", "two"):
-        RAN.append(name)
+        EXECUTED_STEPS.append(name)
         yield dg.MaterializeResult(asset_key=name)
 
 
@@ -155,12 +159,12 @@ def written() -> WrittenFile:
     return WrittenFile(file)
 
 
-def graph_with(name: str, manager: str) -> dg.AssetsDefinition:
+def build_graph_asset(name: str, manager: str) -> dg.AssetsDefinition:
     """An asset that two ops make. The value between them goes through this IO manager."""
 
     @dg.op(name=f"{name}_first", out=dg.Out(io_manager_key=manager))
     def first() -> int:
-        RAN.extend(["first"] if manager == "own" else [])
+        EXECUTED_STEPS.extend(["first"] if manager == "own" else [])
         return 1
 
     @dg.op(name=f"{name}_second")
@@ -172,7 +176,7 @@ def graph_with(name: str, manager: str) -> dg.AssetsDefinition:
 
 @dg.op(out=dg.Out(io_manager_key="own"))
 def kept_by_name() -> int:
-    RAN.append("kept_by_name")
+    EXECUTED_STEPS.append("kept_by_name")
     return 1
 
 
@@ -183,39 +187,39 @@ def only_ops() -> None:
 
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
-    ("made", "names"),
+    ("definition", "names"),
     [
         (no_table, "PickledObjectFilesystemIOManager"),
         (without_annotation, "its function (which returns no value)"),
         (with_result, "its function (which returns no value)"),
         (several, "its function (which returns no value)"),
-        (graph_with("by_name", "own"), "OwnStore"),
+        (build_graph_asset("by_name", "own"), "OwnStore"),
         (only_ops, "OwnStore"),
-        (graph_with("by_run", "io_manager"), ""),
+        (build_graph_asset("by_run", "io_manager"), ""),
         (written, ""),
     ],
 )
 def test_preview_step_that_would_overwrite_production_does_not_start(
-    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, names: str
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, definition: Any, names: str
 ) -> None:
     """Also if Comity's IO manager is the one for everything: not all data go through it."""
     monkeypatch.setenv("COMITY_PREVIEW", "pr-12")
     node.set_governed_patterns("*/**")
-    node.otherwise = lambda form: (
-        dataclasses.replace(decide_execute(form), apart="preview/pr-12")
-        if form.outputs
+    node.default_decision = lambda request: (
+        dataclasses.replace(decide_execute(request), apart="preview/pr-12")
+        if request.outputs
         else StepResponse("", "ungoverned", governed_inputs=[])
     )
-    job = made if isinstance(made, dg.JobDefinition) else None
-    own = OwnStore()
+    job = definition if isinstance(definition, dg.JobDefinition) else None
+    own_store = OwnStore()
     governed = GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))
-    resources = {"io_manager": governed, "own": own}
-    defs = dg.Definitions([] if job else [made], jobs=[job] if job else [], resources=resources)
+    resources = {"io_manager": governed, "own": own_store}
+    defs = dg.Definitions([] if job else [definition], jobs=[job] if job else [], resources=resources)
     govern(defs, home=node.home, wait_max_s=0.0)
-    RAN.clear()
+    EXECUTED_STEPS.clear()
     run = defs.resolve_job_def(job.name if job else "__ASSET_JOB")
     result = run.execute_in_process(raise_on_error=False)
-    assert (result.success, RAN, own.names) == (not names, [], [])
+    assert (result.success, EXECUTED_STEPS, own_store.names) == (not names, [], [])
     if names:
         step = next(event.step_key or "" for event in result.all_events if event.is_step_failure)
         text, metadata = get_step_failure(result, step)
@@ -224,16 +228,16 @@ def test_preview_step_that_would_overwrite_production_does_not_start(
         assert metadata["comity/causes"][0]["code"] == "preview_not_apart"
 
 
-def in_files(folder: str) -> Any:
+def create_files_manager(folder: str) -> Any:
     return dg.FilesystemIOManager(base_dir=folder)
 
 
-def in_database(folder: str) -> Any:
+def create_duckdb_manager(folder: str) -> Any:
     return DuckDBPandasIOManager(database=f"{folder}.duckdb")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("manager", [in_files, in_database])
+@pytest.mark.parametrize("manager", [create_files_manager, create_duckdb_manager])
 def test_preview_using_production_store_writes_nothing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[str], Any]
 ) -> None:
@@ -241,22 +245,24 @@ def test_preview_using_production_store_writes_nothing(
 
     @dg.asset
     def days() -> pd.DataFrame:
-        RAN.append("days")
+        EXECUTED_STEPS.append("days")
         return pd.DataFrame({"time": [1]})
 
     def run(folder: str) -> dg.ExecuteInProcessResult:
-        RAN.clear()
+        EXECUTED_STEPS.clear()
         options: dict[str, Any] = {"resources": {"io_manager": manager(folder)}, "instance": instance}
         return dagster_runs.materialize(node, days, preview_writes="allow", **options)
 
     monkeypatch.chdir(tmp_path)
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     with dg.instance_for_test() as instance:
         assert run("lake").success
         assert run("lake").success
-        node.otherwise = lambda form: dataclasses.replace(decide_execute(form), apart="preview/pr-12")
+        node.default_decision = lambda request: dataclasses.replace(
+            decide_execute(request), apart="preview/pr-12"
+        )
         assert run("lake_of_previews").success
         text, metadata = get_step_failure(run("lake"), "days")
         assert "same location as the production version. Configure a different directory or database" in text
-        assert (metadata["comity/causes"][0]["code"], RAN) == ("preview_not_apart", [])
+        assert (metadata["comity/causes"][0]["code"], EXECUTED_STEPS) == ("preview_not_apart", [])
         assert run("lake_of_previews").success

@@ -25,15 +25,15 @@ from memory_coalition import COLUMNS, NEEDED
 pytestmark = pytest.mark.slow
 
 
-def lung() -> pd.DataFrame:
+def build_lung_table() -> pd.DataFrame:
     """Two institutions of five patients each, and one of a single patient."""
     return pd.DataFrame({name: [1] * 5 + [2] * 5 + [99] for name in COLUMNS})
 
 
-def pipeline(ran: list[str]) -> list[Any]:
+def build_pipeline(executed_steps: list[str]) -> list[Any]:
     @dg.asset
     def patients() -> pd.DataFrame:
-        return lung()
+        return build_lung_table()
 
     @dg.asset
     def released(patients: pd.DataFrame) -> dg.Output[pd.DataFrame]:
@@ -41,65 +41,68 @@ def pipeline(ran: list[str]) -> list[Any]:
 
     @dg.asset_check(asset=released)
     def plausible(released: pd.DataFrame) -> dg.AssetCheckResult:
-        ran.append("plausible")
+        executed_steps.append("plausible")
         return dg.AssetCheckResult(passed=True)
 
     @dg.multi_asset(outs={"a": dg.AssetOut(key=["plain", "a"]), "menu": dg.AssetOut()})
     def several() -> Iterator[dg.Output[Any]]:
-        yield dg.Output(lung(), "a")
-        yield dg.Output(lung(), "menu")
+        yield dg.Output(build_lung_table(), "a")
+        yield dg.Output(build_lung_table(), "menu")
 
     @dg.asset
     def card() -> pd.DataFrame:
-        return lung()
+        return build_lung_table()
 
     @dg.asset(key=["forbidden", "x"], retry_policy=dg.RetryPolicy(max_retries=2))
     def x() -> pd.DataFrame:
-        ran.append("x")
-        return lung()
+        executed_steps.append("x")
+        return build_lung_table()
 
     return [patients, released, plausible, several, card, x]
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_real_node_permits_restricts_verifies_and_refuses_steps(place: Path) -> None:
-    base = place / "own"
-    ran = list[str]()
-    async with run_solo_node(place) as house:
-        parts = pipeline(ran)
+async def test_real_node_permits_restricts_verifies_and_refuses_steps(temp_dir: Path) -> None:
+    base = temp_dir / "own"
+    executed_steps = list[str]()
+    async with run_solo_node(temp_dir) as node:
+        parts = build_pipeline(executed_steps)
         govern(
             dg.Definitions(assets=parts),
-            home=house.home.path,
+            home=node.home.path,
             purpose="survival_study",
             wait_max_s=20.0,
         )
-        resources = {"io_manager": GovernedFilesIOManager(base=str(base), home=str(house.home.path))}
+        resources = {"io_manager": GovernedFilesIOManager(base=str(base), home=str(node.home.path))}
 
         async def run(selection: Any = None) -> dg.ExecuteInProcessResult:
             return await materialize_in_thread(parts, selection=selection, resources=resources)
 
         result = await run()
-        made = get_materialization_metadata(result)
-        assert set(made) == {"patients", "released", "plain/a", "menu", "card"}
+        metadata_by_asset = get_materialization_metadata(result)
+        assert set(metadata_by_asset) == {"patients", "released", "plain/a", "menu", "card"}
         # What is restricted: columns, groups, and what the function says of them.
         written = pq.read_table(base / "released.parquet")
         assert (set(written.column_names), written.num_rows) == (set(NEEDED), 10)
-        assert (made["released"]["comity/outcome"], made["released"]["comity/rows_withheld"]) == (
+        assert (
+            metadata_by_asset["released"]["comity/outcome"],
+            metadata_by_asset["released"]["comity/rows_withheld"],
+        ) == (
             "restrict",
             1,
         )
-        assert made["released"]["comity/inputs"][0]["asset"].endswith(".example/patients")
-        assert not [each for each in normalize_event_log(result) if "inst 99" in each]
+        assert metadata_by_asset["released"]["comity/inputs"][0]["asset"].endswith(".example/patients")
+        assert not [event for event in normalize_event_log(result) if "inst 99" in event]
         # Of one function's assets, one is governed and the other is not: both are under its permit.
-        assert made["plain/a"]["comity/content"] == "bound"
-        assert made["plain/a"]["comity/permit"] == made["menu"]["comity/permit"]
-        assert not [key for key in made["card"] if key.startswith("comity/")]
+        assert metadata_by_asset["plain/a"]["comity/content"] == "bound"
+        assert metadata_by_asset["plain/a"]["comity/permit"] == metadata_by_asset["menu"]["comity/permit"]
+        assert not [key for key in metadata_by_asset["card"] if key.startswith("comity/")]
         # What is refused says why, once.
         _, metadata = get_step_failure(result, "forbidden__x")
         assert metadata["comity/outcome"] == "refuse"
         assert metadata["comity/causes"]
         assert not any(event.is_step_up_for_retry for event in result.all_events)
-        assert ran == ["plausible"]
+        assert executed_steps == ["plausible"]
         # An altered file is parsed neither by an asset nor by a check.
         pq.write_table(pa.table({"time": [1]}), base / "released.parquet")
         checks = dg.AssetSelection.checks(dg.AssetCheckKey(dg.AssetKey("released"), "plausible"))
@@ -107,4 +110,4 @@ async def test_real_node_permits_restricts_verifies_and_refuses_steps(place: Pat
         assert (
             get_step_failure(result, "released_plausible")[1]["comity/causes"][0]["code"] == "content_changed"
         )
-        assert ran == ["plausible"]
+        assert executed_steps == ["plausible"]

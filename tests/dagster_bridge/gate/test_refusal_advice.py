@@ -50,12 +50,12 @@ ADVICE: dict[str, dict[str, Any]] = {
 """The advice of a message, and the reader's next action."""
 
 
-def asset_of(name: str, project: Project, folder: Path) -> dg.AssetsDefinition:
+def build_asset(name: str, project: Project, folder: Path) -> dg.AssetsDefinition:
     """An asset as the author has written it. Its function always writes a file as well."""
-    place = folder / f"{name}.csv"
+    output_path = folder / f"{name}.csv"
 
     def made(context: Any, **inputs: Any) -> Any:
-        TABLE.to_csv(place, index=False)
+        TABLE.to_csv(output_path, index=False)
         match project.returns:
             case "a table":
                 return TABLE
@@ -72,11 +72,11 @@ def asset_of(name: str, project: Project, folder: Path) -> dg.AssetsDefinition:
     kinds = {"a table": pd.DataFrame, "nothing": None, "a result without a value": dg.MaterializeResult}
     made.__annotations__ = {"return": kinds[project.returns]} if project.returns in kinds else {}
     ins = {"source": dg.AssetIn(dagster_type=dg.Nothing if project.reads == "names" else None)}
-    metadata = {"comity/data": str(place)} if project.place else {}
+    metadata = {"comity/data": str(output_path)} if project.place else {}
     return dg.asset(name=name, ins=ins, io_manager_key=project.manager, metadata=metadata)(made)
 
 
-def refusals(node: FakeNode, folder: Path, projects: list[Project]) -> dict[Project, str]:
+def collect_refusals(node: FakeNode, folder: Path, projects: list[Project]) -> dict[Project, str]:
     """Why the asset of each project is not made; empty if it is. Projects with equal options share a run."""
 
     @dg.asset(io_manager_key="governed")
@@ -85,26 +85,26 @@ def refusals(node: FakeNode, folder: Path, projects: list[Project]) -> dict[Proj
 
     first = projects[0]
     assets = {f"asset_{number}": project for number, project in enumerate(projects)}
-    made = [asset_of(name, project, folder) for name, project in assets.items()]
+    definitions = [build_asset(name, project, folder) for name, project in assets.items()]
     if first.governed:
-        govern(dg.Definitions(made), home=node.home, unbound_writes=first.writes)
+        govern(dg.Definitions(definitions), home=node.home, unbound_writes=first.writes)
     govern(dg.Definitions([source]), home=node.home, unbound_writes=first.writes)
     resources = {
         "governed": GovernedFilesIOManager(base=str(folder), home=str(node.home)),
         "pickles": dg.FilesystemIOManager(base_dir=str(folder)),
     }
-    result = dg.materialize([source, *made], resources=resources, raise_on_error=False)
-    said = dict.fromkeys(projects, "")
+    result = dg.materialize([source, *definitions], resources=resources, raise_on_error=False)
+    messages = dict.fromkeys(projects, "")
     for event in result.all_events:
         if event.is_step_failure:
             failure = event.step_failure_data.user_failure_data
             assert failure is not None, event.step_failure_data.error
-            said[assets[event.step_key or ""]] = failure.description or ""
-    return said
+            messages[assets[event.step_key or ""]] = failure.description or ""
+    return messages
 
 
-def advised(message: str, project: Project) -> set[Project]:
-    return {replace(project, **choice) for words, choice in ADVICE.items() if words in message}
+def apply_advice(message: str, project: Project) -> set[Project]:
+    return {replace(project, **choice) for phrase, choice in ADVICE.items() if phrase in message}
 
 
 RETURNED = (
@@ -127,27 +127,27 @@ def test_following_refusal_advice_eventually_materializes_asset(
     node: FakeNode, tmp_path: Path, permit: Any
 ) -> None:
     node.decisions = {"source": decide_execute}
-    node.otherwise = permit
+    node.default_decision = permit
     node.set_governed_patterns("*/**")
-    said: dict[Project, str] = {}
+    messages: dict[Project, str] = {}
     left = STARTS
     while left:
-        by_options = defaultdict(list)
+        projects_by_options = defaultdict(list)
         for variant in left:
-            by_options[variant.writes, variant.governed].append(variant)
-        for projects in by_options.values():
-            folder = tmp_path / str(len(said))
+            projects_by_options[variant.writes, variant.governed].append(variant)
+        for projects in projects_by_options.values():
+            folder = tmp_path / str(len(messages))
             folder.mkdir()
-            said |= refusals(node, folder, projects)
-        left = {new for project in left for new in advised(said[project], project)} - set(said)
-    ends = {project for project, text in said.items() if not text}
+            messages |= collect_refusals(node, folder, projects)
+        left = {new for project in left for new in apply_advice(messages[project], project)} - set(messages)
+    ends = {project for project, text in messages.items() if not text}
     while more := {
         project
-        for project, text in said.items()
-        if project not in ends and (new := advised(text, project)) and new <= ends
+        for project, text in messages.items()
+        if project not in ends and (new := apply_advice(text, project)) and new <= ends
     }:
         ends |= more
     # The node knows each sentence, for `comity why`.
-    told = {form.message for form in node.list_requests("/v1/refusals", RefusalRequest)}
-    assert told == {text for project, text in said.items() if text and project.governed}
-    assert [f"{project}: {text}" for project, text in said.items() if project not in ends] == []
+    reported_messages = {request.message for request in node.list_requests("/v1/refusals", RefusalRequest)}
+    assert reported_messages == {text for project, text in messages.items() if text and project.governed}
+    assert [f"{project}: {text}" for project, text in messages.items() if project not in ends] == []

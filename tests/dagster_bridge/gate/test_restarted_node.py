@@ -22,14 +22,14 @@ from fake_node import FakeNode, ScriptedApiError, create_fake_node_directory, de
 WAIT_S = 10.0
 
 
-class Stopped:
+class RestartableNode:
     """A node that can be stopped and started, and the time that passes for who waits for it."""
 
     def __init__(self, home: Path) -> None:
-        self.node = FakeNode(home, otherwise=decide_execute)
+        self.node = FakeNode(home, default_decision=decide_execute)
         self.runs = ExitStack()
         self.now_s = 0.0
-        self.back_s: float | None = None
+        self.restart_after_s: float | None = None
         """When it is started again; None: never."""
 
     def start(self) -> None:
@@ -41,7 +41,7 @@ class Stopped:
     def pause(self, seconds: float) -> None:
         before = self.now_s
         self.now_s = self.now_s + seconds
-        if self.back_s is not None and before < self.back_s <= self.now_s:
+        if self.restart_after_s is not None and before < self.restart_after_s <= self.now_s:
             self.start()
 
     def make(self, folder: Path, work: Callable[[], None]) -> dg.ExecuteInProcessResult:
@@ -61,63 +61,67 @@ class Stopped:
 
 
 @pytest.fixture
-def stopped() -> Iterator[Stopped]:
+def restartable_node() -> Iterator[RestartableNode]:
     with create_fake_node_directory() as home:
-        stopped = Stopped(home)
-        stopped.start()
-        yield stopped
-        stopped.stop()
+        restartable_node = RestartableNode(home)
+        restartable_node.start()
+        yield restartable_node
+        restartable_node.stop()
 
 
 @pytest.mark.slow
-def test_output_is_recorded_after_node_restarts(stopped: Stopped, tmp_path: Path) -> None:
-    stopped.back_s = WAIT_S - 1
-    assert stopped.make(tmp_path, stopped.stop).success
-    assert len(stopped.node.materializations) == 1
+def test_output_is_recorded_after_node_restarts(restartable_node: RestartableNode, tmp_path: Path) -> None:
+    restartable_node.restart_after_s = WAIT_S - 1
+    assert restartable_node.make(tmp_path, restartable_node.stop).success
+    assert len(restartable_node.node.materializations) == 1
     assert (tmp_path / "released.parquet").is_file()
 
 
-def test_step_reports_node_not_running_after_wait_times_out(stopped: Stopped, tmp_path: Path) -> None:
-    text, metadata = get_step_failure(stopped.make(tmp_path, stopped.stop), "released")
+def test_step_reports_node_not_running_after_wait_times_out(
+    restartable_node: RestartableNode, tmp_path: Path
+) -> None:
+    text, metadata = get_step_failure(restartable_node.make(tmp_path, restartable_node.stop), "released")
     assert (
         "released was not recorded, so the previous version is unchanged: No Comity node is listening on"
         in text
     )
     assert f"did not start within {WAIT_S:g} s" in text
     assert metadata["comity/causes"] == [{"code": "node_not_running"}]
-    assert stopped.now_s == pytest.approx(WAIT_S)
+    assert restartable_node.now_s == pytest.approx(WAIT_S)
 
 
 def test_record_request_is_not_retried_after_server_error(
-    stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    restartable_node: RestartableNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(self: FakeNode, form: object) -> None:
+    def fail(self: FakeNode, request: object) -> None:
         raise ScriptedApiError(500, "node_fault")
 
-    monkeypatch.setattr(FakeNode, "_actuate", fail)
-    text, _ = get_step_failure(stopped.make(tmp_path, lambda: None), "released")
+    monkeypatch.setattr(FakeNode, "_record_materialization", fail)
+    text, _ = get_step_failure(restartable_node.make(tmp_path, lambda: None), "released")
     assert "Cannot confirm that clinic-north.example/released was recorded" in text
-    assert (len(stopped.node.materializations), stopped.now_s) == (1, 0.0)
+    assert (len(restartable_node.node.materializations), restartable_node.now_s) == (1, 0.0)
 
 
 @pytest.mark.slow
-def test_exec_output_is_recorded_after_node_restarts(stopped: Stopped, tmp_path: Path) -> None:
-    (stopped.node.home / "node.toml").write_text("")
-    bench = ExecWorkspace(tmp_path, stopped.node.home)
-    register_file_version(stopped.node, bench.patients, "patients")
-    working = tmp_path / "working"
-    os.mkfifo(working)
-    with bench.work.open("a") as work:
+def test_exec_output_is_recorded_after_node_restarts(
+    restartable_node: RestartableNode, tmp_path: Path
+) -> None:
+    (restartable_node.node.home / "node.toml").write_text("")
+    workspace = ExecWorkspace(tmp_path, restartable_node.node.home)
+    register_file_version(restartable_node.node, workspace.patients, "patients")
+    fifo = tmp_path / "working"
+    os.mkfifo(fifo)
+    with workspace.work.open("a") as work:
         # Opening a pipe waits for its other end: first it says that the command runs, then that it may end.
-        work.write(f"open({str(working)!r}, 'w').close()\nopen({str(working)!r}).close()\n")
-    process = bench.start("--json")
-    working.open().close()
-    stopped.stop()
-    working.open("w").close()
+        work.write(f"open({str(fifo)!r}, 'w').close()\nopen({str(fifo)!r}).close()\n")
+    process = workspace.start("--json")
+    fifo.open().close()
+    restartable_node.stop()
+    fifo.open("w").close()
     assert process.stderr is not None
-    said = process.stderr.readline()
-    assert "Waiting up to 60 s for the node, to record the step's result" in said
-    stopped.start()
+    message = process.stderr.readline()
+    assert "Waiting up to 60 s for the node, to record the step's result" in message
+    restartable_node.start()
     output, errors = process.communicate(timeout=30)
-    done = ExecResult(process.wait(), output, errors)
-    assert (done.status, done.json["outputs"]["released"]["became"]) == (0, "promoted")
+    result = ExecResult(process.wait(), output, errors)
+    assert (result.status, result.json["outputs"]["released"]["became"]) == (0, "promoted")

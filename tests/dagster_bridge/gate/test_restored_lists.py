@@ -26,7 +26,7 @@ def project(tmp_path):
         yield project
 
 
-def restore(project, backup):
+def confirm_restore(project, backup):
     restore_node(project.harness, project.node, backup)
     project.node.comity("node", "restore", "--confirm")
 
@@ -39,7 +39,7 @@ def lose_opt_out(project, store="pickle", ids=(1, 2), downstream=()):
     backup = back_up_node(project.node)
     project.assets["optouts"].value = build_table(*ids)
     assert project.run("optouts").success
-    restore(project, backup)
+    confirm_restore(project, backup)
 
 
 def get_cause(result, step="export"):
@@ -96,7 +96,7 @@ def test_external_list_is_fixed_by_adopting_it(project):
     backup = back_up_node(project.node)
     build_table(1, 2).to_csv(path, index=False)
     assert project.adopt("optouts") == {"optouts": "adopted"}
-    restore(project, backup)
+    confirm_restore(project, backup)
     assert get_cause(project.run("export")) == OUTDATED
     assert project.adopt("optouts") == {"optouts": "adopted"}
     assert project.run("export").success
@@ -107,7 +107,7 @@ def test_external_list_is_fixed_by_adopting_it(project):
 def test_restore_that_lost_nothing_neither_blocks_nor_warns(project, store):
     project.add("optouts", build_table(1), store, metadata=SUBJECT)
     assert project.run("optouts").success
-    restore(project, back_up_node(project.node))
+    confirm_restore(project, back_up_node(project.node))
     assert not is_warned(project.run("export"))
 
 
@@ -121,7 +121,7 @@ def test_unverifiable_list_warns_until_it_is_adopted_again(project):
     project.add_external("optouts", build_table(1), metadata=SUBJECT)
     project.add_external("people", build_table(1), metadata=SUBJECT)
     assert project.adopt("optouts,people") == {"optouts": "adopted", "people": "adopted"}
-    restore(project, back_up_node(project.node))
+    confirm_restore(project, back_up_node(project.node))
     optouts = project.assets.pop("optouts")
     assert is_warned(project.run("export"))
     project.assets["optouts"] = optouts

@@ -26,11 +26,11 @@ ALL = (
 
 @pytest.fixture(scope="module")
 def node():
-    obliges = '@mode("restrict") @reason("personal") @obliges("{}")'
-    rules = build_asset_rule("own/all", obliges.format(ALL)) + build_asset_rule(
-        "own/years", obliges.format("coarser(columns=email, to=year)")
+    obligation_annotation = '@mode("restrict") @reason("personal") @obliges("{}")'
+    rules = build_asset_rule("own/all", obligation_annotation.format(ALL)) + build_asset_rule(
+        "own/years", obligation_annotation.format("coarser(columns=email, to=year)")
     )
-    rules += build_asset_rule("own/tens", obliges.format("coarser(columns=days, step=10)"))
+    rules += build_asset_rule("own/tens", obligation_annotation.format("coarser(columns=days, step=10)"))
     with run_warehouse_clinic(rules=RULES + rules) as member:
         yield member
 
@@ -42,18 +42,18 @@ def spark(monkeypatch):
     kind = type(session.range(1))
     collect = kind.collect
 
-    def watched(frame):
+    def collect_and_check(frame):
         rows = collect(frame)
         assert "@mail" not in str(rows)
         return rows
 
-    monkeypatch.setattr(kind, "collect", watched)
+    monkeypatch.setattr(kind, "collect", collect_and_check)
     for name in ("_collect_as_arrow", "toPandas", "toLocalIterator", "__arrow_c_stream__"):
         monkeypatch.setattr(kind, name, lambda *_, **__: pytest.fail("rows were collected"), raising=False)
     return session
 
 
-class Folders(dg.IOManager):
+class FolderIOManager(dg.IOManager):
     """Keeps each asset in a folder of Parquet files. It loads the class that an input names."""
 
     def __init__(self, root: Path, mode: str = "overwrite"):
@@ -72,7 +72,7 @@ class Folders(dg.IOManager):
         return pq.read_table(folder)
 
 
-def made(spark, key, sql=ROWS, **options):
+def build_asset(spark, key, sql=ROWS, **options):
     @dg.asset(key=key.split("/"), **options)
     def asset() -> DataFrame:
         return spark.sql(sql)
@@ -84,11 +84,11 @@ def run(node, manager, *assets, **options):
     return materialize_governed(node, assets, resources={"io_manager": manager}, **options)
 
 
-def stored(folder):
+def read_stored_rows(folder):
     return sorted((tuple(row.values()) for row in pq.read_table(folder).to_pylist()), key=repr)
 
 
-def checkpoints(spark):
+def list_checkpoints(spark):
     return set(spark.sparkContext._jsc.getPersistentRDDs())
 
 
@@ -101,13 +101,13 @@ def test_dataframe_drops_withheld_column_and_is_verified_in_spark(node, spark, t
     def counted(stays) -> int:
         return stays.num_rows
 
-    manager = Folders(tmp_path)
-    assets = [made(spark, "patients"), long_stays, counted]
+    manager = FolderIOManager(tmp_path)
+    assets = [build_asset(spark, "patients"), long_stays, counted]
     resources = {"io_manager": manager, "memory": dg.InMemoryIOManager()}
     result = materialize_governed(node, assets, resources=resources)
     assert result.output_for_node("own__counted") == 2
     assert isinstance(manager.got[1], DataFrame)
-    assert stored(tmp_path / "long_stays") == [(1, "A", 13), (2, "A", 27)]
+    assert read_stored_rows(tmp_path / "long_stays") == [(1, "A", 13), (2, "A", 27)]
     assert get_materialization_metadata(result)["out/long_stays"]["comity/columns_withheld"] == ["email"]
     version = node.get_latest_version("out/long_stays")
     assert (version["columns"], version["rows"]) == (["id", "ward", "days"], 2)
@@ -120,27 +120,27 @@ def test_dataframe_drops_withheld_column_and_is_verified_in_spark(node, spark, t
 
 
 def test_obligations_are_applied_before_write_and_checkpoints_are_freed(node, spark, tmp_path):
-    manager = Folders(tmp_path)
-    before = checkpoints(spark)
-    result = run(node, manager, made(spark, "own/all"))
+    manager = FolderIOManager(tmp_path)
+    before = list_checkpoints(spark)
+    result = run(node, manager, build_asset(spark, "own/all"))
     assert get_materialization_metadata(result)["own/all"]["comity/rows_withheld"] == 2
-    rows = stored(tmp_path / "all")
+    rows = read_stored_rows(tmp_path / "all")
     assert [(id_, email[:2], days) for id_, email, _, days, _ in rows] == [(1, "p_", 10), (2, "p_", 20)]
     assert manager.got[0]._jdf.queryExecution().analyzed().nodeName() == "LogicalRDD"
-    assert checkpoints(spark) <= before
+    assert list_checkpoints(spark) <= before
 
 
 def test_value_invalid_for_obligation_fails_step_before_write(node, spark, tmp_path):
-    manager = Folders(tmp_path)
-    text, said = get_step_failure(run(node, manager, made(spark, "own/years")), "own__years")
-    assert said["comity/causes"][0]["code"] == "obligation_column_invalid"
+    manager = FolderIOManager(tmp_path)
+    text, metadata = get_step_failure(run(node, manager, build_asset(spark, "own/years")), "own__years")
+    assert metadata["comity/causes"][0]["code"] == "obligation_column_invalid"
     assert "@mail" not in text
     assert manager.got == []
 
 
 def test_in_memory_io_manager_retains_spark_checkpoint(node, spark):
     manager = dg.InMemoryIOManager()
-    assert run(node, manager, made(spark, "own/groups")).success
+    assert run(node, manager, build_asset(spark, "own/groups")).success
     (frame,) = manager.values.values()
     assert frame.count() == 3
 
@@ -159,7 +159,7 @@ def test_nondeterministic_in_memory_dataframe_loads_without_column_metadata(node
 
 
 @pytest.mark.parametrize(
-    ("key", "old", "said"),
+    ("key", "old", "expected_message"),
     [
         ("listed/added", "id, email, ward, days", "still contains values in column 'email'"),
         (
@@ -169,7 +169,7 @@ def test_nondeterministic_in_memory_dataframe_loads_without_column_metadata(node
         ),
     ],
 )
-def test_append_is_refused_if_existing_rows_violate_permit(node, spark, tmp_path, key, old, said):
+def test_append_is_refused_if_existing_rows_violate_permit(node, spark, tmp_path, key, old, expected_message):
     folder = tmp_path / key.partition("/")[2]
     spark.sql(f"select {old} from ({ROWS})").coalesce(1).write.parquet(str(folder))
     # Spark takes the columns of a folder from its first file.
@@ -177,30 +177,30 @@ def test_append_is_refused_if_existing_rows_violate_permit(node, spark, tmp_path
     file.rename(folder / "z.parquet")
     if key.startswith("listed"):
         pq.write_table(pq.read_table(folder).drop(["email"]).replace_schema_metadata(), folder / "a.parquet")
-    result = run(node, Folders(tmp_path, "append"), made(spark, key))
-    assert said in get_step_failure(result, key.replace("/", "__"))[0]
+    result = run(node, FolderIOManager(tmp_path, "append"), build_asset(spark, key))
+    assert expected_message in get_step_failure(result, key.replace("/", "__"))[0]
 
 
 def test_write_only_io_manager_records_columns_without_content_hash(node, spark, tmp_path):
-    class OnlyWrites(Folders):
+    class OnlyWrites(FolderIOManager):
         def load_input(self, context):
             raise NotImplementedError
 
-    result = run(node, OnlyWrites(tmp_path), made(spark, "listed/written"))
+    result = run(node, OnlyWrites(tmp_path), build_asset(spark, "listed/written"))
     assert get_materialization_metadata(result)["listed/written"]["comity/content"] == "not bound"
     assert node.get_latest_version("listed/written")["columns"] == ["id", "ward", "days"]
 
 
 def test_partition_files_are_restricted_and_hashed(node, spark, tmp_path):
-    class Files(dg.UPathIOManager):
+    class PathIOManager(dg.UPathIOManager):
         def dump_to_path(self, context, obj, path):
             obj.write.mode("overwrite").parquet(str(path))
 
         def load_from_path(self, context, path):
             return spark.read.parquet(str(path))
 
-    asset = made(spark, "listed/files", partitions_def=dg.StaticPartitionsDefinition(["A"]))
-    result = run(node, Files(tmp_path), asset, partition="A")
+    asset = build_asset(spark, "listed/files", partitions_def=dg.StaticPartitionsDefinition(["A"]))
+    result = run(node, PathIOManager(tmp_path), asset, partition="A")
     assert get_materialization_metadata(result)["listed/files[A]"]["comity/content"] == "bound"
     assert pq.read_table(tmp_path / "listed/files/A").column_names == ["id", "ward", "days"]
 
@@ -215,7 +215,7 @@ def test_streaming_and_pandas_on_spark_dataframes_are_refused(node, spark, tmp_p
     def like_pandas():
         return spark.sql(ROWS).pandas_api("id")
 
-    manager = Folders(tmp_path)
+    manager = FolderIOManager(tmp_path)
     result = run(node, manager, stream, like_pandas)
     assert "a streaming Spark DataFrame" in get_step_failure(result, "listed__stream")[0]
     assert "pandas-on-Spark" in get_step_failure(result, "listed__like_pandas")[0]
@@ -224,8 +224,8 @@ def test_streaming_and_pandas_on_spark_dataframes_are_refused(node, spark, tmp_p
 
 def test_spark_write_error_leaks_no_withheld_values(node, spark, tmp_path):
     sql = f"select id, email, cast(email as int) as days from ({ROWS})"
-    result = run(node, Folders(tmp_path), made(spark, "listed/failing", sql))
-    said = str(result.all_events)
+    result = run(node, FolderIOManager(tmp_path), build_asset(spark, "listed/failing", sql))
+    event_log = str(result.all_events)
     assert not result.success
-    assert "CAST_INVALID_INPUT" in said
-    assert "@mail" not in said
+    assert "CAST_INVALID_INPUT" in event_log
+    assert "@mail" not in event_log

@@ -79,13 +79,13 @@ defs = govern(dg.Definitions([table, rows]), purpose="survival_study")
 """
 
 
-async def test_step_process_imports_few_modules(place: Path) -> None:
-    project = place / "project"
+async def test_step_process_imports_few_modules(temp_dir: Path) -> None:
+    project = temp_dir / "project"
     project.mkdir()
     (project / "definitions.py").write_text(DEFINITIONS)
     (project / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
-    async with run_solo_node(place) as house:
-        done = await trio.run_process(
+    async with run_solo_node(temp_dir) as node:
+        result = await trio.run_process(
             [
                 sys.executable,
                 "-m",
@@ -98,14 +98,14 @@ async def test_step_process_imports_few_modules(place: Path) -> None:
                 "*",
             ],
             cwd=project,
-            env={**os.environ, "DAGSTER_HOME": str(project), "COMITY_HOME": str(house.home.path)},
+            env={**os.environ, "DAGSTER_HOME": str(project), "COMITY_HOME": str(node.home.path)},
             capture_stderr=True,
             check=False,
         )
         intents = await trio.to_thread.run_sync(
-            NodeClient.from_directory(house.home.path, "reader").list_intents
+            NodeClient.from_directory(node.home.path, "reader").list_intents
         )
-    assert done.returncode == 0, done.stderr.decode()
+    assert result.returncode == 0, result.stderr.decode()
     assert len(intents) == 2, "the steps were governed"
     written_ns = (project / "definitions.py").stat().st_ctime_ns
     for asset, unused in (("table", ()), ("rows", ("numpy", "pandas", "pyarrow"))):

@@ -19,12 +19,12 @@ materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow"
 
 
 @pytest.fixture
-def ran() -> list[str]:
+def executed_steps() -> list[str]:
     """The functions that ran."""
     return []
 
 
-def number_asset(name: str, **options: Any) -> dg.AssetsDefinition:
+def build_number_asset(name: str, **options: Any) -> dg.AssetsDefinition:
     @dg.asset(name=name, **options)
     def made() -> int:
         return 1
@@ -32,7 +32,7 @@ def number_asset(name: str, **options: Any) -> dg.AssetsDefinition:
     return made
 
 
-def empty_asset(name: str, **options: Any) -> dg.AssetsDefinition:
+def build_empty_asset(name: str, **options: Any) -> dg.AssetsDefinition:
     @dg.asset(name=name, **options)
     def made() -> None:
         return None
@@ -40,10 +40,10 @@ def empty_asset(name: str, **options: Any) -> dg.AssetsDefinition:
     return made
 
 
-def plain_job(name: str, step: str, ran: list[str]) -> dg.JobDefinition:
+def build_plain_job(name: str, step: str, executed_steps: list[str]) -> dg.JobDefinition:
     @dg.op(name=step)
     def work() -> None:
-        ran.append(step)
+        executed_steps.append(step)
 
     @dg.job(name=name)
     def job() -> None:
@@ -53,37 +53,41 @@ def plain_job(name: str, step: str, ran: list[str]) -> dg.JobDefinition:
 
 
 @pytest.mark.slow
-def test_permitted_asset_runs_and_reports_permit_in_metadata(node: FakeNode, ran: list[str]) -> None:
+def test_permitted_asset_runs_and_reports_permit_in_metadata(
+    node: FakeNode, executed_steps: list[str]
+) -> None:
     @dg.asset
     def patients() -> int:
-        ran.append("patients")
+        executed_steps.append("patients")
         return 1
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     result = materialize(node, patients)
     assert result.success
-    assert ran == ["patients"]
-    (form,) = node.steps
-    assert (form.orchestrator, form.step, form.run) == ("dagster", "patients", result.run_id)
-    assert [(each.asset, each.partition, each.columns) for each in form.outputs] == [("patients", "", None)]
-    assert form.context is not None
-    assert len(form.context.code) == len(form.code) == 64
-    made = get_materialization_metadata(result)["patients"]
-    assert made["comity/outcome"] == "execute"
-    assert made["comity/content"] == "bound"
-    assert len(made["comity/intent"]) == 64
-    assert len(made["comity/permit"]) == 64
+    assert executed_steps == ["patients"]
+    (request,) = node.steps
+    assert (request.orchestrator, request.step, request.run) == ("dagster", "patients", result.run_id)
+    assert [(output.asset, output.partition, output.columns) for output in request.outputs] == [
+        ("patients", "", None)
+    ]
+    assert request.context is not None
+    assert len(request.context.code) == len(request.code) == 64
+    metadata = get_materialization_metadata(result)["patients"]
+    assert metadata["comity/outcome"] == "execute"
+    assert metadata["comity/content"] == "bound"
+    assert len(metadata["comity/intent"]) == 64
+    assert len(metadata["comity/permit"]) == 64
     assert len(node.list_requests("/v1/starts", object)) == 1
 
 
 @pytest.mark.slow
 def test_most_specific_purpose_takes_precedence(node: FakeNode) -> None:
-    cohort = number_asset("cohort", metadata={"comity/purpose": "research"})
-    invoices = number_asset("invoices")
-    node.otherwise = decide_execute
+    cohort = build_number_asset("cohort", metadata={"comity/purpose": "research"})
+    invoices = build_number_asset("invoices")
+    node.default_decision = decide_execute
     for tags in ({}, {"comity/purpose": "audit"}):
         assert materialize(node, cohort, invoices, purpose="care", tags=tags).success
-    assert sorted((form.step, form.purpose) for form in node.steps) == [
+    assert sorted((request.step, request.purpose) for request in node.steps) == [
         ("cohort", "research"),
         ("cohort", "research"),
         ("invoices", "audit"),
@@ -94,50 +98,54 @@ def test_most_specific_purpose_takes_precedence(node: FakeNode) -> None:
 def test_multi_asset_with_conflicting_purposes_is_rejected(node: FakeNode) -> None:
     """An intent has one purpose. So the definitions do not load, and the message names the assets."""
 
-    def pair(op_tags: Any = None, **purposes: Any) -> dg.Definitions:
+    def build_pair(op_tags: Any = None, **purposes: Any) -> dg.Definitions:
         @dg.multi_asset(
-            specs=[dg.AssetSpec(name, metadata={"comity/purpose": said}) for name, said in purposes.items()],
+            specs=[
+                dg.AssetSpec(name, metadata={"comity/purpose": purpose}) for name, purpose in purposes.items()
+            ],
             op_tags=op_tags,
         )
         def both() -> dg.MaterializeResult: ...
 
         return dg.Definitions(assets=[both])
 
-    govern(pair({"comity/purpose": "care"}, left="care", right="care"), home=node.home)
+    govern(build_pair({"comity/purpose": "care"}, left="care", right="care"), home=node.home)
     for definitions, message in (
         (
-            pair(left="care", right="audit"),
+            build_pair(left="care", right="audit"),
             (
                 "both materializes .* purposes .audit in the metadata of right;"
                 " care in the metadata of left.\\. Write a separate function"
             ),
         ),
         (
-            pair({"comity/purpose": "audit"}, left="care"),
+            build_pair({"comity/purpose": "audit"}, left="care"),
             "audit in the op's tags; care in the metadata of left",
         ),
-        (pair(left=3), "comity/purpose in the metadata of left: expected a purpose name, got 3"),
+        (build_pair(left=3), "comity/purpose in the metadata of left: expected a purpose name, got 3"),
     ):
         with pytest.raises(ConfigError, match=message):
             govern(definitions, home=node.home)
 
 
-def test_coroutines_and_async_generators_are_gated(node: FakeNode, ran: list[str]) -> None:
+def test_coroutines_and_async_generators_are_gated(node: FakeNode, executed_steps: list[str]) -> None:
     @dg.asset
     async def refused_one() -> int:
-        ran.append("refused_one")
+        executed_steps.append("refused_one")
         return 1
 
     @dg.multi_asset(specs=[dg.AssetSpec("left"), dg.AssetSpec("right")])
     async def pair():  # Dagster takes no AsyncIterator here
-        ran.append("pair")
+        executed_steps.append("pair")
         yield dg.MaterializeResult(asset_key="left")
         yield dg.MaterializeResult(asset_key="right")
 
     node.decisions = {"refused_one": decide_refuse, "pair": decide_execute}
     result = materialize(node, refused_one, pair)
-    assert ran == ["pair"]
-    assert {name: made["comity/content"] for name, made in get_materialization_metadata(result).items()} == {
+    assert executed_steps == ["pair"]
+    assert {
+        name: metadata["comity/content"] for name, metadata in get_materialization_metadata(result).items()
+    } == {
         "left": "not bound",
         "right": "not bound",
     }
@@ -152,25 +160,25 @@ def test_multi_asset_subset_requests_only_selected_outputs(node: FakeNode) -> No
         for key in sorted(context.selected_asset_keys):
             yield dg.MaterializeResult(asset_key=key)
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     assert materialize(node, models, select=["mart"], unbound_reads="allow").success
-    (form,) = node.steps
-    assert [each.asset for each in form.outputs] == ["mart"]
-    assert form.inputs == [InputSpec("staged")]
+    (request,) = node.steps
+    assert [output.asset for output in request.outputs] == ["mart"]
+    assert request.inputs == [InputSpec("staged")]
 
 
-def test_ops_of_graph_asset_share_one_intent(node: FakeNode, ran: list[str]) -> None:
+def test_ops_of_graph_asset_share_one_intent(node: FakeNode, executed_steps: list[str]) -> None:
     @dg.op
     def clean(raw: int) -> int:
-        ran.append("clean")
+        executed_steps.append("clean")
         return raw
 
     @dg.op
     def count(cleaned: int) -> int:
-        ran.append("count")
+        executed_steps.append("count")
         return cleaned
 
-    raw = number_asset("raw")
+    raw = build_number_asset("raw")
 
     def counted_graph(raw: int) -> int:
         return count(clean(raw))
@@ -179,32 +187,34 @@ def test_ops_of_graph_asset_share_one_intent(node: FakeNode, ran: list[str]) -> 
     node.decisions = {"counted": decide_execute}
     result = materialize(node, raw, counted, unbound_reads="allow")
     assert result.success
-    assert ran == ["clean", "count"]
-    asked = [form for form in node.steps if form.step == "counted"]
-    assert len(asked) == 2
-    assert asked[0] == asked[1]
-    assert asked[0].inputs == [InputSpec("raw")]
+    assert executed_steps == ["clean", "count"]
+    requests = [request for request in node.steps if request.step == "counted"]
+    assert len(requests) == 2
+    assert requests[0] == requests[1]
+    assert requests[0].inputs == [InputSpec("raw")]
     assert get_materialization_metadata(result)["counted"]["comity/outcome"] == "execute"
     node.decisions = {"counted": decide_refuse}
-    ran.clear()
+    executed_steps.clear()
     assert not materialize(node, raw, counted, unbound_reads="allow").success
-    assert ran == []
+    assert executed_steps == []
 
 
 @pytest.mark.slow
 def test_intent_lists_static_output_and_input_partitions(node: FakeNode) -> None:
     sites = dg.StaticPartitionsDefinition(["north", "south"])
 
-    visits = number_asset("visits", partitions_def=sites)
-    counted = empty_asset("counted", partitions_def=sites, deps=[visits])
-    total = empty_asset("total", deps=[visits])
-    node.otherwise = decide_execute
+    visits = build_number_asset("visits", partitions_def=sites)
+    counted = build_empty_asset("counted", partitions_def=sites, deps=[visits])
+    total = build_empty_asset("total", deps=[visits])
+    node.default_decision = decide_execute
     with dg.DagsterInstance.ephemeral() as instance:
         options = {"instance": instance, "unbound_reads": "allow"}
         assert materialize(node, visits, counted, partition="south", **options).success
-        by_step = {form.step: form for form in node.steps}
-        assert [(each.asset, each.partition) for each in by_step["counted"].outputs] == [("counted", "south")]
-        assert by_step["counted"].inputs == [InputSpec("visits", "south")]
+        requests_by_step = {request.step: request for request in node.steps}
+        assert [(output.asset, output.partition) for output in requests_by_step["counted"].outputs] == [
+            ("counted", "south")
+        ]
+        assert requests_by_step["counted"].inputs == [InputSpec("visits", "south")]
         assert materialize(node, visits, total, select=["total"], **options).success
     assert node.steps[-1].inputs == [InputSpec("visits", "north"), InputSpec("visits", "south")]
 
@@ -212,19 +222,19 @@ def test_intent_lists_static_output_and_input_partitions(node: FakeNode) -> None
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_dynamic_partition_range_uses_one_intent(node: FakeNode) -> None:
-    charts = empty_asset(
+    charts = build_empty_asset(
         "charts",
         partitions_def=dg.DynamicPartitionsDefinition(name="patients"),
         backfill_policy=dg.BackfillPolicy.single_run(),
     )
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     with dg.DagsterInstance.ephemeral() as instance:
         instance.add_dynamic_partitions("patients", ["a", "b", "c"])
         tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "c"}
         result = materialize(node, charts, instance=instance, tags=tags)
     assert result.success
-    (form,) = node.steps
-    assert [each.partition for each in form.outputs] == ["a", "b", "c"]
+    (request,) = node.steps
+    assert [output.partition for output in request.outputs] == ["a", "b", "c"]
     (start,) = node.list_requests("/v1/starts", StartRequest)
     assert [start.partition, *start.also] == ["a", "b", "c"]
     assert set(get_materialization_metadata(result)) == {"charts[a]", "charts[b]", "charts[c]"}
@@ -232,7 +242,7 @@ def test_dynamic_partition_range_uses_one_intent(node: FakeNode) -> None:
 
 @pytest.mark.slow
 def test_multi_partition_key_is_sent_as_string(node: FakeNode) -> None:
-    visits = empty_asset(
+    visits = build_empty_asset(
         "visits",
         partitions_def=dg.MultiPartitionsDefinition(
             {
@@ -241,18 +251,18 @@ def test_multi_partition_key_is_sent_as_string(node: FakeNode) -> None:
             }
         ),
     )
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     assert materialize(node, visits, partition=dg.MultiPartitionKey({"day": "1", "site": "north"})).success
-    assert [each.partition for each in node.steps[0].outputs] == ["1|north"]
+    assert [output.partition for output in node.steps[0].outputs] == ["1|north"]
 
 
 @pytest.mark.slow
-def test_asset_check_is_gated_and_declares_its_inputs(node: FakeNode, ran: list[str]) -> None:
-    patients = number_asset("patients")
+def test_asset_check_is_gated_and_declares_its_inputs(node: FakeNode, executed_steps: list[str]) -> None:
+    patients = build_number_asset("patients")
 
     @dg.asset_check(asset=patients)
     def plausible(patients: int) -> dg.AssetCheckResult:
-        ran.append("plausible")
+        executed_steps.append("plausible")
         return dg.AssetCheckResult(passed=True)
 
     defs = govern(dg.Definitions(assets=[patients], asset_checks=[plausible]), home=node.home, wait_max_s=0.0)
@@ -260,28 +270,30 @@ def test_asset_check_is_gated_and_declares_its_inputs(node: FakeNode, ran: list[
     assert defs.assets is not None
     result = dg.materialize([patients, plausible], raise_on_error=False)
     assert not result.success
-    assert ran == []
-    form = next(form for form in node.steps if form.checks)
-    assert form.checks == ["patients:plausible"]
-    assert (form.outputs, form.inputs) == ([], [InputSpec("patients")])
+    assert executed_steps == []
+    request = next(request for request in node.steps if request.checks)
+    assert request.checks == ["patients:plausible"]
+    assert (request.outputs, request.inputs) == ([], [InputSpec("patients")])
 
 
 @pytest.mark.slow
-def test_op_in_plain_job_is_gated(node: FakeNode, ran: list[str]) -> None:
-    nightly = plain_job("nightly", "export", ran)
+def test_op_in_plain_job_is_gated(node: FakeNode, executed_steps: list[str]) -> None:
+    nightly = build_plain_job("nightly", "export", executed_steps)
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
     node.decisions = {"export": decide_refuse}
     assert not nightly.execute_in_process(raise_on_error=False).success
-    assert ran == []
+    assert executed_steps == []
     assert (node.steps[0].job, node.steps[0].outputs) == ("nightly", [])
     node.decisions = {}
     assert nightly.execute_in_process().success
-    assert ran == ["export"]
+    assert executed_steps == ["export"]
 
 
-def test_job_referenced_only_by_schedule_or_sensor_is_gated(node: FakeNode, ran: list[str]) -> None:
-    nightly = plain_job("nightly", "export", ran)
-    on_change = plain_job("on_change", "mail", ran)
+def test_job_referenced_only_by_schedule_or_sensor_is_gated(
+    node: FakeNode, executed_steps: list[str]
+) -> None:
+    nightly = build_plain_job("nightly", "export", executed_steps)
+    on_change = build_plain_job("on_change", "mail", executed_steps)
 
     @dg.sensor(job=on_change)
     def changed() -> dg.SkipReason:
@@ -289,52 +301,52 @@ def test_job_referenced_only_by_schedule_or_sensor_is_gated(node: FakeNode, ran:
 
     schedule = dg.ScheduleDefinition(job=nightly, cron_schedule="0 1 * * *")
     govern(dg.Definitions(schedules=[schedule], sensors=[changed]), home=node.home, wait_max_s=0.0)
-    node.otherwise = decide_refuse
+    node.default_decision = decide_refuse
     assert not nightly.execute_in_process(raise_on_error=False).success
     assert not on_change.execute_in_process(raise_on_error=False).success
-    assert ran == []
+    assert executed_steps == []
 
 
-def test_op_defined_without_decorator_is_gated(node: FakeNode, ran: list[str]) -> None:
-    def compute(*given: Any) -> Any:  # Dagster allows no annotation of ours on a context
-        ran.append("bare")
+def test_op_defined_without_decorator_is_gated(node: FakeNode, executed_steps: list[str]) -> None:
+    def compute(*inputs: Any) -> Any:  # Dagster allows no annotation of ours on a context
+        executed_steps.append("bare")
         yield dg.Output(1, "result")
 
-    bare = dg.OpDefinition(compute_fn=compute, name="bare", outs={"result": dg.Out(int)})
+    bare_op = dg.OpDefinition(compute_fn=compute, name="bare", outs={"result": dg.Out(int)})
 
     @dg.job
     def nightly() -> None:
-        bare()
+        bare_op()
 
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
     assert nightly.execute_in_process().success
-    node.otherwise = decide_refuse
+    node.default_decision = decide_refuse
     assert not nightly.execute_in_process(raise_on_error=False).success
-    assert ran == ["bare"]
+    assert executed_steps == ["bare"]
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_observable_source_asset_is_gated(node: FakeNode, ran: list[str]) -> None:
+def test_observable_source_asset_is_gated(node: FakeNode, executed_steps: list[str]) -> None:
     @dg.observable_source_asset
     def upstream() -> dg.DataVersion:
-        ran.append("upstream")
+        executed_steps.append("upstream")
         return dg.DataVersion("1")
 
     defs = govern(dg.Definitions(assets=[upstream]), home=node.home, wait_max_s=0.0)
     job = defs.resolve_implicit_global_asset_job_def()
-    node.otherwise = decide_refuse
+    node.default_decision = decide_refuse
     assert not job.execute_in_process(raise_on_error=False).success
-    assert ran == []
+    assert executed_steps == []
     assert (node.steps[0].outputs, node.steps[0].inputs) == ([], [InputSpec("upstream")])
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     assert job.execute_in_process().success
-    assert ran == ["upstream"]
+    assert executed_steps == ["upstream"]
 
 
-def test_direct_invocation_of_asset_does_not_contact_node(node: FakeNode, ran: list[str]) -> None:
+def test_direct_invocation_of_asset_does_not_contact_node(node: FakeNode, executed_steps: list[str]) -> None:
     @dg.asset
     def doubled(context: dg.AssetExecutionContext, number: int) -> int:
-        ran.append("doubled")
+        executed_steps.append("doubled")
         return 2 * number
 
     govern(dg.Definitions(assets=[doubled]), home=node.home)
@@ -345,8 +357,8 @@ def test_direct_invocation_of_asset_does_not_contact_node(node: FakeNode, ran: l
 def test_step_request_includes_declared_columns(node: FakeNode) -> None:
     schema = dg.TableSchema(columns=[dg.TableColumn("time", "int"), dg.TableColumn("sex", "int")])
 
-    released = number_asset("released", metadata={"dagster/column_schema": schema})
-    node.otherwise = decide_execute
+    released = build_number_asset("released", metadata={"dagster/column_schema": schema})
+    node.default_decision = decide_execute
     materialize(node, released)
     assert node.steps[0].outputs[0].columns == ["time", "sex"]
 
@@ -355,33 +367,35 @@ def test_step_request_includes_declared_columns(node: FakeNode) -> None:
 def test_partner_input_uses_fully_qualified_asset_name(node: FakeNode) -> None:
     partner = dg.AssetSpec("north_released", metadata={"comity/asset": "clinic-north.example/released"})
 
-    pooled = empty_asset("pooled", deps=[partner])
-    node.otherwise = decide_execute
+    pooled = build_empty_asset("pooled", deps=[partner])
+    node.default_decision = decide_execute
     materialize(node, partner, pooled, unbound_reads="allow")
     assert node.steps[0].inputs == [InputSpec("clinic-north.example/released")]
 
 
 @pytest.mark.slow
-def test_unverified_input_is_refused_when_unbound_reads_is_refuse(node: FakeNode, ran: list[str]) -> None:
-    def pair() -> list[dg.AssetsDefinition]:
+def test_unverified_input_is_refused_when_unbound_reads_is_refuse(
+    node: FakeNode, executed_steps: list[str]
+) -> None:
+    def build_pair() -> list[dg.AssetsDefinition]:
         # Each time anew: an op keeps the gate that it got first.
-        released = number_asset("released")
+        released = build_number_asset("released")
 
         @dg.asset(deps=[released])
         def pooled() -> int:
-            ran.append("pooled")
+            executed_steps.append("pooled")
             return 2
 
         return [released, pooled]
 
-    node.otherwise = decide_execute
-    text, metadata = get_step_failure(materialize(node, *pair(), unbound_reads="refuse"), "pooled")
+    node.default_decision = decide_execute
+    text, metadata = get_step_failure(materialize(node, *build_pair(), unbound_reads="refuse"), "pooled")
     assert "reads released without verification" in text
     assert metadata["comity/causes"][0]["code"] == "input_not_bound"
-    assert ran == []
-    assert get_materialization_metadata(materialize(node, *pair()))["pooled"]["comity/inputs_not_bound"] == [
-        "released"
-    ]
+    assert executed_steps == []
+    assert get_materialization_metadata(materialize(node, *build_pair()))["pooled"][
+        "comity/inputs_not_bound"
+    ] == ["released"]
 
 
 def test_manually_yielded_materialization_event_is_refused(node: FakeNode) -> None:
@@ -390,7 +404,7 @@ def test_manually_yielded_materialization_event_is_refused(node: FakeNode) -> No
         yield dg.AssetMaterialization("somebody_elses")
         yield dg.Output(1)
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     text, metadata = get_step_failure(materialize(node, released), "released")
     assert "reports a materialization of somebody_elses directly" in text
     assert metadata["comity/causes"][0]["code"] == "materialization_not_an_output"

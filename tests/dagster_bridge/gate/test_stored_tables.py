@@ -31,15 +31,15 @@ FLAGGED = CodedReason("without_flagged", {"column": "out"})
 ROUNDED = CodedReason("coarser", {"columns": "days", "step": 10})
 
 
-def permit(columns: list[str], *obligations: CodedReason) -> PermittedOutput:
+def build_permitted_output(columns: list[str], *obligations: CodedReason) -> PermittedOutput:
     return PermittedOutput("a.example/a", "", "restrict", columns, False, list(obligations))
 
 
-class Frame(pd.DataFrame):
+class CustomFrame(pd.DataFrame):
     """A subclass of a project."""
 
 
-class Described(pd.DataFrame):
+class FrameWithMetadata(pd.DataFrame):
     _metadata = ["first"]  # noqa: RUF012  # as pandas documents it
 
 
@@ -57,45 +57,64 @@ def test_restricted_dataframe_keeps_subclass_index_and_dtypes() -> None:
         }
     ).set_index(["id", "name"])
     names = ["id", *frame.columns]
-    kept = restriction.restrict_table(Frame(frame), permit(names), preserve_type=True)
-    made = kept.value
-    assert (type(made), kept.columns_withheld) == (Frame, ("name",))
-    pd.testing.assert_frame_equal(pd.DataFrame(made), frame.droplevel("name"))
-    made = restriction.restrict_table(frame, permit(names, FLAGGED, ROUNDED), preserve_type=True).value
+    restricted_table = restriction.restrict_table(
+        CustomFrame(frame), build_permitted_output(names), preserve_type=True
+    )
+    actual = restricted_table.value
+    assert (type(actual), restricted_table.columns_withheld) == (CustomFrame, ("name",))
+    pd.testing.assert_frame_equal(pd.DataFrame(actual), frame.droplevel("name"))
+    actual = restriction.restrict_table(
+        frame, build_permitted_output(names, FLAGGED, ROUNDED), preserve_type=True
+    ).value
     expected = frame.droplevel("name")[:2].assign(days=pd.array([10, None], "Int32"))
-    pd.testing.assert_frame_equal(made, expected.assign(level=expected.level.cat.remove_unused_categories()))
-    described = Described(frame)
-    described.first = "Ada"
+    pd.testing.assert_frame_equal(
+        actual, expected.assign(level=expected.level.cat.remove_unused_categories())
+    )
+    frame_with_metadata = FrameWithMetadata(frame)
+    frame_with_metadata.first = "Ada"
     with pytest.raises(UnwritableError, match="Return a plain DataFrame"):
-        restriction.restrict_table(described, permit(names), preserve_type=True)
+        restriction.restrict_table(frame_with_metadata, build_permitted_output(names), preserve_type=True)
 
 
 def test_restricted_polars_arrow_and_duckdb_tables_keep_their_types() -> None:
     levels = pl.Series(["low"], dtype=pl.Enum(["low", "high"]))
     frame = pl.DataFrame({"name": ["Ada"], "days": [14], "level": levels})
     table = pa.table({"name": ["Ada"], "days": [14], "level": pa.array(["low"], pa.string_view())})
-    for value, kept in ((frame, frame), (frame.lazy(), frame), (table, table), (table.to_reader(), table)):
-        made = restriction.restrict_table(value, permit(["days", "level"], ROUNDED), preserve_type=True).value
-        made = arrange_columns(made, {"name": None, "days": "days", "level": "level"})
-        assert type(made) is type(value)
-        made = made.collect() if hasattr(made, "collect") else getattr(made, "read_all", lambda: made)()  # noqa: B023
-        assert made.select(["days", "level"]).schema == kept.select(["days", "level"]).schema
-        assert pa.table(made).select(["name", "days"]).to_pylist() == [{"name": None, "days": 10}]
-    with duckdb.connect() as connection:
-        made = restriction.restrict_table(
-            connection.sql("SELECT 'Ada' AS name, 14 AS days"), permit(["days"]), preserve_type=True
+    for value, expected in (
+        (frame, frame),
+        (frame.lazy(), frame),
+        (table, table),
+        (table.to_reader(), table),
+    ):
+        actual = restriction.restrict_table(
+            value, build_permitted_output(["days", "level"], ROUNDED), preserve_type=True
         ).value
-        arrange_columns(made, {"name": None, "days": "days"}).create("kept")
+        actual = arrange_columns(actual, {"name": None, "days": "days", "level": "level"})
+        assert type(actual) is type(value)
+        actual = (
+            actual.collect() if hasattr(actual, "collect") else getattr(actual, "read_all", lambda: actual)()
+        )  # noqa: B023
+        assert actual.select(["days", "level"]).schema == expected.select(["days", "level"]).schema
+        assert pa.table(actual).select(["name", "days"]).to_pylist() == [{"name": None, "days": 10}]
+    with duckdb.connect() as connection:
+        actual = restriction.restrict_table(
+            connection.sql("SELECT 'Ada' AS name, 14 AS days"),
+            build_permitted_output(["days"]),
+            preserve_type=True,
+        ).value
+        arrange_columns(actual, {"name": None, "days": "days"}).create("kept")
         assert connection.sql("FROM kept").fetchall() == [(None, 14)]
 
 
 def test_io_manager_receives_metadata_withheld_from_event_log(node: FakeNode) -> None:
-    got: dict[str, Any] = {}
+    received_metadata: dict[str, Any] = {}
     people = pd.DataFrame({"name": ["Ada"], "days": [3]})
 
-    class Repeating(dg.IOManager):
+    class MetadataEchoIOManager(dg.IOManager):
         def handle_output(self, context: dg.OutputContext, obj: Any) -> None:
-            got[context.name] = {key: each.value for key, each in context.output_metadata.items()}
+            received_metadata[context.name] = {
+                key: value.value for key, value in context.output_metadata.items()
+            }
             context.add_output_metadata({**context.output_metadata, "own": 7})
 
         def load_input(self, context: dg.InputContext) -> Any:
@@ -108,14 +127,18 @@ def test_io_manager_receives_metadata_withheld_from_event_log(node: FakeNode) ->
         yield dg.MaterializeResult(asset_key="b", value=people, metadata={"mode": "upsert Ada"})
         yield dg.Output(people, "c")
 
-    node.otherwise = make_restrict_decider(["days"])
-    result = materialize(node, several, resources={"io_manager": Repeating()})
-    assert got == {"a": {"mode": "merge Ada"}, "b": {"mode": "upsert Ada"}, "c": {"mode": "append Ada"}}
+    node.default_decision = make_restrict_decider(["days"])
+    result = materialize(node, several, resources={"io_manager": MetadataEchoIOManager()})
+    assert received_metadata == {
+        "a": {"mode": "merge Ada"},
+        "b": {"mode": "upsert Ada"},
+        "c": {"mode": "append Ada"},
+    }
     assert "Ada" not in "".join(map(dg.serialize_value, result.all_events))
-    assert [said["own"] for said in get_materialization_metadata(result).values()] == [7, 7, 7]
+    assert [metadata["own"] for metadata in get_materialization_metadata(result).values()] == [7, 7, 7]
 
 
-class Folder(dg.UPathIOManager):
+class FolderIOManager(dg.UPathIOManager):
     """Each run adds a file. The reader takes the columns of the first file, which is the newest."""
 
     def dump_to_path(self, context: dg.OutputContext, obj: Any, path: UPath) -> None:
@@ -126,7 +149,7 @@ class Folder(dg.UPathIOManager):
         return pd.read_parquet(str(path))
 
 
-class Lines(dg.UPathIOManager):
+class CsvAppendIOManager(dg.UPathIOManager):
     """Each run adds lines to a file."""
 
     extension = ".csv"
@@ -138,7 +161,7 @@ class Lines(dg.UPathIOManager):
         return pd.read_csv(str(path))
 
 
-class Rows(dg.IOManager):
+class RowAppendIOManager(dg.IOManager):
     """Each run adds rows, as to a table of a database."""
 
     def __init__(self, _: UPath) -> None:
@@ -169,35 +192,36 @@ GROWING = {
 
 
 @pytest.mark.mostly_slow(3)
-@pytest.mark.parametrize("store", [Folder, Lines, Rows])
+@pytest.mark.parametrize("store", [FolderIOManager, CsvAppendIOManager, RowAppendIOManager])
 def test_existing_rows_are_checked_against_permit(node: FakeNode, tmp_path: Path, store: Any) -> None:
     manager = store(UPath(tmp_path))
-    answer = node.handle_request
+    handle_request = node.handle_request
     node.handle_request = lambda method, path, body: (
-        PermitValues() if path == "/v1/values" else answer(method, path, body)
+        PermitValues() if path == "/v1/values" else handle_request(method, path, body)
     )
 
-    def adding(name: str) -> dg.AssetsDefinition:
+    def build_appending_asset(name: str) -> dg.AssetsDefinition:
         decide, days, out, _ = GROWING[name]
         old = pd.DataFrame({"name": ["Ada"], "days": [days], "out": [out]})
         context = SimpleNamespace(asset_key=dg.AssetKey(name))
-        if store is Rows:
+        if store is RowAppendIOManager:
             manager.tables[context.asset_key] = [old]
         else:
             manager.dump_to_path(context, old, UPath(tmp_path / f"{name}{manager.extension or ''}"))
         node.decisions[name] = decide
         new = pd.DataFrame({"days": [35], "out": [False]} | ({} if name == "dropped" else {"name": ["Bob"]}))
-        return dg.asset(name=name)(lambda: new[[each for each in ALL if each in new]])
+        return dg.asset(name=name)(lambda: new[[column for column in ALL if column in new]])
 
-    result = materialize(node, *map(adding, GROWING), resources={"io_manager": manager})
+    result = materialize(node, *map(build_appending_asset, GROWING), resources={"io_manager": manager})
     for name, (*_, message) in GROWING.items():
         assert not message or message in get_step_failure(result, name)[0]
     # A class ends with a column that the record does not name.
     recorded = {
-        each.asset.partition("/")[2]: (each.rows, set(each.columns)) for each in node.materializations
+        materialization.asset.partition("/")[2]: (materialization.rows, set(materialization.columns))
+        for materialization in node.materializations
     }
     assert recorded == dict.fromkeys(("fine", "dropped"), (2, set(ALL)))
-    if store is Lines:
+    if store is CsvAppendIOManager:
         assert (tmp_path / "withheld.csv").read_text().splitlines()[-1] == ",35,False"
 
 
@@ -211,7 +235,7 @@ def test_write_is_refused_if_store_loads_non_table_or_withheld_values(node: Fake
         "clean": pl.DataFrame({"name": [None], "days": [3]}).lazy(),
     }
 
-    class Loading(Folder):
+    class LoadingIOManager(FolderIOManager):
         def dump_to_path(self, context: dg.OutputContext, obj: Any, path: UPath) -> None:
             pass
 
@@ -220,10 +244,12 @@ def test_write_is_refused_if_store_loads_non_table_or_withheld_values(node: Fake
 
     for name in loads:
         (tmp_path / name).write_text("a format of the project")
-    node.otherwise = make_restrict_decider(["days"])
+    node.default_decision = make_restrict_decider(["days"])
     assets = [dg.asset(name=name)(lambda: old) for name in loads]
-    result = materialize(node, *assets, resources={"io_manager": Loading(UPath(tmp_path))})
-    assert [(each.rows, each.columns) for each in node.materializations] == [(1, ["days"])]
+    result = materialize(node, *assets, resources={"io_manager": LoadingIOManager(UPath(tmp_path))})
+    assert [(materialization.rows, materialization.columns) for materialization in node.materializations] == [
+        (1, ["days"])
+    ]
     assert "loaded a str instead of a table" in get_step_failure(result, "text")[0]
     for name in ("query", "dataset", "rows"):
         assert "still contains values in column 'name'" in get_step_failure(result, name)[0]
@@ -234,14 +260,14 @@ def test_write_is_refused_if_store_loads_non_table_or_withheld_values(node: Fake
 def test_existing_forbidden_row_is_detected_when_row_count_matches(
     node: FakeNode, tmp_path: Path, flagged: CodedReason
 ) -> None:
-    class Merging(Rows):
+    class MergingIOManager(RowAppendIOManager):
         def load_input(self, context: dg.InputContext) -> Any:
             return super().load_input(context).drop_duplicates("name")
 
-    manager = Merging(UPath(tmp_path))
+    manager = MergingIOManager(UPath(tmp_path))
     manager.tables[dg.AssetKey("people")] = [pd.DataFrame({"name": ["Ada"], "out": [True]})]
     people = dg.asset(name="people")(lambda: pd.DataFrame({"name": ["Bob", "Bob"], "out": False}))
-    node.otherwise = make_restrict_decider(ALL, flagged)
+    node.default_decision = make_restrict_decider(ALL, flagged)
     text, _ = get_step_failure(materialize(node, people, resources={"io_manager": manager}), "people")
     assert "contains rows that the permit filters out" in text
 
@@ -253,22 +279,22 @@ def test_rows_filtered_from_written_file_are_counted_as_withheld(node: FakeNode,
         pd.DataFrame({"name": list("abc"), "out": [False, True, False]}).to_parquet(tmp_path / "made.parquet")
         return WrittenFile(tmp_path / "made.parquet")
 
-    node.otherwise = make_restrict_decider(["out"], FLAGGED)
+    node.default_decision = make_restrict_decider(["out"], FLAGGED)
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "own"))}
-    said = get_materialization_metadata(materialize(node, people, resources=resources))["people"]
-    assert (said["comity/rows_withheld"], said["comity/columns_withheld"]) == (1, ["name"])
-    assert [(each.obligation, each.rows) for each in node.materializations[0].withheld] == [
+    metadata = get_materialization_metadata(materialize(node, people, resources=resources))["people"]
+    assert (metadata["comity/rows_withheld"], metadata["comity/columns_withheld"]) == (1, ["name"])
+    assert [(entry.obligation, entry.rows) for entry in node.materializations[0].withheld] == [
         ("without_flagged", 1)
     ]
 
 
-async def test_append_is_refused_if_filter_list_cannot_be_checked_on_existing_rows(place: Path) -> None:
-    def test(home: Path) -> None:
+async def test_append_is_refused_if_filter_list_cannot_be_checked_on_existing_rows(temp_dir: Path) -> None:
+    def run_scenario(home: Path) -> None:
         def run(name: str, table: pd.DataFrame, **metadata: str) -> dg.ExecuteInProcessResult:
-            made = dg.asset(key=name.split("/"), metadata=metadata)(lambda: table)
-            govern(dg.Definitions([made]), home=home, purpose="care", wait_max_s=10.0, code_root=home)
+            asset = dg.asset(key=name.split("/"), metadata=metadata)(lambda: table)
+            govern(dg.Definitions([asset]), home=home, purpose="care", wait_max_s=10.0, code_root=home)
             return dg.materialize(
-                [made], resources={"io_manager": Folder(UPath(place))}, raise_on_error=False
+                [asset], resources={"io_manager": FolderIOManager(UPath(temp_dir))}, raise_on_error=False
             )
 
         assert run("plain/withdrawals", pd.DataFrame({"id": [4]}), **{"comity/subject": "id"}).success
@@ -276,5 +302,5 @@ async def test_append_is_refused_if_filter_list_cannot_be_checked_on_existing_ro
         text, _ = get_step_failure(run("released/a", build_input_table().to_pandas()), "released__a")
         assert "cannot check whether the existing rows satisfy without_listed" in text
 
-    async with run_solo_node(place, policy=build_masking_policy()) as house:
-        await trio.to_thread.run_sync(test, house.home.path)
+    async with run_solo_node(temp_dir, policy=build_masking_policy()) as node:
+        await trio.to_thread.run_sync(run_scenario, node.home.path)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow_file
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
 
 
-def _pipeline() -> list[dg.AssetsDefinition]:
+def _build_pipeline() -> list[dg.AssetsDefinition]:
     """Assets of every kind, one of which fails and is retried."""
     attempts: list[int] = []
 
@@ -69,32 +69,36 @@ def _pipeline() -> list[dg.AssetsDefinition]:
 
 
 def test_event_log_is_identical_with_and_without_govern(node: FakeNode) -> None:
-    plain = dg.materialize(_pipeline(), raise_on_error=False)
-    governed = materialize(node, *_pipeline())
+    plain = dg.materialize(_build_pipeline(), raise_on_error=False)
+    governed = materialize(node, *_build_pipeline())
     assert len(node.steps) >= 8
-    assert [each for each in normalize_event_log(governed) if "comity" in each] == []
+    assert [event for event in normalize_event_log(governed) if "comity" in event] == []
     assert normalize_event_log(governed) == normalize_event_log(plain)
     # The comparison can fail: a governed run differs.
-    node.otherwise = decide_execute
-    assert normalize_event_log(materialize(node, *_pipeline())) != normalize_event_log(plain)
+    node.default_decision = decide_execute
+    assert normalize_event_log(materialize(node, *_build_pipeline())) != normalize_event_log(plain)
 
 
 def test_governed_asset_does_not_affect_ungoverned_assets_in_same_run(node: FakeNode) -> None:
-    plain = dg.materialize(_pipeline(), raise_on_error=False)
+    plain = dg.materialize(_build_pipeline(), raise_on_error=False)
     node.decisions = {"later": decide_execute}
-    governed = materialize(node, *_pipeline(), unbound_reads="allow")
-    theirs = [each for each in normalize_event_log(governed) if '"step_key": "later"' not in each]
-    assert theirs == [each for each in normalize_event_log(plain) if '"step_key": "later"' not in each]
+    governed = materialize(node, *_build_pipeline(), unbound_reads="allow")
+    governed_events = [event for event in normalize_event_log(governed) if '"step_key": "later"' not in event]
+    assert governed_events == [
+        event for event in normalize_event_log(plain) if '"step_key": "later"' not in event
+    ]
 
 
 def test_ungoverned_assets_run_unchanged_while_node_is_down(home: Path) -> None:
     node = FakeNode(home)
     node.set_governed_patterns("clinic-north.example/released", "clinic-south.example/**")
-    down = materialize(node, *_pipeline())
-    assert normalize_event_log(down) == normalize_event_log(dg.materialize(_pipeline(), raise_on_error=False))
+    outage_result = materialize(node, *_build_pipeline())
+    assert normalize_event_log(outage_result) == normalize_event_log(
+        dg.materialize(_build_pipeline(), raise_on_error=False)
+    )
 
 
-def _chain() -> list[dg.AssetsDefinition]:
+def _build_chain() -> list[dg.AssetsDefinition]:
     @dg.asset
     def released() -> int:
         return 1
@@ -121,7 +125,7 @@ def test_governed_asset_fails_while_node_is_down(home: Path, pattern: str) -> No
     node = FakeNode(home)
     node.set_governed_patterns(pattern)
     matches = not pattern.endswith("rel*")  # a star stands for a whole part, never for a piece of one
-    result = materialize(node, *_chain())
+    result = materialize(node, *_build_chain())
     assert result.success is not matches
     if matches:
         assert "No Comity node is listening" in get_step_failure(result, "released")[0]
@@ -130,10 +134,10 @@ def test_governed_asset_fails_while_node_is_down(home: Path, pattern: str) -> No
 def test_descendant_of_governed_asset_fails_while_node_is_down(node: FakeNode, home: Path) -> None:
     with dg.DagsterInstance.ephemeral() as instance:
         node.set_governed_patterns("clinic-north.example/released")
-        assert materialize(node, *_chain(), instance=instance).success
+        assert materialize(node, *_build_chain(), instance=instance).success
         node.socket.rename(home / "elsewhere")
         try:
-            result = materialize(node, *_chain(), select=["report", "menu"], instance=instance)
+            result = materialize(node, *_build_chain(), select=["report", "menu"], instance=instance)
         finally:
             (home / "elsewhere").rename(node.socket)
     assert "No Comity node is listening" in get_step_failure(result, "report")[0]
@@ -146,7 +150,8 @@ def test_descendant_of_governed_asset_fails_while_node_is_down(node: FakeNode, h
 def test_corrupt_governed_asset_list_fails_closed(home: Path, content: str) -> None:
     (home / "governed.json").write_text(content)
     assert (
-        "No Comity node is listening" in get_step_failure(materialize(FakeNode(home), *_chain()), "menu")[0]
+        "No Comity node is listening"
+        in get_step_failure(materialize(FakeNode(home), *_build_chain()), "menu")[0]
     )
 
 
@@ -164,5 +169,5 @@ def test_ungoverned_tables_are_plain_files(node: FakeNode, tmp_path: Path) -> No
     assert result.success
     assert (tmp_path / "card.csv").read_text() == 'dish,price\n"soup",3\n'
     assert sorted(path.name for path in tmp_path.iterdir()) == ["card.csv", "menu.csv"]
-    assert [each for each in normalize_event_log(result) if "comity/" in each] == []
+    assert [event for event in normalize_event_log(result) if "comity/" in event] == []
     assert (node.reads, node.materializations) == ([], [])

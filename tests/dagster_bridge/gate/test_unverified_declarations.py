@@ -47,61 +47,61 @@ PEOPLE = pd.DataFrame({"name": ["Ada"], "days": [3]})
 DECLARED = {"dagster/column_schema": dg.TableSchema([dg.TableColumn("days")])}
 
 
-async def typed(home: Path, *words: str) -> str:
-    return (await trio.to_thread.run_sync(lambda: run_comity(*words, "--home", home))).output
+async def run_command(home: Path, *arguments: str) -> str:
+    return (await trio.to_thread.run_sync(lambda: run_comity(*arguments, "--home", home))).output
 
 
 @pytest.mark.slow
-async def test_class_stops_propagating_only_when_columns_are_inspected(place: Path) -> None:
-    ran: list[str] = []
+async def test_class_stops_propagating_only_when_columns_are_inspected(temp_dir: Path) -> None:
+    executed_steps: list[str] = []
 
-    def writing(name: str, **metadata: str) -> dg.AssetsDefinition:
+    def build_writing_asset(name: str, **metadata: str) -> dg.AssetsDefinition:
         @dg.asset(key=name.split("/"), deps=["patients"], metadata=DECLARED | metadata)
         def made() -> None:
-            ran.append(name)
-            PEOPLE[["days"]].to_parquet(place / "days.parquet")
+            executed_steps.append(name)
+            PEOPLE[["days"]].to_parquet(temp_dir / "days.parquet")
 
         return made
 
-    def giving(name: str, value: Any) -> dg.AssetsDefinition:
+    def build_returning_asset(name: str, value: Any) -> dg.AssetsDefinition:
         return dg.asset(key=["out", name], deps=["patients"], metadata=DECLARED)(lambda: value)
 
     parts = [
         dg.asset(name="patients")(lambda: PEOPLE),
-        *map(writing, ("inner", "out/own", "out/lowered")),
-        writing("out/placed", **{"comity/data": str(place / "days.parquet")}),
-        giving("nothing", None),
-        giving("tuples", [("Ada", 3)]),
-        giving("table", PEOPLE),
+        *map(build_writing_asset, ("inner", "out/own", "out/lowered")),
+        build_writing_asset("out/placed", **{"comity/data": str(temp_dir / "days.parquet")}),
+        build_returning_asset("nothing", None),
+        build_returning_asset("tuples", [("Ada", 3)]),
+        build_returning_asset("table", PEOPLE),
         dg.asset(key=["out", "after"], deps=["inner"])(lambda: PEOPLE),
     ]
-    async with run_solo_node(place, policy=POLICY) as house:
-        home = house.home.path
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        home = node.home.path
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         result = await materialize_in_thread(
-            parts, resources={"io_manager": dg.FilesystemIOManager(base_dir=str(place))}
+            parts, resources={"io_manager": dg.FilesystemIOManager(base_dir=str(temp_dir))}
         )
-        assert sorted(ran) == ["inner", "out/lowered", "out/placed"]
+        assert sorted(executed_steps) == ["inner", "out/lowered", "out/placed"]
         for name in ("own", "nothing", "tuples"):
             text, _ = get_step_failure(result, f"out__{name}")
             assert "column 'name' with the class personal" in text
             assert "comity/data" in text
             assert ("The step was not started" if name == "own" else "The function has already run") in text
         for name in ("table", "after"):
-            assert list(pickle.loads((place / "out" / name).read_bytes())) == ["days"]  # noqa: S301
-        said = " ".join((await typed(home, "why", "inner")).split())
-        assert f"permitted outputs: execute {NORTH}/inner: columns days, name" in said
-        assert "did not observe the columns" in await typed(home, "why", "inner.name")
+            assert list(pickle.loads((temp_dir / "out" / name).read_bytes())) == ["days"]  # noqa: S301
+        output = " ".join((await run_command(home, "why", "inner")).split())
+        assert f"permitted outputs: execute {NORTH}/inner: columns days, name" in output
+        assert "did not observe the columns" in await run_command(home, "why", "inner.name")
 
 
-def withdrawals(*ids: int) -> dg.AssetsDefinition:
+def build_withdrawals_asset(*ids: int) -> dg.AssetsDefinition:
     listed = pd.DataFrame({"id": pd.array(ids, "int64")})
     return dg.asset(name="withdrawals", metadata={"comity/subject": "id"}, io_manager_key="files")(
         lambda: listed
     )
 
 
-class Growing(dg.IOManager):
+class AppendingIOManager(dg.IOManager):
     def __init__(self) -> None:
         self.tables: list[pd.DataFrame] = []
 
@@ -115,7 +115,7 @@ class Growing(dg.IOManager):
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_counted", [True, False], ids=["a frame", "a dict of lists"])
 async def test_existing_rows_in_store_do_not_satisfy_latest_filter_list(
-    place: Path, *, is_counted: bool
+    temp_dir: Path, *, is_counted: bool
 ) -> None:
     parts = [
         dg.asset(name="hidden")(lambda: pd.DataFrame({"id": [1, 2]})),
@@ -124,21 +124,21 @@ async def test_existing_rows_in_store_do_not_satisfy_latest_filter_list(
         ),
         dg.asset(name="listed_history")(lambda history: history),
     ]
-    async with run_solo_node(place, policy=POLICY) as house:
-        home = house.home.path
-        files = GovernedFilesIOManager(base=str(place / "own"), home=str(home))
-        resources = {"io_manager": files, "files": files, "growing": Growing()}
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        home = node.home.path
+        files = GovernedFilesIOManager(base=str(temp_dir / "own"), home=str(home))
+        resources = {"io_manager": files, "files": files, "growing": AppendingIOManager()}
 
         async def run(*assets: dg.AssetsDefinition) -> Any:
             govern(dg.Definitions(assets=assets), home=home, purpose="care")
             return await materialize_in_thread(list(assets), resources=resources)
 
-        assert (await run(withdrawals(9))).success
+        assert (await run(build_withdrawals_asset(9))).success
         # Without a number of rows, not even the first version is known to have only new ones.
         assert (await run(*parts)).success == is_counted
-        assert (await run(withdrawals(2))).success
+        assert (await run(build_withdrawals_asset(2))).success
         assert "keeps rows from earlier runs" in get_step_failure(await run(*parts), "listed_history")[0]
-        assert "may contain rows from earlier runs" in await typed(home, "lineage", "show", "history")
+        assert "may contain rows from earlier runs" in await run_command(home, "lineage", "show", "history")
 
 
 TABLE = "{{ config(materialized='table') }} "
@@ -153,17 +153,17 @@ FILES = {
 @pytest.mark.slow
 @pytest.mark.xdist_group("dbt")
 async def test_existing_rows_of_dbt_model_do_not_satisfy_latest_filter_list(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_forked_dbt(monkeypatch)
     defs = build_dbt_definitions(write_project(tmp_path / "study", FILES))
     with duckdb.connect(tmp_path / "study/study.duckdb") as database:
         database.execute("create table history as select 'older' as id limit 0")
-    async with run_solo_node(place, policy=POLICY) as house:
-        home = house.home.path
-        listed = withdrawals(2)
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        home = node.home.path
+        listed = build_withdrawals_asset(2)
         govern(dg.Definitions(assets=[listed]), home=home, purpose="care")
-        files = GovernedFilesIOManager(base=str(place / "own"), home=str(home))
+        files = GovernedFilesIOManager(base=str(temp_dir / "own"), home=str(home))
         assert (await materialize_in_thread([listed], resources={"files": files})).success
         govern(defs, home=home, purpose="care", wait_max_s=20.0)
         assert get_materialization_metadata(
@@ -174,6 +174,6 @@ async def test_existing_rows_of_dbt_model_do_not_satisfy_latest_filter_list(
             "wards",
         }
         assert "keeps rows from earlier runs" in " ".join(
-            (await typed(home, "why", "listed_history")).split()
+            (await run_command(home, "why", "listed_history")).split()
         )
-        assert "may contain rows from earlier runs" in await typed(home, "lineage", "show", "history")
+        assert "may contain rows from earlier runs" in await run_command(home, "lineage", "show", "history")

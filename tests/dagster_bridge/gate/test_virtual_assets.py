@@ -24,22 +24,22 @@ pytestmark = [
 ]
 
 
-def lung(rows: int = 10) -> pd.DataFrame:
+def build_lung_table(rows: int = 10) -> pd.DataFrame:
     return pd.DataFrame({name: [1] * rows for name in COLUMNS})
 
 
-def reader(name: str, *deps: str) -> dg.AssetsDefinition:
+def build_reader_asset(name: str, *deps: str) -> dg.AssetsDefinition:
     keys = [dg.AssetKey(dep.split("/")) for dep in deps]
-    return dg.asset(key=["plain", name], deps=keys)(lambda: lung())  # noqa: PLW0108  # `rows` is no input
+    return dg.asset(key=["plain", name], deps=keys)(lambda: build_lung_table())  # noqa: PLW0108  # `rows` is no input
 
 
-def pipeline(database: Path, rows: list[int]) -> list[Any]:
+def build_pipeline(database: Path, rows: list[int]) -> list[Any]:
     @dg.asset
     def patients() -> pd.DataFrame:
         with duckdb.connect(database) as connection:
-            connection.register("new", lung(rows[-1]))
+            connection.register("new", build_lung_table(rows[-1]))
             connection.execute("CREATE OR REPLACE TABLE patients AS FROM new")
-        return lung(rows[-1])
+        return build_lung_table(rows[-1])
 
     @dg.asset(is_virtual=True)
     def released(patients: pd.DataFrame) -> pd.DataFrame:
@@ -57,27 +57,31 @@ def pipeline(database: Path, rows: list[int]) -> list[Any]:
 
     inner = dg.AssetSpec("inner", deps=[patients], is_virtual=True)
     card = dg.AssetSpec("card", deps=[inner], is_virtual=True)
-    readers = reader("hiding", "card"), reader("naming", "card", "patients"), reader("late", "plain/shown")
+    readers = (
+        build_reader_asset("hiding", "card"),
+        build_reader_asset("naming", "card", "patients"),
+        build_reader_asset("late", "plain/shown"),
+    )
     return [patients, released, unseen, shown, inner, card, *readers]
 
 
-async def test_virtual_asset_is_recorded_with_current_sources_or_refused(place: Path) -> None:
+async def test_virtual_asset_is_recorded_with_current_sources_or_refused(temp_dir: Path) -> None:
     rows = [10]
-    stored = place / "stored"
-    parts = pipeline(place / "data.duckdb", rows)
-    async with run_solo_node(place) as house:
-        govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study", wait_max_s=20.0)
+    stored = temp_dir / "stored"
+    parts = build_pipeline(temp_dir / "data.duckdb", rows)
+    async with run_solo_node(temp_dir) as node:
+        govern(dg.Definitions(assets=parts), home=node.home.path, purpose="survival_study", wait_max_s=20.0)
         run = partial(
             materialize_in_thread,
             parts,
             resources={"io_manager": dg.FilesystemIOManager(base_dir=str(stored))},
         )
         result = await run()
-        made = get_materialization_metadata(result)
-        assert set(made) == {"patients", "released", "plain/shown", "plain/naming", "plain/late"}
+        metadata = get_materialization_metadata(result)
+        assert set(metadata) == {"patients", "released", "plain/shown", "plain/naming", "plain/late"}
         assert set(pd.read_pickle(stored / "released").columns) == set(NEEDED)  # noqa: S301  # the test's own file
-        assert made["plain/shown"]["comity/content"] == "bound"
-        assert made["plain/naming"]["comity/inputs_not_bound"] == ["patients"]
+        assert metadata["plain/shown"]["comity/content"] == "bound"
+        assert metadata["plain/naming"]["comity/inputs_not_bound"] == ["patients"]
         assert (
             "is a virtual asset and would be recorded without a content hash"
             in get_step_failure(result, "plain__unseen")[0]

@@ -79,7 +79,7 @@ def connection():
     ],
 )
 def test_withheld_polars_column_has_a_type_that_reveals_no_values(node, connection, secret, expected):
-    node.otherwise, handler = make_restrict_decider(["days"]), Handler("insert into people from obj")
+    node.default_decision, handler = make_restrict_decider(["days"]), Handler("insert into people from obj")
     assert write_people(node, Client(connection), handler, {"days": [2], "secret": secret}).success
     assert handler.schema == {"SECRET": expected, "DAYS": pl.Int64}
     assert run_sql(connection, "from people") == [(None, 2)]
@@ -99,7 +99,7 @@ def test_columns_can_change_only_if_io_manager_recreates_table(
     node, connection, monkeypatch, method, package, mode, partition, is_recreated
 ):
     monkeypatch.setattr(method, "__module__", f"{package}.io_manager")
-    node.otherwise = make_restrict_decider(["days", "ward"])
+    node.default_decision = make_restrict_decider(["days", "ward"])
     handler = Handler("create or replace table people as from obj")
     columns = {"secret": ["Bob"], "days": [2], "ward": [3]}
     result = write_people(node, Client(connection, mode), handler, columns, partition)
@@ -109,7 +109,7 @@ def test_columns_can_change_only_if_io_manager_recreates_table(
 
 @pytest.mark.parametrize(("statement", "is_kept"), [("create table staged (n int)", True), ("commit", False)])
 def test_failed_write_reports_unchanged_rows_only_after_rollback(node, connection, capfd, statement, is_kept):
-    node.otherwise, handler = decide_execute, Handler(statement, "from missing")
+    node.default_decision, handler = decide_execute, Handler(statement, "from missing")
     assert not write_people(node, Client(connection), handler, {"secret": ["Bob"], "days": [2]}).success
     assert bool(run_sql(connection, "from people")) is is_kept
     assert ("rows are unchanged" in capfd.readouterr().err) is is_kept
@@ -124,7 +124,10 @@ def test_failed_snowflake_write_warns_that_rows_may_be_lost(node, capfd):
     with account.duck_conn:
         connection = account.connect(database="clinic", schema="main", autocommit=False)
         run_sql(connection, "create table people as select 1 as days")
-        node.otherwise, handler = decide_execute, Handler("create stage upload", "select * from missing")
+        node.default_decision, handler = (
+            decide_execute,
+            Handler("create stage upload", "select * from missing"),
+        )
         assert not write_people(node, Client(connection), handler, {"days": [2]}).success
         assert not run_sql(connection, "select * from people")
     log = capfd.readouterr().err

@@ -35,23 +35,25 @@ from organizations import OrganizationProcess
 from ports import find_free_ports
 
 
-def lung() -> pd.DataFrame:
+def build_lung_table() -> pd.DataFrame:
     return pd.DataFrame({name: [1] * 5 for name in COLUMNS})
 
 
 @pytest.fixture
-def node(place: Path) -> Any:
+def node(temp_dir: Path) -> Any:
     """A node that serves workers, in a process of its own."""
-    home = create_coalition(place, SOLO)[NORTH]
+    home = create_coalition(temp_dir, SOLO)[NORTH]
     config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     write_config(home.config, config, replace=True)
     node = OrganizationProcess(NORTH, home.path)
     node.start()
     try:
         node.wait_until_ready()
-        wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
+        credential_options = CredentialOptions(
+            "node/n1", "automation", ("data-steward",), node_key=True, assets=("**",)
+        )
         NodeClient.from_directory(home.path, "operator").submit_record(
-            sign_credential(create_signing_context(home), wish)[0].to_bytes()
+            sign_credential(create_signing_context(home), credential_options)[0].to_bytes()
         )
         yield node
     finally:
@@ -65,58 +67,58 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, node: str, token: str, ca: st
 
 @pytest.mark.slow
 def test_worker_output_survives_node_crash_and_lost_responses(
-    node: OrganizationProcess, place: Path, monkeypatch: pytest.MonkeyPatch
+    node: OrganizationProcess, temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     access = read_worker_access(node.run_command("worker", "issue", "etl", "--asset", "**")["variables"])
     assert access is not None
     proxy = CuttingProxy(access, NodeDirectory(node.home))
-    began: list[threading.Thread] = []
+    threads: list[threading.Thread] = []
 
     @dg.asset
     def patients() -> pd.DataFrame:
-        return lung()
+        return build_lung_table()
 
     @dg.asset
     def released(patients: pd.DataFrame) -> pd.DataFrame:
         node.kill()
-        began.append(threading.Thread(target=node.start))
-        began[0].start()
+        threads.append(threading.Thread(target=node.start))
+        threads[0].start()
         proxy.cuts.append("after")
         return patients
 
-    with proxy.serve() as through:
-        set_variables(monkeypatch, through.node, through.token, through.ca)
+    with proxy.serve() as proxied_access:
+        set_variables(monkeypatch, proxied_access.node, proxied_access.token, proxied_access.ca)
         proxy.cuts.extend(["after", "within", "before", "after"])
         assert partner_assets() == []
         govern(dg.Definitions(assets=[patients, released]), purpose="survival_study", wait_max_s=60.0)
-        store = GovernedFilesIOManager(base=str(place / "own"))
+        store = GovernedFilesIOManager(base=str(temp_dir / "own"))
         result = dg.materialize([patients, released], resources={"io_manager": store}, raise_on_error=False)
-    began[0].join()
+    threads[0].join()
     assert result.success, get_step_failure(result, "released")
     assert not proxy.cuts
-    made = get_materialization_metadata(result)
-    assert made["released"]["comity/inputs"][0]["asset"] == f"{NORTH}/patients"
+    metadata = get_materialization_metadata(result)
+    assert metadata["released"]["comity/inputs"][0]["asset"] == f"{NORTH}/patients"
     node.wait_until_ready()
     lineage: Any = NodeClient.from_directory(node.home, "reader").get_lineage("released")
     assert lineage["complete"]
-    assert [each["generation"] for each in lineage["actuations"]] == [1, 1]
+    assert [materialization["generation"] for materialization in lineage["actuations"]] == [1, 1]
 
 
 def test_worker_logs_wait_for_node_and_waits_only_once(
-    place: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    home = create_coalition(place, SOLO)[NORTH]
+    home = create_coalition(temp_dir, SOLO)[NORTH]
     ca = encode_worker_ca_certificate(home, read_config(home.config), int(time.time()))
     set_variables(monkeypatch, f"https://127.0.0.1:{find_free_ports(1)[0]}", "etl.token", ca)
-    asked: list[object] = []
+    calls: list[object] = []
     for module in (gate, governed_assets):
-        monkeypatch.setattr(module, "read_governed_assets", asked.append)
-    patients = dg.asset(name="patients")(lung)
+        monkeypatch.setattr(module, "read_governed_assets", calls.append)
+    patients = dg.asset(name="patients")(build_lung_table)
     govern(dg.Definitions([patients]), purpose="survival_study", wait_max_s=0.2)
     text, _ = get_step_failure(dg.materialize([patients], raise_on_error=False), "patients")
     assert "did not start within 0.2 s" in text
     assert "Waiting up to 0.2 s for the node:" in capfd.readouterr().err
-    assert not asked
+    assert not calls
     # A wrong address is not left to the first step.
     monkeypatch.setenv("COMITY_NODE", "http://127.0.0.1:8411")
     with pytest.raises(ConfigError, match="must have the format https://HOST:PORT"):
@@ -132,10 +134,10 @@ def test_exec_on_worker_is_governed(node: OrganizationProcess, tmp_path: Path) -
         ("plain/a", '"became":"promoted"'),
         ("plain/b", "the worker r does not cover"),
     ):
-        made = f'[outputs.made]\nasset = "{asset}"\nfile = "{asset[-1]}.csv"\nformat = "csv"\n'
-        intent.write_text(f'step = "make"\npurpose = "care"\n{made}')
-        words = ["exec", "--intent", str(intent), "--json", *work]
-        process = ComityProcess(words, build_clean_environment(**variables), stdout=PIPE, stderr=PIPE)
+        output_toml = f'[outputs.made]\nasset = "{asset}"\nfile = "{asset[-1]}.csv"\nformat = "csv"\n'
+        intent.write_text(f'step = "make"\npurpose = "care"\n{output_toml}')
+        arguments = ["exec", "--intent", str(intent), "--json", *work]
+        process = ComityProcess(arguments, build_clean_environment(**variables), stdout=PIPE, stderr=PIPE)
         output, errors = process.communicate(timeout=60)
         assert expected in output.replace(": ", ":"), (output, errors)
 
@@ -150,28 +152,28 @@ def test_other_os_user_can_use_worker_token_but_cannot_read_keys(node: Organizat
     assert access is not None
     # The first request imports what the other user may not be able to read.
     assert NodeClient.from_worker_access(access).list_partner_assets() == []
-    ours, theirs = os.pipe()
+    read_fd, write_fd = os.pipe()
     child = os.fork()
     if not child:
         try:
-            os.write(theirs, _said_by_another_user(access, NodeDirectory(node.home)).encode())
+            os.write(write_fd, _probe_as_another_user(access, NodeDirectory(node.home)).encode())
         finally:
             os._exit(0)
-    os.close(theirs)
+    os.close(write_fd)
     try:
-        assert select.select([ours], [], [], 20.0)[0], "the other user's process says nothing"
-        assert os.read(ours, 1_000) == b"4 secrets kept, ungoverned"
+        assert select.select([read_fd], [], [], 20.0)[0], "the other user's process says nothing"
+        assert os.read(read_fd, 1_000) == b"4 secrets kept, ungoverned"
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
-        os.close(ours)
+        os.close(read_fd)
 
 
-def _said_by_another_user(access: WorkerAccess, home: NodeDirectory) -> str:
+def _probe_as_another_user(access: WorkerAccess, home: NodeDirectory) -> str:
     os.setgroups([])
     os.setgid(NOBODY)
     os.setuid(NOBODY)
-    kept = 0
+    unreadable_count = 0
     for secret in (
         home.get_key_path("node"),
         home.get_token_path("operator"),
@@ -181,8 +183,8 @@ def _said_by_another_user(access: WorkerAccess, home: NodeDirectory) -> str:
         try:
             secret.read_bytes()
         except PermissionError:
-            kept += 1
+            unreadable_count += 1
     return (
-        f"{kept} secrets kept,"
+        f"{unreadable_count} secrets kept,"
         f" {NodeClient.from_worker_access(access).submit_step(build_step_request('scratch')).outcome}"
     )

@@ -66,29 +66,29 @@ def test_dagster_inspects_whether_function_is_generator_or_async() -> None:
 def test_current_step_is_available_only_inside_steps() -> None:
     seen: list[str] = []
 
-    def note() -> None:
+    def record_step() -> None:
         step = get_current_step()
         assert step is not None
         seen.append(step.step.key)
 
     @dg.asset
     def made() -> int:
-        note()
+        record_step()
         return 1
 
     @dg.asset
     async def later() -> int:
-        note()
+        record_step()
         return 1
 
     @dg.asset_check(asset=made)
     def check() -> dg.AssetCheckResult:
-        note()
+        record_step()
         return dg.AssetCheckResult(passed=True)
 
     @dg.op
     def bare() -> Iterator[dg.Output[int]]:
-        note()
+        record_step()
         yield dg.Output(1)
 
     @dg.job
@@ -103,7 +103,7 @@ def test_current_step_is_available_only_inside_steps() -> None:
 
 @pytest.mark.slow
 def test_step_context_exposes_assets_attempt_and_graph() -> None:
-    found: list[object] = []
+    seen_values: list[object] = []
 
     @dg.op
     def inner() -> int:
@@ -111,7 +111,7 @@ def test_step_context_exposes_assets_attempt_and_graph() -> None:
         assert step is not None
         layer = step.job_def.asset_layer
         assert step.assets_def is not None
-        found.append(
+        seen_values.append(
             (
                 step.node_handle.root.name,
                 sorted(key.to_user_string() for key in step.assets_def.keys),
@@ -130,7 +130,7 @@ def test_step_context_exposes_assets_attempt_and_graph() -> None:
         return inner()
 
     assert dg.materialize([dg.graph_asset(name="g")(graph)]).success
-    assert found == [("g", ["g"], 0, [dg.AssetKey("g")], [], {dg.AssetKey("g")})]
+    assert seen_values == [("g", ["g"], 0, [dg.AssetKey("g")], [], {dg.AssetKey("g")})]
 
 
 def test_targets_of_schedules_and_sensors_can_be_read() -> None:
@@ -156,16 +156,16 @@ def test_source_asset_observe_fn_can_be_replaced_before_job_is_built() -> None:
         return dg.DataVersion("1")
 
     assert isinstance(source, dg.SourceAsset)
-    ran: list[int] = []
+    calls: list[int] = []
 
-    def instead() -> dg.DataVersion:
-        ran.append(1)
+    def override_data_version() -> dg.DataVersion:
+        calls.append(1)
         return dg.DataVersion("2")
 
-    source.observe_fn = instead
+    source.observe_fn = override_data_version
     job = dg.Definitions(assets=[source]).resolve_implicit_global_asset_job_def()
     assert job.execute_in_process().success
-    assert ran == [1]
+    assert calls == [1]
 
 
 def test_all_input_loading_goes_through_one_function() -> None:
@@ -179,7 +179,7 @@ def test_all_input_loading_goes_through_one_function() -> None:
 
 @pytest.mark.slow
 def test_attached_asset_metadata_can_be_dropped_before_dagster_reads_it() -> None:
-    taken: list[str] = []
+    dropped_keys: list[str] = []
 
     @dg.asset
     def made(context: dg.AssetExecutionContext) -> Iterator[object]:
@@ -187,22 +187,22 @@ def test_attached_asset_metadata_can_be_dropped_before_dagster_reads_it() -> Non
         context.add_asset_metadata({"asset": 1})
         step = get_current_step()
         assert step is not None
-        taken.extend(dagster_internals.drop_asset_metadata(step))
+        dropped_keys.extend(dagster_internals.drop_asset_metadata(step))
         yield dg.Output(1)
 
     (event,) = dg.materialize([made]).asset_materializations_for_node("made")
-    assert (taken, set(event.metadata)) == (["asset"], {"path", "output"})
+    assert (dropped_keys, set(event.metadata)) == (["asset"], {"path", "output"})
 
 
 def test_only_custom_dagster_types_can_report_values() -> None:
     for plain in (int, str, pd.DataFrame, dict[str, pd.DataFrame], list[int], pd.DataFrame | None, Any, None):
-        assert not dagster_internals.has_custom_type_check(dg_type_of(plain)), plain
-    own = dg.DagsterType(lambda _, __: True, "own")
-    for reporting in (own, dg.List[own], dg.Optional[own]):
-        assert dagster_internals.has_custom_type_check(dg_type_of(reporting))
+        assert not dagster_internals.has_custom_type_check(resolve_type(plain)), plain
+    custom_type = dg.DagsterType(lambda _, __: True, "own")
+    for reporting_type in (custom_type, dg.List[custom_type], dg.Optional[custom_type]):
+        assert dagster_internals.has_custom_type_check(resolve_type(reporting_type))
 
 
-def dg_type_of(annotation: Any) -> dg.DagsterType:
+def resolve_type(annotation: Any) -> dg.DagsterType:
     from dagster._core.types.dagster_type import resolve_dagster_type
 
     return resolve_dagster_type(annotation)
@@ -238,23 +238,23 @@ def test_rejects_unsupported_dagster_version(monkeypatch: pytest.MonkeyPatch) ->
 def test_compatibility_check_reports_missing_internal_api(monkeypatch: pytest.MonkeyPatch) -> None:
     from dagster._core.execution.plan import inputs
 
-    with monkeypatch.context() as gone:
-        gone.delattr(dg.OpDefinition, "compute_fn")
+    with monkeypatch.context() as patch:
+        patch.delattr(dg.OpDefinition, "compute_fn")
         with pytest.raises(ConfigError, match=r"OpDefinition\.compute_fn"):
             check_dagster_compatibility()
-    with monkeypatch.context() as gone:
-        gone.delattr(inputs, "_load_input_with_input_manager")
+    with monkeypatch.context() as patch:
+        patch.delattr(inputs, "_load_input_with_input_manager")
         with pytest.raises(ConfigError, match=r"_load_input_with_input_manager"):
             check_dagster_compatibility()
     with monkeypatch.context() as other:
         other.setattr(UPathIOManager, "_get_path", lambda self: None)
         with pytest.raises(ConfigError, match=r"changed internal APIs .*: UPathIOManager\._get_path"):
             check_dagster_compatibility()
-    with monkeypatch.context() as gone:
-        gone.setattr(dg.InputContext, "__init__", lambda self: None)
-        gone.delattr(QueuedRunCoordinator, "get_run_queue_config")
-        gone.delattr(dagster_dbt.DbtCliResource, "_cli_version")
-        gone.delattr("dagster._core.executor.child_process_executor._execute_command_in_child_process")
+    with monkeypatch.context() as patch:
+        patch.setattr(dg.InputContext, "__init__", lambda self: None)
+        patch.delattr(QueuedRunCoordinator, "get_run_queue_config")
+        patch.delattr(dagster_dbt.DbtCliResource, "_cli_version")
+        patch.delattr("dagster._core.executor.child_process_executor._execute_command_in_child_process")
         with pytest.raises(ConfigError) as excinfo:
             check_dagster_compatibility()
     for name in (

@@ -27,14 +27,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.Beta
 def test_intermediate_values_create_no_extra_dagster_instance(
     node: FakeNode, tmp_path: Path, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made: list[dg.DagsterInstance] = []
-    make: Any = dg.DagsterInstance.__init__
+    instances: list[dg.DagsterInstance] = []
+    original_init: Any = dg.DagsterInstance.__init__
 
-    def counted(self: dg.DagsterInstance, *args: Any, **options: Any) -> None:
-        made.append(self)
-        make(self, *args, **options)
+    def count_calls(self: dg.DagsterInstance, *args: Any, **options: Any) -> None:
+        instances.append(self)
+        original_init(self, *args, **options)
 
-    monkeypatch.setattr(dg.DagsterInstance, "__init__", counted)
+    monkeypatch.setattr(dg.DagsterInstance, "__init__", count_calls)
 
     @dg.op
     def first() -> int:
@@ -48,17 +48,17 @@ def test_intermediate_values_create_no_extra_dagster_instance(
     def released() -> Any:
         return second(first())
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     manager = GovernedFilesIOManager(base=str(tmp_path))
     assert materialize(node, released, resources={"io_manager": manager}, instance=instance).success
-    assert made == []
+    assert instances == []
 
 
 DAYS = [f"day-{number:02}" for number in range(12)]
 RANGE = {"dagster/asset_partition_range_start": DAYS[0], "dagster/asset_partition_range_end": DAYS[-1]}
 
 
-def all_days() -> dg.AssetsDefinition:
+def build_all_days_asset() -> dg.AssetsDefinition:
     days = dg.StaticPartitionsDefinition(DAYS)
 
     @dg.asset(partitions_def=days, backfill_policy=dg.BackfillPolicy.single_run())
@@ -69,49 +69,53 @@ def all_days() -> dg.AssetsDefinition:
 
 
 @pytest.fixture
-def opened(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+def opened_databases(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """The databases that were opened, each time."""
-    opened: list[Path] = []
+    opened_databases: list[Path] = []
     connect: Any = duckdb_connection._connect
 
-    def counted(duckdb: Any, path: Path, *given: Any, **options: Any) -> Any:
-        opened.append(path)
-        return connect(duckdb, path, *given, **options)
+    def count_calls(duckdb: Any, path: Path, *args: Any, **options: Any) -> Any:
+        opened_databases.append(path)
+        return connect(duckdb, path, *args, **options)
 
-    monkeypatch.setattr(duckdb_connection, "_connect", counted)
-    return opened
+    monkeypatch.setattr(duckdb_connection, "_connect", count_calls)
+    return opened_databases
 
 
 def test_writing_partition_does_not_read_all_sidecars(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise, own, asked = decide_execute, StudyDatabase(tmp_path), []
-    ask: Any = duckdb_versions.fetch_all_rows
+    node.default_decision, database, queries = decide_execute, StudyDatabase(tmp_path), []
+    fetch_all_rows: Any = duckdb_versions.fetch_all_rows
 
-    def noted(connection: Any, sql: str, *parameters: object) -> Any:
-        asked.append(sql)
-        return ask(connection, sql, *parameters)
+    def record_query(connection: Any, sql: str, *parameters: object) -> Any:
+        queries.append(sql)
+        return fetch_all_rows(connection, sql, *parameters)
 
-    monkeypatch.setattr(duckdb_versions, "fetch_all_rows", noted)
+    monkeypatch.setattr(duckdb_versions, "fetch_all_rows", record_query)
     for _ in range(2):
-        assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
-    assert len(asked) > len(DAYS)
-    assert [sql for sql in asked if "octet_length(sidecar)" in sql] == []
+        assert materialize(
+            node, build_all_days_asset(), tags=RANGE, resources=database.build_resources()
+        ).success
+    assert len(queries) > len(DAYS)
+    assert [sql for sql in queries if "octet_length(sidecar)" in sql] == []
 
 
 @pytest.mark.parametrize("decide", [decide_execute, decide_ungoverned])
 def test_database_open_count_does_not_grow_with_partitions(
-    node: FakeNode, tmp_path: Path, opened: list[Path], decide: DecisionFunction
+    node: FakeNode, tmp_path: Path, opened_databases: list[Path], decide: DecisionFunction
 ) -> None:
-    node.otherwise, own = decide, StudyDatabase(tmp_path)
+    node.default_decision, database = decide, StudyDatabase(tmp_path)
     for _ in range(2):
-        opened.clear()
-        assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
-        assert len(opened) <= 5
+        opened_databases.clear()
+        assert materialize(
+            node, build_all_days_asset(), tags=RANGE, resources=database.build_resources()
+        ).success
+        assert len(opened_databases) <= 5
     rows = [(key, number) for number, key in enumerate(DAYS)]
-    assert own.query("SELECT comity_partition, time FROM released ORDER BY ALL") == rows
-    assert own.count_version_tables() == 2 * len(DAYS)
-    opened.clear()
+    assert database.query("SELECT comity_partition, time FROM released ORDER BY ALL") == rows
+    assert database.count_version_tables() == 2 * len(DAYS)
+    opened_databases.clear()
     read: list[tuple[str, int]] = []
 
     @dg.asset
@@ -120,68 +124,68 @@ def test_database_open_count_does_not_grow_with_partitions(
 
     assert materialize(
         node,
-        all_days(),
+        build_all_days_asset(),
         consumer,
         select=["consumer"],
-        resources=own.build_resources(),
+        resources=database.build_resources(),
         unbound_writes="allow",
     ).success
     assert read == rows
-    assert len(opened) == 1
+    assert len(opened_databases) == 1
 
 
 def test_only_partitions_before_refused_partition_are_committed(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
-    actuate = node._actuate
+    node.default_decision, database = decide_execute, StudyDatabase(tmp_path)
+    actuate = node._record_materialization
 
-    def refused(form: MaterializationRequest) -> MaterializationResponse:
-        if form.partition == DAYS[2]:
+    def refuse_materialization(request: MaterializationRequest) -> MaterializationResponse:
+        if request.partition == DAYS[2]:
             raise ScriptedApiError(409, "adverse_held", "a revocation is held")
-        return actuate(form)
+        return actuate(request)
 
-    monkeypatch.setattr(node, "_actuate", refused)
-    result = materialize(node, all_days(), tags=RANGE, resources=own.build_resources())
+    monkeypatch.setattr(node, "_record_materialization", refuse_materialization)
+    result = materialize(node, build_all_days_asset(), tags=RANGE, resources=database.build_resources())
     assert "was not recorded, so the previous version is unchanged" in get_step_failure(result, "released")[0]
-    assert own.query("SELECT DISTINCT comity_partition FROM released ORDER BY ALL") == [
+    assert database.query("SELECT DISTINCT comity_partition FROM released ORDER BY ALL") == [
         (key,) for key in DAYS[:2]
     ]
-    assert own.count_version_tables() == 2
+    assert database.count_version_tables() == 2
 
 
 def test_partitions_are_recorded_in_one_request_and_survive_lost_response(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise, own = decide_execute, StudyDatabase(tmp_path)
-    actuate = node._actuate
-    answers = [True, False, True]
+    node.default_decision, database = decide_execute, StudyDatabase(tmp_path)
+    actuate = node._record_materialization
+    should_respond = [True, False, True]
 
-    def together(form: MaterializationRequest) -> MaterializationResponse:
-        first = replace(actuate(form), also=[actuate(each) for each in form.also])
-        if answers.pop(0):
+    def handle_batch(request: MaterializationRequest) -> MaterializationResponse:
+        first = replace(actuate(request), also=[actuate(other_request) for other_request in request.also])
+        if should_respond.pop(0):
             return first
         raise ScriptedApiError(500, "node_fault", "the answer is lost")
 
-    monkeypatch.setattr(node, "_actuate", together)
-    assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
-    assert [len(form.also) for form in node.materializations] == [len(DAYS) - 1]
-    before = own.query("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
-    result = materialize(node, all_days(), tags=RANGE, resources=own.build_resources())
+    monkeypatch.setattr(node, "_record_materialization", handle_batch)
+    assert materialize(node, build_all_days_asset(), tags=RANGE, resources=database.build_resources()).success
+    assert [len(request.also) for request in node.materializations] == [len(DAYS) - 1]
+    before = database.query("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
+    result = materialize(node, build_all_days_asset(), tags=RANGE, resources=database.build_resources())
     assert "Cannot confirm that" in get_step_failure(result, "released")[0]
     # The node has recorded all of them: the next run finds each, and puts it in its place.
-    assert own.count_version_tables() == 2 * len(DAYS)
-    assert materialize(node, all_days(), tags=RANGE, resources=own.build_resources()).success
-    after = own.query("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
+    assert database.count_version_tables() == 2 * len(DAYS)
+    assert materialize(node, build_all_days_asset(), tags=RANGE, resources=database.build_resources()).success
+    after = database.query("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
     assert len(after) == 3 * len(DAYS)
     assert set(before) < set(after)
 
 
-@pytest.mark.parametrize(("made", "times"), [(pd.DataFrame, 1 + 1), (duckdb.from_df, 1 + 3)])
+@pytest.mark.parametrize(("convert_table", "times"), [(pd.DataFrame, 1 + 1), (duckdb.from_df, 1 + 3)])
 def test_code_is_measured_before_and_after_running_not_per_partition(
-    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, convert_table: Any, times: int
 ) -> None:
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     measured = []
     monkeypatch.setattr(interfaces, "BATCH_VERSIONS_MAX", len(DAYS) // 3)
     monkeypatch.setattr(GovernedStep, "require_code_unchanged", lambda step: measured.append(step.name))
@@ -191,7 +195,7 @@ def test_code_is_measured_before_and_after_running_not_per_partition(
     )
     def released() -> Any:
         # A relation of DuckDB is computed when it is written.
-        return {key: made(pd.DataFrame({"time": [number]})) for number, key in enumerate(DAYS)}
+        return {key: convert_table(pd.DataFrame({"time": [number]})) for number, key in enumerate(DAYS)}
 
     assert materialize(
         node, released, tags=RANGE, resources=StudyDatabase(tmp_path).build_resources()

@@ -20,20 +20,20 @@ from fake_node import FakeNode, decide_ungoverned
 pytestmark = [
     pytest.mark.slow_file,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
-    pytest.mark.usefixtures("permitting"),
+    pytest.mark.usefixtures("permit_all_steps"),
 ]
 
 STORES = ["files", "duckdb"]
 TABLE = pa.table({"a": [1, 2], "name": ["x", None]})
 
 
-def resources(store: str, folder: Path) -> dict[str, Any]:
+def build_resources(store: str, folder: Path) -> dict[str, Any]:
     files = GovernedFilesIOManager(base=str(folder / "own"))
     database = GovernedDuckDBIOManager(database=str(folder / "study.duckdb"))
     return {"io_manager": database if store == "duckdb" else files, "files": files}
 
 
-def returning(name: str, value: Any, **options: Any) -> dg.AssetsDefinition:
+def build_returning_asset(name: str, value: Any, **options: Any) -> dg.AssetsDefinition:
     def made() -> Any:
         return value
 
@@ -68,23 +68,26 @@ def test_input_is_loaded_as_annotated_or_originally_returned_type(
         # It ends with its connection.
         "relation": (duckdb.connect().from_arrow(TABLE), pd.DataFrame),
     }
-    named = [pd.DataFrame, pa.Table, pl.LazyFrame, duckdb.DuckDBPyRelation]
-    reading = Readers()
-    assets = [returning(name, value) for name, (value, _) in returned.items()]
-    assets += [reading(f"after_{name}", name) for name in returned]
-    assets += [reading(kind.__name__, "query", kind) for kind in named]
+    input_types = [pd.DataFrame, pa.Table, pl.LazyFrame, duckdb.DuckDBPyRelation]
+    readers = Readers()
+    assets = [build_returning_asset(name, value) for name, (value, _) in returned.items()]
+    assets += [readers(f"after_{name}", name) for name in returned]
+    assets += [readers(kind.__name__, "query", kind) for kind in input_types]
 
     @dg.asset
     def annotated() -> pa.Table:
         return TABLE
 
-    assets += [annotated, reading("as_annotated", "annotated", pa.Table)]
-    assets += [reading("perhaps", "pandas", Optional[pl.DataFrame])]  # noqa: UP045  # as Dagster names it
-    assert materialize(node, *assets, resources=resources(store, tmp_path)).success
+    assets += [annotated, readers("as_annotated", "annotated", pa.Table)]
+    assets += [readers("perhaps", "pandas", Optional[pl.DataFrame])]  # noqa: UP045  # as Dagster names it
+    assert materialize(node, *assets, resources=build_resources(store, tmp_path)).success
     expected = {f"after_{name}": kind for name, (_, kind) in returned.items()}
-    expected |= {kind.__name__: kind for kind in named} | {"perhaps": pl.DataFrame, "as_annotated": pa.Table}
-    assert {name: type(value) for name, value in reading.seen.items()} == expected
-    for value in reading.seen.values():
+    expected |= {kind.__name__: kind for kind in input_types} | {
+        "perhaps": pl.DataFrame,
+        "as_annotated": pa.Table,
+    }
+    assert {name: type(value) for name, value in readers.seen.items()} == expected
+    for value in readers.seen.values():
         assert pl.DataFrame(value.collect() if isinstance(value, pl.LazyFrame) else value).equals(frame)
 
 
@@ -100,7 +103,7 @@ BY_DAY: dict[str, Any] = {
 RANGE = {"dagster/asset_partition_range_start": KEYS[0], "dagster/asset_partition_range_end": KEYS[-1]}
 
 
-def sales(*days: str) -> pd.DataFrame:
+def build_sales_table(*days: str) -> pd.DataFrame:
     return pd.DataFrame({"day": pd.to_datetime(list(days)), "n": pd.array([*range(len(days))], "Int64")})
 
 
@@ -108,34 +111,34 @@ def sales(*days: str) -> pd.DataFrame:
 def test_table_is_split_into_partitions_and_concatenated_on_load(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
-    reading = Readers()
-    table = sales(KEYS[2], KEYS[0], KEYS[2])
-    made: dict[str, Any] = {
+    readers = Readers()
+    table = build_sales_table(KEYS[2], KEYS[0], KEYS[2])
+    values: dict[str, Any] = {
         "frame": table,
         "polars": pl.DataFrame(table),
         "arrow": pa.Table.from_pandas(table),
     }
-    assets = [returning(name, value, **BY_DAY) for name, value in made.items()]
-    computed = {**BY_DAY, "metadata": {"partition_expr": "make_date(2026, 1, n + 1)"}}
-    assets.append(returning("sql", pd.DataFrame({"n": [0, 1, 2]}), **computed))
+    assets = [build_returning_asset(name, value, **BY_DAY) for name, value in values.items()]
+    computed_options = {**BY_DAY, "metadata": {"partition_expr": "make_date(2026, 1, n + 1)"}}
+    assets.append(build_returning_asset("sql", pd.DataFrame({"n": [0, 1, 2]}), **computed_options))
     with dg.DagsterInstance.ephemeral() as instance:
-        run = {"resources": resources(store, tmp_path), "instance": instance}
-        assert materialize(node, *assets, select=[*made, "sql"], tags=RANGE, **run).success
-        asking = [
-            reading("one", "frame", pd.DataFrame),
-            reading("one_polars", "polars", pl.DataFrame),
-            reading("each", "polars", dict[str, pl.DataFrame]),
-            reading("any", "arrow"),
-            reading("computed", "sql"),
+        run = {"resources": build_resources(store, tmp_path), "instance": instance}
+        assert materialize(node, *assets, select=[*values, "sql"], tags=RANGE, **run).success
+        reader_assets = [
+            readers("one", "frame", pd.DataFrame),
+            readers("one_polars", "polars", pl.DataFrame),
+            readers("each", "polars", dict[str, pl.DataFrame]),
+            readers("any", "arrow"),
+            readers("computed", "sql"),
         ]
         names = ["one", "one_polars", "each", "any", "computed"]
-        assert materialize(node, *assets, *asking, select=names, **run).success
-    assert [each["n"].tolist() for each in reading.seen["computed"].values()] == [[0], [1], [2]]
+        assert materialize(node, *assets, *reader_assets, select=names, **run).success
+    assert [frame["n"].tolist() for frame in readers.seen["computed"].values()] == [[0], [1], [2]]
     ordered = table.iloc[[1, 0, 2]].reset_index(drop=True)
-    pd.testing.assert_frame_equal(reading.seen["one"], ordered, check_dtype=store == "files")
-    assert reading.seen["one_polars"].equals(pl.DataFrame(ordered))
+    pd.testing.assert_frame_equal(readers.seen["one"], ordered, check_dtype=store == "files")
+    assert readers.seen["one_polars"].equals(pl.DataFrame(ordered))
     for name, kind in (("each", pl.DataFrame), ("any", pa.Table)):
-        assert {key: (type(each), len(each)) for key, each in reading.seen[name].items()} == {
+        assert {key: (type(frame), len(frame)) for key, frame in readers.seen[name].items()} == {
             KEYS[0]: (kind, 1),
             KEYS[1]: (kind, 0),
             KEYS[2]: (kind, 2),
@@ -145,45 +148,45 @@ def test_table_is_split_into_partitions_and_concatenated_on_load(
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
-    ("table", "metadata", "words"),
+    ("table", "metadata", "message"),
     [
         (
-            sales(KEYS[0], "2026-02-01"),
+            build_sales_table(KEYS[0], "2026-02-01"),
             {"partition_expr": "day"},
             "1 row outside this run's partitions, based on the values of 'day'",
         ),
         (
-            sales(KEYS[0])[["n"]],
+            build_sales_table(KEYS[0])[["n"]],
             {"partition_expr": "day"},
             "`partition_expr` refers to 'day', which is missing",
         ),
-        (sales(KEYS[0]), {}, "return a dict that maps each partition key to a table"),
+        (build_sales_table(KEYS[0]), {}, "return a dict that maps each partition key to a table"),
     ],
 )
 def test_table_that_cannot_be_split_into_partitions_is_not_written(
-    node: FakeNode, tmp_path: Path, table: pd.DataFrame, metadata: Mapping[str, str], words: str
+    node: FakeNode, tmp_path: Path, table: pd.DataFrame, metadata: Mapping[str, str], message: str
 ) -> None:
-    made = returning("sales", table, **{**BY_DAY, "metadata": metadata})
-    result = materialize(node, made, tags=RANGE, resources=resources("files", tmp_path))
-    assert words in get_step_failure(result, "sales")[0]
+    asset = build_returning_asset("sales", table, **{**BY_DAY, "metadata": metadata})
+    result = materialize(node, asset, tags=RANGE, resources=build_resources("files", tmp_path))
+    assert message in get_step_failure(result, "sales")[0]
     assert node.materializations == []
 
 
 def test_allow_missing_partitions_skips_unmaterialized_partitions(node: FakeNode, tmp_path: Path) -> None:
-    reading = Readers()
-    made = returning("sales", {KEYS[1]: sales(KEYS[1])}, **BY_DAY)
+    readers = Readers()
+    asset = build_returning_asset("sales", {KEYS[1]: build_sales_table(KEYS[1])}, **BY_DAY)
     allowed = {"metadata": {"allow_missing_partitions": True}}
-    asking = [
-        reading("each", "sales", dict[str, pd.DataFrame], **allowed),
-        reading("one", "sales", pd.DataFrame, **allowed),
-        reading("all", "sales", pd.DataFrame),
+    reader_assets = [
+        readers("each", "sales", dict[str, pd.DataFrame], **allowed),
+        readers("one", "sales", pd.DataFrame, **allowed),
+        readers("all", "sales", pd.DataFrame),
     ]
     with dg.DagsterInstance.ephemeral() as instance:
-        run = {"resources": resources("files", tmp_path), "instance": instance}
-        assert materialize(node, made, select=["sales"], partition=KEYS[1], **run).success
-        result = materialize(node, made, *asking, select=["each", "one", "all"], **run)
+        run = {"resources": build_resources("files", tmp_path), "instance": instance}
+        assert materialize(node, asset, select=["sales"], partition=KEYS[1], **run).success
+        result = materialize(node, asset, *reader_assets, select=["each", "one", "all"], **run)
     assert "partition 2026-01-01 of sales" in get_step_failure(result, "all")[0]
-    assert (list(reading.seen["each"]), len(reading.seen["one"])) == ([KEYS[1]], 1)
+    assert (list(readers.seen["each"]), len(readers.seen["one"])) == ([KEYS[1]], 1)
 
 
 # Columns
@@ -191,16 +194,21 @@ def test_allow_missing_partitions_skips_unmaterialized_partitions(node: FakeNode
 
 @pytest.mark.parametrize("store", STORES)
 def test_input_columns_metadata_selects_columns(node: FakeNode, tmp_path: Path, store: str) -> None:
-    reading = Readers()
+    readers = Readers()
     table = pd.DataFrame({"id": [1], "name": ["x"], "income": [1.0]})
-    asking = [
-        reading("some", "people", metadata={"columns": ["name", "id"]}),
-        reading("polars", "people", pl.DataFrame, metadata={"columns": ["id"]}),
-        reading("missing", "people", metadata={"columns": ["age"]}),
+    reader_assets = [
+        readers("some", "people", metadata={"columns": ["name", "id"]}),
+        readers("polars", "people", pl.DataFrame, metadata={"columns": ["id"]}),
+        readers("missing", "people", metadata={"columns": ["age"]}),
     ]
-    result = materialize(node, returning("people", table), *asking, resources=resources(store, tmp_path))
-    assert list(reading.seen["some"].columns) == ["name", "id"]
-    assert reading.seen["polars"].columns == ["id"]
+    result = materialize(
+        node,
+        build_returning_asset("people", table),
+        *reader_assets,
+        resources=build_resources(store, tmp_path),
+    )
+    assert list(readers.seen["some"].columns) == ["name", "id"]
+    assert readers.seen["polars"].columns == ["id"]
     assert "lists 'age', but the table has no such column" in get_step_failure(result, "missing")[0]
 
 
@@ -209,22 +217,22 @@ def test_input_columns_metadata_selects_columns(node: FakeNode, tmp_path: Path, 
 
 @pytest.mark.parametrize("store", STORES)
 def test_ungoverned_asset_can_store_any_value(node: FakeNode, tmp_path: Path, store: str) -> None:
-    node.otherwise = decide_ungoverned
+    node.default_decision = decide_ungoverned
     node.set_governed_patterns("*/other")
-    reading = Readers()
+    readers = Readers()
     with dg.DagsterInstance.ephemeral() as instance:
-        run = {"resources": resources(store, tmp_path), "instance": instance}
+        run = {"resources": build_resources(store, tmp_path), "instance": instance}
         # The newest value counts, whether it is a table or not.
         for value in ({"region": "eu"}, TABLE, None, {"rows": TABLE}, TABLE):
-            made = returning("settings", value)
-            result = materialize(node, made, reading("after", "settings"), **run)
+            asset = build_returning_asset("settings", value)
+            result = materialize(node, asset, readers("after", "settings"), **run)
             assert result.success
-            assert reading.seen["after"] == value
-        days = returning("days", {"n": 1}, partitions_def=DAYS)
+            assert readers.seen["after"] == value
+        days = build_returning_asset("days", {"n": 1}, partitions_def=DAYS)
         assert materialize(node, days, partition=KEYS[0], **run).success
-        reader = reading("first", "days", Any, metadata={"allow_missing_partitions": True})
+        reader = readers("first", "days", Any, metadata={"allow_missing_partitions": True})
         assert materialize(node, days, reader, select=["first"], **run).success
-        assert reading.seen["first"] == {KEYS[0]: {"n": 1}}
+        assert readers.seen["first"] == {KEYS[0]: {"n": 1}}
 
 
 @pytest.mark.parametrize("group", [False, True])
@@ -233,7 +241,7 @@ def test_files_are_group_readable_only_when_configured(
 ) -> None:
     database = GovernedDuckDBIOManager(database=str(tmp_path / "db" / "study.duckdb"), group_readable=group)
     files = GovernedFilesIOManager(base=str(tmp_path / "own"), group_readable=group)
-    assets = [returning("a", TABLE), returning("b", TABLE, io_manager_key="files")]
+    assets = [build_returning_asset("a", TABLE), build_returning_asset("b", TABLE, io_manager_key="files")]
     assert materialize(node, *assets, resources={"io_manager": database, "files": files}).success
     names = ["db", "db/study.duckdb", "own", "own/b.parquet", "own/b.parquet.comity"]
     modes = [(tmp_path / name).stat().st_mode & 0o777 for name in names]

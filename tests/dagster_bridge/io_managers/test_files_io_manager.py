@@ -35,36 +35,36 @@ from fake_node import (
     make_restrict_decider,
 )
 
-pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("permitting")]
+pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("permit_all_steps")]
 
 COLUMNS = ["time", "sex"]
 
 
-def two_per_site() -> CodedReason:
+def build_min_group_obligation() -> CodedReason:
     return CodedReason("min_group_rows", {"column": "inst", "rows": 2})
 
 
-def patients() -> pd.DataFrame:
+def build_patients_table() -> pd.DataFrame:
     return pd.DataFrame(
         {"inst": [1, 1, 3, 3, 4, None], "time": [5, 6, 7, 8, 9, 10], "sex": [1, 2, 1, 2, 1, 2]}
     )
 
 
-def released() -> dg.AssetsDefinition:
+def build_released_asset() -> dg.AssetsDefinition:
     """A new asset that nothing governs yet."""
 
     @dg.asset(name="released")
     def made() -> pd.DataFrame:
-        return patients()
+        return build_patients_table()
 
     return made
 
 
-def first_cause(result: dg.ExecuteInProcessResult, step: str) -> str:
+def get_first_cause(result: dg.ExecuteInProcessResult, step: str) -> str:
     return get_step_failure(result, step)[1]["comity/causes"][0]["code"]
 
 
-class Places:
+class StorageDirs:
     """An organization's own directory, and the one that it shares."""
 
     def __init__(self, folder: Path) -> None:
@@ -77,15 +77,15 @@ class Places:
 
 
 @pytest.fixture
-def places(tmp_path: Path) -> Places:
-    return Places(tmp_path)
+def dirs(tmp_path: Path) -> StorageDirs:
+    return StorageDirs(tmp_path)
 
 
 @pytest.mark.quick
-def test_write_fails_if_directory_exists_at_file_path(node: FakeNode, places: Places) -> None:
+def test_write_fails_if_directory_exists_at_file_path(node: FakeNode, dirs: StorageDirs) -> None:
     # As programs leave it that write a table in parts.
-    (places.base / "released.parquet" / "part-0").mkdir(parents=True)
-    result = materialize(node, released(), resources=places.resources())
+    (dirs.base / "released.parquet" / "part-0").mkdir(parents=True)
+    result = materialize(node, build_released_asset(), resources=dirs.resources())
     assert (
         "released.parquet, because a directory with that name exists"
         in get_step_failure(result, "released")[0]
@@ -93,19 +93,26 @@ def test_write_fails_if_directory_exists_at_file_path(node: FakeNode, places: Pl
     assert node.materializations == []
 
 
-def test_withheld_rows_and_columns_are_never_written(node: FakeNode, places: Places) -> None:
-    node.otherwise = make_restrict_decider(COLUMNS, two_per_site())
-    result = materialize(node, released(), resources=places.resources(publish=["released"]))
+def test_withheld_rows_and_columns_are_never_written(node: FakeNode, dirs: StorageDirs) -> None:
+    node.default_decision = make_restrict_decider(COLUMNS, build_min_group_obligation())
+    result = materialize(node, build_released_asset(), resources=dirs.resources(publish=["released"]))
     assert result.success
-    written = places.base / "released.parquet"
+    written = dirs.base / "released.parquet"
     table = pq.read_table(written)
     assert table.to_pydict() == {"time": [5, 6, 7, 8], "sex": [1, 2, 1, 2]}
     assert b"inst" not in written.read_bytes()
-    (made,) = node.materializations
-    assert (made.asset, made.rows, made.columns) == ("clinic-north.example/released", 4, COLUMNS)
-    assert made.digest == hashlib.sha256(written.read_bytes()).hexdigest()
-    assert (made.size, made.media_type) == (written.stat().st_size, "application/vnd.apache.parquet")
-    assert made.withheld == [WithheldData("min_group_rows", "inst", 2, ["4", "null"])]
+    (materialization,) = node.materializations
+    assert (materialization.asset, materialization.rows, materialization.columns) == (
+        "clinic-north.example/released",
+        4,
+        COLUMNS,
+    )
+    assert materialization.digest == hashlib.sha256(written.read_bytes()).hexdigest()
+    assert (materialization.size, materialization.media_type) == (
+        written.stat().st_size,
+        "application/vnd.apache.parquet",
+    )
+    assert materialization.withheld == [WithheldData("min_group_rows", "inst", 2, ["4", "null"])]
     metadata = get_materialization_metadata(result)["released"]
     assert metadata["comity/outcome"] == "restrict"
     assert metadata["comity/content"] == "bound"
@@ -121,27 +128,27 @@ def test_withheld_rows_and_columns_are_never_written(node: FakeNode, places: Pla
     assert "null" not in str(metadata)
 
 
-def test_start_is_recorded_before_any_file_is_written(node: FakeNode, places: Places) -> None:
+def test_start_is_recorded_before_any_file_is_written(node: FakeNode, dirs: StorageDirs) -> None:
     seen: list[list[str]] = []
 
-    def look(form: StartRequest) -> StartResponse:
-        seen.append([path.name for path in places.base.glob("*")])
+    def handle_start(request: StartRequest) -> StartResponse:
+        seen.append([path.name for path in dirs.base.glob("*")])
         return StartResponse(start="57" * 32, attempt=1)
 
-    node.starts = [look]
-    assert materialize(node, released(), resources=places.resources()).success
+    node.starts = [handle_start]
+    assert materialize(node, build_released_asset(), resources=dirs.resources()).success
     assert seen == [[]]
     paths = [where for where, _ in node.calls]
     assert paths.index("/v1/starts") < paths.index("/v1/actuations")
 
 
-def test_denied_start_writes_no_file(node: FakeNode, places: Places) -> None:
-    def denied(form: StartRequest) -> StartResponse:
+def test_denied_start_writes_no_file(node: FakeNode, dirs: StorageDirs) -> None:
+    def deny_start(request: StartRequest) -> StartResponse:
         raise ScriptedApiError(409, "adverse_held", "a revocation is held")
 
-    node.starts = [denied]
-    assert not materialize(node, released(), resources=places.resources()).success
-    assert not places.base.exists()
+    node.starts = [deny_start]
+    assert not materialize(node, build_released_asset(), resources=dirs.resources()).success
+    assert not dirs.base.exists()
 
 
 @pytest.mark.parametrize(
@@ -156,39 +163,39 @@ def test_denied_start_writes_no_file(node: FakeNode, places: Places) -> None:
     ],
 )
 def test_unsatisfiable_obligation_stops_write(
-    node: FakeNode, places: Places, obligation: CodedReason, code: str
+    node: FakeNode, dirs: StorageDirs, obligation: CodedReason, code: str
 ) -> None:
-    node.otherwise = make_restrict_decider(COLUMNS, obligation)
-    result = materialize(node, released(), resources=places.resources())
-    assert first_cause(result, "released") == code
-    assert not places.base.exists()
+    node.default_decision = make_restrict_decider(COLUMNS, obligation)
+    result = materialize(node, build_released_asset(), resources=dirs.resources())
+    assert get_first_cause(result, "released") == code
+    assert not dirs.base.exists()
     assert (node.materializations, node.discards) == ([], [])
     # Only what the table has is known after the work alone.
     assert len(node.list_requests("/v1/starts", StartRequest)) == (code == "obligation_column_missing")
 
 
-def test_result_without_value_is_refused_under_restriction(node: FakeNode, places: Places) -> None:
+def test_result_without_value_is_refused_under_restriction(node: FakeNode, dirs: StorageDirs) -> None:
     @dg.asset(name="released")
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult()
 
-    node.otherwise = make_restrict_decider(COLUMNS)
-    result = materialize(node, made, resources=places.resources())
-    assert first_cause(result, "released") == "restriction_not_enforceable"
+    node.default_decision = make_restrict_decider(COLUMNS)
+    result = materialize(node, made, resources=dirs.resources())
+    assert get_first_cause(result, "released") == "restriction_not_enforceable"
     assert get_materialization_metadata(result) == {}
 
 
-def test_result_without_value_is_recorded_without_content_hash(node: FakeNode, places: Places) -> None:
+def test_result_without_value_is_recorded_without_content_hash(node: FakeNode, dirs: StorageDirs) -> None:
     @dg.asset(name="released")
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult(metadata={"by": "hand"})
 
-    metadata = get_materialization_metadata(materialize(node, made, resources=places.resources()))["released"]
+    metadata = get_materialization_metadata(materialize(node, made, resources=dirs.resources()))["released"]
     assert (metadata["comity/content"], metadata["by"]) == ("not bound", "hand")
-    assert [each.bound_by for each in node.materializations] == ["nothing"]
+    assert [materialization.bound_by for materialization in node.materializations] == ["nothing"]
 
 
-def pooling(source: dg.AssetSpec | dg.AssetsDefinition, seen: list[object]) -> dg.AssetsDefinition:
+def build_pooled_asset(source: dg.AssetSpec | dg.AssetsDefinition, seen: list[object]) -> dg.AssetsDefinition:
     @dg.asset(name="pooled", ins={"north": dg.AssetIn(key=source.key)})
     def pooled(north: pd.DataFrame) -> pd.DataFrame:
         seen.append(north)
@@ -199,32 +206,32 @@ def pooling(source: dg.AssetSpec | dg.AssetsDefinition, seen: list[object]) -> d
 
 def read_as_partner(node: FakeNode, seen: list[object], resources: Any) -> dg.ExecuteInProcessResult:
     partner = dg.AssetSpec("north", metadata={"comity/asset": "clinic-north.example/released"})
-    return materialize(node, partner, pooling(partner, seen), resources=resources)
+    return materialize(node, partner, build_pooled_asset(partner, seen), resources=resources)
 
 
-def test_input_is_verified_and_listed_in_lineage(node: FakeNode, places: Places) -> None:
-    made = released()
+def test_input_is_verified_and_listed_in_lineage(node: FakeNode, dirs: StorageDirs) -> None:
+    asset = build_released_asset()
     seen = list[object]()
-    result = materialize(node, made, pooling(made, seen), resources=places.resources())
+    result = materialize(node, asset, build_pooled_asset(asset, seen), resources=dirs.resources())
     assert result.success
     (read,) = node.reads
     assert (read.asset, read.intent) == ("released", node.materializations[1].intent)
-    file = (places.base / "released.parquet").read_bytes()
+    file = (dirs.base / "released.parquet").read_bytes()
     assert (read.digest, read.size) == (hashlib.sha256(file).hexdigest(), len(file))
-    assert base64.b64decode(read.sidecar) == (places.base / "released.parquet.comity").read_bytes()
+    assert base64.b64decode(read.sidecar) == (dirs.base / "released.parquet.comity").read_bytes()
     assert get_materialization_metadata(result)["pooled"]["comity/inputs"] == [
         {"asset": "clinic-north.example/released", "partition": "", "actuation": "0" * 64}
     ]
     assert len(seen) == 1
-    assert [form.step for form in node.steps] == ["released", "pooled"]
+    assert [request.step for request in node.steps] == ["released", "pooled"]
 
 
 def test_tampered_partner_input_is_refused_and_never_parsed(
-    node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, dirs: StorageDirs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    resources = places.resources(publish=["released"])
-    assert materialize(node, released(), resources=resources).success
-    shared = places.exchange / "clinic-north.example" / "released.parquet"
+    resources = dirs.resources(publish=["released"])
+    assert materialize(node, build_released_asset(), resources=resources).success
+    shared = dirs.exchange / "clinic-north.example" / "released.parquet"
     # One value is changed, and the file stays a readable table.
     table = pq.read_table(shared).to_pandas()
     table.loc[0, "time"] = 1
@@ -236,7 +243,7 @@ def test_tampered_partner_input_is_refused_and_never_parsed(
     seen: list[object] = []
     parsed: list[bytes] = []
     monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
-    result = materialize(node, partner, pooling(partner, seen), resources=resources)
+    result = materialize(node, partner, build_pooled_asset(partner, seen), resources=resources)
     text, metadata = get_step_failure(result, "pooled")
     assert re.search(r"clinic-north\.example/released \(.+\) was rejected: the bytes are not those", text)
     assert metadata["comity/outcome"] == "refuse"
@@ -245,96 +252,100 @@ def test_tampered_partner_input_is_refused_and_never_parsed(
     assert (seen, parsed) == ([], [])
 
 
-def test_hashed_bytes_are_parsed_even_if_file_is_replaced_during_read(node: FakeNode, places: Places) -> None:
-    made = released()
+def test_hashed_bytes_are_parsed_even_if_file_is_replaced_during_read(
+    node: FakeNode, dirs: StorageDirs
+) -> None:
+    asset = build_released_asset()
     seen = list[pd.DataFrame]()
-    file = places.base / "released.parquet"
+    file = dirs.base / "released.parquet"
 
-    def exchange(form: ReadRequest) -> None:
+    def swap_file(request: ReadRequest) -> None:
         pq.write_table(pa.table({"time": [0]}), file)
 
-    node.on_read = exchange
-    assert materialize(node, made, pooling(made, seen), resources=places.resources()).success
+    node.on_read = swap_file
+    assert materialize(node, asset, build_pooled_asset(asset, seen), resources=dirs.resources()).success
     assert pq.read_table(file).num_rows == 1
     assert len(seen[0]) == 6
 
 
 @pytest.mark.quick
 def test_concurrent_commit_does_not_publish_mismatched_sidecar(
-    node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, dirs: StorageDirs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One that is promoted while the one before is read."""
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     node.set_governed_patterns("*")
-    made = released()
-    resources = places.resources(publish=["released"])
-    assert materialize(node, made, resources=resources).success
-    shared = places.exchange / "clinic-north.example" / "released.parquet.comity"
+    asset = build_released_asset()
+    resources = dirs.resources(publish=["released"])
+    assert materialize(node, asset, resources=resources).success
+    shared = dirs.exchange / "clinic-north.example" / "released.parquet.comity"
     before = shared.read_bytes()
 
-    def promote(form: ReadRequest) -> None:
-        (places.base / "released.parquet.comity").write_text("the next")
+    def promote(request: ReadRequest) -> None:
+        (dirs.base / "released.parquet.comity").write_text("the next")
 
     node.on_read = promote
-    assert materialize(node, made, pooling(made, []), select=["pooled"], resources=resources).success
+    assert materialize(
+        node, asset, build_pooled_asset(asset, []), select=["pooled"], resources=resources
+    ).success
     assert shared.read_bytes() == before
 
 
-def test_partner_file_without_sidecar_is_refused(node: FakeNode, places: Places) -> None:
-    resources = places.resources(publish=["released"])
-    assert materialize(node, released(), resources=resources).success
-    (places.exchange / "clinic-north.example" / "released.parquet.comity").unlink()
+def test_partner_file_without_sidecar_is_refused(node: FakeNode, dirs: StorageDirs) -> None:
+    resources = dirs.resources(publish=["released"])
+    assert materialize(node, build_released_asset(), resources=resources).success
+    (dirs.exchange / "clinic-north.example" / "released.parquet.comity").unlink()
     result = read_as_partner(node, [], resources)
-    assert first_cause(result, "pooled") == "lineage_missing"
+    assert get_first_cause(result, "pooled") == "lineage_missing"
 
 
-def test_partner_asset_is_verified_in_ungoverned_step(node: FakeNode, places: Places) -> None:
-    resources = places.resources(publish=["released"])
-    assert materialize(node, released(), resources=resources).success
-    node.otherwise = decide_ungoverned
+def test_partner_asset_is_verified_in_ungoverned_step(node: FakeNode, dirs: StorageDirs) -> None:
+    resources = dirs.resources(publish=["released"])
+    assert materialize(node, build_released_asset(), resources=resources).success
+    node.default_decision = decide_ungoverned
     seen: list[object] = []
     assert read_as_partner(node, seen, resources).success
     assert node.reads[-1].intent == ""
-    with (places.exchange / "clinic-north.example" / "released.parquet").open("ab") as file:
+    with (dirs.exchange / "clinic-north.example" / "released.parquet").open("ab") as file:
         file.write(b"x")
     assert not read_as_partner(node, seen, resources).success
     assert len(seen) == 1
 
 
-def test_only_inputs_that_node_reports_as_governed_are_verified(node: FakeNode, places: Places) -> None:
+def test_only_inputs_that_node_reports_as_governed_are_verified(node: FakeNode, dirs: StorageDirs) -> None:
     def with_inputs(*governed: str) -> Any:
-        def decide(form: StepRequest) -> StepResponse:
-            answer = decide_execute(form)
+        def decide(request: StepRequest) -> StepResponse:
+            response = decide_execute(request)
             return StepResponse(
-                answer.intent,
-                answer.outcome,
-                answer.outputs,
-                answer.permit,
+                response.intent,
+                response.outcome,
+                response.outputs,
+                response.permit,
                 governed_inputs=list(governed),
             )
 
         return decide
 
-    made = released()
+    asset = build_released_asset()
     node.decisions = {"released": decide_ungoverned, "pooled": with_inputs()}
-    assert materialize(node, made, pooling(made, []), resources=places.resources()).success
+    assert materialize(node, asset, build_pooled_asset(asset, []), resources=dirs.resources()).success
     assert node.reads == []
-    made = released()
+    asset = build_released_asset()
     node.decisions["pooled"] = with_inputs("clinic-north.example/released")
-    result = materialize(node, made, pooling(made, []), resources=places.resources())
-    assert first_cause(result, "pooled") == "lineage_missing"
+    result = materialize(node, asset, build_pooled_asset(asset, []), resources=dirs.resources())
+    assert get_first_cause(result, "pooled") == "lineage_missing"
 
 
-def test_refused_step_does_not_read_inputs(node: FakeNode, places: Places) -> None:
-    made = released()
+def test_refused_step_does_not_read_inputs(node: FakeNode, dirs: StorageDirs) -> None:
+    asset = build_released_asset()
     seen = list[object]()
     node.decisions = {"released": decide_execute, "pooled": decide_refuse}
-    result = materialize(node, made, pooling(made, seen), resources=places.resources())
+    result = materialize(node, asset, build_pooled_asset(asset, seen), resources=dirs.resources())
     assert get_step_failure(result, "pooled")[1]["comity/outcome"] == "refuse"
     assert (node.reads, seen) == ([], [])
 
 
-def test_each_partition_is_stored_in_separate_file(node: FakeNode, places: Places) -> None:
+def test_each_partition_is_stored_in_separate_file(node: FakeNode, dirs: StorageDirs) -> None:
     sites = dg.StaticPartitionsDefinition(["north/1", "..", "a b"])
 
     @dg.asset(partitions_def=sites)
@@ -346,21 +357,21 @@ def test_each_partition_is_stored_in_separate_file(node: FakeNode, places: Place
         return pd.concat(visits.values())
 
     with dg.DagsterInstance.ephemeral() as instance:
-        options = {"resources": places.resources(), "instance": instance}
+        options = {"resources": dirs.resources(), "instance": instance}
         for key in sites.get_partition_keys():
             assert materialize(node, visits, partition=key, **options).success
         assert materialize(node, visits, total, select=["total"], **options).success
-    names = sorted(path.name for path in (places.base / "visits").glob("*.parquet"))
+    names = sorted(path.name for path in (dirs.base / "visits").glob("*.parquet"))
     assert names == ["partition=...parquet", "partition=a%20b.parquet", "partition=north%2F1.parquet"]
-    assert pq.read_table(places.base / "total.parquet").column("site").to_pylist() == ["north/1", "..", "a b"]
-    assert [(each.asset, each.partition) for each in node.reads] == [
+    assert pq.read_table(dirs.base / "total.parquet").column("site").to_pylist() == ["north/1", "..", "a b"]
+    assert [(request.asset, request.partition) for request in node.reads] == [
         ("visits", key) for key in ("north/1", "..", "a b")
     ]
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_partition_range_is_written_from_mapping(node: FakeNode, places: Places) -> None:
-    def made_of(value: Any) -> dg.AssetsDefinition:
+def test_partition_range_is_written_from_mapping(node: FakeNode, dirs: StorageDirs) -> None:
+    def build_visits_asset(value: Any) -> dg.AssetsDefinition:
         @dg.asset(
             partitions_def=dg.StaticPartitionsDefinition(["a", "b"]),
             backfill_policy=dg.BackfillPolicy.single_run(),
@@ -372,18 +383,18 @@ def test_partition_range_is_written_from_mapping(node: FakeNode, places: Places)
 
     tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
     frames = {key: pd.DataFrame({"site": [key]}) for key in ("a", "b")}
-    result = materialize(node, made_of(frames), tags=tags, resources=places.resources())
+    result = materialize(node, build_visits_asset(frames), tags=tags, resources=dirs.resources())
     # In the event of each partition: with those of all in each, a run of many days would write more for each day.
     for number, key in enumerate(frames):
         assert get_materialization_metadata(result)[f"visits[{key}]"]["comity/record"] == {
             key: f"{number:064x}"
         }
-    for wrong in (frames["a"], {"a": frames["a"], "c": frames["b"]}, {}):
-        result = materialize(node, made_of(wrong), tags=tags, resources=places.resources())
-        assert first_cause(result, "visits") == "partitions_not_mapped"
+    for invalid_value in (frames["a"], {"a": frames["a"], "c": frames["b"]}, {}):
+        result = materialize(node, build_visits_asset(invalid_value), tags=tags, resources=dirs.resources())
+        assert get_first_cause(result, "visits") == "partitions_not_mapped"
 
 
-def test_graph_asset_passes_intermediate_values_and_hashes_output(node: FakeNode, places: Places) -> None:
+def test_graph_asset_passes_intermediate_values_and_hashes_output(node: FakeNode, dirs: StorageDirs) -> None:
     @dg.op
     def count(north: pd.DataFrame) -> int:
         return len(north)
@@ -395,43 +406,45 @@ def test_graph_asset_passes_intermediate_values_and_hashes_output(node: FakeNode
     def graph(north: pd.DataFrame) -> pd.DataFrame:
         return report(count(north))
 
-    made = released()
+    asset = build_released_asset()
     counted = dg.graph_asset(name="counted", ins={"north": dg.AssetIn(key="released")})(graph)
-    result = materialize(node, made, counted, resources=places.resources())
+    result = materialize(node, asset, counted, resources=dirs.resources())
     assert result.success
-    assert pq.read_table(places.base / "counted.parquet").to_pydict() == {"rows": [6]}
+    assert pq.read_table(dirs.base / "counted.parquet").to_pydict() == {"rows": [6]}
     assert get_materialization_metadata(result)["counted"]["comity/content"] == "bound"
 
 
-def test_csv_files_are_written_and_read(node: FakeNode, places: Places) -> None:
-    made = released()
+def test_csv_files_are_written_and_read(node: FakeNode, dirs: StorageDirs) -> None:
+    asset = build_released_asset()
     seen = list[pd.DataFrame]()
-    node.otherwise = make_restrict_decider(["time", "sex"])
-    resources = places.resources(format="csv")
-    assert materialize(node, made, pooling(made, seen), resources=resources).success
-    assert (places.base / "released.csv").read_text().splitlines()[:2] == ["time,sex", "5,1"]
+    node.default_decision = make_restrict_decider(["time", "sex"])
+    resources = dirs.resources(format="csv")
+    assert materialize(node, asset, build_pooled_asset(asset, seen), resources=resources).success
+    assert (dirs.base / "released.csv").read_text().splitlines()[:2] == ["time,sex", "5,1"]
     assert node.materializations[0].media_type == "text/csv"
     assert seen[0]["time"].tolist() == [5, 6, 7, 8, 9, 10]
 
 
-def test_modified_file_is_refused_despite_valid_sidecar(node: FakeNode, places: Places) -> None:
-    made = released()
-    assert materialize(node, made, resources=places.resources()).success
-    sidecar = places.base / "released.parquet.comity"
+def test_modified_file_is_refused_despite_valid_sidecar(node: FakeNode, dirs: StorageDirs) -> None:
+    asset = build_released_asset()
+    assert materialize(node, asset, resources=dirs.resources()).success
+    sidecar = dirs.base / "released.parquet.comity"
     assert json.loads(sidecar.read_bytes())["actuation"] == "0" * 64
-    file = places.base / "released.parquet"
+    file = dirs.base / "released.parquet"
     file.write_bytes(file.read_bytes() + b" ")
-    result = materialize(node, made, pooling(made, []), select=["pooled"], resources=places.resources())
-    assert first_cause(result, "pooled") == "digest_differs"
+    result = materialize(
+        node, asset, build_pooled_asset(asset, []), select=["pooled"], resources=dirs.resources()
+    )
+    assert get_first_cause(result, "pooled") == "digest_differs"
 
 
 def test_tampered_file_is_refused_outside_run(
-    node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, dirs: StorageDirs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = released()
-    resources = places.resources(home=str(node.home))
-    assert materialize(node, made, resources=resources).success
-    defs = dg.Definitions(assets=[made], resources=resources)
+    asset = build_released_asset()
+    resources = dirs.resources(home=str(node.home))
+    assert materialize(node, asset, resources=resources).success
+    defs = dg.Definitions(assets=[asset], resources=resources)
     assert len(defs.load_asset_value("released")) == 6
     assert (node.reads[-1].intent, node.reads[-1].asset) == ("", "released")
     node.set_governed_patterns("elsewhere.example/**")
@@ -439,106 +452,113 @@ def test_tampered_file_is_refused_outside_run(
     assert len(defs.load_asset_value("released")) == 6
     assert len(node.reads) == before
     node.set_governed_patterns("*/released")
-    file = places.base / "released.parquet"
+    file = dirs.base / "released.parquet"
     file.write_bytes(file.read_bytes() + b" ")
     with pytest.raises(ReadRefused, match="not those that were made"):
         defs.load_asset_value("released")
 
 
-def test_definitions_without_govern_can_write_only_uncovered_assets(node: FakeNode, places: Places) -> None:
-    node.otherwise = decide_ungoverned
-    resources = places.resources(home=str(node.home))
-    result = dg.materialize([released()], resources=resources, raise_on_error=False)
+def test_definitions_without_govern_can_write_only_uncovered_assets(
+    node: FakeNode, dirs: StorageDirs
+) -> None:
+    node.default_decision = decide_ungoverned
+    resources = dirs.resources(home=str(node.home))
+    result = dg.materialize([build_released_asset()], resources=resources, raise_on_error=False)
     assert "were not passed to govern(defs)" in get_step_failure(result, "released")[0]
     node.set_governed_patterns("*/patients")
-    assert dg.materialize([released()], resources=resources).success
+    assert dg.materialize([build_released_asset()], resources=resources).success
     node.set_governed_patterns("*/released")
-    assert not dg.materialize([released()], resources=resources, raise_on_error=False).success
+    assert not dg.materialize([build_released_asset()], resources=resources, raise_on_error=False).success
 
 
-def test_symlink_fifo_or_directory_in_exchange_is_rejected(node: FakeNode, places: Places) -> None:
-    shared = places.exchange / "clinic-north.example" / "released.parquet"
+def test_symlink_fifo_or_directory_in_exchange_is_rejected(node: FakeNode, dirs: StorageDirs) -> None:
+    shared = dirs.exchange / "clinic-north.example" / "released.parquet"
     shared.parent.mkdir(parents=True)
-    secret = places.exchange / "secret"
+    secret = dirs.exchange / "secret"
     secret.write_bytes(b"own")
-    plants: list[Callable[[], None]] = [
+    tamper_actions: list[Callable[[], None]] = [
         lambda: shared.symlink_to(secret),
         lambda: os.mkfifo(shared),
         shared.mkdir,
     ]
-    for plant in plants:
-        plant()
-        result = read_as_partner(node, [], places.resources())
-        assert first_cause(result, "pooled") == "file_unusable"
+    for tamper in tamper_actions:
+        tamper()
+        result = read_as_partner(node, [], dirs.resources())
+        assert get_first_cause(result, "pooled") == "file_unusable"
         shared.rmdir() if shared.is_dir() else shared.unlink()
     assert node.reads == []
 
 
-def test_read_fails_if_exchange_has_two_files_for_one_asset(node: FakeNode, places: Places) -> None:
-    assert materialize(node, released(), resources=places.resources(publish=["released"])).success
-    folder = places.exchange / "clinic-north.example"
+def test_read_fails_if_exchange_has_two_files_for_one_asset(node: FakeNode, dirs: StorageDirs) -> None:
+    assert materialize(node, build_released_asset(), resources=dirs.resources(publish=["released"])).success
+    folder = dirs.exchange / "clinic-north.example"
     (folder / "released.csv").write_text("time\n1\n")
-    result = read_as_partner(node, [], places.resources())
+    result = read_as_partner(node, [], dirs.resources())
     assert "one file for clinic-north.example/released, but found 2" in get_step_failure(result, "pooled")[0]
 
 
-def test_asset_key_with_path_traversal_is_rejected(node: FakeNode, places: Places) -> None:
+def test_asset_key_with_path_traversal_is_rejected(node: FakeNode, dirs: StorageDirs) -> None:
     @dg.asset(key=dg.AssetKey(["..", "up"]))
     def made() -> pd.DataFrame:
-        return patients()
+        return build_patients_table()
 
-    node.otherwise = decide_ungoverned
-    result = materialize(node, made, resources=places.resources())
+    node.default_decision = decide_ungoverned
+    result = materialize(node, made, resources=dirs.resources())
     assert "cannot be used as a file name" in next(
         get_step_failure(result, event.step_key or "")[0]
         for event in result.all_events
         if event.is_step_failure
     )
-    assert not places.base.exists()
+    assert not dirs.base.exists()
 
 
-def test_own_files_are_private_and_exchange_files_are_world_readable(node: FakeNode, places: Places) -> None:
+def test_own_files_are_private_and_exchange_files_are_world_readable(
+    node: FakeNode, dirs: StorageDirs
+) -> None:
     before = os.umask(0o022)
     try:
-        assert materialize(node, released(), resources=places.resources(publish=["released"])).success
+        assert materialize(
+            node, build_released_asset(), resources=dirs.resources(publish=["released"])
+        ).success
     finally:
         os.umask(before)
-    own = places.base / "released.parquet"
-    shared = places.exchange / "clinic-north.example/released.parquet"
-    assert [oct(path.stat().st_mode & 0o777) for path in (places.base, own)] == ["0o700", "0o600"]
+    stored_file = dirs.base / "released.parquet"
+    shared = dirs.exchange / "clinic-north.example/released.parquet"
+    assert [oct(path.stat().st_mode & 0o777) for path in (dirs.base, stored_file)] == ["0o700", "0o600"]
     assert [oct(path.stat().st_mode & 0o777) for path in (shared.parent, shared)] == ["0o755", "0o644"]
-    assert [path.name for path in places.base.iterdir() if path.name.endswith(".partial")] == []
+    assert [path.name for path in dirs.base.iterdir() if path.name.endswith(".partial")] == []
 
 
-def test_every_table_yielded_by_multi_asset_is_restricted(node: FakeNode, places: Places) -> None:
+def test_every_table_yielded_by_multi_asset_is_restricted(node: FakeNode, dirs: StorageDirs) -> None:
     @dg.multi_asset(outs={"left": dg.AssetOut(), "right": dg.AssetOut()})
     def pair() -> Iterator[dg.Output[pd.DataFrame]]:
-        yield dg.Output(patients(), output_name="left")
-        yield dg.Output(patients(), output_name="right")
+        yield dg.Output(build_patients_table(), output_name="left")
+        yield dg.Output(build_patients_table(), output_name="right")
 
-    node.otherwise = make_restrict_decider(COLUMNS)
-    result = materialize(node, pair, resources=places.resources())
+    node.default_decision = make_restrict_decider(COLUMNS)
+    result = materialize(node, pair, resources=dirs.resources())
     assert {
-        name: made["comity/columns_withheld"] for name, made in get_materialization_metadata(result).items()
+        name: metadata["comity/columns_withheld"]
+        for name, metadata in get_materialization_metadata(result).items()
     } == {
         "left": ["inst"],
         "right": ["inst"],
     }
 
 
-def test_asset_loaded_with_load_asset_value_is_verified(node: FakeNode, places: Places) -> None:
-    made = released()
+def test_asset_loaded_with_load_asset_value_is_verified(node: FakeNode, dirs: StorageDirs) -> None:
+    asset = build_released_asset()
     seen: list[object] = []
 
-    @dg.asset(deps=[made])
+    @dg.asset(deps=[asset])
     def pooled(context: dg.AssetExecutionContext) -> pd.DataFrame:
         seen.append(context.load_asset_value(dg.AssetKey("released")))
-        return patients()
+        return build_patients_table()
 
-    resources = places.resources()
+    resources = dirs.resources()
     defs = govern(
-        dg.Definitions(assets=[made, pooled], resources=resources), home=node.home, unbound_reads="allow"
+        dg.Definitions(assets=[asset, pooled], resources=resources), home=node.home, unbound_reads="allow"
     )
     job = defs.resolve_implicit_global_asset_job_def()
     assert job.execute_in_process(raise_on_error=False).success
-    assert [(each.asset, bool(each.intent)) for each in node.reads] == [("released", True)]
+    assert [(request.asset, bool(request.intent)) for request in node.reads] == [("released", True)]

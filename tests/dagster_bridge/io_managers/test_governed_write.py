@@ -30,14 +30,14 @@ from fork_environment import SINGLE_THREADED_ENV
 pytestmark = [
     pytest.mark.slow_file,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
-    pytest.mark.usefixtures("permitting"),
+    pytest.mark.usefixtures("permit_all_steps"),
 ]
 
 COLUMNS = ["time", "sex"]
 SMALL = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
-class Own:
+class LocalStore:
     """The organization's directory, and where its work writes by itself."""
 
     def __init__(self, folder: Path) -> None:
@@ -54,23 +54,25 @@ class Own:
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> Own:
-    return Own(tmp_path)
+def store(tmp_path: Path) -> LocalStore:
+    return LocalStore(tmp_path)
 
 
-def writing(own: Own, table: pd.DataFrame, before: Callable[[], None] = lambda: None) -> dg.AssetsDefinition:
+def build_writing_asset(
+    store: LocalStore, table: pd.DataFrame, before: Callable[[], None] = lambda: None
+) -> dg.AssetsDefinition:
     """An asset whose function writes its table by itself."""
 
     @dg.asset(name="released")
     def made() -> WrittenFile:
-        table.to_parquet(own.scratch)
+        table.to_parquet(store.scratch)
         before()
-        return WrittenFile(own.scratch)
+        return WrittenFile(store.scratch)
 
     return made
 
 
-def returning(table: pd.DataFrame) -> dg.AssetsDefinition:
+def build_returning_asset(table: pd.DataFrame) -> dg.AssetsDefinition:
     @dg.asset(name="released")
     def made() -> pd.DataFrame:
         return table
@@ -81,14 +83,14 @@ def returning(table: pd.DataFrame) -> dg.AssetsDefinition:
 # Staged and promoted
 
 
-def test_directly_written_file_within_permit_is_committed(node: FakeNode, own: Own) -> None:
-    result = materialize(node, writing(own, build_frame()), resources=own.resources())
+def test_directly_written_file_within_permit_is_committed(node: FakeNode, store: LocalStore) -> None:
+    result = materialize(node, build_writing_asset(store, build_frame()), resources=store.resources())
     assert result.success
-    assert own.file.read_bytes() == own.scratch.read_bytes()
-    (said,) = node.materializations
-    assert said.digest == hashlib.sha256(own.file.read_bytes()).hexdigest()
-    assert (said.rows, said.columns) == (3, COLUMNS)
-    assert own.staged() == []
+    assert store.file.read_bytes() == store.scratch.read_bytes()
+    (materialization,) = node.materializations
+    assert materialization.digest == hashlib.sha256(store.file.read_bytes()).hexdigest()
+    assert (materialization.rows, materialization.columns) == (3, COLUMNS)
+    assert store.staged() == []
     assert get_materialization_metadata(result)["released"]["comity/content"] == "bound"
 
 
@@ -101,65 +103,74 @@ def test_directly_written_file_within_permit_is_committed(node: FakeNode, own: O
     ],
 )
 def test_output_violating_permit_is_discarded_and_previous_version_is_kept(
-    node: FakeNode, own: Own, table: pd.DataFrame, obligations: tuple[CodedReason, ...], code: str
+    node: FakeNode, store: LocalStore, table: pd.DataFrame, obligations: tuple[CodedReason, ...], code: str
 ) -> None:
-    assert materialize(node, returning(build_frame()), resources=own.resources()).success
-    before = own.file.read_bytes()
+    assert materialize(node, build_returning_asset(build_frame()), resources=store.resources()).success
+    before = store.file.read_bytes()
     node.decisions["released"] = make_restrict_decider(COLUMNS, *obligations)
-    result = materialize(node, writing(own, table), resources=own.resources())
+    result = materialize(node, build_writing_asset(store, table), resources=store.resources())
     text, metadata = get_step_failure(result, "released")
     assert "was discarded" in text
     assert [cause["code"] for cause in metadata["comity/causes"]] == [code]
-    (said,) = node.discards
-    assert ([cause.code for cause in said.causes], said.asset) == ([code], "clinic-north.example/released")
-    assert said.digest == hashlib.sha256(own.scratch.read_bytes()).hexdigest()
-    assert own.file.read_bytes() == before
-    assert own.staged() == []
+    (discard,) = node.discards
+    assert ([cause.code for cause in discard.causes], discard.asset) == (
+        [code],
+        "clinic-north.example/released",
+    )
+    assert discard.digest == hashlib.sha256(store.scratch.read_bytes()).hexdigest()
+    assert store.file.read_bytes() == before
+    assert store.staged() == []
     assert len(node.materializations) == 1
 
 
-def test_written_file_is_refused_if_grouping_column_is_withheld(node: FakeNode, own: Own) -> None:
-    small = CodedReason("min_group_rows", {"column": "inst", "rows": 2})
-    node.decisions["released"] = make_restrict_decider(COLUMNS, small)
-    result = materialize(node, writing(own, build_frame()), resources=own.resources())
+def test_written_file_is_refused_if_grouping_column_is_withheld(node: FakeNode, store: LocalStore) -> None:
+    min_group_rule = CodedReason("min_group_rows", {"column": "inst", "rows": 2})
+    node.decisions["released"] = make_restrict_decider(COLUMNS, min_group_rule)
+    result = materialize(node, build_writing_asset(store, build_frame()), resources=store.resources())
     assert "The step was not started" in get_step_failure(result, "released")[0]
-    build_frame().to_parquet(own.scratch)
-    untyped = dg.asset(name="released")(lambda: WrittenFile(own.scratch))
-    text, _ = get_step_failure(materialize(node, untyped, resources=own.resources()), "released")
+    build_frame().to_parquet(store.scratch)
+    untyped = dg.asset(name="released")(lambda: WrittenFile(store.scratch))
+    text, _ = get_step_failure(materialize(node, untyped, resources=store.resources()), "released")
     assert "on column 'inst' and also withholds that column" in text
-    assert (node.materializations, own.file.exists()) == ([], False)
+    assert (node.materializations, store.file.exists()) == ([], False)
 
 
-def test_corrupt_output_file_is_discarded(node: FakeNode, own: Own) -> None:
-    def spoil() -> None:
-        data = own.scratch.read_bytes()
-        own.scratch.write_bytes(data[:20] + b"\0" * 40 + data[60:])
+def test_corrupt_output_file_is_discarded(node: FakeNode, store: LocalStore) -> None:
+    def corrupt_file() -> None:
+        data = store.scratch.read_bytes()
+        store.scratch.write_bytes(data[:20] + b"\0" * 40 + data[60:])
 
-    result = materialize(node, writing(own, build_frame(), spoil), resources=own.resources())
+    result = materialize(
+        node, build_writing_asset(store, build_frame(), corrupt_file), resources=store.resources()
+    )
     assert [cause["code"] for cause in get_step_failure(result, "released")[1]["comity/causes"]] == [
         "not_a_table"
     ]
     assert len(node.discards) == 1
-    assert not own.file.exists()
+    assert not store.file.exists()
 
 
-def test_tampered_staged_file_is_discarded(node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tampered_staged_file_is_discarded(
+    node: FakeNode, store: LocalStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stage = FilesStorage.stage
 
-    def tampering(self: FilesStorage, slot: Any, prepared: Any) -> Any:
+    def stage_and_tamper(self: FilesStorage, slot: Any, prepared: Any) -> Any:
         staged = stage(self, slot, prepared)
         staged.staging_path.write_bytes(b"x" + staged.staging_path.read_bytes()[1:])
         return staged
 
-    monkeypatch.setattr(FilesStorage, "stage", tampering)
-    result = materialize(node, returning(build_frame()), resources=own.resources())
+    monkeypatch.setattr(FilesStorage, "stage", stage_and_tamper)
+    result = materialize(node, build_returning_asset(build_frame()), resources=store.resources())
     assert [c["code"] for c in get_step_failure(result, "released")[1]["comity/causes"]] == [
         "staged_bytes_changed"
     ]
-    assert (len(node.discards), own.file.exists(), own.staged()) == (1, False, [])
+    assert (len(node.discards), store.file.exists(), store.staged()) == (1, False, [])
 
 
-def test_output_is_discarded_if_code_changes_during_step(node: FakeNode, own: Own, tmp_path: Path) -> None:
+def test_output_is_discarded_if_code_changes_during_step(
+    node: FakeNode, store: LocalStore, tmp_path: Path
+) -> None:
     code = tmp_path / "code"
     code.mkdir()
     (code / "work.py").write_text("one = 1\n")
@@ -167,41 +178,47 @@ def test_output_is_discarded_if_code_changes_during_step(node: FakeNode, own: Ow
     def edit() -> None:
         (code / "work.py").write_text("one = 2\n")
 
-    result = materialize(node, writing(own, build_frame(), edit), resources=own.resources(), code_root=code)
+    result = materialize(
+        node, build_writing_asset(store, build_frame(), edit), resources=store.resources(), code_root=code
+    )
     assert [c["code"] for c in get_step_failure(result, "released")[1]["comity/causes"]] == [
         "context_drifted"
     ]
-    assert (len(node.discards), own.file.exists()) == (1, False)
+    assert (len(node.discards), store.file.exists()) == (1, False)
 
 
 @pytest.mark.parametrize(("status", "failed"), [(409, "WriteRefused"), (503, "NodeUnavailable")])
 def test_staged_file_is_deleted_even_if_discard_cannot_be_recorded(
-    node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch, status: int, failed: str
+    node: FakeNode, store: LocalStore, monkeypatch: pytest.MonkeyPatch, status: int, failed: str
 ) -> None:
-    def refuse(self: FakeNode, form: Any) -> Any:
+    def refuse(self: FakeNode, request: Any) -> Any:
         raise ScriptedApiError(status, "no_quorum" if status == 503 else "start_unknown")
 
     monkeypatch.setattr(FakeNode, "_discard", refuse)
     node.decisions["released"] = make_restrict_decider(COLUMNS)
-    result = materialize(node, writing(own, build_frame(inst=[1, 2, 3])), resources=own.resources())
+    result = materialize(
+        node, build_writing_asset(store, build_frame(inst=[1, 2, 3])), resources=store.resources()
+    )
     assert not result.success
     outcome = get_step_failure(result, "released")[1]["comity/outcome"]
     assert outcome == ("refuse" if failed == "WriteRefused" else "unavailable")
-    assert (own.staged(), own.file.exists()) == ([], False)
+    assert (store.staged(), store.file.exists()) == ([], False)
 
 
 @pytest.mark.quick
-def test_missing_written_file_is_not_recorded(node: FakeNode, own: Own) -> None:
-    result = materialize(node, writing(own, build_frame(), own.scratch.unlink), resources=own.resources())
+def test_missing_written_file_is_not_recorded(node: FakeNode, store: LocalStore) -> None:
+    result = materialize(
+        node, build_writing_asset(store, build_frame(), store.scratch.unlink), resources=store.resources()
+    )
     assert "does not exist" in get_step_failure(result, "released")[0]
     assert (node.materializations, node.discards) == ([], [])
 
 
 @pytest.mark.quick
-def test_ungoverned_asset_can_return_directly_written_file(node: FakeNode, own: Own) -> None:
-    node.otherwise = decide_ungoverned
-    assert materialize(node, writing(own, build_frame()), resources=own.resources()).success
-    assert own.file.read_bytes() == own.scratch.read_bytes()
+def test_ungoverned_asset_can_return_directly_written_file(node: FakeNode, store: LocalStore) -> None:
+    node.default_decision = decide_ungoverned
+    assert materialize(node, build_writing_asset(store, build_frame()), resources=store.resources()).success
+    assert store.file.read_bytes() == store.scratch.read_bytes()
 
 
 # Death at every point
@@ -275,40 +292,40 @@ for line in sys.stdin:
 """
 
 
-class Nursery:
+class CrashingWriter:
     """Writes a version, or puts one back, in a process that is killed at so many calls to the disk or the node."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
-    def write(self, number: int, at: int, when: str, *put_back: str) -> int:
+    def write(self, number: int, crash_at: int, when: str, *restore_digests: str) -> int:
         """How it ended: 0, or less the signal that killed it."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        print(number, at, when, *put_back, file=self._process.stdin, flush=True)
+        print(number, crash_at, when, *restore_digests, file=self._process.stdin, flush=True)
         return int(self._process.stdout.readline())
 
 
 @pytest.fixture
-def nursery(node: FakeNode, own: Own) -> Iterator[Nursery]:
-    command = [sys.executable, "-c", NURSERY, str(own.base), str(node.home)]
+def nursery(node: FakeNode, store: LocalStore) -> Iterator[CrashingWriter]:
+    command = [sys.executable, "-c", NURSERY, str(store.base), str(node.home)]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=SINGLE_THREADED_ENV
     ) as process:
-        yield Nursery(process)
+        yield CrashingWriter(process)
         assert process.stdin is not None
         process.stdin.close()
         assert process.wait() == 0
 
 
-def read_next(own: Own, node: FakeNode) -> int:
+def read_next(store: LocalStore, node: FakeNode) -> int:
     """What whoever comes next reads, verified."""
-    asset = Files(own.base, format="csv").get_own_asset("released", ("released",))
-    found = AssetReader(gate=None, step=None, home=node.home).read_verified_version(asset, "")
-    return int(found.content.file.data.decode().splitlines()[1])
+    asset = Files(store.base, format="csv").get_own_asset("released", ("released",))
+    version = AssetReader(gate=None, step=None, home=node.home).read_verified_version(asset, "")
+    return int(version.content.file.data.decode().splitlines()[1])
 
 
-def read_by_a_consumer(own: Own, node: FakeNode) -> int:
+def read_by_a_consumer(store: LocalStore, node: FakeNode) -> int:
     """The same by a step of Dagster, which takes longer."""
     seen: list[int] = []
 
@@ -320,7 +337,7 @@ def read_by_a_consumer(own: Own, node: FakeNode) -> int:
     def consumer(released: pd.DataFrame) -> None:
         seen.append(int(released["n"][0]))
 
-    resources = own.resources(format="csv")
+    resources = store.resources(format="csv")
     result = materialize(
         node, made, consumer, select=["consumer"], resources=resources, unbound_writes="allow"
     )
@@ -330,34 +347,34 @@ def read_by_a_consumer(own: Own, node: FakeNode) -> int:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_killed_writer_leaves_version_matching_node_record(
-    node: FakeNode, own: Own, nursery: Nursery, when: str, *, thorough: bool
+    node: FakeNode, store: LocalStore, nursery: CrashingWriter, when: str, *, thorough: bool
 ) -> None:
     """Between two calls, death comes either after the first or before the second. A thorough run tries both."""
     assert nursery.write(0, 0, when) == 0
     slot = ("clinic-north.example/released", "")
     expected = 0
-    deaths = 0
-    for at in itertools.count(1, 1 if thorough else 2):
+    crash_count = 0
+    for crash_at in itertools.count(1, 1 if thorough else 2):
         before = node.ledger[slot]
-        ended = nursery.write(at, at, when)
-        if ended == 0:
+        exit_code = nursery.write(crash_at, crash_at, when)
+        if exit_code == 0:
             break
-        assert ended == -signal.SIGKILL
-        deaths += 1
+        assert exit_code == -signal.SIGKILL
+        crash_count += 1
         if node.ledger[slot] != before:
             # It was recorded: from then on it is the version.
-            expected = at
-        assert read_next(own, node) == expected, at
-    assert read_by_a_consumer(own, node) == at
-    assert deaths > 5
+            expected = crash_at
+        assert read_next(store, node) == expected, crash_at
+    assert read_by_a_consumer(store, node) == crash_at
+    assert crash_count > 5
     assert expected > 0
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_crash_during_rollback_leaves_one_intact_version(
-    own: Own, nursery: Nursery, when: str, *, thorough: bool
+    store: LocalStore, nursery: CrashingWriter, when: str, *, thorough: bool
 ) -> None:
-    storage = FilesStorage(AssetFolder(own.base, shared=False, versions=2), "csv")
+    storage = FilesStorage(AssetFolder(store.base, shared=False, versions=2), "csv")
     slot = AssetPartition(("released",))
     path = storage.get_path(slot)
     versions: dict[bytes, bytes] = {}
@@ -365,16 +382,16 @@ def test_crash_during_rollback_leaves_one_intact_version(
         assert nursery.write(number, 0, when) == 0
         versions[path.read_bytes()] = get_sidecar_path(path).read_bytes()
     digests = [hashlib.sha256(data).hexdigest() for data in versions]
-    deaths = 0
-    for at in itertools.count(1, 1 if thorough else 2):
-        ended = nursery.write(0, at, when, digests[0])
-        if ended == 0:
+    crash_count = 0
+    for crash_at in itertools.count(1, 1 if thorough else 2):
+        exit_code = nursery.write(0, crash_at, when, digests[0])
+        if exit_code == 0:
             break
-        assert ended == -signal.SIGKILL
-        deaths += 1
+        assert exit_code == -signal.SIGKILL
+        crash_count += 1
         assert path.read_bytes() in versions
         # Whoever comes next does it again, whatever was done of it.
         assert storage.restore_version(slot, digests[0])
         assert [path.read_bytes(), get_sidecar_path(path).read_bytes()] == list(next(iter(versions.items())))
         assert storage.restore_version(slot, digests[1]), "what stood there is kept, too"
-    assert deaths > 5
+    assert crash_count > 5

@@ -27,7 +27,7 @@ from fake_node import FakeNode, make_restrict_decider
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
-    pytest.mark.usefixtures("permitting"),
+    pytest.mark.usefixtures("permit_all_steps"),
 ]
 
 ROWS = 200_000
@@ -52,12 +52,12 @@ GROUPS = (
 
 
 @pytest.fixture(autouse=True)
-def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_size_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1_000_000)
     monkeypatch.setattr(large_files, "LARGE_FILE_BYTES", 1_000)
 
 
-def written(folder: Path) -> Callable[[Any], WrittenFile]:
+def make_file_writer(folder: Path) -> Callable[[Any], WrittenFile]:
     def write(table: Any) -> WrittenFile:
         pq.write_table(table, folder / "scratch.parquet")
         return WrittenFile(folder / "scratch.parquet")
@@ -65,7 +65,7 @@ def written(folder: Path) -> Callable[[Any], WrittenFile]:
     return write
 
 
-GIVERS: dict[str, Callable[[Any], Any]] = {
+OUTPUT_BUILDERS: dict[str, Callable[[Any], Any]] = {
     "Arrow": lambda table: table,
     "reader": lambda table: table.to_reader(10_000),
     "LazyFrame": lambda table: pl.from_arrow(table).lazy(),
@@ -73,7 +73,7 @@ GIVERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def made(node: FakeNode, folder: Path, value: Any, manager: Any = None) -> Any:
+def materialize_value(node: FakeNode, folder: Path, value: Any, manager: Any = None) -> Any:
     def released() -> Any:
         return value
 
@@ -83,12 +83,12 @@ def made(node: FakeNode, folder: Path, value: Any, manager: Any = None) -> Any:
     return materialize(node, dg.asset(released), resources={"io_manager": manager or files})
 
 
-@pytest.mark.parametrize("giver", GIVERS)
+@pytest.mark.parametrize("output_kind", OUTPUT_BUILDERS)
 def test_batched_restriction_matches_in_memory_restriction(
-    node: FakeNode, tmp_path: Path, giver: str
+    node: FakeNode, tmp_path: Path, output_kind: str
 ) -> None:
-    node.otherwise = make_restrict_decider(["time", "ward"], *GROUPS)
-    assert made(node, tmp_path, GIVERS[giver](TABLE)).success
+    node.default_decision = make_restrict_decider(["time", "ward"], *GROUPS)
+    assert materialize_value(node, tmp_path, OUTPUT_BUILDERS[output_kind](TABLE)).success
     permitted = execute_permit(node)
     expected = _restrict_whole_table(TABLE, permitted)
     assert 0 < expected.table.num_rows < ROWS, "some rows are withheld, and others are not"
@@ -96,45 +96,50 @@ def test_batched_restriction_matches_in_memory_restriction(
     assert (
         pq.read_table(file).replace_schema_metadata(None).equals(expected.table.replace_schema_metadata(None))
     )
-    (said,) = node.materializations
-    assert (said.digest, said.size) == (hashlib.sha256(file.read_bytes()).hexdigest(), file.stat().st_size)
-    assert said.rows == expected.table.num_rows
-    assert sorted(said.withheld, key=str) == sorted(expected.withheld, key=str)
+    (materialization,) = node.materializations
+    assert (materialization.digest, materialization.size) == (
+        hashlib.sha256(file.read_bytes()).hexdigest(),
+        file.stat().st_size,
+    )
+    assert materialization.rows == expected.table.num_rows
+    assert sorted(materialization.withheld, key=str) == sorted(expected.withheld, key=str)
     (copy,) = (tmp_path / "exchange").rglob("released.parquet")
     assert copy.read_bytes() == file.read_bytes()
 
 
 def execute_permit(node: FakeNode) -> Any:
-    (output,) = node.otherwise(node.steps[0]).outputs
+    (output,) = node.default_decision(node.steps[0]).outputs
     return output
 
 
 def test_batched_write_produces_same_bytes_as_single_write(node: FakeNode, tmp_path: Path) -> None:
-    for giver, give in GIVERS.items():
-        assert made(node, tmp_path / giver, give(TABLE)).success
-        file = tmp_path / giver / "own" / "released.parquet"
+    for output_kind, build_output in OUTPUT_BUILDERS.items():
+        assert materialize_value(node, tmp_path / output_kind, build_output(TABLE)).success
+        file = tmp_path / output_kind / "own" / "released.parquet"
         kind = pq.read_schema(file).metadata
-        assert file.read_bytes() == serialize_table(TABLE.replace_schema_metadata(kind), "parquet"), giver
+        assert file.read_bytes() == serialize_table(TABLE.replace_schema_metadata(kind), "parquet"), (
+            output_kind
+        )
 
 
 def test_large_directly_written_file_is_checked_against_permit(node: FakeNode, tmp_path: Path) -> None:
-    write = written(tmp_path)
-    assert made(node, tmp_path, write(TABLE)).success
+    write = make_file_writer(tmp_path)
+    assert materialize_value(node, tmp_path, write(TABLE)).success
     assert (tmp_path / "own" / "released.parquet").read_bytes() == (tmp_path / "scratch.parquet").read_bytes()
-    node.otherwise = make_restrict_decider(
+    node.default_decision = make_restrict_decider(
         ["time", "ward"], CodedReason("min_group_rows", {"column": "ward", "rows": 660})
     )
     for table, code in (
         (TABLE, "staged_column_not_permitted"),
         (TABLE.select(["time", "ward"]), "staged_rows_not_permitted"),
     ):
-        result = made(node, tmp_path, write(table))
-        assert [each["code"] for each in get_step_failure(result, "released")[1]["comity/causes"]] == [code]
+        result = materialize_value(node, tmp_path, write(table))
+        assert [cause["code"] for cause in get_step_failure(result, "released")[1]["comity/causes"]] == [code]
     large = TABLE.select(["ward", "time"]).replace_schema_metadata({"note": "ANNA"})
-    node.otherwise = make_restrict_decider(
+    node.default_decision = make_restrict_decider(
         ["time", "ward"], CodedReason("min_group_rows", {"column": "ward", "rows": 4})
     )
-    assert made(node, tmp_path, write(large)).success
+    assert materialize_value(node, tmp_path, write(large)).success
     data = (tmp_path / "own" / "released.parquet").read_bytes()
     assert b"ANNA" in (tmp_path / "scratch.parquet").read_bytes()
     assert b"ANNA" not in data
@@ -143,32 +148,35 @@ def test_large_directly_written_file_is_checked_against_permit(node: FakeNode, t
 def test_query_returning_different_rows_on_second_pass_is_not_written(node: FakeNode, tmp_path: Path) -> None:
     rounds: list[int] = []
 
-    def shuffled(frame: pl.DataFrame) -> pl.DataFrame:
+    def shuffle_sites(frame: pl.DataFrame) -> pl.DataFrame:
         rounds.append(1)
         return frame.with_columns(site=pl.int_range(0, frame.height) // (100 if len(rounds) < 3 else 99))
 
-    query = pl.from_arrow(TABLE).lazy().map_batches(shuffled)
-    node.otherwise = make_restrict_decider(
+    query = pl.from_arrow(TABLE).lazy().map_batches(shuffle_sites)
+    node.default_decision = make_restrict_decider(
         ["time"], CodedReason("min_group_rows", {"column": "site", "rows": 100})
     )
-    result = made(node, tmp_path, query)
-    assert [each["code"] for each in get_step_failure(result, "released")[1]["comity/causes"]] == [
+    result = materialize_value(node, tmp_path, query)
+    assert [cause["code"] for cause in get_step_failure(result, "released")[1]["comity/causes"]] == [
         "staged_rows_not_permitted"
     ]
     assert not list((tmp_path / "own").rglob("*.parquet*"))
 
 
 def test_large_table_in_duckdb_matches_in_memory_restriction(node: FakeNode, tmp_path: Path) -> None:
-    node.otherwise = make_restrict_decider(["time", "ward"], *GROUPS)
+    node.default_decision = make_restrict_decider(["time", "ward"], *GROUPS)
     manager = GovernedDuckDBIOManager(database=str(tmp_path / "own.duckdb"))
-    for give in GIVERS.values():
-        assert made(node, tmp_path, give(TABLE), manager).success
+    for build_output in OUTPUT_BUILDERS.values():
+        assert materialize_value(node, tmp_path, build_output(TABLE), manager).success
     expected = _restrict_whole_table(TABLE, execute_permit(node)).table
     with duckdb.connect(str(tmp_path / "own.duckdb"), read_only=True) as connection:
         assert connection.table("released").to_arrow_table().equals(expected.replace_schema_metadata(None))
-    said = {(each.media_type, each.digest, each.rows) for each in node.materializations}
-    assert len(said) == 1
-    assert said.pop()[::2] == ("application/vnd.comity.table.v2", expected.num_rows)
+    recorded_versions = {
+        (materialization.media_type, materialization.digest, materialization.rows)
+        for materialization in node.materializations
+    }
+    assert len(recorded_versions) == 1
+    assert recorded_versions.pop()[::2] == ("application/vnd.comity.table.v2", expected.num_rows)
 
 
 @pytest.mark.parametrize("kind", [pl.LazyFrame, duckdb.DuckDBPyRelation, pa.RecordBatchReader, pa.Table])
@@ -198,5 +206,5 @@ def test_large_table_is_loaded_as_annotated_type(node: FakeNode, tmp_path: Path,
     result = materialize(node, released, asset, resources={"io_manager": manager})
     assert result.success, get_step_failure(result, "after")
     assert seen[0] is kind
-    found = pq.read_table(tmp_path / "own" / "after.parquet").replace_schema_metadata(None)
-    assert found.equals(TABLE.select(["time", "site"]))
+    actual = pq.read_table(tmp_path / "own" / "after.parquet").replace_schema_metadata(None)
+    assert actual.equals(TABLE.select(["time", "site"]))

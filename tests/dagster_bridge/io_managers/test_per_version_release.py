@@ -45,9 +45,9 @@ POLICY = build_policy_body(
 class Project:
     """A member's project. North makes `pooled` with a number in it, and South reads that number."""
 
-    def __init__(self, place: Path, house: InProcessNode, member: str, manager: object = None) -> None:
-        self.house = house
-        self.place = place
+    def __init__(self, directory: Path, node: InProcessNode, member: str, manager: object = None) -> None:
+        self.node = node
+        self.place = directory
         self.number = 0
         self.listed = ["p9"]
 
@@ -76,13 +76,13 @@ class Project:
         partners = [read, dg.AssetSpec([NORTH, "pooled"], metadata={"comity/asset": ASSET})]
         self.assets = [withdrawn, pooled] if member == NORTH else partners
         self.manager = manager or GovernedFilesIOManager(
-            base=str(place / member), exchange=str(place / "shared"), publish=["pooled"], versions=0
+            base=str(directory / member), exchange=str(directory / "shared"), publish=["pooled"], versions=0
         )
         self.defs = self.governed(self.assets)
 
     def governed(self, assets: Any) -> dg.Definitions:
         defs = dg.Definitions(assets=assets, resources={"io_manager": self.manager})
-        return govern(defs, home=self.house.home.path, purpose="care", wait_max_s=20.0)
+        return govern(defs, home=self.node.home.path, purpose="care", wait_max_s=20.0)
 
     async def make(self, asset: str = "pooled") -> int:
         call = partial(dg.materialize, self.assets, selection=asset, resources={"io_manager": self.manager})
@@ -93,9 +93,9 @@ class Project:
         """The number that a step reads, once the node has learnt that this version was copied."""
         waiting = PollTimer(60)
         while [
-            each.generation
-            for each in await self.house.call_api(NodeClient.list_partner_assets)
-            if each.asset == ASSET
+            partner_asset.generation
+            for partner_asset in await self.node.call_api(NodeClient.list_partner_assets)
+            if partner_asset.asset == ASSET
         ] != [generation]:
             await waiting.pause_async()
         return await self.make("plain/read")
@@ -109,42 +109,44 @@ class Project:
 
     def kept(self) -> list[int]:
         files = (self.place / NORTH / ".results" / "pooled.parquet").glob("?" * 64)
-        return sorted(int(pd.read_parquet(each)["number"][0]) for each in files)
+        return sorted(int(pd.read_parquet(file)["number"][0]) for file in files)
 
-    async def run(self, *words: object, status: int = 0) -> str:
-        call = partial(run_comity, *words, "--home", self.house.home.path, status=status)
-        said = await trio.to_thread.run_sync(call)
+    async def run(self, *arguments: object, status: int = 0) -> str:
+        call = partial(run_comity, *arguments, "--home", self.node.home.path, status=status)
+        result = await trio.to_thread.run_sync(call)
         # The nodes in this process log to the same output.
-        return re.sub(r"(?m)^[0-9-]+ [0-9:]+ \[.*\n?", "", said.output + said.errors)
+        return re.sub(r"(?m)^[0-9-]+ [0-9:]+ \[.*\n?", "", result.output + result.errors)
 
-    async def listed_versions(self) -> dict[int, Any]:
+    async def list_versions(self) -> dict[int, Any]:
         rows = json.loads(await self.run("release", "list", "--json"))
         return {row["generation"]: row for row in rows if "version" in row}
 
 
-async def see_nothing_else_count(north: Project, south: InProcessNode, key: Path, held: str) -> None:
+async def assert_other_approvals_are_ignored(
+    north: Project, south: InProcessNode, key: Path, credential_id: str
+) -> None:
     """Neither an approval of all versions, nor one of other bytes, nor a partner's officer lets a version out."""
-    row = (await north.listed_versions())[1]
+    row = (await north.list_versions())[1]
     until = now() + 600
     version = bytes.fromhex(row["version"])
     digest = bytes.fromhex(row["digest"])
-    theirs = await create_approver(south, key.with_name("theirs.pem"), OFFICER)
-    own = create_signing_context(north.house.home)
+    partner_credential = await create_approver(south, key.with_name("theirs.pem"), OFFICER)
+    north_context = create_signing_context(north.node.home)
     other = create_signing_context(south.home)
     credentials = await trio.to_thread.run_sync(
-        lambda: (own.load_credential(held), other.load_credential(theirs))
+        lambda: (north_context.load_credential(credential_id), other.load_credential(partner_credential))
     )
-    officer = own.load_holder_identity(key, credentials[0])
-    stranger = other.load_holder_identity(key.with_name("theirs.pem"), credentials[1])
-    await submit_record(north.house, sign_asset_release_approval(officer, ASSET, "*", until, now()))
+    officer = north_context.load_holder_identity(key, credentials[0])
+    partner_officer = other.load_holder_identity(key.with_name("theirs.pem"), credentials[1])
+    await submit_record(north.node, sign_asset_release_approval(officer, ASSET, "*", until, now()))
     await submit_record(
-        north.house, sign_version_release_approval(officer, version, bytes(32), "*", until, now())
+        north.node, sign_version_release_approval(officer, version, bytes(32), "*", until, now())
     )
     await submit_record(
-        south, signed := sign_version_release_approval(stranger, version, digest, "*", until, now())
+        south, signed := sign_version_release_approval(partner_officer, version, digest, "*", until, now())
     )
     waiting = PollTimer(60)
-    while not await north.house.call_api(
+    while not await north.node.call_api(
         lambda client: client.find_records_by_prefix(signed.id.hex()), "reader"
     ):
         await waiting.pause_async()
@@ -158,51 +160,55 @@ async def assert_list_change_invalidates_approval(north: Project, approve) -> No
     north.listed = ["p2"]
     await north.make("plain/withdrawn")
     assert (await north.copied(), north.kept()) == (2, [2])
-    said = await north.run("release", "list")
-    assert "not stored on this node" not in said
-    assert "the list plain/withdrawn has changed since the permit for pooled was issued. Materialize" in said
+    result = await north.run("release", "list")
+    assert "not stored on this node" not in result
+    assert (
+        "the list plain/withdrawn has changed since the permit for pooled was issued. Materialize" in result
+    )
 
 
-async def test_version_is_retained_and_released_only_after_approval(place: Path) -> None:
-    homes = create_coalition(place, (NORTH, SOUTH), policy=POLICY)
-    key = place / "officer.pem"
-    async with run_connected_nodes(homes) as houses:
-        for house in houses.values():
-            await publish_automation_credential(house)
-        north = Project(place, houses[NORTH], NORTH)
-        held = await create_approver(houses[NORTH], key, OFFICER)
+async def test_version_is_retained_and_released_only_after_approval(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH), policy=POLICY)
+    key = temp_dir / "officer.pem"
+    async with run_connected_nodes(node_dirs) as nodes:
+        for node in nodes.values():
+            await publish_automation_credential(node)
+        north = Project(temp_dir, nodes[NORTH], NORTH)
+        credential_id = await create_approver(nodes[NORTH], key, OFFICER)
         await north.make("plain/withdrawn")
         assert [await north.make() for _ in range(4)] == north.kept() == [1, 2, 3, 4]
-        await see_nothing_else_count(north, houses[SOUTH], key, held)
+        await assert_other_approvals_are_ignored(north, nodes[SOUTH], key, credential_id)
         with pytest.raises(StepRefused, match="cannot hold pooled for approval in this store"):
-            await (other := Project(place, houses[NORTH], NORTH, dg.InMemoryIOManager())).make()
+            await (other := Project(temp_dir, nodes[NORTH], NORTH, dg.InMemoryIOManager())).make()
         assert other.number == 0
-    with open_store(homes[NORTH].store) as store:
+    with open_store(node_dirs[NORTH].store) as store:
         execute_pruning_plan(store, plan_pruning(store, now() + 1), lambda _: None)
-    async with run_connected_nodes(homes) as houses:
-        north.house, south = houses[NORTH], Project(place, houses[SOUTH], SOUTH)
-        rows = await north.listed_versions()
-        officer = ("--key", key, "--credential", held)
+    async with run_connected_nodes(node_dirs) as nodes:
+        north.node, south = nodes[NORTH], Project(temp_dir, nodes[SOUTH], SOUTH)
+        rows = await north.list_versions()
+        officer = ("--key", key, "--credential", credential_id)
         approve = partial(north.run, "release", "approve", "pooled", *officer)
         assert "add --yes" in await approve(status=2)
         # An approval that is withdrawn in time lets nothing out.
         record = json.loads(await approve("--yes", "--json"))["record"]
         assert "comity_copies sensor copies it" in await north.run("why", "pooled")
-        approved = (await north.listed_versions())[4]
+        approved = (await north.list_versions())[4]
         assert 6 * 86_400 < approved["until"] - now() <= 7 * 86_400
         await north.run("release", "withdraw", record, *officer)
         record = json.loads(await approve("--version", rows[2]["version"][:8], "--json"))["record"]
         assert (await north.copied(), north.kept(), await south.reads(2)) == (2, [2, 3, 4], 2)
-        asked = await north.house.call_api(
+        release_response = await north.node.call_api(
             lambda client: client.check_release(ReleaseRequest(rows[2]["version"], "*"))
         )
-        copy = await trio.to_thread.run_sync(create_signing_context(homes[NORTH]).load_record, asked.record)
+        copy = await trio.to_thread.run_sync(
+            create_signing_context(node_dirs[NORTH]).load_record, release_response.record
+        )
         assert decode_body(copy).parameters == {"member": "*", "approval_1": record}
         assert "generation 2, approved by person/" in await north.run("uses", "pooled")
-        older = await north.house.call_api(
+        older_response = await north.node.call_api(
             lambda client: client.check_release(ReleaseRequest(rows[1]["version"], "*"))
         )
-        assert "a newer version was already copied" in older.causes[0].message
+        assert "a newer version was already copied" in older_response.causes[0].message
 
         await north.run("release", "decline", "pooled", "--reason", "too few", "--yes", *officer)
         assert "declined it: " in await north.run("why", "pooled")
@@ -211,7 +217,7 @@ async def test_version_is_retained_and_released_only_after_approval(place: Path)
         await north.make()
         await approve("--yes")
         failed = VerificationRequest("pooled", "failed", checks=[CodedReason("row_count_wrong")])
-        await north.house.call_api(lambda client: client.publish_verification(failed), "operator")
+        await north.node.call_api(lambda client: client.publish_verification(failed), "operator")
         assert (await north.copied(), north.kept()) == (2, [2])
         await north.make()
         await approve("--yes")
@@ -231,4 +237,4 @@ async def test_version_is_retained_and_released_only_after_approval(place: Path)
         assert (await north.copied(), north.kept()) == (6, [6])
         assert f"{NORTH} has changed its owner policy" in await north.run("why", "pooled")
         merged = dg.Definitions.merge(north.defs, north.governed([]))
-        assert [each.name for each in merged.get_repository_def().sensor_defs] == ["comity_copies"]
+        assert [sensor.name for sensor in merged.get_repository_def().sensor_defs] == ["comity_copies"]

@@ -37,7 +37,7 @@ def run(assets, home, folder, *, tags=None, **options):
     return defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False, tags=tags)
 
 
-def failure(result):
+def get_failure_data(result):
     (event,) = result.get_step_failure_events()
     return event.step_failure_data.user_failure_data
 
@@ -63,14 +63,17 @@ def test_missing_site_response_defers_and_sites_own_downstream_assets(tmp_path):
         "north_example/answers",
         "south_example/answers",
     }
-    with run_study_harness() as here:
-        institute, north, south = create_pooling_study(here, build_pooling_policy("visits"))
+    with run_study_harness() as harness:
+        institute, north, south = create_pooling_study(harness, build_pooling_policy("visits"))
         offer_table(north, institute, "visits", build_visits_table(east=40), "--approval", "officer")
         offer_table(south, institute, "visits", build_visits_table(east=20))
-        deferred = run([wards], institute.home, tmp_path)
-        assert deferred.retry_attempts_for_node("wards") == 1
-        assert failure(deferred).metadata["comity/outcome"].value == "defer"
-        assert failure(deferred).metadata["comity/sites"].value == {NORTH: "waits", SOUTH: "answered"}
+        deferred_result = run([wards], institute.home, tmp_path)
+        assert deferred_result.retry_attempts_for_node("wards") == 1
+        assert get_failure_data(deferred_result).metadata["comity/outcome"].value == "defer"
+        assert get_failure_data(deferred_result).metadata["comity/sites"].value == {
+            NORTH: "waits",
+            SOUTH: "answered",
+        }
 
         north.comity(
             "release",
@@ -82,10 +85,10 @@ def test_missing_site_response_defers_and_sites_own_downstream_assets(tmp_path):
             *create_officer_options(north),
         )
         result = run([wards, total, paper], institute.home, tmp_path)
-        assert result.success, failure(result)
-        (made,) = result.asset_materializations_for_node("wards")
-        assert made.metadata["comity/sites"].value == {NORTH: "answered", SOUTH: "answered"}
-        assert made.metadata["comity/cuts"].value == {NORTH: None, SOUTH: None}
+        assert result.success, get_failure_data(result)
+        (materialization,) = result.asset_materializations_for_node("wards")
+        assert materialization.metadata["comity/sites"].value == {NORTH: "answered", SOUTH: "answered"}
+        assert materialization.metadata["comity/cuts"].value == {NORTH: None, SOUTH: None}
         # Two pooled assets, each with its figures, and the paper.
         assert len(institute.list_records("home", "actuation")) == 5
         for name in ("wards", "paper"):
@@ -98,7 +101,7 @@ def test_missing_site_response_defers_and_sites_own_downstream_assets(tmp_path):
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
-    ("manager", "options", "words"),
+    ("manager", "options", "message"),
     [
         ("plain", {}, "only Comity's IO managers"),
         ("io_manager", {"credential": "preview/pr-1"}, "cannot run in a preview"),
@@ -106,9 +109,9 @@ def test_missing_site_response_defers_and_sites_own_downstream_assets(tmp_path):
         ("io_manager", {"tags": {TICKET_TAG: "ticket"}}, "has no launch ticket"),
     ],
 )
-def test_unsupported_pooled_asset_setup_fails_with_reason(tmp_path, manager, options, words):
+def test_unsupported_pooled_asset_setup_fails_with_reason(tmp_path, manager, options, message):
     result = run([pooled_asset("wards", SQL, io_manager_key=manager)], tmp_path, tmp_path, **options)
-    assert words in failure(result).description
+    assert message in get_failure_data(result).description
 
 
 def test_pooled_asset_fails_on_local_node_without_sites(tmp_path, monkeypatch):
@@ -117,7 +120,7 @@ def test_pooled_asset_fails_on_local_node_without_sites(tmp_path, monkeypatch):
     monkeypatch.setattr("comity.dagster_bridge.gate.gate.Gate.on_step_failure", lambda *_: None)
     (tmp_path / "definitions.py").touch()
     result = run([pooled_asset("wards", SQL)], None, tmp_path, code_root=tmp_path)
-    assert "no sites to query" in failure(result).description
+    assert "no sites to query" in get_failure_data(result).description
 
 
 @pytest.mark.parametrize("options", [{"sites": NORTH}, {"partitions_def": None}, {"wait_max_s": -1}])
@@ -134,7 +137,7 @@ def test_function_imitating_pooled_asset_is_still_gated(node, tmp_path):
         return pd.DataFrame({"patients": [1]})
 
     run([wrapped], node.home, tmp_path)
-    assert [form.step for form in node.steps] == ["wards"]
+    assert [request.step for request in node.steps] == ["wards"]
 
 
 LAUNCHED = """
@@ -154,12 +157,14 @@ GOVERN
 
 @pytest.mark.slow
 def test_launch_gate_skips_pooled_assets(node, tmp_path):
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     node.set_governed_patterns("*/**")
     with open_launch_queue(tmp_path, node, definitions=LAUNCHED) as queue:
         runs = [queue.submit("a", "b", "other"), queue.submit("a")]
         queue.run_daemon_iterations()
         # The second request only checks quorums.
-        requested = sorted(([unit.step for unit in form.steps], form.later) for form in node.launches)
+        requested = sorted(
+            ([unit.step for unit in request.steps], request.later) for request in node.launches
+        )
         assert requested == [([], []), (["other"], [])]
         assert sorted(queue.launched_run_ids) == sorted(runs)

@@ -45,12 +45,12 @@ class Clinic:
     """Two assets of one member, under a real node."""
 
     def __init__(
-        self, place: Path, house: InProcessNode, instance: dg.DagsterInstance, exchange: Any
+        self, directory: Path, node: InProcessNode, instance: dg.DagsterInstance, exchange: Any
     ) -> None:
-        govern(dg.Definitions(assets=[table, reading]), home=house.home.path, purpose="care", wait_max_s=20.0)
-        self.house = house
+        govern(dg.Definitions(assets=[table, reading]), home=node.home.path, purpose="care", wait_max_s=20.0)
+        self.node = node
         self.instance = instance
-        self.place = place
+        self.place = directory
         self.shares(exchange)
 
     def shares(self, exchange: Any) -> None:
@@ -58,7 +58,7 @@ class Clinic:
             base=str(self.place / "own"),
             exchange=exchange,
             publish=["plain/table"],
-            home=str(self.house.home.path),
+            home=str(self.node.home.path),
         )
 
     async def run(self, *made: dg.AssetsDefinition) -> tuple[dict[str, Any], list[str]]:
@@ -72,17 +72,17 @@ class Clinic:
         )
         result = await trio.to_thread.run_sync(call)
         assert result.success
-        logs = [each.user_message for each in self.instance.all_logs(result.run_id)]
+        logs = [entry.user_message for entry in self.instance.all_logs(result.run_id)]
         return list(get_materialization_metadata(result).values())[-1], [
-            each for each in logs if "not copied to some or all partners" in each
+            line for line in logs if "not copied to some or all partners" in line
         ]
 
     async def why(self) -> list[str]:
-        said = await self.house.call_api(lambda client: client.get_explanation("plain/table"), "reader")
-        return [each["message"] for each in said["refused"]]
+        explanation = await self.node.call_api(lambda client: client.get_explanation("plain/table"), "reader")
+        return [refusal["message"] for refusal in explanation["refused"]]
 
 
-async def router_without_the_path() -> bytes:
+async def fetch_unknown_path_body() -> bytes:
     """The body with which a node answers requests to a path that it does not have."""
     sent: list[Any] = []
 
@@ -97,72 +97,88 @@ async def router_without_the_path() -> bytes:
 
 @pytest.mark.parametrize("who", ["an earlier release", "a proxy", "a node without the version"])
 async def test_404_allows_copy_only_from_node_without_release_support(tmp_path: Path, who: str) -> None:
-    unheld = ErrorResponse("not_found", "no version 5757 of this organization is held here")
-    answers = {
-        "an earlier release": await router_without_the_path(),
+    not_found_error = ErrorResponse("not_found", "no version 5757 of this organization is held here")
+    response_bodies = {
+        "an earlier release": await fetch_unknown_path_body(),
         "a proxy": b"<html><title>404 Not Found</title></html>",
-        "a node without the version": msgspec.json.encode(unheld),
+        "a node without the version": msgspec.json.encode(not_found_error),
     }
 
-    class Node(NodeClient):
+    class StubNodeClient(NodeClient):
         def _post(self, *_: Any, **__: Any) -> Any:
-            raise parse_error_response(404, answers[who])
+            raise parse_error_response(404, response_bodies[who])
 
-    own = tmp_path / "own" / "table.parquet"
-    AssetFolder(own.parent, shared=False).write(own, b"rows")
+    stored_file = tmp_path / "own" / "table.parquet"
+    AssetFolder(stored_file.parent, shared=False).write(stored_file, b"rows")
     copies = PartnerCopies(
-        f"{NORTH}/table", "table", "copy", "copy", own, parse_shared_locations(str(tmp_path / "shared"))
+        f"{NORTH}/table",
+        "table",
+        "copy",
+        "copy",
+        stored_file,
+        parse_shared_locations(str(tmp_path / "shared")),
     )
-    copied = copies.write_copies(Node(tmp_path / "node.sock", "token"), "57" * 32, b"rows", b"")
+    copied = copies.write_copies(StubNodeClient(tmp_path / "node.sock", "token"), "57" * 32, b"rows", b"")
     if who == "an earlier release":
         assert (tmp_path / "shared" / "copy").read_bytes() == b"rows"
         assert not copied.refusal_causes
     else:
         assert not (tmp_path / "shared").exists()
-        assert [each.code for each in copied.refusal_causes] == ["copy_undecided"]
+        assert [cause.code for cause in copied.refusal_causes] == ["copy_undecided"]
         # It is due: the next run that reads it asks again.
         assert copies.needs_copying(b"", recovered=False)
 
 
 @pytest.mark.slow
-async def test_refused_release_skips_copy_but_writes_own_version(place: Path) -> None:
+async def test_refused_release_skips_copy_but_writes_own_version(temp_dir: Path) -> None:
     """South may have the data at once, the institute when its people have agreed, and so may a shared folder."""
     releases = (Release("plain", (SOUTH,)), Release("plain", (INSTITUTE,), ("data-protection-officer",)))
-    homes = create_coalition(place, (NORTH, SOUTH, INSTITUTE), policy=build_policy_body(releases=releases))
+    node_dirs = create_coalition(
+        temp_dir, (NORTH, SOUTH, INSTITUTE), policy=build_policy_body(releases=releases)
+    )
     file = Path(NORTH, "plain", "table.parquet")
-    each = {SOUTH: str(place / "south"), INSTITUTE: str(place / "institute")}
-    async with run_connected_nodes(homes) as houses:
-        await publish_automation_credential(houses[NORTH])
+    exchanges = {SOUTH: str(temp_dir / "south"), INSTITUTE: str(temp_dir / "institute")}
+    async with run_connected_nodes(node_dirs) as nodes:
+        await publish_automation_credential(nodes[NORTH])
         with dg.DagsterInstance.ephemeral() as instance:
-            clinic = Clinic(place, houses[NORTH], instance, each)
-            made, logs = await clinic.run(table)
-            assert (place / "own" / "plain" / "table.parquet").exists()
-            assert [(place / name / file).exists() for name in ("south", "institute")] == [True, False]
-            (cause,) = made["comity/not_copied"]
+            clinic = Clinic(temp_dir, nodes[NORTH], instance, exchanges)
+            metadata, logs = await clinic.run(table)
+            assert (temp_dir / "own" / "plain" / "table.parquet").exists()
+            assert [(temp_dir / name / file).exists() for name in ("south", "institute")] == [True, False]
+            (cause,) = metadata["comity/not_copied"]
             assert (cause["code"], cause["parameters"]["member"]) == ("copy_not_approved", INSTITUTE)
             assert f"comity release approve {NORTH}/plain/table --to {INSTITUTE}" in logs[0]
             assert logs[0].endswith((await clinic.why())[0])
             # In a folder for all, everybody needs the release, so South gets nothing there either.
-            clinic.shares(str(place / "all"))
+            clinic.shares(str(temp_dir / "all"))
             await clinic.run(table)
-            assert not (place / "all").exists()
+            assert not (temp_dir / "all").exists()
             # A read makes the copy as soon as it is released, and not before.
             await clinic.run(reading)
-            assert not (place / "all").exists()
-            held = await create_approver(houses[NORTH], place / "officer.pem", "data-protection-officer")
-            key = ("--key", place / "officer.pem", "--credential", held, "--home", homes[NORTH].path)
+            assert not (temp_dir / "all").exists()
+            officer_credential = await create_approver(
+                nodes[NORTH], temp_dir / "officer.pem", "data-protection-officer"
+            )
+            key = (
+                "--key",
+                temp_dir / "officer.pem",
+                "--credential",
+                officer_credential,
+                "--home",
+                node_dirs[NORTH].path,
+            )
             approve = partial(
                 run_comity, "release", "approve", f"{NORTH}/plain/table", "--to", INSTITUTE, *key
             )
             await trio.to_thread.run_sync(approve)
             await clinic.run(reading)
-            assert (place / "all" / file).read_bytes() == (
-                place / "own" / "plain" / "table.parquet"
+            assert (temp_dir / "all" / file).read_bytes() == (
+                temp_dir / "own" / "plain" / "table.parquet"
             ).read_bytes()
             assert await clinic.why() == []
             # A location that refuses the copy does not undo the own version, and the message says so.
-            (place / "file").touch()
-            clinic.shares(str(place / "file"))
+            (temp_dir / "file").touch()
+            clinic.shares(str(temp_dir / "file"))
             with pytest.raises(
                 WriteRefused, match="plain/table was materialized, but has not been copied to partners yet: "
             ):

@@ -93,12 +93,12 @@ def test_warns_about_misspelled_asset_in_publish(tmp_path: Path, caplog: pytest.
     publish = ["kpet", "deep/l", "swapped", "of/another/location", "pickle*"]
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), publish=publish), "other": object()}
     warn_about_misspelled_publish(dg.Definitions(assets=[kept, swapped, pickled, both], resources=resources))
-    assert [each.message for each in caplog.records] == [
+    assert [record.message for record in caplog.records] == [
         "`publish` lists kpet, which is not an asset in this code location. Did you mean kept?"
     ]
 
 
-def said(**changes: Any) -> GateFacts:
+def read_facts(**changes: Any) -> GateFacts:
     context = StepMeasurement("3", "x", "00", 1, "00", 1)
     fields: dict[str, Any] = {"code": "00", "context": context, **changes}
     return GateFacts(**fields)
@@ -106,22 +106,22 @@ def said(**changes: Any) -> GateFacts:
 
 def test_gates_differing_only_in_assets_are_merged() -> None:
     defs = dg.Definitions()
-    write_gate_facts(defs, said(stores={"b": "swap", "a": "versioned"}))
-    write_gate_facts(defs, said(stores={"c": "versioned"}))
-    found = read_gate_facts(defs.metadata)
-    assert found is not None
-    assert found.stores == {"a": "versioned", "b": "swap", "c": "versioned"}
-    write_gate_facts(defs, said(purpose="other"))
+    write_gate_facts(defs, read_facts(stores={"b": "swap", "a": "versioned"}))
+    write_gate_facts(defs, read_facts(stores={"c": "versioned"}))
+    facts = read_gate_facts(defs.metadata)
+    assert facts is not None
+    assert facts.stores == {"a": "versioned", "b": "swap", "c": "versioned"}
+    write_gate_facts(defs, read_facts(purpose="other"))
     with pytest.raises(ConflictingGatesError):
         read_gate_facts(defs.metadata)
 
 
-@pytest.mark.parametrize("said", [True, False, dg.MetadataValue.bool(True), "yes", 1, None])
-def test_external_effect_metadata_must_be_boolean(said: object) -> None:
-    letters = dg.AssetSpec("letters", metadata={"comity/external_effect": said})
+@pytest.mark.parametrize("metadata_value", [True, False, dg.MetadataValue.bool(True), "yes", 1, None])
+def test_external_effect_metadata_must_be_boolean(metadata_value: object) -> None:
+    letters = dg.AssetSpec("letters", metadata={"comity/external_effect": metadata_value})
     graph = dg.Definitions(assets=[letters]).resolve_asset_graph()
     outputs = iter_output_specs("step letters", graph, [letters.key], (), NO_VERSIONED_STORES, ())
-    declared = said.value if isinstance(said, dg.BoolMetadataValue) else said
+    declared = metadata_value.value if isinstance(metadata_value, dg.BoolMetadataValue) else metadata_value
     if not isinstance(declared, bool):
         with pytest.raises(ConfigError, match="comity/external_effect metadata on letters"):
             list(outputs)
@@ -131,37 +131,37 @@ def test_external_effect_metadata_must_be_boolean(said: object) -> None:
 
 
 @pytest.mark.slow
-async def test_policy_defers_irreversible_write(place: Path) -> None:
-    async with run_solo_node(place, policy=build_policy_body(RULES + CAREFUL)) as house:
+async def test_policy_defers_irreversible_write(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=build_policy_body(RULES + CAREFUL)) as node:
         for reversible, outcome in ((True, "execute"), (False, "defer")):
             name = f"plain/{'kept' if reversible else 'lost'}"
-            form = build_step_request(
+            request = build_step_request(
                 name, outputs=[OutputSpec(name, reversible=reversible)], wait_s=UNTIL_SETTLED_S
             )
-            answer = await submit_step(house, form)
+            response = await submit_step(node, request)
             causes = [] if reversible else ["cannot_be_taken_back"]
-            assert (answer.outcome, [cause.code for cause in answer.causes]) == (outcome, causes)
+            assert (response.outcome, [cause.code for cause in response.causes]) == (outcome, causes)
 
 
-async def approved(house: InProcessNode, place: Path, intent: str) -> None:
+async def approve_as_officer(node: InProcessNode, directory: Path, intent: str) -> None:
     """A data protection officer approves, with an own key."""
-    create_key(place / "own.pem")
+    create_key(directory / "own.pem")
     officer = ("data-protection-officer",)
-    public = place / "own.pub.json"
-    wish = CredentialOptions(
+    public = directory / "own.pub.json"
+    credential_options = CredentialOptions(
         "officer/1", "person", officer, public=public, actions=("approve",), assets=("**",)
     )
-    hand = create_signing_context(house.home)
-    credential, _ = sign_credential(hand, wish)
-    await submit_record(house, credential)
-    shown = await house.call_api(lambda client: client.get_record(intent), "reader")
-    holder = hand.load_holder_identity(place / "own.pem", credential)
-    record = sign_approval(holder, decode_record(base64.b64decode(shown["record"])), hours=1)
-    await submit_record(house, record)
+    signing_context = create_signing_context(node.home)
+    credential, _ = sign_credential(signing_context, credential_options)
+    await submit_record(node, credential)
+    record_response = await node.call_api(lambda client: client.get_record(intent), "reader")
+    holder = signing_context.load_holder_identity(directory / "own.pem", credential)
+    record = sign_approval(holder, decode_record(base64.b64decode(record_response["record"])), hours=1)
+    await submit_record(node, record)
 
 
 @pytest.mark.slow
-async def test_asset_with_external_effect_waits_for_approval(place: Path) -> None:
+async def test_asset_with_external_effect_waits_for_approval(temp_dir: Path) -> None:
     """By the rules that `comity policy template` writes, through `govern`, to the file that is there in the end."""
     sent: list[str] = []
 
@@ -174,22 +174,24 @@ async def test_asset_with_external_effect_waits_for_approval(place: Path) -> Non
     def numbers() -> pd.DataFrame:
         return pd.DataFrame({"n": [1]})
 
-    async with run_solo_node(place, policy=build_policy_body(RULES_TEMPLATE)) as house:
-        io_manager = GovernedFilesIOManager(base=str(place / "own"), home=str(house.home.path))
+    async with run_solo_node(temp_dir, policy=build_policy_body(RULES_TEMPLATE)) as node:
+        io_manager = GovernedFilesIOManager(base=str(temp_dir / "own"), home=str(node.home.path))
         assets = [letters, numbers]
         resources = {"io_manager": io_manager}
         defs = dg.Definitions(assets=assets, resources=resources)
-        govern(defs, home=house.home.path, purpose="care", wait_max_s=1.0)
+        govern(defs, home=node.home.path, purpose="care", wait_max_s=1.0)
 
         async def run() -> dg.ExecuteInProcessResult:
             return await materialize_in_thread(assets, resources=resources)
 
         first = await run()
         assert (set(get_materialization_metadata(first)), sent) == ({"plain/numbers"}, [])
-        _, said = get_step_failure(first, "plain__letters")
-        assert [cause["code"] for cause in said["comity/causes"]] == ["cannot_be_taken_back"]
-        assert [need["parameters"] for need in said["comity/needs"]] == [{"class": "data-protection-officer"}]
-        await approved(house, place, said["comity/intent"])
+        _, metadata = get_step_failure(first, "plain__letters")
+        assert [cause["code"] for cause in metadata["comity/causes"]] == ["cannot_be_taken_back"]
+        assert [need["parameters"] for need in metadata["comity/needs"]] == [
+            {"class": "data-protection-officer"}
+        ]
+        await approve_as_officer(node, temp_dir, metadata["comity/intent"])
         second = await run()
         assert (set(get_materialization_metadata(second)), sent) == (
             {"plain/numbers", "plain/letters"},
@@ -216,13 +218,16 @@ GOVERN
 
 @pytest.mark.slow
 def test_launch_request_includes_reversibility_and_external_effect(tmp_path: Path) -> None:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as node:
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as node,
+    ):
         node.set_governed_patterns("*/**")
         text = DEFINITIONS.replace("BASE", str(tmp_path / "own"))
-        with open_launch_queue(tmp_path, node, definitions=text) as made:
-            made.submit("a", "other")
-            made.run_daemon_iterations()
-            (form,) = node.launches
-            (a,), (other,) = (unit.outputs for unit in sorted(form.steps, key=lambda unit: unit.step))
+        with open_launch_queue(tmp_path, node, definitions=text) as queue:
+            queue.submit("a", "other")
+            queue.run_daemon_iterations()
+            (request,) = node.launches
+            (a,), (other,) = (unit.outputs for unit in sorted(request.steps, key=lambda unit: unit.step))
             assert (a.reversible, a.external_effect) == (True, False)
             assert (other.reversible, other.external_effect) == (False, True)

@@ -34,7 +34,7 @@ pytestmark = [
 class Pipeline:
     """`plain/a`, whose values the test gives, and `plain/b`, which counts what it reads."""
 
-    def __init__(self, house: InProcessNode, base: Path, **options: Any) -> None:
+    def __init__(self, node: InProcessNode, base: Path, **options: Any) -> None:
         self.base = base
         self.values = [1]
         self.passes = True
@@ -54,7 +54,7 @@ class Pipeline:
             return dg.AssetCheckResult(passed=self.passes and len(a) > 0)
 
         self.parts: list[Any] = [a, b, plausible]
-        home = str(house.home.path)
+        home = str(node.home.path)
         if base.suffix == ".duckdb":
             self.resources = {"io_manager": GovernedDuckDBIOManager(database=str(base), home=home)}
         else:
@@ -86,94 +86,100 @@ class Pipeline:
             return connection.execute(sql).fetchall()
 
 
-async def fail(house: InProcessNode, version: str) -> None:
-    form = VerificationRequest(version, "failed")
-    said = await house.call_api(lambda client: client.publish_verification(form), "operator")
-    assert said.counts
+async def fail(node: InProcessNode, version: str) -> None:
+    request = VerificationRequest(version, "failed")
+    response = await node.call_api(lambda client: client.publish_verification(request), "operator")
+    assert response.counts
 
 
-async def test_rolled_back_version_is_replaced_by_previous_version(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        pipeline = Pipeline(house, place / "own")
+async def test_rolled_back_version_is_replaced_by_previous_version(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        pipeline = Pipeline(node, temp_dir / "own")
         first = await pipeline.make(1)
         second = await pipeline.make(2)
-        await fail(house, second)
+        await fail(node, second)
         assert pipeline.on_disk() == [2], "nobody has come by yet"
         result = await pipeline.run("b")
         assert result.success
         assert (pipeline.read, pipeline.on_disk()) == ([[1]], [1])
         inputs = get_materialization_metadata(result)["plain/b"]["comity/inputs"]
-        assert [each["actuation"] for each in inputs] == [first]
+        assert [entry["actuation"] for entry in inputs] == [first]
         # The next one is made over the one that stands, and that is what comes back when it fails, too.
         third = await pipeline.make(3)
-        await fail(house, third)
+        await fail(node, third)
         assert (await pipeline.run("b")).success
         assert (pipeline.read[-1], pipeline.on_disk()) == ([1], [1])
 
 
-async def test_restored_version_is_published_to_partners_if_released(place: Path) -> None:
+async def test_restored_version_is_published_to_partners_if_released(temp_dir: Path) -> None:
     policy = build_policy_body(releases=(Release("plain", ("*",)),))
     with run_s3_server() as options:
         shared = BucketExchange(*vars(create_bucket(options, "study")).values())
-        async with run_solo_node(place, policy=policy) as house:
-            given = {"exchange": shared.address, "exchange_options": shared.options, "publish": ["plain/a"]}
-            pipeline = Pipeline(house, place / "own", **given)
+        async with run_solo_node(temp_dir, policy=policy) as node:
+            manager_options = {
+                "exchange": shared.address,
+                "exchange_options": shared.options,
+                "publish": ["plain/a"],
+            }
+            pipeline = Pipeline(node, temp_dir / "own", **manager_options)
             first, second = [await pipeline.make(number) for number in (1, 2)]
 
-            def there() -> str:
+            def read_current_version() -> str:
                 sidecar = shared.read_sidecar(f"{NORTH}/plain/a.parquet")
                 assert sidecar is not None
                 return decode_sidecar(sidecar).actuation.hex()
 
-            assert await trio.to_thread.run_sync(there) == second
-            await fail(house, second)
+            assert await trio.to_thread.run_sync(read_current_version) == second
+            await fail(node, second)
             assert (await pipeline.run("b")).success
-            assert await trio.to_thread.run_sync(there) == first
+            assert await trio.to_thread.run_sync(read_current_version) == first
 
 
 async def test_delayed_writer_does_not_overwrite_newer_version(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with run_solo_node(place) as house:
-        pipeline = Pipeline(house, place / "own")
+    async with run_solo_node(temp_dir) as node:
+        pipeline = Pipeline(node, temp_dir / "own")
         await pipeline.make(1)
-        late: list[Callable[[], None]] = []
-        promote = FilesStorage.commit_version
-        with monkeypatch.context() as patched:
-            patched.setattr(
-                FilesStorage, "commit_version", lambda *given: late.append(lambda: promote(*given))
+        delayed_commits: list[Callable[[], None]] = []
+        commit_version = FilesStorage.commit_version
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                FilesStorage,
+                "commit_version",
+                lambda *args: delayed_commits.append(lambda: commit_version(*args)),
             )
             await pipeline.make(2)
         assert pipeline.on_disk() == [1]
         third = await pipeline.make(3)
-        late[0]()
+        delayed_commits[0]()
         assert (await pipeline.run("b")).success
         assert (pipeline.read, pipeline.on_disk()) == ([[3]], [3])
         # Its version was finished before the third was staged, and is the one before that.
-        await fail(house, third)
+        await fail(node, third)
         assert (await pipeline.run("b")).success
         assert pipeline.read[-1] == [2]
 
 
-async def test_last_valid_version_survives_consecutive_rollbacks_without_reads(place: Path) -> None:
+async def test_last_valid_version_survives_consecutive_rollbacks_without_reads(temp_dir: Path) -> None:
     """Nobody read in between, and the store keeps one version before: that has to be the one that stands."""
-    async with run_solo_node(place) as house:
-        pipeline = Pipeline(house, place / "own", versions=1)
+    async with run_solo_node(temp_dir) as node:
+        pipeline = Pipeline(node, temp_dir / "own", versions=1)
         await pipeline.make(1)
-        await fail(house, await pipeline.make(2))
-        await fail(house, await pipeline.make(3))
+        await fail(node, await pipeline.make(2))
+        await fail(node, await pipeline.make(3))
         assert (await pipeline.run("b")).success
         assert pipeline.read == [[1]]
 
 
-async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        pipeline = Pipeline(house, place / "own")
+async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        pipeline = Pipeline(node, temp_dir / "own")
         await pipeline.make(1)
         second = await pipeline.make(2)
-        for kept in list_earlier_versions(place / "own" / "plain" / "a.parquet"):
-            kept.unlink()
-        await fail(house, second)
+        for earlier_version in list_earlier_versions(temp_dir / "own" / "plain" / "a.parquet"):
+            earlier_version.unlink()
+        await fail(node, second)
         result = await pipeline.run("b")
         text, _ = get_step_failure(result, "plain__b")
         assert "was rolled back" in text
@@ -183,9 +189,9 @@ async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(pla
         assert pipeline.read == [[3]]
 
 
-async def test_failed_check_blocks_reads_until_it_passes(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        pipeline = Pipeline(house, place / "own")
+async def test_failed_check_blocks_reads_until_it_passes(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        pipeline = Pipeline(node, temp_dir / "own")
         await pipeline.make(1)
         pipeline.passes = False
         await pipeline.run(check=True)
@@ -199,17 +205,17 @@ async def test_failed_check_blocks_reads_until_it_passes(place: Path) -> None:
         assert pipeline.read == [[1]]
 
 
-async def test_duckdb_table_appears_in_lineage_and_is_refused_if_modified(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        pipeline = Pipeline(house, place / "study.duckdb")
+async def test_duckdb_table_appears_in_lineage_and_is_refused_if_modified(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        pipeline = Pipeline(node, temp_dir / "study.duckdb")
         first = await pipeline.make(1, 2)
         result = await pipeline.run("b")
         assert result.success
         assert [
             entry["actuation"] for entry in get_materialization_metadata(result)["plain/b"]["comity/inputs"]
         ] == [first]
-        shown = await house.call_api(lambda client: client.get_lineage("plain/b"), "reader")
-        assert {row["media_type"] for row in shown["actuations"]} == {"application/vnd.comity.table.v1"}
+        lineage = await node.call_api(lambda client: client.get_lineage("plain/b"), "reader")
+        assert {row["media_type"] for row in lineage["actuations"]} == {"application/vnd.comity.table.v1"}
         ((name,),) = pipeline.do("SELECT name FROM comity.versions WHERE asset = 'plain/a'")
         pipeline.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 1")
         _, metadata = get_step_failure(await pipeline.run("b"), "plain__b")

@@ -17,10 +17,10 @@ from fake_node import FakeNode, decide_execute
 def test_dropped_unlisted_column_is_reported_in_run_log(node: FakeNode, tmp_path: Path) -> None:
     """The permit covers what the policy lists, and the rest is not written."""
 
-    def decide(form: StepRequest) -> StepResponse:
-        answer = decide_execute(form)
-        outputs = [dataclasses.replace(each, columns=["n"]) for each in answer.outputs]
-        return dataclasses.replace(answer, outputs=outputs)
+    def decide(request: StepRequest) -> StepResponse:
+        response = decide_execute(request)
+        outputs = [dataclasses.replace(output, columns=["n"]) for output in response.outputs]
+        return dataclasses.replace(response, outputs=outputs)
 
     @dg.asset
     def orders() -> pd.DataFrame:
@@ -30,5 +30,5 @@ def test_dropped_unlisted_column_is_reported_in_run_log(node: FakeNode, tmp_path
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "own"))}
     with dg.DagsterInstance.ephemeral() as instance:
         result = materialize(node, orders, resources=resources, instance=instance)
-        said = [each.user_message for each in instance.all_logs(result.run_id)]
-    assert any("orders was written without the following columns: amount." in text for text in said)
+        messages = [entry.user_message for entry in instance.all_logs(result.run_id)]
+    assert any("orders was written without the following columns: amount." in text for text in messages)

@@ -45,15 +45,15 @@ RELEASED = AssetPartition(("released",))
 LONG_AGO_S = 8 * 24 * 3_600
 
 
-class Kept:
+class VersionStore:
     """A store of versions, each of one number, with what its users see of it."""
 
     def __init__(self, folder: Path, store: str, versions: int = 2) -> None:
         self.folder = folder
         self.storage: Storage[Any, Any]
         if store == "files":
-            place = AssetFolder(folder / "own", shared=False, versions=versions)
-            self.storage = FilesStorage(place, "parquet")
+            asset_folder = AssetFolder(folder / "own", shared=False, versions=versions)
+            self.storage = FilesStorage(asset_folder, "parquet")
         else:
             self.storage = DuckDBStorage(folder / "own" / "study.duckdb", versions)
         self.asset = StoredAsset("released", self.storage, ("released",))
@@ -70,100 +70,102 @@ class Kept:
                 RELEASED, self.stage(generation), build_sidecar(generation, **changes)
             )
 
-    def back(self, number: int) -> bool:
+    def restore(self, number: int) -> bool:
         return self.storage.restore_version(RELEASED, self.digests[number])
 
-    def there(self) -> int:
+    def read_current_number(self) -> int:
         """The number in the version that lies in its place, which its sidecar vouches for."""
-        found = self.asset.read_current("")
-        made = parse_generation(found.sidecar)
-        (number,) = [n for n, digest in self.digests.items() if digest == found.digest]
-        assert made is not None
-        assert made.number == number
+        current = self.asset.read_current("")
+        generation = parse_generation(current.sidecar)
+        (number,) = [n for n, digest in self.digests.items() if digest == current.digest]
+        assert generation is not None
+        assert generation.number == number
         return number
 
 
 @pytest.fixture(params=["files", "duckdb"])
-def kept(request: pytest.FixtureRequest, tmp_path: Path) -> Kept:
-    return Kept(tmp_path, request.param)
+def version_store(request: pytest.FixtureRequest, tmp_path: Path) -> VersionStore:
+    return VersionStore(tmp_path, request.param)
 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("store", ["files", "duckdb"])
 def test_store_retains_configured_number_of_versions(tmp_path: Path, store: str) -> None:
     for versions, word in ((2, "versioned"), (0, "swap")):
-        kept = Kept(tmp_path / word, store, versions)
-        kept.make(1, 2, 3, 4)
-        assert not kept.storage.restore_version(AssetPartition(("other",)), kept.digests[2])
-        assert [kept.back(number) for number in (1, 2)] == [False, versions > 0]
+        version_store = VersionStore(tmp_path / word, store, versions)
+        version_store.make(1, 2, 3, 4)
+        assert not version_store.storage.restore_version(AssetPartition(("other",)), version_store.digests[2])
+        assert [version_store.restore(number) for number in (1, 2)] == [False, versions > 0]
 
 
 # Rolled back
 
 
 @pytest.mark.mostly_slow(2)
-def test_consecutive_rollbacks_restore_earlier_versions(kept: Kept) -> None:
-    kept.make(1, 2, 3)
-    assert (kept.back(2), kept.there()) == (True, 2)
-    assert (kept.back(1), kept.there()) == (True, 1)
+def test_consecutive_rollbacks_restore_earlier_versions(version_store: VersionStore) -> None:
+    version_store.make(1, 2, 3)
+    assert (version_store.restore(2), version_store.read_current_number()) == (True, 2)
+    assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 @pytest.mark.mostly_slow(2)
-def test_rolled_back_version_does_not_evict_valid_versions(kept: Kept) -> None:
-    kept.make(1, 2, 3)
-    assert kept.back(2)
-    kept.make(4)
-    assert (kept.back(2), kept.there()) == (True, 2)
-    assert (kept.back(1), kept.there()) == (True, 1)
+def test_rolled_back_version_does_not_evict_valid_versions(version_store: VersionStore) -> None:
+    version_store.make(1, 2, 3)
+    assert version_store.restore(2)
+    version_store.make(4)
+    assert (version_store.restore(2), version_store.read_current_number()) == (True, 2)
+    assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 @pytest.mark.slow
-def test_retention_limit_applies_to_rolled_back_versions(kept: Kept) -> None:
-    kept.make(1)
+def test_retention_limit_applies_to_rolled_back_versions(version_store: VersionStore) -> None:
+    version_store.make(1)
     for generation in range(2, 8):
-        kept.make(generation)
-        assert kept.back(1)
-    assert [kept.back(generation) for generation in (2, 3, 4, 5)] == [False] * 4
-    assert kept.back(7)
-    assert kept.there() == 7
+        version_store.make(generation)
+        assert version_store.restore(1)
+    assert [version_store.restore(generation) for generation in (2, 3, 4, 5)] == [False] * 4
+    assert version_store.restore(7)
+    assert version_store.read_current_number() == 7
 
 
 @pytest.mark.mostly_slow(2)
 def test_versioning_works_on_file_system_with_limited_operations(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+    version_store: VersionStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Mounted buckets and network drives: no links, modes, owners and locks, no flushed folders, busy files."""
     link = os.link
-    flush = os.fsync
-    rename = os.rename
-    busy = iter([errno.EBUSY, errno.ETXTBSY])
+    original_fsync = os.fsync
+    original_rename = os.rename
+    busy_errors = iter([errno.EBUSY, errno.ETXTBSY])
 
-    def lacks(number: int) -> Any:
+    def make_failing_call(number: int) -> Any:
         def refuse(*_: Any, **__: Any) -> Any:
             raise OSError(number, os.strerror(number))
 
         return refuse
 
-    def flushed(handle: int) -> None:
-        (lacks(errno.EINVAL) if stat.S_ISDIR(os.fstat(handle).st_mode) else flush)(handle)
+    def fake_fsync(handle: int) -> None:
+        (make_failing_call(errno.EINVAL) if stat.S_ISDIR(os.fstat(handle).st_mode) else original_fsync)(
+            handle
+        )
 
-    def replaced(source: Path, target: Path) -> None:
-        for number in busy if Path(target).name == "released.parquet" else ():
-            lacks(number)()
-        rename(source, target)
+    def fake_rename(source: Path, target: Path) -> None:
+        for number in busy_errors if Path(target).name == "released.parquet" else ():
+            make_failing_call(number)()
+        original_rename(source, target)
 
-    monkeypatch.setattr(os, "fsync", flushed)
-    monkeypatch.setattr(os, "replace", replaced)
-    monkeypatch.setattr(os, "chmod", lacks(errno.EPERM))
-    monkeypatch.setattr(os, "chown", lacks(errno.ENOSYS))
-    monkeypatch.setattr(fcntl, "flock", lacks(errno.ENOSYS))
+    monkeypatch.setattr(os, "fsync", fake_fsync)
+    monkeypatch.setattr(os, "replace", fake_rename)
+    monkeypatch.setattr(os, "chmod", make_failing_call(errno.EPERM))
+    monkeypatch.setattr(os, "chown", make_failing_call(errno.ENOSYS))
+    monkeypatch.setattr(fcntl, "flock", make_failing_call(errno.ENOSYS))
     for number in (errno.ENOSYS, errno.EIO):
-        monkeypatch.setattr(os, "link", lacks(number))
-        kept.make(1, 2, 3)
-        assert (kept.back(1), kept.there()) == (True, 1)
-        kept = Kept(kept.folder / "next", "files")
+        monkeypatch.setattr(os, "link", make_failing_call(number))
+        version_store.make(1, 2, 3)
+        assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
+        version_store = VersionStore(version_store.folder / "next", "files")
     monkeypatch.setattr(os, "link", link)
-    create_private_folder(kept.folder / "between")
+    create_private_folder(version_store.folder / "between")
 
 
 # Late
@@ -171,117 +173,123 @@ def test_versioning_works_on_file_system_with_limited_operations(
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("later", [3, 1_797_561_234, 2**63 - 1])
-def test_delayed_commit_does_not_replace_newer_version(kept: Kept, later: int) -> None:
+def test_delayed_commit_does_not_replace_newer_version(version_store: VersionStore, later: int) -> None:
     """Its node was restored from a backup meanwhile, and goes on from a much higher number; or not."""
-    kept.make(1)
-    late = kept.stage(2)
-    kept.make(later)
-    kept.storage.commit_version(RELEASED, late, build_sidecar(2))
-    assert kept.there() == later
-    assert list(kept.storage.iter_staged_versions(RELEASED)) == []
+    version_store.make(1)
+    stale_version = version_store.stage(2)
+    version_store.make(later)
+    version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(2))
+    assert version_store.read_current_number() == later
+    assert list(version_store.storage.iter_staged_versions(RELEASED)) == []
     # It is the version before, and that is what it is put back as.
-    assert (kept.back(2), kept.there()) == (True, 2)
-    assert (kept.back(1), kept.there()) == (True, 1)
+    assert (version_store.restore(2), version_store.read_current_number()) == (True, 2)
+    assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 @pytest.mark.mostly_slow(2)
-def test_committing_version_already_committed_by_another_process_is_noop(kept: Kept) -> None:
-    kept.make(1)
-    late = kept.stage(2)
-    (staged,) = kept.storage.iter_staged_versions(RELEASED)
-    kept.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
-    assert kept.there() == 2
-    kept.storage.commit_version(RELEASED, late, build_sidecar(2))
-    assert kept.there() == 2
-    kept.make(3)
-    kept.storage.commit_version(RELEASED, late, build_sidecar(2))
-    assert kept.there() == 3
+def test_committing_version_already_committed_by_another_process_is_noop(version_store: VersionStore) -> None:
+    version_store.make(1)
+    stale_version = version_store.stage(2)
+    (staged,) = version_store.storage.iter_staged_versions(RELEASED)
+    version_store.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
+    assert version_store.read_current_number() == 2
+    version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(2))
+    assert version_store.read_current_number() == 2
+    version_store.make(3)
+    version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(2))
+    assert version_store.read_current_number() == 3
 
 
-def test_restaged_identical_content_can_still_be_committed_or_discarded(kept: Kept) -> None:
+def test_restaged_identical_content_can_still_be_committed_or_discarded(version_store: VersionStore) -> None:
     """The node says of what it has staged that it is recorded, and means the version that stands."""
-    kept.make(1, 2)
+    version_store.make(1, 2)
     for is_recorded in (False, True):
-        again = kept.stage(2)
-        (staged,) = kept.storage.iter_staged_versions(RELEASED)
-        kept.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
+        restaged_version = version_store.stage(2)
+        (staged,) = version_store.storage.iter_staged_versions(RELEASED)
+        version_store.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
         if is_recorded:
-            kept.storage.commit_version(RELEASED, again, build_sidecar(3))
+            version_store.storage.commit_version(RELEASED, restaged_version, build_sidecar(3))
         else:
-            kept.storage.discard(again)
-        found = kept.asset.read_current("")
-        assert (found.digest, found.sidecar) == (kept.digests[2], build_sidecar(3 if is_recorded else 2))
-        assert list(kept.storage.iter_staged_versions(RELEASED)) == []
+            version_store.storage.discard(restaged_version)
+        current = version_store.asset.read_current("")
+        assert (current.digest, current.sidecar) == (
+            version_store.digests[2],
+            build_sidecar(3 if is_recorded else 2),
+        )
+        assert list(version_store.storage.iter_staged_versions(RELEASED)) == []
     # One of both gives way to those that follow, and the other is still kept.
-    kept.make(4, 5)
-    assert kept.back(2)
+    version_store.make(4, 5)
+    assert version_store.restore(2)
 
 
-def test_commit_raises_if_staged_data_is_gone(kept: Kept) -> None:
-    kept.make(1)
-    staged = kept.stage(2)
-    kept.storage.discard(staged)
+def test_commit_raises_if_staged_data_is_gone(version_store: VersionStore) -> None:
+    version_store.make(1)
+    staged = version_store.stage(2)
+    version_store.storage.discard(staged)
     with pytest.raises(FileError, match=r"The staged data for .* no longer"):
-        kept.storage.commit_version(RELEASED, staged, build_sidecar(2))
-    assert kept.there() == 1
+        version_store.storage.commit_version(RELEASED, staged, build_sidecar(2))
+    assert version_store.read_current_number() == 1
 
 
 @pytest.mark.slow
-def test_generations_restart_at_one_in_new_coalition(kept: Kept) -> None:
+def test_generations_restart_at_one_in_new_coalition(version_store: VersionStore) -> None:
     """A store outlives the throw-away coalition that it was tried in."""
-    kept.make(7)
+    version_store.make(7)
     for generation in (1, 2):
-        kept.make(generation, coalition="another")
-        assert kept.there() == generation
-    assert (kept.back(1), kept.there()) == (True, 1)
+        version_store.make(generation, coalition="another")
+        assert version_store.read_current_number() == generation
+    assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
-def test_rewriting_same_generation_does_not_evict_earlier_versions(kept: Kept) -> None:
-    kept.make(1, 2, 3)
-    kept.make(3)
-    assert kept.there() == 3
-    assert (kept.back(1), kept.there()) == (True, 1)
+def test_rewriting_same_generation_does_not_evict_earlier_versions(version_store: VersionStore) -> None:
+    version_store.make(1, 2, 3)
+    version_store.make(3)
+    assert version_store.read_current_number() == 3
+    assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 def test_commit_does_not_replace_version_with_unreadable_sidecar(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be a later one. When the disk works again, the version is kept as an earlier one."""
-    kept = Kept(tmp_path, "files")
-    late = kept.stage(1)
-    kept.make(2)
-    sidecar_there = str(tmp_path / "own" / "released.parquet.comity")
-    whole = os.open
+    version_store = VersionStore(tmp_path, "files")
+    stale_version = version_store.stage(1)
+    version_store.make(2)
+    sidecar_path = str(tmp_path / "own" / "released.parquet.comity")
+    original_open = os.open
 
-    def fails(path: Any, *given: Any, **named: Any) -> int:
-        if str(path) == sidecar_there:
+    def failing_open(path: Any, *args: Any, **kwargs: Any) -> int:
+        if str(path) == sidecar_path:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return whole(path, *given, **named)
+        return original_open(path, *args, **kwargs)
 
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "open", fails)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", failing_open)
         with pytest.raises(FileError, match=r"Cannot read .+: Input/output error"):
-            kept.storage.commit_version(RELEASED, late, build_sidecar(1))
-    assert kept.there() == 2
-    assert kept.back(1)
+            version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(1))
+    assert version_store.read_current_number() == 2
+    assert version_store.restore(1)
 
 
 @pytest.mark.slow
 def test_concurrent_commits_leave_latest_version_current(tmp_path: Path) -> None:
-    kept = Kept(tmp_path, "files", versions=1_000)
-    staged = {generation: kept.stage(generation) for generation in range(1, 21)}
+    version_store = VersionStore(tmp_path, "files", versions=1_000)
+    staged = {generation: version_store.stage(generation) for generation in range(1, 21)}
     start = threading.Barrier(len(staged))
 
     def promote(generation: int) -> None:
         start.wait()
-        kept.storage.commit_version(RELEASED, staged[generation], build_sidecar(generation))
+        version_store.storage.commit_version(RELEASED, staged[generation], build_sidecar(generation))
 
     with ThreadPoolExecutor(len(staged)) as pool:
         list(pool.map(promote, staged))
-    assert kept.there() == 20
+    assert version_store.read_current_number() == 20
     path = tmp_path / "own" / "released.parquet"
-    made = [parse_generation(get_sidecar_path(each).read_bytes()) for each in list_earlier_versions(path)]
-    assert [each.number for each in made if each is not None] == list(range(1, 20))
+    generations = [
+        parse_generation(get_sidecar_path(version_path).read_bytes())
+        for version_path in list_earlier_versions(path)
+    ]
+    assert [generation.number for generation in generations if generation is not None] == list(range(1, 20))
 
 
 def test_directory_lock_times_out_when_already_held(tmp_path: Path) -> None:
@@ -296,22 +304,22 @@ def test_directory_lock_times_out_when_already_held(tmp_path: Path) -> None:
 
 
 def test_delayed_partner_copy_does_not_overwrite_newer_copy(tmp_path: Path) -> None:
-    kept = Kept(tmp_path, "files")
+    version_store = VersionStore(tmp_path, "files")
     shared = FolderExchange(tmp_path / "exchange")
-    own = tmp_path / "own" / "released.parquet"
+    stored_file = tmp_path / "own" / "released.parquet"
     copy = tmp_path / "exchange" / "released.parquet"
 
     def write_copy(data: bytes, generation: int) -> None:
-        with lock_content_for_copy(own, build_sidecar(generation), data) as content:
+        with lock_content_for_copy(stored_file, build_sidecar(generation), data) as content:
             if content is not None:
                 shared.write("released.parquet", content, build_sidecar(generation))
 
-    kept.make(1, 2)
+    version_store.make(1, 2)
     write_copy(b"two", 2)
     write_copy(b"one", 1)
     assert (copy.read_bytes(), get_sidecar_path(copy).read_bytes()) == (b"two", build_sidecar(2))
     # What was rolled back gives way there, too.
-    assert kept.back(1)
+    assert version_store.restore(1)
     write_copy(b"one", 1)
     assert copy.read_bytes() == b"one"
 
@@ -321,71 +329,84 @@ def test_delayed_partner_copy_does_not_overwrite_newer_copy(tmp_path: Path) -> N
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
-        yield running
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as fake_node,
+    ):
+        yield fake_node
 
 
-def manager(kept: Kept) -> dict[str, Any]:
-    if isinstance(kept.storage, FilesStorage):
-        return {"io_manager": GovernedFilesIOManager(base=str(kept.folder / "own"))}
-    return {"io_manager": GovernedDuckDBIOManager(database=str(kept.folder / "own" / "study.duckdb"))}
+def build_resources(version_store: VersionStore) -> dict[str, Any]:
+    if isinstance(version_store.storage, FilesStorage):
+        return {"io_manager": GovernedFilesIOManager(base=str(version_store.folder / "own"))}
+    return {
+        "io_manager": GovernedDuckDBIOManager(database=str(version_store.folder / "own" / "study.duckdb"))
+    }
 
 
-def grow_old(kept: Kept) -> None:
+def age_staged_versions(version_store: VersionStore) -> None:
     """Let everything that is staged have been so for a week."""
-    if isinstance(kept.storage, DuckDBStorage):
-        with duckdb.connect(str(kept.storage.path)) as connection:
+    if isinstance(version_store.storage, DuckDBStorage):
+        with duckdb.connect(str(version_store.storage.path)) as connection:
             connection.execute("UPDATE comity.versions SET staged_at = staged_at - ?", [LONG_AGO_S * 1_000])
         return
-    for staged in list_staged_files(kept.folder / "own" / "released.parquet"):
-        then = staged.stat().st_mtime - LONG_AGO_S
-        os.utime(staged, (then, then))
+    for staged in list_staged_files(version_store.folder / "own" / "released.parquet"):
+        old_mtime = staged.stat().st_mtime - LONG_AGO_S
+        os.utime(staged, (old_mtime, old_mtime))
 
 
-def recorded(node: FakeNode, kept: Kept, number: int) -> None:
+def record_without_commit(node: FakeNode, version_store: VersionStore, number: int) -> None:
     """Let a writer end after the node has recorded its version, and before that has its place."""
-    said = kept.storage.measure_staged(kept.stage(number))
-    node._actuate(
-        MaterializationRequest("", "", f"{MEMBER}/released", said.digest, said.size, said.media_type)
+    measurement = version_store.storage.measure_staged(version_store.stage(number))
+    node._record_materialization(
+        MaterializationRequest(
+            "", "", f"{MEMBER}/released", measurement.digest, measurement.size, measurement.media_type
+        )
     )
 
 
-def writing(kept: Kept, table: pd.DataFrame) -> dg.AssetsDefinition:
+def build_writing_asset(version_store: VersionStore, table: pd.DataFrame) -> dg.AssetsDefinition:
     """An asset whose function writes its table by itself: nothing is taken out for its permit."""
 
     @dg.asset(name="released")
     def made() -> Any:
-        if isinstance(kept.storage, FilesStorage):
-            table.to_parquet(kept.folder / "scratch.parquet")
-            return WrittenFile(kept.folder / "scratch.parquet")
-        with duckdb.connect(str(kept.folder / "scratch.duckdb")) as connection:
+        if isinstance(version_store.storage, FilesStorage):
+            table.to_parquet(version_store.folder / "scratch.parquet")
+            return WrittenFile(version_store.folder / "scratch.parquet")
+        with duckdb.connect(str(version_store.folder / "scratch.duckdb")) as connection:
             connection.register("given", table)
             connection.execute("CREATE TABLE t AS SELECT * FROM given")
-        return WrittenTable(kept.folder / "scratch.duckdb", "t")
+        return WrittenTable(version_store.folder / "scratch.duckdb", "t")
 
     return made
 
 
 @pytest.mark.slow
-def test_next_write_commits_recorded_staged_version_regardless_of_age(node: FakeNode, kept: Kept) -> None:
+def test_next_write_commits_recorded_staged_version_regardless_of_age(
+    node: FakeNode, version_store: VersionStore
+) -> None:
     frame = pd.DataFrame({"n": [1], "sex": [1]})
-    assert materialize(node, define_returning_asset(frame), resources=manager(kept)).success
-    recorded(node, kept, 2)
-    grow_old(kept)
+    assert materialize(node, define_returning_asset(frame), resources=build_resources(version_store)).success
+    record_without_commit(node, version_store, 2)
+    age_staged_versions(version_store)
     # What is written next breaks its restriction and is discarded: what was there before stays, and that is the second.
     node.decisions["released"] = make_restrict_decider(["sex"])
-    assert not materialize(node, writing(kept, frame), resources=manager(kept)).success
+    assert not materialize(
+        node, build_writing_asset(version_store, frame), resources=build_resources(version_store)
+    ).success
     assert len(node.discards) == 1
-    assert kept.asset.read_current("").digest == kept.digests[2]
+    assert version_store.asset.read_current("").digest == version_store.digests[2]
 
 
-def test_stale_unrecorded_staged_version_is_deleted(node: FakeNode, kept: Kept) -> None:
-    kept.stage(8)
-    grow_old(kept)
+def test_stale_unrecorded_staged_version_is_deleted(node: FakeNode, version_store: VersionStore) -> None:
+    version_store.stage(8)
+    age_staged_versions(version_store)
     # As long as its writer lives, where the store can tell.
-    writers = kept.stage(9)
+    writers = version_store.stage(9)
     assert materialize(
-        node, define_returning_asset(pd.DataFrame({"n": [1]})), resources=manager(kept)
+        node, define_returning_asset(pd.DataFrame({"n": [1]})), resources=build_resources(version_store)
     ).success
     assert writers is not None
-    assert [found.digest for found in kept.storage.iter_staged_versions(RELEASED)] == [kept.digests[9]]
+    assert [
+        staged_version.digest for staged_version in version_store.storage.iter_staged_versions(RELEASED)
+    ] == [version_store.digests[9]]

@@ -19,13 +19,13 @@ from fake_node import FakeNode, decide_execute, make_restrict_decider
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
-    pytest.mark.usefixtures("permitting"),
+    pytest.mark.usefixtures("permit_all_steps"),
 ]
 
 BY_SITE = CodedReason("min_group_rows", {"column": "site", "rows": 2})
 
 
-def made(
+def materialize_value(
     node: FakeNode, folder: Path, value: Any, form: str, partition: str | None = None, **options: Any
 ) -> dg.ExecuteInProcessResult:
     def work() -> Any:
@@ -36,23 +36,23 @@ def made(
     return materialize(node, asset, resources=resources, partition=partition)
 
 
-def codes(result: dg.ExecuteInProcessResult) -> list[str]:
+def get_cause_codes(result: dg.ExecuteInProcessResult) -> list[str]:
     return [cause["code"] for cause in get_step_failure(result, "released")[1]["comity/causes"]]
 
 
-def parquet(folder: Path, table: Any) -> WrittenFile:
+def write_parquet(folder: Path, table: Any) -> WrittenFile:
     pq.write_table(table, folder / "scratch.parquet")
     return WrittenFile(folder / "scratch.parquet")
 
 
-def csv(folder: Path, text: str) -> WrittenFile:
+def write_csv(folder: Path, text: str) -> WrittenFile:
     (folder / "scratch.csv").write_text(text)
     return WrittenFile(folder / "scratch.csv")
 
 
 def test_written_file_accepts_string_path(node: FakeNode, tmp_path: Path) -> None:
-    written = csv(tmp_path, "time,site\n1,2\n")
-    assert made(node, tmp_path, WrittenFile(str(written.path)), "csv").success
+    written = write_csv(tmp_path, "time,site\n1,2\n")
+    assert materialize_value(node, tmp_path, WrittenFile(str(written.path)), "csv").success
     assert (tmp_path / "own/released.csv").read_text() == "time,site\n1,2\n"
 
 
@@ -61,29 +61,29 @@ def test_written_file_accepts_string_path(node: FakeNode, tmp_path: Path) -> Non
 
 @pytest.mark.slow
 def test_restricted_parquet_file_drops_metadata_and_unused_categories(node: FakeNode, tmp_path: Path) -> None:
-    node.otherwise = make_restrict_decider(["time", "site"], BY_SITE)
-    whole = pd.DataFrame({"time": [1, 2, 3], "site": pd.Categorical(["a", "a", "RARE"])})
-    kept = whole[whole["site"] == "a"]
-    kept.attrs["from"] = "ANNA"
-    table = pa.Table.from_pandas(kept, preserve_index=False)
+    node.default_decision = make_restrict_decider(["time", "site"], BY_SITE)
+    full_table = pd.DataFrame({"time": [1, 2, 3], "site": pd.Categorical(["a", "a", "RARE"])})
+    filtered_table = full_table[full_table["site"] == "a"]
+    filtered_table.attrs["from"] = "ANNA"
+    table = pa.Table.from_pandas(filtered_table, preserve_index=False)
     table = table.replace_schema_metadata({**table.schema.metadata, b"note": b"BERT"})
-    assert made(node, tmp_path, parquet(tmp_path, table), "parquet").success
+    assert materialize_value(node, tmp_path, write_parquet(tmp_path, table), "parquet").success
     file = tmp_path / "own" / "released.parquet"
-    hidden = (b"RARE", b"ANNA", b"BERT")
+    withheld_values = (b"RARE", b"ANNA", b"BERT")
     written = (tmp_path / "scratch.parquet").read_bytes()
     # The metadata of pandas stand in the file as they are and once more, encoded.
-    assert any(each in written for each in hidden)
-    assert [each for each in hidden if each in file.read_bytes()] == []
+    assert any(value in written for value in withheld_values)
+    assert [value for value in withheld_values if value in file.read_bytes()] == []
     assert pq.read_table(file).schema.metadata is None
     assert pq.read_table(file).to_pylist() == [{"time": 1, "site": "a"}, {"time": 2, "site": "a"}]
     assert list(pd.read_parquet(file)["site"].cat.categories) == ["a"]
 
 
 def test_pandas_row_index_in_parquet_does_not_violate_permit(node: FakeNode, tmp_path: Path) -> None:
-    node.otherwise = make_restrict_decider(["time"])
+    node.default_decision = make_restrict_decider(["time"])
     frame = pd.DataFrame({"time": [1, 2, 3]})
     frame[frame["time"] > 1].to_parquet(tmp_path / "scratch.parquet")
-    assert made(node, tmp_path, WrittenFile(tmp_path / "scratch.parquet"), "parquet").success
+    assert materialize_value(node, tmp_path, WrittenFile(tmp_path / "scratch.parquet"), "parquet").success
     assert pq.read_table(tmp_path / "own" / "released.parquet").to_pydict() == {"time": [2, 3]}
 
 
@@ -98,28 +98,32 @@ def test_pandas_row_index_in_parquet_does_not_violate_permit(node: FakeNode, tmp
 def test_column_that_can_hide_data_is_refused_whether_returned_or_written(
     node: FakeNode, tmp_path: Path, column: Any, code: str
 ) -> None:
-    node.otherwise = make_restrict_decider(["time"])
+    node.default_decision = make_restrict_decider(["time"])
     table = pa.table({"time": column})
-    assert codes(made(node, tmp_path, table, "parquet")) == [code]
+    assert get_cause_codes(materialize_value(node, tmp_path, table, "parquet")) == [code]
     assert node.discards == []
-    assert codes(made(node, tmp_path, parquet(tmp_path, table), "parquet")) == [code]
-    (said,) = node.discards
-    assert [cause.code for cause in said.causes] == [code]
+    assert get_cause_codes(materialize_value(node, tmp_path, write_parquet(tmp_path, table), "parquet")) == [
+        code
+    ]
+    (discard,) = node.discards
+    assert [cause.code for cause in discard.causes] == [code]
     assert node.materializations == []
 
 
 @pytest.mark.slow
 def test_duplicate_column_name_is_refused(node: FakeNode, tmp_path: Path) -> None:
-    twice = pa.table([pa.array([1]), pa.array(["anna"])], names=["time", "time"])
+    duplicate_columns = pa.table([pa.array([1]), pa.array(["anna"])], names=["time", "time"])
     for decide in (make_restrict_decider(["time"]), decide_execute):
-        node.otherwise = decide
-        assert codes(made(node, tmp_path, parquet(tmp_path, twice), "parquet")) == ["columns_not_named"]
+        node.default_decision = decide
+        assert get_cause_codes(
+            materialize_value(node, tmp_path, write_parquet(tmp_path, duplicate_columns), "parquet")
+        ) == ["columns_not_named"]
 
 
 @pytest.mark.slow
 def test_unrestricted_file_is_stored_unchanged(node: FakeNode, tmp_path: Path) -> None:
     table = pa.table({"time": [{"t": 1}]}).replace_schema_metadata({"geo": "{}"})
-    assert made(node, tmp_path, parquet(tmp_path, table), "parquet").success
+    assert materialize_value(node, tmp_path, write_parquet(tmp_path, table), "parquet").success
     written = (tmp_path / "scratch.parquet").read_bytes()
     assert (tmp_path / "own" / "released.parquet").read_bytes() == written
 
@@ -129,27 +133,27 @@ def test_unrestricted_file_is_stored_unchanged(node: FakeNode, tmp_path: Path) -
 
 @pytest.mark.slow
 def test_nonstandard_csv_is_normalized_using_given_settings(node: FakeNode, tmp_path: Path) -> None:
-    written = csv(tmp_path, "Report\ntime;site\n1,5;a\n")
-    assert codes(made(node, tmp_path, written, "csv")) == ["not_a_table"]
+    written = write_csv(tmp_path, "Report\ntime;site\n1,5;a\n")
+    assert get_cause_codes(materialize_value(node, tmp_path, written, "csv")) == ["not_a_table"]
     settings = WrittenFile(written.path, header=2, decimal=",")
-    assert made(node, tmp_path, settings, "csv").success
+    assert materialize_value(node, tmp_path, settings, "csv").success
     assert (tmp_path / "own/released.csv").read_text() == "time,site\n1.5,a\n"
 
 
 @pytest.mark.slow
 def test_csv_with_more_cells_than_header_columns_is_discarded(node: FakeNode, tmp_path: Path) -> None:
     """R's `write.table` writes the names of rows so."""
-    node.otherwise = make_restrict_decider(["time"])
-    written = csv(tmp_path, '"time"\n"patient-17",1\n"patient-18",2\n')
-    result = made(node, tmp_path, written, "csv")
-    assert codes(result) == ["not_a_table"]
+    node.default_decision = make_restrict_decider(["time"])
+    written = write_csv(tmp_path, '"time"\n"patient-17",1\n"patient-18",2\n')
+    result = materialize_value(node, tmp_path, written, "csv")
+    assert get_cause_codes(result) == ["not_a_table"]
     assert (node.materializations, len(node.discards)) == ([], 1)
     assert not (tmp_path / "own" / "released.csv").exists()
 
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
-    ("sites", "fits"),
+    ("sites", "should_succeed"),
     [
         (["007", "7", "7.0"], False),
         (["7", " 7", "7 "], False),
@@ -160,21 +164,21 @@ def test_csv_with_more_cells_than_header_columns_is_discarded(node: FakeNode, tm
     ],
 )
 def test_csv_groups_are_compared_as_strings(
-    node: FakeNode, tmp_path: Path, sites: list[str], *, fits: bool
+    node: FakeNode, tmp_path: Path, sites: list[str], *, should_succeed: bool
 ) -> None:
-    node.otherwise = make_restrict_decider(["time", "site"], BY_SITE)
+    node.default_decision = make_restrict_decider(["time", "site"], BY_SITE)
     rows = "".join(f"{number},{site}\n" for number, site in enumerate(sites))
-    result = made(node, tmp_path, csv(tmp_path, "time,site\n" + rows), "csv")
-    assert result.success is fits
-    if not fits:
-        assert codes(result) == ["staged_rows_not_permitted"]
+    result = materialize_value(node, tmp_path, write_csv(tmp_path, "time,site\n" + rows), "csv")
+    assert result.success is should_succeed
+    if not should_succeed:
+        assert get_cause_codes(result) == ["staged_rows_not_permitted"]
 
 
 def test_sampled_csv_preserves_original_strings(node: FakeNode, tmp_path: Path) -> None:
     decide = make_restrict_decider(["time", "site"], BY_SITE)
-    node.otherwise = lambda form: replace(decide(form), way="sampled")
-    written = csv(tmp_path, "time,site\n1,007\n2,7\n3,NA\n4,NA\n")
-    assert made(node, tmp_path, written, "csv").success
+    node.default_decision = lambda request: replace(decide(request), way="sampled")
+    written = write_csv(tmp_path, "time,site\n1,007\n2,7\n3,NA\n4,NA\n")
+    assert materialize_value(node, tmp_path, written, "csv").success
     sample = tmp_path / "own" / ".apart" / "sampled" / "released.csv"
     # Without the quotes, a column with only `NA` would be read as nulls.
     assert sample.read_text() == 'time,site\n3,"NA"\n4,"NA"\n'
@@ -185,15 +189,15 @@ def test_sampled_csv_preserves_original_strings(node: FakeNode, tmp_path: Path) 
 def test_csv_groups_with_na_empty_or_multiline_keys_are_written(
     node: FakeNode, tmp_path: Path, sites: list[str]
 ) -> None:
-    node.otherwise = make_restrict_decider(["site"], BY_SITE)
-    result = made(node, tmp_path, pd.DataFrame({"site": sites}), "csv")
+    node.default_decision = make_restrict_decider(["site"], BY_SITE)
+    result = materialize_value(node, tmp_path, pd.DataFrame({"site": sites}), "csv")
     assert result.success, get_step_failure(result, "released")
     assert node.materializations[0].rows == len(sites)
 
 
 @pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize(
-    ("site", "partition", "fits"),
+    ("site", "partition", "should_succeed"),
     [
         ("007", "007", True),
         ("7", "007", False),
@@ -203,13 +207,15 @@ def test_csv_groups_with_na_empty_or_multiline_keys_are_written(
         (True, "true", True),
     ],
 )
-@pytest.mark.parametrize("form", ["csv", "parquet"])
+@pytest.mark.parametrize("file_format", ["csv", "parquet"])
 def test_partition_column_is_matched_to_key_as_string(
-    node: FakeNode, tmp_path: Path, site: object, partition: str, form: str, *, fits: bool
+    node: FakeNode, tmp_path: Path, site: object, partition: str, file_format: str, *, should_succeed: bool
 ) -> None:
     options: dict[str, Any] = {
         "partitions_def": dg.StaticPartitionsDefinition([partition]),
         "metadata": {"partition_expr": "site"},
     }
     table = pd.DataFrame({"site": [site]})
-    assert made(node, tmp_path, table, form, partition, **options).success is fits
+    assert (
+        materialize_value(node, tmp_path, table, file_format, partition, **options).success is should_succeed
+    )

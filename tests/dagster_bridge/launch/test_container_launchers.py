@@ -46,11 +46,11 @@ FORBIDDEN = 403
 NOT_FOUND = 404
 
 
-class Engine(ThreadingHTTPServer):
+class FakeContainerApi(ThreadingHTTPServer):
     """Answers as the API of Docker and of Kubernetes. It knows no job, and creates nothing."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Answers)
+        super().__init__(("127.0.0.1", 0), _RequestHandler)
         self.asked: list[tuple[str, dict[str, Any]]] = []
         self.creates = FORBIDDEN
 
@@ -59,19 +59,19 @@ class Engine(ThreadingHTTPServer):
         return f"127.0.0.1:{self.server_address[1]}"
 
 
-class _Answers(BaseHTTPRequestHandler):
-    server: Engine
+class _RequestHandler(BaseHTTPRequestHandler):
+    server: FakeContainerApi
 
     def do_GET(self) -> None:
         is_version = self.path.endswith("/version")
-        self._say(200 if is_version else NOT_FOUND, {"ApiVersion": "1.44"})
+        self._respond(200 if is_version else NOT_FOUND, {"ApiVersion": "1.44"})
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         self.server.asked.append((self.path, json.loads(body or b"{}")))
-        self._say(self.server.creates, {})
+        self._respond(self.server.creates, {})
 
-    def _say(self, status: int, value: dict[str, str]) -> None:
+    def _respond(self, status: int, value: dict[str, str]) -> None:
         data = json.dumps({"message": "of the test", **value}).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
@@ -84,8 +84,8 @@ class _Answers(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
-    with Engine() as server:
+def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeContainerApi]:
+    with FakeContainerApi() as server:
         Thread(target=server.serve_forever, daemon=True).start()
         monkeypatch.setenv("DOCKER_HOST", f"tcp://{server.place}")
         yield server
@@ -94,17 +94,20 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
-        running.set_governed_patterns("*/a")
-        yield running
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as fake_node,
+    ):
+        fake_node.set_governed_patterns("*/a")
+        yield fake_node
 
 
-def docker() -> dict[str, Any]:
+def build_docker_config() -> dict[str, Any]:
     config = {"image": "ours:1", "network": "pipelines"}
     return {"module": "dagster_docker", "class": "DockerRunLauncher", "config": config}
 
 
-def kubernetes(place: Path, engine: Engine) -> dict[str, Any]:
+def build_kubernetes_config(directory: Path, engine: FakeContainerApi) -> dict[str, Any]:
     """Its launcher, with a configuration of the client that names the test's server."""
     known = {
         "current-context": "test",
@@ -112,10 +115,10 @@ def kubernetes(place: Path, engine: Engine) -> dict[str, Any]:
         "clusters": [{"name": "test", "cluster": {"server": f"http://{engine.place}"}}],
         "users": [{"name": "test", "user": {}}],
     }
-    (place / "kube.json").write_text(json.dumps(known))
+    (directory / "kube.json").write_text(json.dumps(known))
     config = {
         "load_incluster_config": False,
-        "kubeconfig_file": str(place / "kube.json"),
+        "kubeconfig_file": str(directory / "kube.json"),
         "job_image": "ours:2",
         "job_namespace": "pipelines",
         "service_account_name": "dagster",
@@ -125,31 +128,33 @@ def kubernetes(place: Path, engine: Engine) -> dict[str, Any]:
     return {"module": "dagster_k8s", "class": "K8sRunLauncher", "config": config}
 
 
-def execute_job(made: RunQueue, place: Path, job: str) -> None:
+def execute_job(queue: RunQueue, directory: Path, job: str) -> None:
     """Work on a run in this process, as its container does. It fails at the first step, which is not created."""
-    found = ReconstructableJob.for_file(str(place / "contained.py"), job)
-    with dg.execute_job(found, instance=made.instance) as result:
+    reconstructable_job = ReconstructableJob.for_file(str(directory / "contained.py"), job)
+    with dg.execute_job(reconstructable_job, instance=queue.instance) as result:
         assert not result.success
 
 
 def test_container_executors_use_inner_launcher_settings(
-    tmp_path: Path, node: FakeNode, engine: Engine
+    tmp_path: Path, node: FakeNode, engine: FakeContainerApi
 ) -> None:
     file = tmp_path / "contained.py"
     file.write_text(DEFINITIONS)
-    with open_run_queue(tmp_path / "docker", file, node.home, launcher={"inner": docker()}) as made:
-        execute_job(made, tmp_path, "in_docker")
-    ((path, asked),) = engine.asked
+    with open_run_queue(
+        tmp_path / "docker", file, node.home, launcher={"inner": build_docker_config()}
+    ) as queue:
+        execute_job(queue, tmp_path, "in_docker")
+    ((path, body),) = engine.asked
     assert "/containers/create" in path
-    assert (asked["Image"], asked["HostConfig"]["NetworkMode"]) == ("ours:1", "pipelines")
+    assert (body["Image"], body["HostConfig"]["NetworkMode"]) == ("ours:1", "pipelines")
 
     engine.asked.clear()
     with open_run_queue(
-        tmp_path / "k8s", file, node.home, launcher={"inner": kubernetes(tmp_path, engine)}
-    ) as made:
-        execute_job(made, tmp_path, "in_kubernetes")
-    path, asked = engine.asked[0]
-    pod = asked["spec"]["template"]["spec"]
+        tmp_path / "k8s", file, node.home, launcher={"inner": build_kubernetes_config(tmp_path, engine)}
+    ) as queue:
+        execute_job(queue, tmp_path, "in_kubernetes")
+    path, body = engine.asked[0]
+    pod = body["spec"]["template"]["spec"]
     assert path == "/apis/batch/v1/namespaces/pipelines/jobs"
     assert (pod["containers"][0]["image"], pod["serviceAccountName"]) == ("ours:2", "dagster")
 
@@ -159,62 +164,62 @@ def test_ungoverned_location_and_its_step_pods_never_get_the_production_account(
 ):
     file = tmp_path / "contained.py"
     file.write_text(DEFINITIONS)
-    inner = kubernetes(tmp_path, engine)
-    own = kubernetes(tmp_path, engine)
+    inner = build_kubernetes_config(tmp_path, engine)
+    launcher_config = build_kubernetes_config(tmp_path, engine)
 
     def open_queue(entry):
         return open_run_queue(
             tmp_path / "dagster", file, node.home, launcher={"inner": inner, "ungoverned_locations": [entry]}
         )
 
-    for entry in (LOCATION, {"name": LOCATION, "inner": own}):
-        with pytest.raises(ConfigError, match="pipelines/dagster"), open_queue(entry) as made:
-            made.launcher.join()
+    for entry in (LOCATION, {"name": LOCATION, "inner": launcher_config}):
+        with pytest.raises(ConfigError, match="pipelines/dagster"), open_queue(entry) as queue:
+            queue.launcher.join()
 
-    own["config"] |= {"service_account_name": "finance", "env_vars": ["TEAM=finance"]}
+    launcher_config["config"] |= {"service_account_name": "finance", "env_vars": ["TEAM=finance"]}
     engine.creates = CREATED
     for name, account in (("another", "dagster"), (LOCATION, "finance")):
-        with open_queue({"name": name, "inner": own}) as made:
-            made.submit(job="in_kubernetes")
-            made.run_daemon_iterations()
+        with open_queue({"name": name, "inner": launcher_config}) as queue:
+            queue.submit(job="in_kubernetes")
+            queue.run_daemon_iterations()
         pod = engine.asked.pop()[1]["spec"]["template"]["spec"]
         assert pod["serviceAccountName"] == account
 
-    with open_queue({"name": LOCATION, "inner": own}) as made:
+    with open_queue({"name": LOCATION, "inner": launcher_config}) as queue:
         for override in (
             {"service_account_name": "dagster"},
             {"serviceAccountName": "dagster"},
             {"serviceAccountName": "", "serviceAccount": "dagster"},
         ):
-            run = made.submit(
+            run = queue.submit(
                 job="in_kubernetes", tags={"dagster-k8s/config": json.dumps({"pod_spec_config": override})}
             )
-            made.run_daemon_iterations()
-            assert (made.get_status(run), engine.asked) == ("FAILURE", [])
+            queue.run_daemon_iterations()
+            assert (queue.get_status(run), engine.asked) == ("FAILURE", [])
 
-    variables = {each["name"]: each["value"] for each in pod["containers"][0]["env"]}
+    variables = {variable["name"]: variable["value"] for variable in pod["containers"][0]["env"]}
     assert variables["TEAM"] == "finance"
     monkeypatch.setenv("COMITY_UNGOVERNED_LOCATION", variables["COMITY_UNGOVERNED_LOCATION"])
     engine.creates = FORBIDDEN
-    with open_queue({"name": LOCATION, "inner": own}) as made:
-        execute_job(made, tmp_path, "in_kubernetes")
+    with open_queue({"name": LOCATION, "inner": launcher_config}) as queue:
+        execute_job(queue, tmp_path, "in_kubernetes")
     assert engine.asked[0][1]["spec"]["template"]["spec"]["serviceAccountName"] == "finance"
 
 
 def test_run_unknown_to_kubernetes_fails_only_after_start_timeout(
-    tmp_path: Path, node: FakeNode, engine: Engine
+    tmp_path: Path, node: FakeNode, engine: FakeContainerApi
 ) -> None:
     file = tmp_path / "contained.py"
     file.write_text(DEFINITIONS)
     engine.creates = CREATED
-    inner = kubernetes(tmp_path, engine)
-    with open_run_queue(tmp_path / "dagster", file, node.home, launcher={"inner": inner}) as made:
-        run = made.submit(job="in_kubernetes")
-        made.run_daemon_iterations()
-        ((_, asked),) = engine.asked
-        assert asked["spec"]["template"]["spec"]["containers"][0]["image"] == "ours:2"
-        launched = time.time()
-        made.coordinator.poll_runs(launched + LAUNCH_S_MAX + 1)
-        assert made.get_status(run) == "STARTING"
-        made.coordinator.poll_runs(launched + made.launcher.start_max_s + 1)
-        assert made.get_status(run) == "FAILURE"
+    inner = build_kubernetes_config(tmp_path, engine)
+    with open_run_queue(tmp_path / "dagster", file, node.home, launcher={"inner": inner}) as queue:
+        run = queue.submit(job="in_kubernetes")
+        queue.run_daemon_iterations()
+        ((_, body),) = engine.asked
+        assert body["spec"]["template"]["spec"]["containers"][0]["image"] == "ours:2"
+        launched_at = time.time()
+        queue.coordinator.poll_runs(launched_at + LAUNCH_S_MAX + 1)
+        assert queue.get_status(run) == "STARTING"
+        queue.coordinator.poll_runs(launched_at + queue.launcher.start_max_s + 1)
+        assert queue.get_status(run) == "FAILURE"

@@ -57,7 +57,7 @@ def test_multiprocess_job_is_gated_and_recorded(node: FakeNode, tmp_path: Path) 
     file = tmp_path / "definitions.py"
     file.write_text(DEFINITIONS)
     (tmp_path / "dagster").mkdir()
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "dagster", "job", "execute", "-f", str(file), "-j", "study"],
         env={
             **os.environ,
@@ -71,11 +71,13 @@ def test_multiprocess_job_is_gated_and_recorded(node: FakeNode, tmp_path: Path) 
         timeout=240,
         check=False,
     )
-    assert "Comity: Step refused_one was refused: the purpose is not allowed" in done.stderr
-    assert "this function must not run" not in done.stderr
+    assert "Comity: Step refused_one was refused: the purpose is not allowed" in result.stderr
+    assert "this function must not run" not in result.stderr
     assert pq.read_table(tmp_path / "own" / "pooled.parquet").to_pydict() == {"time": [1, 2]}
-    assert [(each.asset, bool(each.intent)) for each in node.reads] == [("released", True)]
+    assert [(read_request.asset, bool(read_request.intent)) for read_request in node.reads] == [
+        ("released", True)
+    ]
     # Every process measured the same code, in the same environment.
-    assert {form.step for form in node.steps} == {"released", "pooled", "refused_one"}
-    assert len({(form.code, form.run) for form in node.steps}) == 1
-    assert len({form.context.distributions for form in node.steps if form.context is not None}) == 1
+    assert {request.step for request in node.steps} == {"released", "pooled", "refused_one"}
+    assert len({(request.code, request.run) for request in node.steps}) == 1
+    assert len({request.context.distributions for request in node.steps if request.context is not None}) == 1

@@ -11,7 +11,7 @@ from launch_gate_project import open_launch_queue
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
-MANY = """
+MANY_ASSETS = """
 import dagster as dg
 from comity.dagster_bridge import govern
 
@@ -28,27 +28,27 @@ GOVERN
 
 def test_run_in_audit_mode_sends_no_launch_request(tmp_path: Path, node: FakeNode) -> None:
     """Neither does one that reads an enforced asset. The two others differ in what is enforced."""
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     node.set_governed_patterns("*/**")
     node.set_audit_mode_patterns("*/**", "!clinic-north.example/a", "!clinic-north.example/other")
-    with open_launch_queue(tmp_path, node) as made:
-        seen = made.submit("b", "c")
-        mixed = made.submit("c", "other")
-        made.run_daemon_iterations()
-        assert sorted(made.launched_run_ids) == sorted([seen, mixed])
-        assert made.list_bridge_messages(seen) == []
-        (form,) = node.launches
-        assert form.run == mixed
+    with open_launch_queue(tmp_path, node) as queue:
+        seen = queue.submit("b", "c")
+        mixed_run = queue.submit("c", "other")
+        queue.run_daemon_iterations()
+        assert sorted(queue.launched_run_ids) == sorted([seen, mixed_run])
+        assert queue.list_bridge_messages(seen) == []
+        (request,) = node.launches
+        assert request.run == mixed_run
 
 
 def test_run_too_large_for_intent_is_launched_in_audit_mode(tmp_path: Path, node: FakeNode) -> None:
     node.set_governed_patterns("*/total")
-    with open_launch_queue(tmp_path, node, definitions=MANY) as made:
-        refused = made.submit("total")
-        made.run_daemon_iterations()
-        assert made.get_status(refused) == "FAILURE"
+    with open_launch_queue(tmp_path, node, definitions=MANY_ASSETS) as queue:
+        refused = queue.submit("total")
+        queue.run_daemon_iterations()
+        assert queue.get_status(refused) == "FAILURE"
         node.set_audit_mode_patterns("*/**")
-        launched = made.submit("total")
-        made.run_daemon_iterations()
-        assert list(made.launched_run_ids) == [launched]
-        assert made.list_bridge_messages(launched) == []
+        launched_run = queue.submit("total")
+        queue.run_daemon_iterations()
+        assert list(queue.launched_run_ids) == [launched_run]
+        assert queue.list_bridge_messages(launched_run) == []

@@ -39,7 +39,7 @@ TAIL = """
 GOVERN
 """
 
-FORMS: dict[str, tuple[str, list[str], dict[str, Any]]] = {
+JOB_CASES: dict[str, tuple[str, list[str], dict[str, Any]]] = {
     "asset": ("@dg.asset\ndef x(): return 1\nmade = [x]", ["x"], {}),
     "asset with a configuration": (
         "@dg.asset(config_schema={'file': str})\ndef x(): return 1\nmade = [x]",
@@ -176,12 +176,15 @@ FORMS: dict[str, tuple[str, list[str], dict[str, Any]]] = {
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
-        running.set_governed_patterns("*/**")
-        yield running
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as fake_node,
+    ):
+        fake_node.set_governed_patterns("*/**")
+        yield fake_node
 
 
-def loaded(file: Path) -> dg.Definitions:
+def load_definitions(file: Path) -> dg.Definitions:
     spec = importlib.util.spec_from_file_location(f"again_{abs(hash(file))}", file)
     assert spec is not None
     assert spec.loader is not None
@@ -192,50 +195,61 @@ def loaded(file: Path) -> dg.Definitions:
     return defs
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_step_request_matches_launch_request(tmp_path: Path, node: FakeNode, form: str) -> None:
-    body, select, options = FORMS[form]
+@pytest.mark.parametrize("case", JOB_CASES)
+def test_step_request_matches_launch_request(tmp_path: Path, node: FakeNode, case: str) -> None:
+    body, select, options = JOB_CASES[case]
     text = f"{HEAD}\n{body}\ndefs = dg.Definitions(assets=made)\n{TAIL}"
-    govern = (
+    govern_call = (
         f'govern(defs, home="{node.home}", purpose="care", code_root="{tmp_path}", revision="7",'
         ' unbound_reads="allow", unbound_writes="allow", wait_max_s=0)'
     )
-    with open_launch_queue(tmp_path, node, govern, text) as made:
-        if form == "dynamic partition":
-            made.instance.add_dynamic_partitions("people", ["p-17"])
-        run = made.submit(*select, **options)
-        made.run_daemon_iterations()
-        (launched,) = node.launches
-        assert launched.later == []
-        job = loaded(tmp_path / "launched_definitions.py").resolve_implicit_global_asset_job_def()
+    with open_launch_queue(tmp_path, node, govern_call, text) as queue:
+        if case == "dynamic partition":
+            queue.instance.add_dynamic_partitions("people", ["p-17"])
+        run = queue.submit(*select, **options)
+        queue.run_daemon_iterations()
+        (launch_request,) = node.launches
+        assert launch_request.later == []
+        job = load_definitions(tmp_path / "launched_definitions.py").resolve_implicit_global_asset_job_def()
         job.get_subset(asset_selection={dg.AssetKey(name.split("/")) for name in select}).execute_in_process(
-            instance=made.instance,
+            instance=queue.instance,
             partition_key=None if "last" in options else options.get("partition"),
             run_config=options.get("config"),
-            tags=dict(made.get_run(run).tags),
+            tags=dict(queue.get_run(run).tags),
             raise_on_error=False,
         )
-        said = {each.step: each for each in node.steps}
+        requests_by_step = {request.step: request for request in node.steps}
         if "tags" in options:
-            purposes = {each.step: each.purpose for each in node.steps}
+            purposes = {request.step: request.purpose for request in node.steps}
             assert purposes == {"x": "research", "y": "billing", "z": "teaching"}
-        for unit in launched.steps:
-            own = said[unit.step]
-            asked = build_step_request(launched, unit)
+        for unit in launch_request.steps:
+            step_request = requests_by_step[unit.step]
+            expected_request = build_step_request(launch_request, unit)
             # The run is another one here, which was started by hand and from no code location. Of what was begun before
             # a step nothing is said at the launch. Once it runs a step makes all that it was started for, or fails.
             # Only dbt leaves out models.
-            assert own.together == ("dbt" not in form)
-            same = replace(own, run=asked.run, location=asked.location, wait_s=0.0, checks=[], goes_on=[])
+            assert step_request.together == ("dbt" not in case)
+            same = replace(
+                step_request,
+                run=expected_request.run,
+                location=expected_request.location,
+                wait_s=0.0,
+                checks=[],
+                goes_on=[],
+            )
             # Only a running step knows which inputs it doesn't load.
-            same = replace(same, together=asked.together, unloaded=[])
+            same = replace(same, together=expected_request.together, unloaded=[])
             # The node tracks readers when the step itself asks.
             same = replace(same, outputs=[replace(output, has_reader=None) for output in same.outputs])
-            assert asked.sources is not None
-            sources = asked.sources.select_assets(sorted(each.asset for each in asked.outputs))
-            assert own.sources is not None
-            assert own.sources.compute_digests(own.sources.assets) == sources.compute_digests(sources.assets)
-            assert replace(same, sources=None) == replace(asked, wait_s=0.0, sources=None)
+            assert expected_request.sources is not None
+            sources = expected_request.sources.select_assets(
+                sorted(output.asset for output in expected_request.outputs)
+            )
+            assert step_request.sources is not None
+            assert step_request.sources.compute_digests(
+                step_request.sources.assets
+            ) == sources.compute_digests(sources.assets)
+            assert replace(same, sources=None) == replace(expected_request, wait_s=0.0, sources=None)
 
 
 def test_run_with_many_steps_sends_one_capped_launch_request(tmp_path: Path, node: FakeNode) -> None:
@@ -253,10 +267,10 @@ far = [made(f"far_{n}", "near_0") for n in range(80)]
 defs = dg.Definitions(assets=[*near, *far])
 GOVERN
 """
-    with open_launch_queue(tmp_path, node, definitions=text) as made:
-        run = made.submit()
-        made.run_daemon_iterations()
-        (form,) = node.launches
+    with open_launch_queue(tmp_path, node, definitions=text) as queue:
+        run = queue.submit()
+        queue.run_daemon_iterations()
+        (request,) = node.launches
         # What does not fit into it asks for itself when it begins.
-        assert (len(form.steps), len(form.later)) == (256, 64)
-        assert list(made.launched_run_ids) == [run]
+        assert (len(request.steps), len(request.later)) == (256, 64)
+        assert list(queue.launched_run_ids) == [run]

@@ -75,149 +75,158 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("dagster_service")]
 
 
 @asynccontextmanager
-async def serving(
-    place: Path, tmp_path: Path
+async def run_services(
+    directory: Path, tmp_path: Path
 ) -> AsyncGenerator[tuple[InProcessNode, DagsterDeployment, NodeGroup]]:
-    homes = create_coalition(place, (NORTH,), policy=build_policy_body(RULES + TICKETED))
+    node_dirs = create_coalition(directory, (NORTH,), policy=build_policy_body(RULES + TICKETED))
     file = tmp_path / "definitions.py"
-    text = textwrap.dedent(DEFINITIONS).replace("HOME", str(homes[NORTH].path)).replace("ROOT", str(tmp_path))
+    text = (
+        textwrap.dedent(DEFINITIONS)
+        .replace("HOME", str(node_dirs[NORTH].path))
+        .replace("ROOT", str(tmp_path))
+    )
     file.write_text(text)
-    async with open_node_group() as here:
-        house = await here.start(homes[NORTH])
-        await publish_automation_credential(house)
-        stack = run_dagster_deployment(tmp_path / "dagster", file, homes[NORTH].path)
-        made = await trio.to_thread.run_sync(stack.__enter__)
+    async with open_node_group() as node_group:
+        node = await node_group.start(node_dirs[NORTH])
+        await publish_automation_credential(node)
+        stack = run_dagster_deployment(tmp_path / "dagster", file, node_dirs[NORTH].path)
+        deployment = await trio.to_thread.run_sync(stack.__enter__)
         try:
-            yield house, made, here
+            yield node, deployment, node_group
         finally:
             await trio.to_thread.run_sync(stack.__exit__, None, None, None)
 
 
-async def apart(function: Any, *args: Any, **kwargs: Any) -> Any:
+async def run_in_thread(function: Any, *args: Any, **kwargs: Any) -> Any:
     return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
 
 
-async def test_webserver_and_daemon_launch_only_permitted_runs(place: Path, tmp_path: Path) -> None:
+async def test_webserver_and_daemon_launch_only_permitted_runs(temp_dir: Path, tmp_path: Path) -> None:
     """One service for all: its four programs, and not what they do, take the time."""
-    async with serving(place, tmp_path) as (house, dagster, here):
-        await runs_are_permitted_and_refused(house, dagster)
-        await an_agent_launches_by_graphql_with_its_own_key_and_once(house, dagster)
-        await a_run_is_narrowed(dagster)
-        await a_run_is_held_over_restarts_of_daemon_and_node_and_released(house, dagster, here)
+    async with run_services(temp_dir, tmp_path) as (node, dagster, node_group):
+        await assert_runs_are_permitted_and_refused(node, dagster)
+        await assert_agent_launches_once_with_own_key(node, dagster)
+        await assert_run_is_narrowed(dagster)
+        await assert_hold_survives_restarts(node, dagster, node_group)
 
 
-async def runs_are_permitted_and_refused(house: InProcessNode, dagster: DagsterDeployment) -> None:
-    good = await apart(dagster.launch, job="apart")
-    bad = await apart(dagster.launch, "forbidden/x")
-    await apart(dagster.wait_for_run, good, "SUCCESS", outcome="execute", launch="handed")
-    await apart(dagster.wait_for_run, bad, "FAILURE", outcome="refuse", reason="forbidden_class")
-    (event,) = await apart(dagster.list_bridge_events, bad)
+async def assert_runs_are_permitted_and_refused(node: InProcessNode, dagster: DagsterDeployment) -> None:
+    permitted_run = await run_in_thread(dagster.launch, job="apart")
+    refused_run = await run_in_thread(dagster.launch, "forbidden/x")
+    await run_in_thread(dagster.wait_for_run, permitted_run, "SUCCESS", outcome="execute", launch="handed")
+    await run_in_thread(
+        dagster.wait_for_run, refused_run, "FAILURE", outcome="refuse", reason="forbidden_class"
+    )
+    (event,) = await run_in_thread(dagster.list_bridge_events, refused_run)
     assert "comity/table" in event["metadata"]
     assert "comity/votes" in event["metadata"]
     # One decision for each step: the launch has asked for what the step has used.
-    intents = await house.call_api(lambda client: client.list_intents(), "reader")
-    assert [sum(each["run"] == run for each in intents) for run in (good, bad)] == [1, 1]
+    intents = await node.call_api(lambda client: client.list_intents(), "reader")
+    assert [sum(intent["run"] == run for intent in intents) for run in (permitted_run, refused_run)] == [1, 1]
 
 
-async def a_run_is_narrowed(dagster: DagsterDeployment) -> None:
-    both = await apart(dagster.launch, "plain/a", "forbidden/x")
-    state = await apart(dagster.wait_for_run, both, "CANCELED", outcome="restrict")
+async def assert_run_is_narrowed(dagster: DagsterDeployment) -> None:
+    mixed_run = await run_in_thread(dagster.launch, "plain/a", "forbidden/x")
+    state = await run_in_thread(dagster.wait_for_run, mixed_run, "CANCELED", outcome="restrict")
     child = state.tags["comity/narrowed_to"]
-    await apart(dagster.wait_for_run, child, "SUCCESS", continues=both)
+    await run_in_thread(dagster.wait_for_run, child, "SUCCESS", continues=mixed_run)
 
 
-async def a_run_is_held_over_restarts_of_daemon_and_node_and_released(
-    house: InProcessNode, dagster: DagsterDeployment, here: NodeGroup
+async def assert_hold_survives_restarts(
+    node: InProcessNode, dagster: DagsterDeployment, node_group: NodeGroup
 ) -> None:
-    held = await apart(dagster.launch, "pooled")
-    state = await apart(dagster.wait_for_run, held, "QUEUED", hold="held")
+    held_run = await run_in_thread(dagster.launch, "pooled")
+    state = await run_in_thread(dagster.wait_for_run, held_run, "QUEUED", hold="held")
     assert "data-protection-officer" in state.tags["comity/needs"]
-    await apart(dagster.stop_process, "daemon", kill=True)
-    await house.shut_down()
-    await apart(dagster.start_process, "daemon")
-    other = await apart(dagster.launch, "plain/a")
+    await run_in_thread(dagster.stop_process, "daemon", kill=True)
+    await node.shut_down()
+    await run_in_thread(dagster.start_process, "daemon")
+    other = await run_in_thread(dagster.launch, "plain/a")
     # The node is down, and it may govern it.
-    await apart(dagster.wait_for_run, other, "QUEUED", hold="held", reason="node_not_running")
-    back = await here.start(house.home)
-    await apart(dagster.wait_for_run, other, "SUCCESS", hold="released")
-    assert (await apart(dagster.web.get_run_state, held)).status == "QUEUED"
-    await approve(back, state.tags["comity/intent"])
-    await apart(dagster.wait_for_run, held, "SUCCESS", hold="released")
-    events = await apart(dagster.list_bridge_events, held)
+    await run_in_thread(dagster.wait_for_run, other, "QUEUED", hold="held", reason="node_not_running")
+    restarted_node = await node_group.start(node.home)
+    await run_in_thread(dagster.wait_for_run, other, "SUCCESS", hold="released")
+    assert (await run_in_thread(dagster.web.get_run_state, held_run)).status == "QUEUED"
+    await approve(restarted_node, state.tags["comity/intent"])
+    await run_in_thread(dagster.wait_for_run, held_run, "SUCCESS", hold="released")
+    events = await run_in_thread(dagster.list_bridge_events, held_run)
     assert [event["message"].partition("] ")[2] for event in events] == ["Comity: The run is permitted."]
 
 
-async def an_agent_launches_by_graphql_with_its_own_key_and_once(
-    house: InProcessNode, dagster: DagsterDeployment
-) -> None:
+async def assert_agent_launches_once_with_own_key(node: InProcessNode, dagster: DagsterDeployment) -> None:
     # A click, a schedule or a sensor asks for nobody: policy wants somebody's ticket.
-    clicked = await apart(dagster.launch, "survival")
-    await apart(dagster.wait_for_run, clicked, "QUEUED", hold="held", reason="nobody_asked")
+    ui_run = await run_in_thread(dagster.launch, "survival")
+    await run_in_thread(dagster.wait_for_run, ui_run, "QUEUED", hold="held", reason="nobody_asked")
     # The person who has clicked puts their name to the run, as on the page.
-    clicker = await person(
-        house, CredentialOptions("operator/clicks", "person", ("data-steward",), assets=("survival",))
+    ui_user = await create_person(
+        node, CredentialOptions("operator/clicks", "person", ("data-steward",), assets=("survival",))
     )
-    ticket = sign_launch_ticket(clicker, TicketOptions(clicked, "__ASSET_JOB", ("survival",)))
-    await submit_record(house, ticket)
-    state = await apart(dagster.wait_for_run, clicked, "SUCCESS", hold="released", outcome="execute")
+    ticket = sign_launch_ticket(ui_user, TicketOptions(ui_run, "__ASSET_JOB", ("survival",)))
+    await submit_record(node, ticket)
+    state = await run_in_thread(dagster.wait_for_run, ui_run, "SUCCESS", hold="released", outcome="execute")
     assert read_ticket_from_tags(state.tags) == base64.b64encode(ticket.to_bytes()).decode()
-    told = (await house.call_api(lambda client: client.get_explanation(clicked), "reader"))["intents"]
-    made = [each["intent"]["requester"] for each in told if each["work"]]
-    assert made == [f"spiffe://{NORTH}/operator/clicks"]
-    place = await apart(dagster.web.find, "__ASSET_JOB")
+    explanations = (await node.call_api(lambda client: client.get_explanation(ui_run), "reader"))["intents"]
+    requesters = [entry["intent"]["requester"] for entry in explanations if entry["work"]]
+    assert requesters == [f"spiffe://{NORTH}/operator/clicks"]
+    job_location = await run_in_thread(dagster.web.find, "__ASSET_JOB")
     with pytest.raises(ConfigError, match="not partitioned: survival"):
-        await apart(dagster.web.require_partition, place, "mon", ["survival"])
-    launched = await launched_by_agent(house, dagster, "--wait", "100")
-    assert (launched["status"], launched["tags"]["comity/outcome"]) == ("SUCCESS", "execute")
-    state = await apart(dagster.web.get_run_state, launched["run"])
+        await run_in_thread(dagster.web.require_partition, job_location, "mon", ["survival"])
+    launch_result = await launch_as_agent(node, dagster, "--wait", "100")
+    assert (launch_result["status"], launch_result["tags"]["comity/outcome"]) == ("SUCCESS", "execute")
+    state = await run_in_thread(dagster.web.get_run_state, launch_result["run"])
     tags = {TICKET_TAG: state.tags[TICKET_TAG]}
     # Whoever sees the ticket in the tags launches nothing with it.
-    again = await apart(dagster.launch, "survival", tags=tags)
-    await apart(dagster.wait_for_run, again, "FAILURE", outcome="refuse", reason="ticket_used")
-    (event,) = await apart(dagster.list_bridge_events, again)
-    (refusal,) = (await house.call_api(lambda client: client.get_explanation(again), "reader"))["refused"]
+    replayed_run = await run_in_thread(dagster.launch, "survival", tags=tags)
+    await run_in_thread(dagster.wait_for_run, replayed_run, "FAILURE", outcome="refuse", reason="ticket_used")
+    (event,) = await run_in_thread(dagster.list_bridge_events, replayed_run)
+    (refusal,) = (await node.call_api(lambda client: client.get_explanation(replayed_run), "reader"))[
+        "refused"
+    ]
     for text in (event["message"], refusal["message"]):
         assert "Start a new run with `comity launch`, or remove the comity/ticket tag" in text
-    other = await apart(dagster.launch, "plain/a", tags=tags)
-    await apart(dagster.wait_for_run, other, "FAILURE", outcome="refuse")
-    lineage = await house.call_api(lambda client: client.get_explanation(f"{NORTH}/survival"), "reader")
+    other = await run_in_thread(dagster.launch, "plain/a", tags=tags)
+    await run_in_thread(dagster.wait_for_run, other, "FAILURE", outcome="refuse")
+    lineage = await node.call_api(lambda client: client.get_explanation(f"{NORTH}/survival"), "reader")
     assert lineage
 
 
-async def person(house: InProcessNode, wish: CredentialOptions) -> Any:
-    path = house.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
+async def create_person(node: InProcessNode, credential_options: CredentialOptions) -> Any:
+    path = node.home.path / f"{credential_options.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = sign_credential(
-        create_signing_context(house.home), dataclasses.replace(wish, public=get_public_key_path(path))
+        create_signing_context(node.home),
+        dataclasses.replace(credential_options, public=get_public_key_path(path)),
     )
-    await submit_record(house, credential)
-    return create_signing_context(house.home).load_holder_identity(path, credential)
+    await submit_record(node, credential)
+    return create_signing_context(node.home).load_holder_identity(path, credential)
 
 
-async def launched_by_agent(house: InProcessNode, dagster: DagsterDeployment, *more: str) -> Any:
+async def launch_as_agent(node: InProcessNode, dagster: DagsterDeployment, *more: str) -> Any:
     """`comity launch`, with no more than the agent's key, its credential as a file, and the webserver's address."""
-    wish = CredentialOptions("operator/agent", "person", ("data-steward",), assets=("survival",))
-    holder = await person(house, wish)
-    record = (await house.call_api(lambda client: client.get_record(holder.authority.hex()), "reader"))[
+    credential_options = CredentialOptions(
+        "operator/agent", "person", ("data-steward",), assets=("survival",)
+    )
+    holder = await create_person(node, credential_options)
+    record = (await node.call_api(lambda client: client.get_record(holder.authority.hex()), "reader"))[
         "record"
     ]
-    credential = house.home.path / "agent.credential"
+    credential = node.home.path / "agent.credential"
     credential.write_bytes(base64.b64decode(record))
-    words = ["launch", "__ASSET_JOB", "--select", "survival", "--key", str(house.home.path / "agent.pem")]
-    words += ["--credential", str(credential), "--url", dagster.web.url, "--json", *more]
-    run = await apart(ComityProcess, words, build_clean_environment(), stdout=PIPE, stderr=PIPE)
-    said, complaints = await apart(run.communicate)
-    assert run.returncode == 0, complaints
-    return json.loads(said)
+    arguments = ["launch", "__ASSET_JOB", "--select", "survival", "--key", str(node.home.path / "agent.pem")]
+    arguments += ["--credential", str(credential), "--url", dagster.web.url, "--json", *more]
+    run = await run_in_thread(ComityProcess, arguments, build_clean_environment(), stdout=PIPE, stderr=PIPE)
+    output, errors = await run_in_thread(run.communicate)
+    assert run.returncode == 0, errors
+    return json.loads(output)
 
 
-async def approve(house: InProcessNode, intent: str) -> None:
+async def approve(node: InProcessNode, intent: str) -> None:
     from comity.node.signing.approvals_and_tickets import sign_approval
     from comity.protocol.serialization.envelope import decode_record
 
-    wish = CredentialOptions(
+    credential_options = CredentialOptions(
         "operator/dpo", "person", ("data-protection-officer",), actions=("approve",), assets=("**",)
     )
-    officer = await person(house, wish)
-    record = (await house.call_api(lambda client: client.get_record(intent), "reader"))["record"]
-    await submit_record(house, sign_approval(officer, decode_record(base64.b64decode(record)), hours=1))
+    officer = await create_person(node, credential_options)
+    record = (await node.call_api(lambda client: client.get_record(intent), "reader"))["record"]
+    await submit_record(node, sign_approval(officer, decode_record(base64.b64decode(record)), hours=1))

@@ -28,9 +28,12 @@ ZONES = {"America/Los_Angeles": -8, "Asia/Tokyo": 9}
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
-        running.set_governed_patterns("*/a")
-        yield running
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as fake_node,
+    ):
+        fake_node.set_governed_patterns("*/a")
+        yield fake_node
 
 
 @pytest.fixture(params=ZONES)
@@ -42,34 +45,34 @@ def zone(request: pytest.FixtureRequest) -> Iterator[str]:
     time.tzset()
 
 
-def begins_in_time(made: RunQueue, run: str) -> None:
+def assert_start_deadline(queue: RunQueue, run: str) -> None:
     """Look at a run that has just been launched, when it may still begin, and when it will not any more."""
-    launched = time.time()
+    launched_at = time.time()
     RecordingLauncher.health = WorkerStatus.NOT_FOUND
     for after_s, status in (
         (0, "STARTING"),
         (LAUNCH_S_MAX, "STARTING"),
-        (made.launcher.start_max_s, "FAILURE"),
+        (queue.launcher.start_max_s, "FAILURE"),
     ):
-        made.coordinator.poll_runs(launched + after_s + 1)
-        assert made.get_status(run) == status, after_s
+        queue.coordinator.poll_runs(launched_at + after_s + 1)
+        assert queue.get_status(run) == status, after_s
 
 
 def test_start_timeout_is_independent_of_time_zone(tmp_path: Path, node: FakeNode, zone: str) -> None:
-    with open_launch_queue(tmp_path, node) as made:
-        run = made.submit("a")
-        made.run_daemon_iterations()
+    with open_launch_queue(tmp_path, node) as queue:
+        run = queue.submit("a")
+        queue.run_daemon_iterations()
         with sqlite3.connect(tmp_path / "dagster/history/runs.db") as records:
             # As a PostgreSQL server of this zone keeps them.
             shift = f"datetime(update_timestamp, '{ZONES[zone]} hours')"
             records.execute(f"UPDATE runs SET update_timestamp = {shift}")
-        begins_in_time(made, run)
+        assert_start_deadline(queue, run)
 
 
 def test_start_timeout_is_correct_with_postgresql_west_of_utc(tmp_path: Path, node: FakeNode) -> None:
     with run_postgresql("America/Los_Angeles") as url:
         storage = {"postgres": {"postgres_url": url}}
-        with open_launch_queue(tmp_path, node, storage=storage) as made:
-            run = made.submit("a")
-            made.run_daemon_iterations()
-            begins_in_time(made, run)
+        with open_launch_queue(tmp_path, node, storage=storage) as queue:
+            run = queue.submit("a")
+            queue.run_daemon_iterations()
+            assert_start_deadline(queue, run)

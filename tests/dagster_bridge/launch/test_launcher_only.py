@@ -41,8 +41,8 @@ def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: Fak
             return run
 
         waiting = launch("a")
-        denied = launch("other")
-        assert (runs.get_status(waiting), runs.get_status(denied), runs.launched_run_ids) == (
+        denied_run = launch("other")
+        assert (runs.get_status(waiting), runs.get_status(denied_run), runs.launched_run_ids) == (
             "FAILURE",
             "FAILURE",
             [],
@@ -50,12 +50,12 @@ def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: Fak
         assert "an approval by health/dpo" in runs.list_bridge_messages(waiting)[0][0]
         node.decisions["a"] = decide_execute
         approved = launch("a")
-        split = launch("a", "other")
-        ungoverned = launch("free")
+        split_run = launch("a", "other")
+        ungoverned_run = launch("free")
         assert set(runs.launched_run_ids) == {
             approved,
-            runs.get_comity_tags(split)["narrowed_to"],
-            ungoverned,
+            runs.get_comity_tags(split_run)["narrowed_to"],
+            ungoverned_run,
         }
 
 

@@ -38,7 +38,7 @@ defs = govern(dg.Definitions([rides], jobs=[housekeeping]))
 
 
 @pytest.fixture
-def site(place, monkeypatch):
+def site(temp_dir, monkeypatch):
     """A stopped node, with this process as its worker. `connections` lists the attempts of the daemon's thread."""
     monkeypatch.setattr("comity.dagster_bridge.launch.coordinator.RELAUNCH_DELAY_S_MIN", 0)
     monkeypatch.setattr(circuit_breaker, "CONNECT_TIMEOUT_S", 1)
@@ -52,13 +52,13 @@ def site(place, monkeypatch):
         return create_connection(*arguments)
 
     monkeypatch.setattr(TlsAddress, "create_connection", count_connection)
-    file = place / "code/outage_definitions.py"
+    file = temp_dir / "code/outage_definitions.py"
     (port,) = find_free_ports(1)
     file.parent.mkdir()
     file.write_text(DEFINITIONS)
-    with run_study_harness() as here:
-        clinic = create_query_member(here, workers_listen=f"127.0.0.1:{port}")
-        here.create_coalition("home", [clinic], build_policy_toml({"*/**": "internal"}))
+    with run_study_harness() as harness:
+        clinic = create_query_member(harness, workers_listen=f"127.0.0.1:{port}")
+        harness.create_coalition("home", [clinic], build_policy_toml({"*/**": "internal"}))
         variables = clinic.comity("worker", "issue", "dagster", "--asset", "**")["variables"]
         clinic.stop()
         connections.clear()
@@ -67,8 +67,8 @@ def site(place, monkeypatch):
                 file=file,
                 port=port,
                 connections=connections,
-                start=lambda: here.start(clinic),
-                open_queue=lambda **settings: open_run_queue(place / "dagster", file, "", **settings),
+                start=lambda: harness.start(clinic),
+                open_queue=lambda **settings: open_run_queue(temp_dir / "dagster", file, "", **settings),
             )
 
 

@@ -50,69 +50,71 @@ defs = govern(dg.Definitions([sales, report, released]))
 
 
 @pytest.fixture
-def here():
-    with run_study_harness() as running:
-        yield running
+def harness():
+    with run_study_harness() as study_harness:
+        yield study_harness
 
 
 @pytest.fixture
-def north(here):
-    member = here.member(NORTH)
+def north(harness):
+    member = harness.member(NORTH)
     enable_web_ui(NodeDirectory(member.home))
     rule = build_asset_rule("reviewed", DEFERRED, APPROVED)
-    here.create_coalition("home", [member], build_policy_toml({"*/**": "internal"}), rule)
+    harness.create_coalition("home", [member], build_policy_toml({"*/**": "internal"}), rule)
     return member
 
 
 @pytest.fixture
-def offline_partner(here, north):
-    institute = here.member(INSTITUTE)
-    here.create_coalition("study", [north, institute], build_policy_toml({"*/released": "released"}))
+def offline_partner(harness, north):
+    institute = harness.member(INSTITUTE)
+    harness.create_coalition("study", [north, institute], build_policy_toml({"*/released": "released"}))
     institute.stop()
     wait_until_truthy(lambda: north.reader("study").get_status()["reachable"] == 1)
     return institute
 
 
 @pytest.fixture
-def queue(here, north):
-    file = here.place / "code/quorum_definitions.py"
+def queue(harness, north):
+    file = harness.place / "code/quorum_definitions.py"
     file.parent.mkdir()
     file.write_text(DEFINITIONS)
     settings = {"max_user_code_failure_retries": 2, "user_code_failure_retry_delay": 30}
-    with open_run_queue(here.place / "dagster", file, north.home, queue=settings) as opened:
+    with open_run_queue(harness.place / "dagster", file, north.home, queue=settings) as opened:
         yield opened
 
 
 @pytest.mark.parametrize("limit", ["", "LAUNCH_LATER_STEPS_MAX", "LAUNCH_STEPS_MAX"])
-def test_run_is_held_until_a_later_step_has_a_quorum(here, north, offline_partner, queue, monkeypatch, limit):
+def test_run_is_held_until_a_later_step_has_a_quorum(
+    harness, north, offline_partner, queue, monkeypatch, limit
+):
     if limit:
         monkeypatch.setattr(f"comity.dagster_bridge.introspection.launch_facts.{limit}", 0)
     shared = queue.submit("sales", "released")
-    internal = queue.submit("sales", "report")
+    internal_run = queue.submit("sales", "report")
     queue.run_daemon_iterations(2)
-    assert queue.launched_run_ids == [internal]
+    assert queue.launched_run_ids == [internal_run]
     assert "no_quorum" in queue.get_comity_tags(shared)["reason"]
     assert launch_status(north, shared) == "waits"
 
-    here.start(offline_partner)
-    here.wait_until_connected(north, "study")
+    harness.start(offline_partner)
+    harness.wait_until_connected(north, "study")
     monkeypatch.setattr("comity.node.api.launch_routes.PARTNER_STARTUP_S", 600)
     assert launch_status(north, shared) == "waits"
     monkeypatch.setattr("comity.node.api.launch_routes.PARTNER_STARTUP_S", 0)
     assert launch_status(north, shared) == "ready"
     queue.coordinator.poll_runs(time.time() + 15)
     queue.run_daemon_iterations()
-    assert queue.launched_run_ids == [internal, shared]
+    assert queue.launched_run_ids == [internal_run, shared]
 
 
-def test_only_runs_for_the_same_partitions_are_duplicates(here, north, offline_partner, monkeypatch):
+def test_only_runs_for_the_same_partitions_are_duplicates(harness, north, offline_partner, monkeypatch):
     monkeypatch.setattr("comity.dagster_bridge.introspection.launch_facts.LAUNCH_STEPS_MAX", 0)
     options = 'partitions_def=dg.StaticPartitionsDefinition(["a", "b", "c"])'
-    file = here.place / "code/partitioned_quorum_definitions.py"
+    file = harness.place / "code/partitioned_quorum_definitions.py"
     file.parent.mkdir()
     file.write_text(DEFINITIONS.replace("@dg.asset", f"@dg.asset({options})"))
     tags = {"dagster/sensor_name": "new_sales"}
-    with open_run_queue(here.place / "dagster", file, north.home) as queue:
+    with open_run_queue(harness.place / "dagster", file, north.home) as queue:
         runs = []
         for first in ("b", "a", "a"):
             runs.append(queue.submit("sales", "released", partition=first, last="c", tags=tags))
@@ -132,7 +134,7 @@ def test_run_in_audit_mode_is_not_held(north, offline_partner, queue):
     assert queue.launched_run_ids == [run]
 
 
-def test_holds_leave_the_retries_for_an_unreachable_code_server(here, north, queue, monkeypatch):
+def test_holds_leave_the_retries_for_an_unreachable_code_server(harness, north, queue, monkeypatch):
     attempts = []
 
     def fail_launch(self, context):
@@ -145,7 +147,7 @@ def test_holds_leave_the_retries_for_an_unreachable_code_server(here, north, que
     for _ in range(2):
         queue.instance.add_run_tags(run, {"comity/hold": "released"})
         queue.run_daemon_iterations()
-    here.start(north)
+    harness.start(north)
     queue.launcher._breaker = CircuitBreaker()
     queue.instance.add_run_tags(run, {"comity/hold": "released"})
     for expected in (1, 2):
@@ -156,9 +158,14 @@ def test_holds_leave_the_retries_for_an_unreachable_code_server(here, north, que
     assert (len(attempts), queue.get_status(run)) == (3, "FAILURE")
 
 
-def test_step_that_gives_up_is_listed_and_its_later_permit_is_not_a_run(here, north):
+def test_step_that_gives_up_is_listed_and_its_later_permit_is_not_a_run(harness, north):
     approve = create_approver(north, "home")
-    options = {"outputs": ["reviewed"], "home": north.home, "store": here.place / "data", "wait_max_s": 0.5}
+    options = {
+        "outputs": ["reviewed"],
+        "home": north.home,
+        "store": harness.place / "data",
+        "wait_max_s": 0.5,
+    }
     with pytest.raises(comity.StepDeferred) as deferred, comity.step(**options):
         pytest.fail("The step ran without a permit.")
     approve(deferred.value.intent)

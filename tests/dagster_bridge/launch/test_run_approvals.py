@@ -41,17 +41,17 @@ TOGETHER = "@dg.multi_asset(specs=[dg.AssetSpec('pooled'), dg.AssetSpec(['plain'
 
 
 @dataclass
-class Approved:
+class ApprovalQueue:
     """A queue whose runs wait for a person, who approves them."""
 
     made: RunQueue
-    house: InProcessNode
+    node: InProcessNode
     officer: tuple[object, ...]
 
-    def until(self, holds: Callable[[], bool]) -> None:
+    def until(self, condition: Callable[[], bool]) -> None:
         """Let the queue's daemon go round until something is so."""
         wait = PollTimer(DEADLINE_S)
-        while not holds():
+        while not condition():
             wait.pause()
             self.made.run_daemon_iterations()
 
@@ -62,82 +62,86 @@ class Approved:
         return self.made.get_comity_tags(run)["intent"]
 
     def approve(self, intent: str) -> None:
-        run_comity("approve", intent, *self.officer, "--yes", "--home", self.house.home.path)
+        run_comity("approve", intent, *self.officer, "--yes", "--home", self.node.home.path)
 
     def launched(self, run: str) -> None:
         self.until(lambda: run in self.made.launched_run_ids)
 
     def make(self, intent: str) -> None:
         """Do the work that was permitted, as the process of a run does."""
-        client = self.house.create_client()
+        client = self.node.create_client()
         started = client.start_output(StartRequest(intent, "pooled"))
-        made = MaterializationRequest(
+        request = MaterializationRequest(
             intent, started.start, "pooled", sha256(b"pooled").hex(), 6, "text/csv", rows=1
         )
-        client.record_materialization(made)
+        client.record_materialization(request)
 
 
-async def among_runs(place: Path, visit: Callable[[Approved], None], assets: str = POOLED) -> None:
-    async with run_solo_node(place) as house:
-        home = house.home.path
-        key = place / "officer.pem"
-        definitions = place / "equal_definitions.py"
-        definitions.write_text(DEFINITIONS.format(home=home, root=place).replace("ASSETS", assets))
+async def run_with_queue(
+    directory: Path, scenario: Callable[[ApprovalQueue], None], assets: str = POOLED
+) -> None:
+    async with run_solo_node(directory) as node:
+        home = node.home.path
+        key = directory / "officer.pem"
+        definitions = directory / "equal_definitions.py"
+        definitions.write_text(DEFINITIONS.format(home=home, root=directory).replace("ASSETS", assets))
         run_comity("key", "new", key)
-        public = json.loads((place / "officer.pub.json").read_text())
-        credential = await issue_browser_credential(house, place, public, assets=("*/pooled", "*/plain/**"))
+        public = json.loads((directory / "officer.pub.json").read_text())
+        credential = await issue_browser_credential(
+            node, directory, public, assets=("*/pooled", "*/plain/**")
+        )
         officer = ("--key", key, "--credential", credential.id.hex())
 
-        def visited() -> None:
-            with open_run_queue(place / "dagster", definitions, home) as made:
-                visit(Approved(made, house, officer))
+        def run_in_queue() -> None:
+            with open_run_queue(directory / "dagster", definitions, home) as queue:
+                scenario(ApprovalQueue(queue, node, officer))
 
-        await trio.to_thread.run_sync(visited)
+        await trio.to_thread.run_sync(run_in_queue)
 
 
 async def test_duplicate_of_approved_run_needs_separate_approval(
-    place: Path,
+    temp_dir: Path,
 ) -> None:
-    def visit(desk: Approved) -> None:
-        first = desk.made.submit("pooled")
-        intent = desk.held(first)
-        desk.approve(intent)
-        desk.launched(first)
+    def run_scenario(approvals: ApprovalQueue) -> None:
+        first = approvals.made.submit("pooled")
+        intent = approvals.held(first)
+        approvals.approve(intent)
+        approvals.launched(first)
         # Its process has not begun: so far nothing was started under the permit.
-        second = desk.made.submit("pooled")
-        another = desk.held(second)
-        assert another != intent
-        assert list(desk.made.launched_run_ids) == [first]
+        second = approvals.made.submit("pooled")
+        second_intent = approvals.held(second)
+        assert second_intent != intent
+        assert list(approvals.made.launched_run_ids) == [first]
         # What the first one makes is no longer to be made: the officer is asked for the next version.
-        desk.make(intent)
-        desk.made.coordinator.poll_runs(time.time() + RELAUNCH_DELAY_S_MIN)
-        desk.until(lambda: desk.made.get_comity_tags(second)["intent"] != another)
-        newest = desk.held(second)
-        assert [row["intent"] for row in desk.house.create_client("reader").list_waiting_intents()] == [
+        approvals.make(intent)
+        approvals.made.coordinator.poll_runs(time.time() + RELAUNCH_DELAY_S_MIN)
+        approvals.until(lambda: approvals.made.get_comity_tags(second)["intent"] != second_intent)
+        newest = approvals.held(second)
+        assert [row["intent"] for row in approvals.node.create_client("reader").list_waiting_intents()] == [
             newest
         ]
-        desk.approve(newest)
-        desk.launched(second)
+        approvals.approve(newest)
+        approvals.launched(second)
 
-    await among_runs(place, visit)
-
-
-async def test_unused_approval_of_failed_run_is_reused_by_next_run(place: Path) -> None:
-    def visit(desk: Approved) -> None:
-        first = desk.made.submit("pooled")
-        desk.approve(desk.held(first))
-        desk.launched(first)
-        desk.made.instance.report_run_failed(desk.made.get_run(first))
-        second = desk.made.submit("pooled")
-        desk.launched(second)
-
-    await among_runs(place, visit)
+    await run_with_queue(temp_dir, run_scenario)
 
 
-async def test_non_subsettable_multi_asset_is_held_if_one_output_needs_approval(place: Path) -> None:
-    def visit(desk: Approved) -> None:
-        run = desk.made.submit("pooled", "plain/a")
-        desk.approve(desk.held(run))
-        desk.launched(run)
+async def test_unused_approval_of_failed_run_is_reused_by_next_run(temp_dir: Path) -> None:
+    def run_scenario(approvals: ApprovalQueue) -> None:
+        first = approvals.made.submit("pooled")
+        approvals.approve(approvals.held(first))
+        approvals.launched(first)
+        approvals.made.instance.report_run_failed(approvals.made.get_run(first))
+        second = approvals.made.submit("pooled")
+        approvals.launched(second)
 
-    await among_runs(place, visit, TOGETHER)
+    await run_with_queue(temp_dir, run_scenario)
+
+
+async def test_non_subsettable_multi_asset_is_held_if_one_output_needs_approval(temp_dir: Path) -> None:
+    def run_scenario(approvals: ApprovalQueue) -> None:
+        run = approvals.made.submit("pooled", "plain/a")
+        approvals.approve(approvals.held(run))
+        approvals.launched(run)
+
+    await run_with_queue(temp_dir, run_scenario, TOGETHER)

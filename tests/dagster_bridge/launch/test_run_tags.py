@@ -17,14 +17,14 @@ def test_range_with_many_gaps_keeps_all_permitted_partitions_and_short_tag() -> 
     """A year of days, without its Sundays. The tag that names the runs still fits into PostgreSQL."""
     days = tuple(f"{number:03}" for number in range(365))
     key = dg.AssetKey("daily")
-    daily = dg.AssetSpec(key, partitions_def=dg.StaticPartitionsDefinition(days))
-    graph = dg.Definitions(assets=[daily]).resolve_asset_graph()
-    wanted = {day for day in days if int(day) % 7}
+    daily_spec = dg.AssetSpec(key, partitions_def=dg.StaticPartitionsDefinition(days))
+    graph = dg.Definitions(assets=[daily_spec]).resolve_asset_graph()
+    expected = {day for day in days if int(day) % 7}
     facts = LaunchFacts(graph, (PlannedStep("daily", {"daily": key}, (), ()),), days, frozenset())
-    parts = split_into_run_parts(facts, frozenset(("daily", day) for day in wanted))
+    parts = split_into_run_parts(facts, frozenset(("daily", day) for day in expected))
     assert len(parts) == 52
-    made = [day for part in parts for day in days if part.first <= day <= part.last]
-    assert set(made) == wanted
-    named = format_run_ids([compute_continuation_id("run", number) for number in range(len(parts))])
-    assert named.endswith(f", {compute_continuation_id('run', 23)}, and 28 more")
-    assert len(named) <= TAG_BYTES_MAX
+    actual = [day for part in parts for day in days if part.first <= day <= part.last]
+    assert set(actual) == expected
+    formatted_ids = format_run_ids([compute_continuation_id("run", number) for number in range(len(parts))])
+    assert formatted_ids.endswith(f", {compute_continuation_id('run', 23)}, and 28 more")
+    assert len(formatted_ids) <= TAG_BYTES_MAX

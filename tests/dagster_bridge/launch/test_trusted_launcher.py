@@ -58,7 +58,7 @@ class Cluster:
     def run_daemon_until(self, condition):
         wait_until_truthy(lambda: self.queue.run_daemon_iterations() or condition())
 
-    def hold(self, asset):
+    def submit_held_run(self, asset):
         """Submit a run that must be held, and return the IDs of the run and its intent."""
         run = self.queue.submit(asset)
         self.run_daemon_until(lambda: self.queue.get_comity_tags(run).get("needs"))
@@ -81,22 +81,22 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(place, monkeypatch):
+def cluster(temp_dir, monkeypatch):
     monkeypatch.setattr("comity.dagster_bridge.launch.coordinator.RELAUNCH_DELAY_S_MIN", 0)
     monkeypatch.setattr("comity.dagster_bridge.launch.launcher.DECISION_WAIT_S", 0.1)
-    definitions = place / "code/cluster_definitions.py"
+    definitions = temp_dir / "code/cluster_definitions.py"
     definitions.parent.mkdir()
     definitions.write_text(DEFINITIONS)
-    with run_study_harness() as here, run_workload_issuer() as issuer:
-        clinic = create_query_member(here, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
-        here.create_coalition("home", [clinic], build_policy_toml({"*/**": "internal"}), RULES)
+    with run_study_harness() as harness, run_workload_issuer() as issuer:
+        clinic = create_query_member(harness, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+        harness.create_coalition("home", [clinic], build_policy_toml({"*/**": "internal"}), RULES)
         workload = TrustedWorkload(clinic.home, issuer, "--class", "data-steward")
-        with workload.act_as(LAUNCHER), open_run_queue(place / "dagster", definitions, "") as queue:
+        with workload.act_as(LAUNCHER), open_run_queue(temp_dir / "dagster", definitions, "") as queue:
             yield Cluster(clinic, workload, queue, definitions)
 
 
 def test_approved_run_executes_under_the_launchers_intent_but_only_as_the_workload(cluster):
-    run, intent = cluster.hold("approved")
+    run, intent = cluster.submit_held_run("approved")
     create_officer(cluster.clinic).approve(intent)
     (failure,) = cluster.execute(run, LAUNCHER).get_step_failure_events()
     assert "can't run steps" in str(failure)
@@ -105,14 +105,14 @@ def test_approved_run_executes_under_the_launchers_intent_but_only_as_the_worklo
     assert cluster.execute(cluster.queue.submit("approved")).success
     assert cluster.get_writer("approved") == (intent, "trusted-workload/prod")
 
-    run, intent = cluster.hold("approved")
+    run, intent = cluster.submit_held_run("approved")
     create_officer(cluster.clinic).approve(intent)
     assert cluster.execute(run).success
     assert cluster.get_writer("approved") == (intent, "trusted-workload/prod")
 
 
 def test_ticketed_run_executes_in_the_workload_under_the_persons_credential(cluster):
-    run, _ = cluster.hold("ticketed")
+    run, _ = cluster.submit_held_run("ticketed")
     person = CredentialHolder.create(cluster.clinic, "person").issue_credential("--asset", "ticketed")
     signer = ("--key", person.key, "--credential", person.credential)
     cluster.clinic.comity("ticket", *signer, "--job", IMPLICIT_JOB, "--asset", "ticketed", "--run", run)
@@ -123,7 +123,7 @@ def test_ticketed_run_executes_in_the_workload_under_the_persons_credential(clus
 
 def test_run_held_under_a_comity_token_continues_after_the_switch_to_a_workload(cluster):
     with override_environment(cluster.clinic.comity("worker", "issue", "old", "--asset", "**")["variables"]):
-        run, old_intent = cluster.hold("approved")
+        run, old_intent = cluster.submit_held_run("approved")
     create_officer(cluster.clinic).approve(old_intent)
     queue = cluster.queue
     cluster.run_daemon_until(

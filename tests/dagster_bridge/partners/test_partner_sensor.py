@@ -30,7 +30,7 @@ from fake_node import FakeNode
 
 NORTH = "clinic-north.example/released"
 SOUTH = "clinic-south.example/released"
-NOISE = random.Random(1)
+RNG = random.Random(1)
 STATE = GovernanceSummary(tier=1, realm="production", owners=[], purpose="care", weight=0)
 
 
@@ -42,7 +42,7 @@ def pooled() -> None: ...
 def daily() -> None: ...
 
 
-def version(asset: str, number: int, partition: str = "") -> PartnerAsset:
+def build_partner_asset(asset: str, number: int, partition: str = "") -> PartnerAsset:
     return PartnerAsset(
         asset=asset,
         partition=partition,
@@ -55,12 +55,12 @@ def version(asset: str, number: int, partition: str = "") -> PartnerAsset:
     )
 
 
-class Watch:
+class SensorDriver:
     """A sensor that is looked at again and again, with the cursor that it left."""
 
     def __init__(self, node: FakeNode, **options: Any) -> None:
-        given: dict[str, Any] = {"watch": [NORTH, SOUTH], "target": [pooled], "home": node.home} | options
-        self.sensor = partner_sensor("pooling", **given)
+        settings: dict[str, Any] = {"watch": [NORTH, SOUTH], "target": [pooled], "home": node.home} | options
+        self.sensor = partner_sensor("pooling", **settings)
         self.cursor: str | None = None
 
     def look(self) -> list[dg.RunRequest]:
@@ -73,143 +73,166 @@ class Watch:
 
 
 def test_requests_run_when_all_assets_exist_and_for_each_new_version(node: FakeNode) -> None:
-    watch = Watch(node)
-    assert watch.look() == []
-    assert watch.skipped == f"Waiting for the first version of {NORTH}, {SOUTH}."
-    node.published = [version(NORTH, 1)]
-    assert watch.look() == []
-    assert watch.skipped == f"Waiting for the first version of {SOUTH}."
-    node.published = [version(NORTH, 1), version(SOUTH, 2), version("clinic-east.example/released", 7)]
-    (first,) = watch.look()
+    driver = SensorDriver(node)
+    assert driver.look() == []
+    assert driver.skipped == f"Waiting for the first version of {NORTH}, {SOUTH}."
+    node.published = [build_partner_asset(NORTH, 1)]
+    assert driver.look() == []
+    assert driver.skipped == f"Waiting for the first version of {SOUTH}."
+    node.published = [
+        build_partner_asset(NORTH, 1),
+        build_partner_asset(SOUTH, 2),
+        build_partner_asset("clinic-east.example/released", 7),
+    ]
+    (first,) = driver.look()
     assert first.partition_key is None
     assert first.tags["comity/partner_versions"] == f"{'01' * 8}, {'02' * 8}"
-    assert (watch.look(), watch.skipped) == ([], "No new versions.")
-    node.published = [version(NORTH, 1), version(SOUTH, 3)]
-    (second,) = watch.look()
+    assert (driver.look(), driver.skipped) == ([], "No new versions.")
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 3)]
+    (second,) = driver.look()
     # Of what is not watched nothing is asked for.
-    node.published.append(version("clinic-east.example/released", 8))
-    assert watch.look() == []
+    node.published.append(build_partner_asset("clinic-east.example/released", 8))
+    assert driver.look() == []
     # The third version is taken back, and the second stands again: what was made has to be made anew.
-    node.published = [version(NORTH, 1), version(SOUTH, 2)]
-    (third,) = watch.look()
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
+    (third,) = driver.look()
     assert len({first.run_key, second.run_key, third.run_key}) == 3
 
 
 def test_repeated_tick_requests_same_run_key(node: FakeNode) -> None:
     """Dagster kept the run and not the cursor: the key says that it is the same."""
-    node.published = [version(NORTH, 1), version(SOUTH, 2)]
-    watch = Watch(node)
-    (first,) = watch.look()
-    watch.cursor = None
-    assert [again.run_key for again in watch.look()] == [first.run_key]
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
+    driver = SensorDriver(node)
+    (first,) = driver.look()
+    driver.cursor = None
+    assert [repeated_request.run_key for repeated_request in driver.look()] == [first.run_key]
 
 
 def test_requests_run_for_each_partition_that_all_partners_have(node: FakeNode) -> None:
-    watch = Watch(node, target=[daily])
-    node.published = [version(NORTH, 1, "a"), version(NORTH, 2, "b"), version(SOUTH, 3, "b")]
-    assert [each.partition_key for each in watch.look()] == ["b"]
-    node.published.append(version(SOUTH, 4, "a"))
-    assert [each.partition_key for each in watch.look()] == ["a"]
-    assert watch.look() == []
+    driver = SensorDriver(node, target=[daily])
+    node.published = [
+        build_partner_asset(NORTH, 1, "a"),
+        build_partner_asset(NORTH, 2, "b"),
+        build_partner_asset(SOUTH, 3, "b"),
+    ]
+    assert [request.partition_key for request in driver.look()] == ["b"]
+    node.published.append(build_partner_asset(SOUTH, 4, "a"))
+    assert [request.partition_key for request in driver.look()] == ["a"]
+    assert driver.look() == []
 
 
 def test_unpartitioned_asset_applies_to_every_partition(node: FakeNode) -> None:
-    watch = Watch(node, target=[daily])
-    node.published = [version(NORTH, 1), version(SOUTH, 2, "a"), version(SOUTH, 3, "b")]
-    assert [each.partition_key for each in watch.look()] == ["a", "b"]
-    node.published[0] = version(NORTH, 4)
-    assert [each.partition_key for each in watch.look()] == ["a", "b"]
+    driver = SensorDriver(node, target=[daily])
+    node.published = [
+        build_partner_asset(NORTH, 1),
+        build_partner_asset(SOUTH, 2, "a"),
+        build_partner_asset(SOUTH, 3, "b"),
+    ]
+    assert [request.partition_key for request in driver.look()] == ["a", "b"]
+    node.published[0] = build_partner_asset(NORTH, 4)
+    assert [request.partition_key for request in driver.look()] == ["a", "b"]
 
 
 def test_run_requests_above_limit_carry_over_to_next_tick(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.dagster_bridge.partners.sensor.REQUESTS_MAX", 2)
-    node.published = [version(asset, n, f"p{n}") for asset in (NORTH, SOUTH) for n in range(1, 6)]
-    watch = Watch(node, target=[daily])
-    assert [len(watch.look()) for _ in range(4)] == [2, 2, 1, 0]
+    node.published = [build_partner_asset(asset, n, f"p{n}") for asset in (NORTH, SOUTH) for n in range(1, 6)]
+    driver = SensorDriver(node, target=[daily])
+    assert [len(driver.look()) for _ in range(4)] == [2, 2, 1, 0]
 
 
 @pytest.mark.parametrize("cursor", ["", "{", '{"": 3}', "[]", '"\ud800"', "[" * 5_000])
 def test_invalid_cursor_is_treated_as_empty(node: FakeNode, cursor: str) -> None:
-    node.published = [version(NORTH, 1), version(SOUTH, 2)]
-    watch = Watch(node)
-    watch.cursor = cursor
-    assert len(watch.look()) == 1
-    assert watch.look() == []
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
+    driver = SensorDriver(node)
+    driver.cursor = cursor
+    assert len(driver.look()) == 1
+    assert driver.look() == []
 
 
 def test_legacy_cursor_format_is_accepted(node: FakeNode) -> None:
-    watch = Watch(node, target=[daily])
-    node.published = [version(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))]
+    driver = SensorDriver(node, target=[daily])
+    node.published = [
+        build_partner_asset(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))
+    ]
     seen = hashlib.sha256("\n".join(["01" * 32] * 2).encode()).hexdigest()[:32]
-    watch.cursor = json.dumps({"a": seen})
-    assert [each.partition_key for each in watch.look()] == ["b"]
+    driver.cursor = json.dumps({"a": seen})
+    assert [request.partition_key for request in driver.look()] == ["b"]
 
 
 @pytest.mark.slow
 def test_cursor_and_requests_for_4000_partitions_fit_mysql_text_column(node: FakeNode) -> None:
     """Dagster keeps them together in a column of type TEXT, which has 65,535 bytes there."""
-    met = {str(date(2010, 1, 1) + timedelta(n)): NOISE.randbytes(4).hex() for n in range(4_000)}
-    cursor = _encode_cursor(met)
-    assert _decode_cursor(cursor) == met
-    requests = [_build_run_request(day, ("57" * 32, "58" * 32), "", digest) for day, digest in met.items()]
-    size = len(cursor) + sum(len(serialize_value(each)) for each in requests[:REQUESTS_MAX])
+    seen_versions = {str(date(2010, 1, 1) + timedelta(n)): RNG.randbytes(4).hex() for n in range(4_000)}
+    cursor = _encode_cursor(seen_versions)
+    assert _decode_cursor(cursor) == seen_versions
+    requests = [
+        _build_run_request(day, ("57" * 32, "58" * 32), "", digest) for day, digest in seen_versions.items()
+    ]
+    size = len(cursor) + sum(len(serialize_value(request)) for request in requests[:REQUESTS_MAX])
     # The ids and keys of the runs are there as well.
     assert size + 150 * REQUESTS_MAX < 65_535
 
 
 def test_unpartitioned_version_of_partitioned_asset_triggers_no_run(node: FakeNode) -> None:
-    watch = Watch(node, target=[daily])
-    node.published = [version(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, ""), (2, "a"))]
-    assert [each.partition_key for each in watch.look()] == ["a"]
+    driver = SensorDriver(node, target=[daily])
+    node.published = [
+        build_partner_asset(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, ""), (2, "a"))
+    ]
+    assert [request.partition_key for request in driver.look()] == ["a"]
 
 
 def test_removed_partitions_are_dropped_from_cursor(node: FakeNode) -> None:
-    watch = Watch(node, target=[daily])
-    both = [version(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))]
-    node.published = both
-    watch.look()
-    node.published = [row for row in both if row.partition == "b"]
-    node.published[0] = version(NORTH, 3, "b")
-    watch.look()
-    assert watch.cursor is not None
-    assert set(_decode_cursor(watch.cursor)) == {"b"}
+    driver = SensorDriver(node, target=[daily])
+    versions = [
+        build_partner_asset(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))
+    ]
+    node.published = versions
+    driver.look()
+    node.published = [row for row in versions if row.partition == "b"]
+    node.published[0] = build_partner_asset(NORTH, 3, "b")
+    driver.look()
+    assert driver.cursor is not None
+    assert set(_decode_cursor(driver.cursor)) == {"b"}
 
 
 def test_sensor_skips_and_keeps_cursor_while_node_is_down(node: FakeNode, tmp_path: Path) -> None:
-    node.published = [version(NORTH, 1), version(SOUTH, 2)]
-    watch = Watch(node)
-    watch.look()
-    met = watch.cursor
-    up = watch.sensor
-    gone = node.home / "elsewhere.sock"
-    ways: tuple[dict[str, Any], ...] = ({"home": tmp_path / "none"}, {"client": NodeClient(gone, "token")})
-    for way in ways:
-        watch.sensor = partner_sensor("pooling", watch=[NORTH], target=[pooled], **way)
-        assert watch.look() == []
-        assert watch.skipped.startswith("Could not query the node: ")
-        assert watch.cursor == met
-    watch.sensor = up
-    node.published[1] = version(SOUTH, 3)
-    assert len(watch.look()) == 1
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
+    driver = SensorDriver(node)
+    driver.look()
+    saved_cursor = driver.cursor
+    working_sensor = driver.sensor
+    missing_socket = node.home / "elsewhere.sock"
+    unreachable_options: tuple[dict[str, Any], ...] = (
+        {"home": tmp_path / "none"},
+        {"client": NodeClient(missing_socket, "token")},
+    )
+    for options in unreachable_options:
+        driver.sensor = partner_sensor("pooling", watch=[NORTH], target=[pooled], **options)
+        assert driver.look() == []
+        assert driver.skipped.startswith("Could not query the node: ")
+        assert driver.cursor == saved_cursor
+    driver.sensor = working_sensor
+    node.published[1] = build_partner_asset(SOUTH, 3)
+    assert len(driver.look()) == 1
 
 
 def test_sensor_with_exchange_waits_for_published_files(node: FakeNode, tmp_path: Path) -> None:
-    node.published = [version(NORTH, 1), version(SOUTH, 2)]
-    place = AssetFolder(tmp_path, shared=True)
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
+    asset_folder = AssetFolder(tmp_path, shared=True)
 
     def publish(asset: str) -> None:
-        path = place.resolve_path(asset.split("/"), "", "parquet")
-        place.write(path, b"bytes")
-        place.write(get_sidecar_path(path), b"{}")
+        path = asset_folder.resolve_path(asset.split("/"), "", "parquet")
+        asset_folder.write(path, b"bytes")
+        asset_folder.write(get_sidecar_path(path), b"{}")
 
-    watch = Watch(node, exchange=tmp_path)
+    driver = SensorDriver(node, exchange=tmp_path)
     publish(NORTH)
-    assert watch.look() == []
-    assert watch.skipped == f"Waiting for the first version of {SOUTH}."
+    assert driver.look() == []
+    assert driver.skipped == f"Waiting for the first version of {SOUTH}."
     publish(SOUTH)
-    assert len(watch.look()) == 1
+    assert len(driver.look()) == 1
 
 
 def test_rejects_empty_or_unqualified_watch_list(node: FakeNode) -> None:
@@ -221,8 +244,8 @@ def test_rejects_empty_or_unqualified_watch_list(node: FakeNode) -> None:
 
 def test_new_record_with_same_digest_triggers_run(node: FakeNode) -> None:
     """Of equal generations and digests: another record is another version."""
-    node.published = [version(NORTH, 1), version(SOUTH, 2)]
-    watch = Watch(node)
-    watch.look()
-    node.published[1] = replace(version(SOUTH, 2), actuation="ff" * 32)
-    assert len(watch.look()) == 1
+    node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
+    driver = SensorDriver(node)
+    driver.look()
+    node.published[1] = replace(build_partner_asset(SOUTH, 2), actuation="ff" * 32)
+    assert len(driver.look()) == 1

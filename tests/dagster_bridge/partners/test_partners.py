@@ -26,7 +26,7 @@ from sidecars import build_sidecar
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
 
 
-def published(partition: str = "", generation: int = 3) -> PartnerAsset:
+def build_partner_asset(partition: str = "", generation: int = 3) -> PartnerAsset:
     return PartnerAsset(
         asset="clinic-south.example/released",
         partition=partition,
@@ -51,7 +51,7 @@ def published(partition: str = "", generation: int = 3) -> PartnerAsset:
 
 @pytest.mark.slow
 def test_partner_asset_spec_includes_provenance(node: FakeNode) -> None:
-    node.published = [published()]
+    node.published = [build_partner_asset()]
     (spec,) = partner_assets(node.home, io_manager_key="files")
     assert spec.metadata["dagster/io_manager_key"] == "files"
     (spec,) = partner_assets(node.home)
@@ -66,7 +66,7 @@ def test_partner_asset_spec_includes_provenance(node: FakeNode) -> None:
     assert "dagster/column_schema" not in spec.metadata
     assert spec.partitions_def is None
     # Dagster takes it as an external asset, and a step names it whole.
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
 
     # Not deps=[spec]: Dagster 1.12 makes that a name, in which it takes no dot.
     @dg.asset(ins={"south": dg.AssetIn(spec.key, dagster_type=dg.Nothing)})
@@ -78,7 +78,7 @@ def test_partner_asset_spec_includes_provenance(node: FakeNode) -> None:
 
 
 def test_partner_asset_lists_only_materialized_partitions(node: FakeNode) -> None:
-    node.published = [published("2024-02", 5), published("2024-01", 4)]
+    node.published = [build_partner_asset("2024-02", 5), build_partner_asset("2024-01", 4)]
     (spec,) = partner_assets(node.home)
     assert spec.partitions_def.get_partition_keys() == ["2024-01", "2024-02"]
     assert spec.metadata["comity/generation"] == 5
@@ -87,22 +87,22 @@ def test_partner_asset_lists_only_materialized_partitions(node: FakeNode) -> Non
 SIDECAR = b'{"digest": ""}'
 
 
-def exchange_with(folder: Path, *slots: tuple[str, str], member: str = "clinic-south.example") -> Path:
+def create_exchange(folder: Path, *slots: tuple[str, str], member: str = "clinic-south.example") -> Path:
     """An exchange in which these partitions of assets lie, with sidecars."""
-    place = AssetFolder(folder, shared=True)
+    asset_folder = AssetFolder(folder, shared=True)
     for asset, partition in slots:
-        path = place.resolve_path([member, *asset.split("/")], partition, "parquet")
-        place.write(path, b"bytes")
-        place.write(get_sidecar_path(path), SIDECAR)
+        path = asset_folder.resolve_path([member, *asset.split("/")], partition, "parquet")
+        asset_folder.write(path, b"bytes")
+        asset_folder.write(get_sidecar_path(path), SIDECAR)
     return folder
 
 
 def test_lists_only_partner_assets_present_in_exchange(
     node: FakeNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    unpublished = replace(published(), asset="clinic-south.example/orders")
-    node.published = [published(), unpublished]
-    exchange = exchange_with(tmp_path, ("released", ""))
+    unpublished = replace(build_partner_asset(), asset="clinic-south.example/orders")
+    node.published = [build_partner_asset(), unpublished]
+    exchange = create_exchange(tmp_path, ("released", ""))
     (spec,) = partner_assets(node.home, exchange=exchange)
     assert spec.key.path[-1] == "released"
     columns = spec.metadata["dagster/column_schema"].columns
@@ -117,33 +117,36 @@ def test_lists_only_partner_assets_present_in_exchange(
 
 @pytest.mark.slow
 def test_definitions_load_while_a_store_is_down(node: FakeNode) -> None:
-    node.published = [published(), replace(published(), asset="clinic-south.example/unpublished")]
+    node.published = [
+        build_partner_asset(),
+        replace(build_partner_asset(), asset="clinic-south.example/unpublished"),
+    ]
     with run_s3_server() as options:
         store = create_bucket(options, "study")
-        given: dict[str, Any] = {"exchange": store.address, "exchange_options": store.options}
-        BucketExchange(*given.values()).write(
+        exchange_settings: dict[str, Any] = {"exchange": store.address, "exchange_options": store.options}
+        BucketExchange(*exchange_settings.values()).write(
             "clinic-south.example/released.csv", b"1", build_sidecar(1, b"1")
         )
-        (spec,) = partner_assets(node.home, **given)
+        (spec,) = partner_assets(node.home, **exchange_settings)
         assert spec.key.path[-1] == "released"
-    assert partner_assets(node.home, **given) == [spec]
+    assert partner_assets(node.home, **exchange_settings) == [spec]
     with create_fake_node_directory() as other:
-        uncached = partner_assets(other, client=NodeClient.from_directory(node.home), **given)
+        uncached = partner_assets(other, client=NodeClient.from_directory(node.home), **exchange_settings)
     assert spec.key in [listed.key for listed in uncached]
 
 
 def test_sidecars_of_unknown_published_partitions_are_sent_to_node(node: FakeNode, tmp_path: Path) -> None:
-    exchange = exchange_with(tmp_path, ("by/day", "2024-01/02"), ("by/day", "2024-01/03"))
-    exchange_with(tmp_path, ("own", ""), member=MEMBER)
+    exchange = create_exchange(tmp_path, ("by/day", "2024-01/02"), ("by/day", "2024-01/03"))
+    create_exchange(tmp_path, ("own", ""), member=MEMBER)
     node.set_governed_patterns("*/released")
-    row = replace(published("2024-01/02"), asset="clinic-south.example/by/day")
+    row = replace(build_partner_asset("2024-01/02"), asset="clinic-south.example/by/day")
 
-    def learn(form: ReadRequest) -> None:
+    def publish_on_read(request: ReadRequest) -> None:
         node.published = [row, replace(row, partition="2024-01/03")]
 
-    node.on_read = learn
+    node.on_read = publish_on_read
     (spec,) = partner_assets(node.home, exchange=exchange)
-    assert [(each.asset, each.partition) for each in node.reads] == [
+    assert [(read_request.asset, read_request.partition) for read_request in node.reads] == [
         ("clinic-south.example/by/day", "2024-01/02"),
         ("clinic-south.example/by/day", "2024-01/03"),
     ]
@@ -155,11 +158,14 @@ def test_sidecars_of_unknown_published_partitions_are_sent_to_node(node: FakeNod
 def test_partition_key_rejected_by_dagster_is_skipped(
     node: FakeNode, partition: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node.published = [published("fine"), published(partition)]
+    node.published = [build_partner_asset("fine"), build_partner_asset(partition)]
     (spec,) = partner_assets(node.home)
     assert spec.partitions_def.get_partition_keys() == ["fine"]
     assert "which Dagster rejected" in caplog.text
-    node.published = [published(partition), replace(published(), asset="clinic-south.example/other")]
+    node.published = [
+        build_partner_asset(partition),
+        replace(build_partner_asset(), asset="clinic-south.example/other"),
+    ]
     (other,) = partner_assets(node.home)
     assert other.key.path[-1] == "other"
 
@@ -168,14 +174,14 @@ def test_only_newest_partitions_are_listed_above_limit(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("comity.dagster_bridge.partners.assets.PARTITIONS_MAX", 2)
-    node.published = [published(str(number), number) for number in range(4)]
+    node.published = [build_partner_asset(str(number), number) for number in range(4)]
     (spec,) = partner_assets(node.home)
     assert spec.partitions_def.get_partition_keys() == ["2", "3"]
     assert "Only the newest 2 are listed" in caplog.text
 
 
 def test_definitions_load_while_the_node_is_down(node: FakeNode, home: Path) -> None:
-    node.published = [published()]
+    node.published = [build_partner_asset()]
     before = partner_assets(home)
     node.socket.rename(home / "elsewhere")
     try:
@@ -189,7 +195,7 @@ def test_definitions_load_while_the_node_is_down(node: FakeNode, home: Path) -> 
         partner_assets()
 
 
-def tables() -> list[dg.AssetsDefinition]:
+def build_table_assets() -> list[dg.AssetsDefinition]:
     @dg.asset
     def cleaned() -> None:
         return None
@@ -203,23 +209,23 @@ def tables() -> list[dg.AssetsDefinition]:
 
 @pytest.mark.slow
 def test_requester_signs_one_ticket_per_run(node: FakeNode) -> None:
-    asked: list[TicketFacts] = []
+    ticket_requests: list[TicketFacts] = []
 
     def sign(facts: TicketFacts) -> bytes:
-        asked.append(facts)
+        ticket_requests.append(facts)
         return b"ticket"
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     requester = Requester(credential="c1" * 32, sign_ticket=sign)
-    result = materialize(node, *tables(), requester=requester, purpose="survival_study")
+    result = materialize(node, *build_table_assets(), requester=requester, purpose="survival_study")
     assert result.success
-    (facts,) = asked
+    (facts,) = ticket_requests
     assert facts.run == result.run_id
     assert facts.assets == ("cleaned", "released")
     assert facts.purpose == "survival_study"
-    for form in node.steps:
-        assert (form.credential, base64.b64decode(form.ticket)) == ("c1" * 32, b"ticket")
-        assert form.purpose == "survival_study"
+    for request in node.steps:
+        assert (request.credential, base64.b64decode(request.ticket)) == ("c1" * 32, b"ticket")
+        assert request.purpose == "survival_study"
 
 
 def test_ticket_is_read_from_comity_ticket_file(
@@ -227,11 +233,11 @@ def test_ticket_is_read_from_comity_ticket_file(
 ) -> None:
     path = tmp_path / "ticket"
     path.write_bytes(b"signed before")
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     monkeypatch.setenv("COMITY_TICKET", str(path))
-    assert materialize(node, *tables()).success
-    assert {base64.b64decode(form.ticket) for form in node.steps} == {b"signed before"}
-    assert {form.credential for form in node.steps} == {""}
+    assert materialize(node, *build_table_assets()).success
+    assert {base64.b64decode(request.ticket) for request in node.steps} == {b"signed before"}
+    assert {request.credential for request in node.steps} == {""}
 
 
 @pytest.mark.parametrize("content", [None, b""])
@@ -241,13 +247,13 @@ def test_step_fails_if_ticket_file_is_missing_or_empty(
     path = tmp_path / "ticket"
     if content is not None:
         path.write_bytes(content)
-    node.otherwise = decide_execute
-    assert "ticket" in get_step_failure(materialize(node, *tables(), ticket=path), "released")[0]
+    node.default_decision = decide_execute
+    assert "ticket" in get_step_failure(materialize(node, *build_table_assets(), ticket=path), "released")[0]
     assert node.steps == []
 
 
 def test_govern_rejects_conflicting_or_invalid_arguments(node: FakeNode) -> None:
-    defs = dg.Definitions(assets=tables())
+    defs = dg.Definitions(assets=build_table_assets())
     requester = Requester("c1" * 32, lambda _: b"ticket")
     with pytest.raises(ConfigError, match="not both"):
         govern(defs, home=node.home, requester=requester, ticket="somewhere")
@@ -256,20 +262,20 @@ def test_govern_rejects_conflicting_or_invalid_arguments(node: FakeNode) -> None
     with pytest.raises(ConfigError, match="`socket` and `token` together"):
         govern(defs, socket=node.socket)
     with pytest.raises(ConfigError, match=r"expects dg\.Definitions"):
-        govern(tables()[0])
+        govern(build_table_assets()[0])
 
 
 def test_govern_accepts_socket_and_token_instead_of_node_directory(node: FakeNode) -> None:
-    made = tables()
+    assets = build_table_assets()
     token = (node.home / "tokens" / "bridge").read_text().strip()
     govern(
-        dg.Definitions(assets=made),
+        dg.Definitions(assets=assets),
         socket=node.socket,
         token=token,
         location="hospital",
         revision="4f2a",
         unbound_writes="allow",
     )
-    node.otherwise = decide_execute
-    assert dg.materialize(made).success
+    node.default_decision = decide_execute
+    assert dg.materialize(assets).success
     assert (node.steps[0].location, node.steps[0].revision) == ("hospital", "4f2a")

@@ -30,10 +30,12 @@ PAGE = Path(__file__).parents[3] / "docs" / "share-data.md"
 ENDPOINT = "https://s3.clinic.example"
 
 
-def code_of_the_page(endpoint: str) -> str:
+def read_page_code(endpoint: str) -> str:
     """The code for a bucket. Nothing runs unless its endpoint is replaced by one on the loopback."""
     (code,) = [
-        each for each in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL) if ENDPOINT in each
+        block
+        for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+        if ENDPOINT in block
     ]
     assert endpoint.startswith("http://127.0.0.1:")
     assert code.count("://") == 1 + code.count('"s3://')
@@ -42,8 +44,10 @@ def code_of_the_page(endpoint: str) -> str:
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-async def test_documented_bucket_exchange_example_runs(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    homes = create_coalition(place, (NORTH, INSTITUTE))
+async def test_documented_bucket_exchange_example_runs(
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, INSTITUTE))
     monkeypatch.setenv("STUDY_KEY", "nobody")
     monkeypatch.setenv("STUDY_SECRET", SECRET)
 
@@ -53,18 +57,21 @@ async def test_documented_bucket_exchange_example_runs(place: Path, monkeypatch:
 
     with run_s3_server() as options:
         create_bucket(options, "study")
-        code = code_of_the_page(options["endpoint_url"])
-        async with run_connected_nodes(homes) as houses:
+        code = read_page_code(options["endpoint_url"])
+        async with run_connected_nodes(node_dirs) as nodes:
             results: list[Any] = []
 
             async def run(member: str, *assets: Any) -> dict[str, Any]:
                 """Run the page's code at a member, and assets with its IO manager."""
-                monkeypatch.setenv("COMITY_HOME", str(homes[member].path))
-                monkeypatch.chdir(place / member)
+                monkeypatch.setenv("COMITY_HOME", str(node_dirs[member].path))
+                monkeypatch.chdir(temp_dir / member)
                 names: dict[str, Any] = {}
                 await trio.to_thread.run_sync(exec, code, names)
                 govern(
-                    dg.Definitions(assets=assets), home=homes[member].path, purpose="care", wait_max_s=20.0
+                    dg.Definitions(assets=assets),
+                    home=node_dirs[member].path,
+                    purpose="care",
+                    wait_max_s=20.0,
                 )
                 resources = {"io_manager": names["io_manager"]}
                 results.append(
@@ -74,8 +81,8 @@ async def test_documented_bucket_exchange_example_runs(place: Path, monkeypatch:
                 return names
 
             for member in (NORTH, INSTITUTE):
-                await publish_automation_credential(houses[member])
-                (place / member).mkdir(exist_ok=True)
+                await publish_automation_credential(nodes[member])
+                (temp_dir / member).mkdir(exist_ok=True)
             await run(NORTH, made)
             names = await run(INSTITUTE)
             (spec,) = names["partners"]
@@ -92,19 +99,21 @@ async def test_documented_bucket_exchange_example_runs(place: Path, monkeypatch:
             where = {"exchange": "s3://study/exchange", "exchange_options": names["store"]}
             sensor = partner_sensor("pooling", watch=[f"{NORTH}/plain/released"], target=[pooled], **where)
             with dg.DagsterInstance.ephemeral() as instance, dg.build_sensor_context(instance) as context:
-                look = sensor.evaluate_tick
-                assert len((await trio.to_thread.run_sync(look, context)).run_requests) == 1
+                evaluate_tick = sensor.evaluate_tick
+                assert len((await trio.to_thread.run_sync(evaluate_tick, context)).run_requests) == 1
 
 
-async def test_sidecar_of_copy_reveals_no_details_of_inputs(place: Path) -> None:
+async def test_sidecar_of_copy_reveals_no_details_of_inputs(temp_dir: Path) -> None:
     """The sidecar has the ids of the inputs' records, and neither their names, rows nor size."""
-    homes = create_coalition(place, (NORTH,))
-    async with run_connected_nodes(homes) as houses:
-        await publish_automation_credential(houses[NORTH])
-        sidecar = b64decode(await materialize_released_asset(houses[NORTH]))
-    records = [decode_record(each) for each in decode_sidecar(sidecar).records]
-    actuations = [body for each in records if isinstance(body := decode_body(each), MaterializationRecord)]
-    assert [each.asset for each in actuations] == [f"{NORTH}/released"]
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    async with run_connected_nodes(node_dirs) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        sidecar = b64decode(await materialize_released_asset(nodes[NORTH]))
+    records = [decode_record(encoded_record) for encoded_record in decode_sidecar(sidecar).records]
+    actuations = [
+        body for record in records if isinstance(body := decode_body(record), MaterializationRecord)
+    ]
+    assert [record.asset for record in actuations] == [f"{NORTH}/released"]
     assert len(actuations[0].inputs) == 1
     assert b"patients" not in sidecar
 
@@ -114,5 +123,5 @@ def test_bucket_url_is_not_mistaken_for_removed_directory(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("s3:/study").mkdir(parents=True)
-    note = WildcardCopy("a", "*", "s3://study/a", "s3://study", ())
-    assert not note.is_removed
+    wildcard_copy = WildcardCopy("a", "*", "s3://study/a", "s3://study", ())
+    assert not wildcard_copy.is_removed

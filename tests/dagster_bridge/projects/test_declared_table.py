@@ -72,21 +72,21 @@ def project(tmp_path_factory):
         patch.chdir(folder)
         (file := folder / "in_engine.py").write_text(PROJECT.format(home=node.home))
         copies = (
-            f'create table s."{each}" as from s.patients' for each in ("pseudonyms", "groups", "all", "stays")
+            f'create table s."{name}" as from s.patients' for name in ("pseudonyms", "groups", "all", "stays")
         )
-        sql("create schema s", PATIENTS.replace("{s}", "s"), *copies)
-        sql("create table s.events as select 'e1' as _dlt_id, 1 as n")
-        sql("create table s.events__tags as select 'e1' as _dlt_parent_id, 'x' as tag")
-        yield node, file, adopted(node, file)
+        run_sql("create schema s", PATIENTS.replace("{s}", "s"), *copies)
+        run_sql("create table s.events as select 'e1' as _dlt_id, 1 as n")
+        run_sql("create table s.events__tags as select 'e1' as _dlt_parent_id, 'x' as tag")
+        yield node, file, run_adoption(node, file)
     sys.modules.pop(file.stem, None)
 
 
-def sql(*statements):
+def run_sql(*statements):
     with duckdb.connect(os.environ["WAREHOUSE_FILE"]) as connection:
-        return [connection.execute(each).fetchall() for each in statements][-1]
+        return [connection.execute(statement).fetchall() for statement in statements][-1]
 
 
-def adopted(node, file):
+def run_adoption(node, file):
     select = (
         "patients,own/events,own/pseudonyms,own/groups,own/absent,listed/all,large/rows,own/stays,own/frame"
     )
@@ -95,20 +95,20 @@ def adopted(node, file):
     )
 
 
-def materialized(definitions):
+def materialize_export(definitions):
     job = definitions.resolve_implicit_global_asset_job_def()
     return job.execute_in_process(asset_selection=[dg.AssetKey(["out", "export"])], raise_on_error=False)
 
 
 def test_only_tables_within_their_permits_are_adopted(project):
     node, file, report = project
-    assert {each["asset"]: (each["partitions"], each["content"]) for each in report["adopted"]} == {
+    assert {entry["asset"]: (entry["partitions"], entry["content"]) for entry in report["adopted"]} == {
         "patients": (1, "bound"),
         "own/events": (1, "bound"),
         "own/stays": (2, "bound"),
         "large/rows": (1, "not bound"),
     }
-    why = {each["asset"]: each["why"] for each in report["left_out"]}
+    why = {entry["asset"]: entry["why"] for entry in report["left_out"]}
     for asset, reason in {
         "listed/all": "'email'",
         "own/pseudonyms": "can't prove that column 'id'",
@@ -119,17 +119,17 @@ def test_only_tables_within_their_permits_are_adopted(project):
     }.items():
         assert reason in why[asset]
     assert "permit=checked" in node.get_latest_version("patients")["media_type"]
-    again = adopted(node, file)
-    assert (again["known"], again["adopted"]) == (5, [])
+    second_report = run_adoption(node, file)
+    assert (second_report["known"], second_report["adopted"]) == (5, [])
 
 
 def test_adopted_table_inherits_the_classes_of_its_actual_columns(project):
     node, file, _ = project
-    sql("create table s.export as select id, email as email_right from s.patients")
+    run_sql("create table s.export as select id, email as email_right from s.patients")
     report = adopt(
         {"home": str(node.home), "select": "out/export", "file": str(file), "purpose": "study"}, print
     )
-    sql("drop table s.export")
+    run_sql("drop table s.export")
     (skipped,) = report["left_out"]
     assert "'email_right'" in skipped["why"]
 
@@ -137,37 +137,45 @@ def test_adopted_table_inherits_the_classes_of_its_actual_columns(project):
 @pytest.mark.slow
 def test_steps_and_agents_read_tables_that_match_their_records(project):
     node, file, _ = project
-    assert materialized(import_definitions(str(file), "", [])[0]).success
+    assert materialize_export(import_definitions(str(file), "", [])[0]).success
 
-    def read(source, path, partition=""):
-        def check(digest, size):
+    def count_rows(source, path, partition=""):
+        def verify_input(digest, size):
             return node.bridge.verify_input(ReadRequest("", path, digest, size, partition))
 
         rows = source.read(
             PartitionLookup(
-                ExtractTableSpec(f"{NORTH}/{path}", path, True, [partition], []), partition, "staged", check
+                ExtractTableSpec(f"{NORTH}/{path}", path, True, [partition], []),
+                partition,
+                "staged",
+                verify_input,
             )
         )
         return rows and rows.num_rows
 
     sources = ProjectSource(file, file.parent), *create_sources([os.environ["WAREHOUSE_FILE"]])
-    assert [read(each, name) for each in sources for name in ("out/export", "own/events")] == [3, 1, 3, 1]
-    assert (read(sources[0], "own/stays", "A"), read(sources[0], "large/rows")) == (2, None)
-    sql("update s.export set days = 1", "update s.events__tags set tag = 'y'")
-    assert {read(each, name) for each in sources for name in ("out/export", "own/events")} == {None}
-    sql("update s.events__tags set tag = 'x'")
+    assert [count_rows(source, name) for source in sources for name in ("out/export", "own/events")] == [
+        3,
+        1,
+        3,
+        1,
+    ]
+    assert (count_rows(sources[0], "own/stays", "A"), count_rows(sources[0], "large/rows")) == (2, None)
+    run_sql("update s.export set days = 1", "update s.events__tags set tag = 'y'")
+    assert {count_rows(source, name) for source in sources for name in ("out/export", "own/events")} == {None}
+    run_sql("update s.events__tags set tag = 'x'")
 
 
 @pytest.mark.slow
 def test_trial_run_does_not_write_production_table(project, tmp_path):
     node, file, _ = project
-    sql("drop table if exists s.export")
+    run_sql("drop table if exists s.export")
     options = {
         "home": str(node.home),
         "base": str(tmp_path),
         "purpose": "study",
         "outside": "outside.invalid",
     }
-    result = materialized(load_governed_project(file=str(file), module="", search=[], **options))
+    result = materialize_export(load_governed_project(file=str(file), module="", search=[], **options))
     assert get_step_failure(result, "out__export")[1]["comity/causes"][0]["code"] == "preview_not_apart"
-    assert ("export",) not in sql("show tables from s")
+    assert ("export",) not in run_sql("show tables from s")

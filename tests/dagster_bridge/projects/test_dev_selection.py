@@ -6,7 +6,7 @@ import pytest
 from comity.dagster_bridge.projects.selection import ProjectError, SelectedJob, build_selected_job
 
 
-class Wanted(dg.Config):
+class TripsConfig(dg.Config):
     borough: str
     least: int = 1
 
@@ -20,7 +20,7 @@ def trips() -> tuple[int, None]: ...
 
 
 @dg.asset
-def on_request(config: Wanted, trips: int) -> int: ...
+def on_request(config: TripsConfig, trips: int) -> int: ...
 
 
 @dg.asset
@@ -52,7 +52,7 @@ def sent(post: Warehouse) -> int: ...
 
 
 @dg.asset_check(asset=trips)
-def many(config: Wanted) -> dg.AssetCheckResult: ...
+def many(config: TripsConfig) -> dg.AssetCheckResult: ...
 
 
 @dg.multi_asset_check(specs=[dg.AssetCheckSpec("a", asset="trips"), dg.AssetCheckSpec("b", asset="report")])
@@ -75,37 +75,37 @@ def project() -> dg.Definitions:
     )
 
 
-def part(project: dg.Definitions, select: str, partition: str = "") -> SelectedJob:
+def select_job(project: dg.Definitions, select: str, partition: str = "") -> SelectedJob:
     with dg.DagsterInstance.ephemeral() as instance:
         return build_selected_job(project, select, partition, instance)
 
 
-def made(project: dg.Definitions, select: str, partition: str = "") -> set[str]:
-    job = part(project, select, partition).job
-    return {each.to_user_string() for each in job.asset_layer.selected_asset_keys}
+def get_selected_assets(project: dg.Definitions, select: str, partition: str = "") -> set[str]:
+    job = select_job(project, select, partition).job
+    return {key.to_user_string() for key in job.asset_layer.selected_asset_keys}
 
 
 def test_selection_accepts_dagster_syntax_and_plain_asset_names(project: dg.Definitions) -> None:
-    everything = {"trips", "a b/c d", "p"}
-    for select, wanted in {
-        "*": everything,
+    all_assets = {"trips", "a b/c d", "p"}
+    for select, expected in {
+        "*": all_assets,
         "trips": {"trips"},
         "a b/c d": {"a b/c d", "p"},  # one function makes both, and cannot make one of them
         'key:"a b/c d"': {"a b/c d", "p"},
-        "trips, a b/c d": everything,
-        'key:"trips" or key:"p"': everything,
-        "group:default": everything,
+        "trips, a b/c d": all_assets,
+        'key:"trips" or key:"p"': all_assets,
+        "group:default": all_assets,
         "key:t*": {"trips"},
         "+trips": {"trips"},
     }.items():
-        assert made(project, select) == wanted, select
-    assert made(project, "+summary", "north") == {"clinics", "trips", "summary"}
-    assert made(project, "trips+1", "north") == {"trips", "summary"}
-    assert made(project, "trips, scanned", "a.csv") == {"trips", "scanned"}
+        assert get_selected_assets(project, select) == expected, select
+    assert get_selected_assets(project, "+summary", "north") == {"clinics", "trips", "summary"}
+    assert get_selected_assets(project, "trips+1", "north") == {"trips", "summary"}
+    assert get_selected_assets(project, "trips, scanned", "a.csv") == {"trips", "scanned"}
 
 
 def test_unmaterializable_assets_and_their_descendants_are_skipped(project: dg.Definitions) -> None:
-    run = part(project, "*")
+    run = select_job(project, "*")
     assert {check.name for check in run.job.asset_layer.asset_graph.asset_check_keys} == {"own", "some"}
     left = run.skipped
     assert set(left) == {
@@ -124,7 +124,7 @@ def test_unmaterializable_assets_and_their_descendants_are_skipped(project: dg.D
     assert "--partition south" in left["clinics"]
     assert left["report"] == "it depends on on_request"
     assert left["summary"] == "it depends on clinics"
-    assert set(part(project, "*", "north").skipped) == {
+    assert set(select_job(project, "*", "north").skipped) == {
         "on_request",
         "report",
         "stored",
@@ -147,7 +147,7 @@ def test_selection_with_nothing_to_materialize_raises_one_line_error(project: dg
         ("clinics", "", "--partition south"),
     ):
         with pytest.raises(ProjectError) as raised:
-            part(project, select, partition)
-        for words in phrases:
-            assert words in str(raised.value)
+            select_job(project, select, partition)
+        for phrase in phrases:
+            assert phrase in str(raised.value)
         assert "\n" not in str(raised.value)

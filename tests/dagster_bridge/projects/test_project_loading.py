@@ -36,7 +36,7 @@ def table() -> pd.DataFrame:
 
 
 @pytest.fixture(autouse=True)
-def own_imports(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+def isolated_imports(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     """What a project imports of its own is forgotten again."""
     monkeypatch.setattr(sys, "path", list(sys.path))
     yield
@@ -45,57 +45,61 @@ def own_imports(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Non
             del sys.modules[name]
 
 
-def written(path: Path, text: str) -> Path:
+def write_project(path: Path, text: str) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)
     return path
 
 
-def governed(
+def load_project(
     node: FakeNode, folder: Path, *, file: Path | None = None, module: str = "", **more: Any
 ) -> dg.Definitions:
-    wanted: dict[str, Any] = {
+    settings: dict[str, Any] = {
         "search": [],
         "home": str(node.home),
         "base": str(folder / "own"),
         "purpose": "dev",
         **more,
     }
-    return load_governed_project(file=str(file) if file else "", module=module, **wanted)
+    return load_governed_project(file=str(file) if file else "", module=module, **settings)
 
 
-def names(definitions: dg.Definitions) -> list[str]:
-    return [each["asset"] for each in describe_project(definitions)["assets"]]
+def list_asset_names(definitions: dg.Definitions) -> list[str]:
+    return [asset["asset"] for asset in describe_project(definitions)["assets"]]
 
 
 def test_loads_standalone_file(node: FakeNode, tmp_path: Path) -> None:
-    written(tmp_path / "beside.py", "NAME = 'found'\n")
+    write_project(tmp_path / "beside.py", "NAME = 'found'\n")
     text = f"from beside import NAME\n{ASSET}\ndefs = dg.Definitions([table])\n"
-    assert names(governed(node, tmp_path, file=written(tmp_path / "a_project.py", text))) == ["table"]
+    assert list_asset_names(
+        load_project(node, tmp_path, file=write_project(tmp_path / "a_project.py", text))
+    ) == ["table"]
 
 
 def test_file_in_package_is_imported_by_qualified_name(node: FakeNode, tmp_path: Path) -> None:
-    written(tmp_path / "pack" / "__init__.py", "")
-    written(tmp_path / "pack" / "assets.py", ASSET)
+    write_project(tmp_path / "pack" / "__init__.py", "")
+    write_project(tmp_path / "pack" / "assets.py", ASSET)
     text = "import dagster as dg\nfrom .assets import table\nassert __name__ == 'pack.definitions'\n"
-    file = written(tmp_path / "pack" / "definitions.py", f"{text}\ndefs = dg.Definitions([table])\n")
-    assert names(governed(node, tmp_path, file=file)) == ["table"]
+    file = write_project(tmp_path / "pack" / "definitions.py", f"{text}\ndefs = dg.Definitions([table])\n")
+    assert list_asset_names(load_project(node, tmp_path, file=file)) == ["table"]
 
 
 def test_loads_module_by_name(node: FakeNode, tmp_path: Path) -> None:
-    written(tmp_path / "src" / "named" / "__init__.py", f"{ASSET}\ndefs = dg.Definitions([table])\n")
-    assert names(governed(node, tmp_path, module="named", search=[str(tmp_path / "src")])) == ["table"]
+    write_project(tmp_path / "src" / "named" / "__init__.py", f"{ASSET}\ndefs = dg.Definitions([table])\n")
+    assert list_asset_names(load_project(node, tmp_path, module="named", search=[str(tmp_path / "src")])) == [
+        "table"
+    ]
 
 
 def test_missing_module_error_reports_module_name(node: FakeNode, tmp_path: Path) -> None:
-    written(tmp_path / "shop" / "__init__.py", "")
-    written(tmp_path / "shop" / "definitions.py", "import sho")
+    write_project(tmp_path / "shop" / "__init__.py", "")
+    write_project(tmp_path / "shop" / "definitions.py", "import sho")
     for name, missing in (("shopp", "shopp"), ("shop.definition", "shop.definition"), ("shop.a.b", "shop.a")):
         with pytest.raises(ProjectError, match=f"No module named {missing}\\."):
-            governed(node, tmp_path, module=name, search=[str(tmp_path)])
+            load_project(node, tmp_path, module=name, search=[str(tmp_path)])
     # A mistake within the project keeps its traceback.
     with pytest.raises(ModuleNotFoundError):
-        governed(node, tmp_path, module="shop.definitions")
+        load_project(node, tmp_path, module="shop.definitions")
 
 
 def test_project_loads_with_its_working_directory_and_dotenv(
@@ -104,16 +108,16 @@ def test_project_loads_with_its_working_directory_and_dotenv(
     monkeypatch.chdir(Path.cwd())
     monkeypatch.setenv("DAGSTER_HOME", "/of/the/trial")
     monkeypatch.setenv("A_SETTING", "before")
-    written(tmp_path / "settings.txt", "a line")
-    written(tmp_path / ".env", "DAGSTER_HOME=/of/real/runs\nA_SETTING=after\n")
+    write_project(tmp_path / "settings.txt", "a line")
+    write_project(tmp_path / ".env", "DAGSTER_HOME=/of/real/runs\nA_SETTING=after\n")
     text = f"""{ASSET}
 import os
 from pathlib import Path
 assert Path("settings.txt").read_text() == "a line"
 assert (os.environ["A_SETTING"], os.environ["DAGSTER_HOME"]) == ("after", "/of/the/trial")
 """
-    file = written(tmp_path / "deep" / "y.py", text)
-    assert names(governed(node, tmp_path, file=file, directory=str(tmp_path))) == ["table"]
+    file = write_project(tmp_path / "deep" / "y.py", text)
+    assert list_asset_names(load_project(node, tmp_path, file=file, directory=str(tmp_path))) == ["table"]
 
 
 @pytest.mark.parametrize(
@@ -122,11 +126,13 @@ assert (os.environ["A_SETTING"], os.environ["DAGSTER_HOME"]) == ("after", "/of/t
     ids=["loose assets", "lazy"],
 )
 def test_loads_loose_assets_and_lazy_definitions(node: FakeNode, tmp_path: Path, end: str) -> None:
-    assert names(governed(node, tmp_path, file=written(tmp_path / "p.py", f"{ASSET}\n{end}"))) == ["table"]
+    assert list_asset_names(
+        load_project(node, tmp_path, file=write_project(tmp_path / "p.py", f"{ASSET}\n{end}"))
+    ) == ["table"]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_message"),
     [
         (
             f"{ASSET}\na = dg.Definitions([table])\nb = dg.Definitions()\n",
@@ -136,28 +142,28 @@ def test_loads_loose_assets_and_lazy_definitions(node: FakeNode, tmp_path: Path,
     ],
 )
 def test_missing_or_ambiguous_definitions_raise_project_error(
-    node: FakeNode, tmp_path: Path, text: str, said: str
+    node: FakeNode, tmp_path: Path, text: str, expected_message: str
 ) -> None:
-    with pytest.raises(ProjectError, match=said):
-        governed(node, tmp_path, file=written(tmp_path / "q.py", text))
+    with pytest.raises(ProjectError, match=expected_message):
+        load_project(node, tmp_path, file=write_project(tmp_path / "q.py", text))
 
 
 @pytest.mark.slow
 def test_tables_are_written_to_preview_instead_of_project_store(node: FakeNode, tmp_path: Path) -> None:
-    real = tmp_path / "real"
+    production_dir = tmp_path / "real"
     text = f"""{ASSET}
-defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(base_dir={str(real)!r})}})
+defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(base_dir={str(production_dir)!r})}})
 """
-    definitions = governed(node, tmp_path, file=written(tmp_path / "r.py", text))
+    definitions = load_project(node, tmp_path, file=write_project(tmp_path / "r.py", text))
     job = definitions.resolve_implicit_global_asset_job_def()
     assert job.execute_in_process().success
     assert (tmp_path / "own" / "table").is_file()
     # A node of whose list nothing is known governs what is asked; here it says that no policy speaks of it.
     assert describe_project(definitions)["assets"] == [{"asset": "table", "unbound": "", "stored_by": ""}]
-    assert not real.exists()
+    assert not production_dir.exists()
     # A folder with tables of the first release goes on with its IO manager.
-    written(tmp_path / "own" / "table.parquet.comity", "")
-    resources = governed(node, tmp_path, file=tmp_path / "r.py").resources or {}
+    write_project(tmp_path / "own" / "table.parquet.comity", "")
+    resources = load_project(node, tmp_path, file=tmp_path / "r.py").resources or {}
     assert isinstance(resources["io_manager"], GovernedFilesIOManager)
 
 
@@ -178,11 +184,13 @@ defs = dg.Definitions(
     [table, reads, observed, dg.SourceAsset("source"), dg.AssetSpec("spec")], resources={{"io_manager": Real()}}
 )
 """
-    definitions = governed(node, tmp_path, file=written(tmp_path / "x.py", text), outside="outside.test")
+    definitions = load_project(
+        node, tmp_path, file=write_project(tmp_path / "x.py", text), outside="outside.test"
+    )
     assert describe_project(definitions)["outside"] == ["observed", "only_named", "source", "spec"]
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success
-    named = {each.asset for form in node.steps for each in form.inputs}
-    assert named == {f"outside.test/{name}" for name in ("observed", "only_named", "source", "spec")}
+    input_assets = {input_spec.asset for request in node.steps for input_spec in request.inputs}
+    assert input_assets == {f"outside.test/{name}" for name in ("observed", "only_named", "source", "spec")}
 
 
 def test_already_governed_project_runs_against_dev_node(node: FakeNode, tmp_path: Path) -> None:
@@ -194,10 +202,13 @@ def pooled(table, south): assert list(south) == ["days"]
 
 defs = govern(dg.Definitions([table, pooled, *partner_assets()]), purpose="analytics")
 """
-    written(tmp_path / "comity" / "samples" / "south.example" / "released.csv", "days\n7\n")
-    definitions = governed(node, tmp_path, file=written(tmp_path / "w.py", text))
+    write_project(tmp_path / "comity" / "samples" / "south.example" / "released.csv", "days\n7\n")
+    definitions = load_project(node, tmp_path, file=write_project(tmp_path / "w.py", text))
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success
-    assert [(each.step, each.purpose) for each in node.steps] == [("table", "dev"), ("pooled", "dev")]
+    assert [(request.step, request.purpose) for request in node.steps] == [
+        ("table", "dev"),
+        ("pooled", "dev"),
+    ]
 
 
 def test_description_lists_unhashable_and_externally_stored_assets(node: FakeNode, tmp_path: Path) -> None:
@@ -210,14 +221,14 @@ def elsewhere() -> pd.DataFrame: ...
 
 defs = dg.Definitions([table, written, elsewhere], resources={{"warehouse": dg.mem_io_manager}})
 """
-    said = describe_project(governed(node, tmp_path, file=written(tmp_path / "s.py", text)))
-    assert {each["asset"]: bool(each["unbound"]) for each in said["assets"]} == {
+    description = describe_project(load_project(node, tmp_path, file=write_project(tmp_path / "s.py", text)))
+    assert {asset["asset"]: bool(asset["unbound"]) for asset in description["assets"]} == {
         "table": False,
         "written": True,
         "elsewhere": False,
     }
     # Their data go to the real place, so people are told before anything runs.
-    assert {each["asset"]: each["stored_by"] for each in said["assets"]} == {
+    assert {asset["asset"]: asset["stored_by"] for asset in description["assets"]} == {
         "table": "",
         "written": "its function",
         "elsewhere": "the resource warehouse",
@@ -228,7 +239,7 @@ def test_run_once_executes_job_or_selection(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DAGSTER_HOME", str(tmp_path))
-    written(tmp_path / "dagster.yaml", "telemetry:\n  enabled: false\n")
+    write_project(tmp_path / "dagster.yaml", "telemetry:\n  enabled: false\n")
     text = f"""{ASSET}
 @dg.asset
 def fails(table: pd.DataFrame) -> pd.DataFrame:
@@ -239,24 +250,26 @@ def never(fails: pd.DataFrame) -> pd.DataFrame: ...
 
 defs = dg.Definitions([table, fails, never], jobs=[dg.define_asset_job("tables", selection="table")])
 """
-    definitions = governed(node, tmp_path, file=written(tmp_path / "t.py", text))
+    definitions = load_project(node, tmp_path, file=write_project(tmp_path / "t.py", text))
     assert describe_project(definitions)["jobs"] == ["tables"]
-    once = run_once(definitions, job="tables")
-    assert (once["success"], [each["assets"] for each in once["outcomes"]]) == (True, [["table"]])
-    once = run_once(definitions, select="*")
-    assert not once["success"]
-    assert [(each["assets"], each["outcome"]) for each in once["outcomes"]] == [
+    report = run_once(definitions, job="tables")
+    assert (report["success"], [outcome["assets"] for outcome in report["outcomes"]]) == (True, [["table"]])
+    report = run_once(definitions, select="*")
+    assert not report["success"]
+    assert [(outcome["assets"], outcome["outcome"]) for outcome in report["outcomes"]] == [
         (["table"], "ungoverned"),
         (["fails"], "failed"),
         (["never"], "not begun"),
     ]
-    assert "a mistake" in once["outcomes"][1]["message"]
-    assert f'File "{tmp_path / "t.py"}", line 11, in fails' in once["outcomes"][1]["message"]
-    broken = dg.ResourceDefinition(lambda _: 1 / 0)
-    once = run_once(
-        dg.Definitions([dg.asset(name="a", required_resource_keys={"r"})(lambda: 1)], resources={"r": broken})
+    assert "a mistake" in report["outcomes"][1]["message"]
+    assert f'File "{tmp_path / "t.py"}", line 11, in fails' in report["outcomes"][1]["message"]
+    broken_resource = dg.ResourceDefinition(lambda _: 1 / 0)
+    report = run_once(
+        dg.Definitions(
+            [dg.asset(name="a", required_resource_keys={"r"})(lambda: 1)], resources={"r": broken_resource}
+        )
     )
-    assert "ZeroDivisionError" in once["outcomes"][0]["message"]
+    assert "ZeroDivisionError" in report["outcomes"][0]["message"]
     with pytest.raises(ProjectError, match="Job 'nightly' was not found"):
         run_once(definitions, job="nightly")
     with pytest.raises(ProjectError, match="does not match any asset"):
@@ -268,7 +281,7 @@ def test_partitioned_assets_require_partition_option(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DAGSTER_HOME", str(tmp_path))
-    written(tmp_path / "dagster.yaml", "telemetry:\n  enabled: false\n")
+    write_project(tmp_path / "dagster.yaml", "telemetry:\n  enabled: false\n")
     text = f"""{ASSET}
 @dg.asset(partitions_def=dg.StaticPartitionsDefinition(["north", "south"]))
 def clinics() -> pd.DataFrame:
@@ -280,29 +293,37 @@ def wards() -> pd.DataFrame:
 
 defs = dg.Definitions([table, clinics, wards], jobs=[dg.define_asset_job("daily", selection="clinics")])
 """
-    definitions = governed(node, tmp_path, file=written(tmp_path / "v.py", text))
-    for words, message in (
+    definitions = load_project(node, tmp_path, file=write_project(tmp_path / "v.py", text))
+    for options, message in (
         ({"select": "key:clinics"}, "clinics: .* --partition south"),
         ({"job": "daily"}, "daily: .* --partition south"),
         ({"job": "daily", "partition": "west"}, "daily: it has no partition 'west'"),
     ):
         with pytest.raises(ProjectError, match=message):
-            run_once(definitions, **words)
-    for partition, made in (("", {"table"}), ("north", {"table", "clinics"}), ("1", {"table", "wards"})):
-        once = run_once(definitions, select="*", partition=partition)
-        assert once["success"]
-        assert {each["assets"][0] for each in once["outcomes"] if each["outcome"] != "left out"} == made
+            run_once(definitions, **options)
+    for partition, expected_assets in (
+        ("", {"table"}),
+        ("north", {"table", "clinics"}),
+        ("1", {"table", "wards"}),
+    ):
+        report = run_once(definitions, select="*", partition=partition)
+        assert report["success"]
+        assert {
+            outcome["assets"][0] for outcome in report["outcomes"] if outcome["outcome"] != "left out"
+        } == expected_assets
 
 
 def test_traceback_shows_only_project_frames(node: FakeNode, tmp_path: Path) -> None:
-    file = written(tmp_path / "u.py", "def f():\n    return 1 / 0\n\nf()\n")
+    file = write_project(tmp_path / "u.py", "def f():\n    return 1 / 0\n\nf()\n")
     with pytest.raises(ZeroDivisionError) as raised:
-        governed(node, tmp_path, file=file)
+        load_project(node, tmp_path, file=file)
     lines = format_project_traceback(raised.value)
     assert lines[-1] == "ZeroDivisionError: division by zero"
-    shown = [line for line in lines if line.strip().startswith("File") and "test_project_loading" not in line]
-    assert all(str(file) in line for line in shown)
-    assert len(shown) == 2
+    frame_lines = [
+        line for line in lines if line.strip().startswith("File") and "test_project_loading" not in line
+    ]
+    assert all(str(file) in line for line in frame_lines)
+    assert len(frame_lines) == 2
 
 
 def test_traceback_shows_last_causes_of_exception_chain() -> None:
@@ -334,7 +355,7 @@ except Exception as error:
     {"raise RuntimeError('defs.yaml') from error" if is_wrapped else "raise"}
 """
     with pytest.raises(Exception, match=r"defs\.yaml" if is_wrapped else "manifest") as raised:
-        governed(node, tmp_path, file=written(tmp_path / "w.py", text))
+        load_project(node, tmp_path, file=write_project(tmp_path / "w.py", text))
     *_, cause, advice = format_project_traceback(raised.value)
     assert f"{manifest} does not exist" in cause
     assert "Run `dbt parse`" in advice

@@ -15,11 +15,11 @@ from comity.dagster_bridge.projects.table_discovery import ProjectAsset, discove
 SCHEMA = dg.TableSchema([dg.TableColumn("email"), dg.TableColumn("time")])
 
 
-def by_name(
+def discover_by_name(
     *assets: Any, instance: dg.DagsterInstance | None = None, **resources: Any
 ) -> dict[str, ProjectAsset]:
-    found = discover_tables(dg.Definitions(assets, resources=resources), instance)
-    return {each.asset: each for each in found}
+    tables = discover_tables(dg.Definitions(assets, resources=resources), instance)
+    return {table.asset: table for table in tables}
 
 
 @dg.asset
@@ -48,14 +48,14 @@ def several(written_out: pd.DataFrame) -> pd.DataFrame:
 
 
 def test_columns_are_inferred_from_literals_in_function_source() -> None:
-    found = by_name(written_out, selected, changed, several)
-    assert {name: list(each.columns) for name, each in found.items()} == {
+    tables = discover_by_name(written_out, selected, changed, several)
+    assert {name: list(table.columns) for name, table in tables.items()} == {
         "written_out": ["email", "time"],
         "selected": ["time"],
         "changed": [],
         "several": [],
     }
-    assert found["changed"].mentioned == ["phone", "time"]
+    assert tables["changed"].mentioned == ["phone", "time"]
 
 
 def test_columns_are_read_from_declared_schema() -> None:
@@ -67,22 +67,26 @@ def test_columns_are_read_from_declared_schema() -> None:
     @dg.asset(dagster_type=kind, key=["mart", "typed"], group_name="exports")
     def typed() -> Any: ...
 
-    found = by_name(declared, typed)
-    assert list(found["declared"].columns) == list(found["mart/typed"].columns) == ["email", "time"]
-    assert found["mart/typed"].group == "exports"
+    tables = discover_by_name(declared, typed)
+    assert list(tables["declared"].columns) == list(tables["mart/typed"].columns) == ["email", "time"]
+    assert tables["mart/typed"].group == "exports"
 
 
 def test_dbt_columns_are_complete_only_with_enforced_contract() -> None:
     """Other models describe the columns that somebody wanted to explain. The rest would be withheld."""
 
-    def model(name: str, **config: Any) -> Any:
+    def build_model_asset(name: str, **config: Any) -> Any:
         manifest = DbtManifestWrapper({"nodes": {name: {"config": config}}})
         known = {DAGSTER_DBT_MANIFEST_METADATA_KEY: manifest, DAGSTER_DBT_UNIQUE_ID_METADATA_KEY: name}
         return dg.asset(name=name, metadata={"dagster/column_schema": SCHEMA, **known})(lambda: None)
 
-    found = by_name(model("whole", contract={"enforced": True}), model("part", contract=None), model("plain"))
-    assert [list(found[name].columns) for name in ("whole", "part", "plain")] == [["email", "time"], [], []]
-    assert found["part"].mentioned == ["email", "time"]
+    tables = discover_by_name(
+        build_model_asset("whole", contract={"enforced": True}),
+        build_model_asset("part", contract=None),
+        build_model_asset("plain"),
+    )
+    assert [list(tables[name].columns) for name in ("whole", "part", "plain")] == [["email", "time"], [], []]
+    assert tables["part"].mentioned == ["email", "time"]
 
 
 def test_columns_are_read_from_latest_materialization() -> None:
@@ -91,9 +95,9 @@ def test_columns_are_read_from_latest_materialization() -> None:
         return dg.MaterializeResult(metadata={"dataframe_columns": SCHEMA})
 
     with dg.DagsterInstance.ephemeral() as instance:
-        assert by_name(loaded, instance=instance)["loaded"].columns == []
+        assert discover_by_name(loaded, instance=instance)["loaded"].columns == []
         assert dg.materialize([loaded], instance=instance).success
-        assert by_name(loaded, instance=instance)["loaded"].columns == ["email", "time"]
+        assert discover_by_name(loaded, instance=instance)["loaded"].columns == ["email", "time"]
 
 
 def test_reports_stores_and_external_effects() -> None:
@@ -119,13 +123,13 @@ def test_reports_stores_and_external_effects() -> None:
         return one()
 
     files = GovernedFilesIOManager(base="data", exchange="exchange", publish=["graph"])
-    found = by_name(
+    tables = discover_by_name(
         feed, letters, graph, dg.AssetSpec("read"), io_manager=files, drop=Bucket(bucket="partner")
     )
-    assert list(found) == ["feed", "graph", "letters"]
-    assert found["feed"].store == ["drop", "Bucket", "partner"]
-    assert [name for name, each in found.items() if each.published] == ["graph"]
-    assert [name for name, each in found.items() if each.external_effect] == ["letters"]
+    assert list(tables) == ["feed", "graph", "letters"]
+    assert tables["feed"].store == ["drop", "Bucket", "partner"]
+    assert [name for name, table in tables.items() if table.published] == ["graph"]
+    assert [name for name, table in tables.items() if table.external_effect] == ["letters"]
 
 
 def test_detects_assets_that_return_no_table() -> None:
@@ -144,5 +148,5 @@ def test_detects_assets_that_return_no_table() -> None:
     def untyped(written_out):
         return written_out
 
-    found = by_name(written_out, typed, silent, reported, untyped)
-    assert [name for name, each in found.items() if each.tableless] == ["reported", "silent", "typed"]
+    tables = discover_by_name(written_out, typed, silent, reported, untyped)
+    assert [name for name, table in tables.items() if table.tableless] == ["reported", "silent", "typed"]

@@ -71,7 +71,7 @@ check_lineage_is_valid               -    -     -    -       -           -     +
 check_no_coalition_skipped           +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
 """  # noqa: E501
 COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
-EXPECTED = {scene: dict(zip(COLUMNS, cells, strict=True)) for scene, *cells in LINES}
+EXPECTED = {scenario: dict(zip(COLUMNS, cells, strict=True)) for scenario, *cells in LINES}
 # A look comes before the result's copy, and requests that have the members asked again come after the others.
 ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
 # One restore makes both conditions false. tests/sharing tries a restore that stops only the fetch.
@@ -81,11 +81,11 @@ QUICK = ("check_current_rules_not_stricter", "check_not_invalidated", "check_app
 
 @pytest.fixture(scope="module")
 def clinic():
-    with pytest.MonkeyPatch.context() as patch, run_study_harness(expected=("coalition_out",)) as here:
+    with pytest.MonkeyPatch.context() as patch, run_study_harness(expected=("coalition_out",)) as harness:
         patch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
-        running = AccessCheckClinic(here).set_up(patch)
-        running.patch = patch
-        yield running
+        access_clinic = AccessCheckClinic(harness).set_up(patch)
+        access_clinic.patch = patch
+        yield access_clinic
 
 
 def test_matrix_covers_every_condition_and_use():
@@ -108,16 +108,18 @@ def test_matrix_covers_every_condition_and_use():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in SCENES]
+    "scenario", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in SCENES]
 )
-def test_recipient_receives_only_what_access_checks_allow(clinic, scene):
+def test_recipient_receives_only_what_access_checks_allow(clinic, scenario):
     clinic.prepare()
-    with contextmanager(globals()[scene])(clinic):
+    with contextmanager(globals()[scenario])(clinic):
         received = {use: "-+"[clinic.attempt_use(use)] for use in ORDER}
-    wrong = {
-        use: clinic.refusals.get(use, sign) for use, sign in received.items() if sign != EXPECTED[scene][use]
+    mismatches = {
+        use: clinic.refusals.get(use, sign)
+        for use, sign in received.items()
+        if sign != EXPECTED[scenario][use]
     }
-    assert not wrong
+    assert not mismatches
 
 
 def all_are_met(_):
@@ -158,8 +160,10 @@ def _under_other_rules(clinic, text, rules):
 
 
 def check_current_rules_not_stricter(clinic):
-    masked = '@mode("restrict") @reason("place") @obliges("fixed(columns=ward)")'
-    rules = HOME_RULES + "".join(build_asset_rule(asset, masked) for asset in ("regional", "result", "spare"))
+    masking_rule = '@mode("restrict") @reason("place") @obliges("fixed(columns=ward)")'
+    rules = HOME_RULES + "".join(
+        build_asset_rule(asset, masking_rule) for asset in ("regional", "result", "spare")
+    )
     yield from _under_other_rules(clinic, build_clinic_policy(), rules)
 
 
@@ -282,13 +286,13 @@ def check_node_may_sign(clinic):
 
 def check_coalitions_available(clinic):
     file = clinic.home.coalition
-    sound = file.read_bytes()
+    original_bytes = file.read_bytes()
     clinic.north.stop()
-    file.write_bytes(sound[:200])
+    file.write_bytes(original_bytes[:200])
     clinic.restart()
     yield
     clinic.north.stop()
-    file.write_bytes(sound)
+    file.write_bytes(original_bytes)
     clinic.restart()
 
 
@@ -308,11 +312,11 @@ def check_restore_is_confirmed(clinic):
 def check_permit_certificate(clinic):
     """The institute signs permits with its own vote alone."""
 
-    def forged(core, frame):
+    def forge_frame(core, frame):
         permit = core.record_set.get(frame.permit)
         author = core.identity.signing_identity
-        own = tuple(vote for vote in permit.body.votes if core.record_set.get(vote).member == INSTITUTE)
-        body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own)
+        own_votes = tuple(vote for vote in permit.body.votes if core.record_set.get(vote).member == INSTITUTE)
+        body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own_votes)
         record = author.create_record("permit", body, permit.header.at, subject=permit.header.subject)
         signature = author.signer.sign(encode_recipient_statement(frame.recipient, record.id))
         records = (*frame.records, record.to_bytes())
@@ -320,7 +324,7 @@ def check_permit_certificate(clinic):
 
     for asset, frame in clinic.frames.items():
         clinic.frames[asset] = clinic.call_with_core(
-            INSTITUTE, "alliance", lambda core, frame=frame: forged(core, frame)
+            INSTITUTE, "alliance", lambda core, frame=frame: forge_frame(core, frame)
         )
     yield
 
@@ -331,15 +335,17 @@ def check_permit_epoch_is_current(clinic):
 
 
 def check_permit_still_has_quorum(clinic):
-    def second_vote(core):
+    def create_second_vote(core):
         permit = core.record_set.get(clinic.frames["regional"].permit)
-        (vote,) = (one for one in map(core.record_set.get, permit.body.votes) if one.member == INSTITUTE)
+        (vote,) = (
+            record for record in map(core.record_set.get, permit.body.votes) if record.member == INSTITUTE
+        )
         body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
         return core.identity.signing_identity.create_record(
             "vote", body, vote.body.t, subject=vote.header.subject
         )
 
-    vote = clinic.call_with_core(INSTITUTE, "alliance", second_vote)
+    vote = clinic.call_with_core(INSTITUTE, "alliance", create_second_vote)
     clinic.call_with_core(NORTH, "alliance", lambda core: core.admit_records([vote]))
     yield
     clinic.advance_alliance_epoch()

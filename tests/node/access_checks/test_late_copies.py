@@ -44,17 +44,17 @@ OPEN = build_policy_toml(CLASSES)
 PLACES = 'released\ncolumn_classes = { place = ["ward"] }'
 
 
-def obliges(obligation):
+def build_obligation_rule(obligation):
     return build_asset_rule("released", f'@mode("restrict") @reason("stricter") @obliges("{obligation}")')
 
 
-def releases(data_class, more=""):
+def build_release_rule(data_class, more=""):
     return f'[[releases]]\ndata_class = "{data_class}"\nrecipients = ["*"]\n{more}\n'
 
 
 NO_PLACES = """@id("no-places") @mode("restrict") @reason("place")
 forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "place" };"""
-COUNTS = obliges("min_count(column=days, least=3)")
+COUNTS = build_obligation_rule("min_count(column=days, least=3)")
 CHANGES = {
     "a dropped column": (
         build_policy_toml(CLASSES | {"*/released": PLACES}),
@@ -66,36 +66,40 @@ CHANGES = {
         COUNTS,
         "ward",
     ),
-    "a mask": (OPEN, COUNTS + obliges("fixed(columns=ward)"), "require the step to"),
-    "a larger threshold": (OPEN, obliges("min_count(column=days, least=5)"), "require the step to"),
+    "a mask": (OPEN, COUNTS + build_obligation_rule("fixed(columns=ward)"), "require the step to"),
+    "a larger threshold": (
+        OPEN,
+        build_obligation_rule("min_count(column=days, least=5)"),
+        "require the step to",
+    ),
     "a refusal": (OPEN, COUNTS + build_asset_rule("released", REFUSED), "current rules of study refuse it"),
     "another class": (
-        build_policy_toml(CLASSES | {"*/released": "secret"}, more=releases("released")),
+        build_policy_toml(CLASSES | {"*/released": "secret"}, more=build_release_rule("released")),
         COUNTS,
         "classified as secret",
     ),
-    "a smaller threshold": (OPEN, obliges("min_count(column=days, least=2)"), ""),
-    "a mask of another column": (OPEN, COUNTS + obliges("fixed(columns=email)"), ""),
+    "a smaller threshold": (OPEN, build_obligation_rule("min_count(column=days, least=2)"), ""),
+    "a mask of another column": (OPEN, COUNTS + build_obligation_rule("fixed(columns=email)"), ""),
     "the same rules": (build_policy_toml(CLASSES, ("study", "care")), COUNTS, ""),
 }
 
 
 @pytest.fixture(scope="module")
 def study():
-    with run_study_harness() as here:
-        running = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
-        here.create_coalition("study", [running.north, running.institute], OPEN, COUNTS)
-        yield running
+    with run_study_harness() as harness:
+        sealed_study = SealedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
+        harness.create_coalition("study", [sealed_study.north, sealed_study.institute], OPEN, COUNTS)
+        yield sealed_study
 
 
-def change(study, text, rules):
+def change_policy(study, text, rules):
     before = study.north.reader().get_status()["epoch"]
     study.here.change_policy("study", [study.north, study.institute], text, rules)
     for member in (study.north, study.institute):
         wait_until_truthy(lambda member=member: member.reader().get_status()["epoch"] != before)
 
 
-def written_during_an_outage(study, folder):
+def write_during_outage(study, folder):
     """Returns the options of later steps, whose exchange is back."""
     options = study.build_step_options(study.north, exchange=folder)
     folder.touch()
@@ -105,7 +109,7 @@ def written_during_an_outage(study, folder):
     return options
 
 
-def count(options):
+def run_count_step(options):
     with comity.step(
         inputs=["released"], outputs=[comity.Asset("count", columns=["n"])], **options, **_CODE
     ) as step:
@@ -117,18 +121,20 @@ def count(options):
 @pytest.mark.parametrize("name", CHANGES)
 def test_step_retries_copy_unless_current_rules_withhold_more(study, tmp_path, name):
     text, rules, reason = CHANGES[name]
-    options = written_during_an_outage(study, tmp_path / "exchange")
+    options = write_during_outage(study, tmp_path / "exchange")
     version = bytes.fromhex(study.north.get_latest_version("released")["actuation"])
-    change(study, text, rules)
+    change_policy(study, text, rules)
     try:
-        count(options)
+        run_count_step(options)
         recorded = [
-            one for one in study.north.list_records("study", "observation") if version in one.header.subject
+            record
+            for record in study.north.list_records("study", "observation")
+            if version in record.header.subject
         ]
         assert (tmp_path / f"exchange/{RELEASED}.parquet").exists() == bool(recorded) == (not reason)
         assert reason in study.north.run_for_output("why", "released")
     finally:
-        change(study, OPEN, COUNTS)
+        change_policy(study, OPEN, COUNTS)
 
 
 @pytest.mark.xdist_group("late copies")
@@ -149,48 +155,48 @@ def test_new_owner_rules_block_pending_copy_of_owner_data(study, tmp_path):
         step.write("released", step.read(f"{INSTITUTE}/source"))
     (tmp_path / "exchange").unlink()
     permitted = north.step("summary", "released")
-    (tmp_path / "own.cedar").write_text(BASE + obliges("fixed(columns=ward)"))
+    (tmp_path / "own.cedar").write_text(BASE + build_obligation_rule("fixed(columns=ward)"))
     institute.comity("owner-policy", "publish", "--consent", "*=live", "--rules", tmp_path / "own.cedar")
     wait_until_truthy(lambda: north.list_records("study", "owner_policy"))
-    shown = north.comity("intent", "show", permitted.intent)
-    assert (shown["stopped"], shown["lapsed"]) == (False, True)
+    intent_details = north.comity("intent", "show", permitted.intent)
+    assert (intent_details["stopped"], intent_details["lapsed"]) == (False, True)
     with pytest.raises(NodeError, match=f"{INSTITUTE} has changed its owner policy"):
         north.bridge.start_output(StartRequest(permitted.intent, "summary"))
-    count(options)
+    run_count_step(options)
     assert not (tmp_path / "exchange").exists()
     assert "require the step to" in north.run_for_output("why", "released")
 
 
 @pytest.mark.slow
 def test_why_scopes_failed_copy_to_partition_and_doctor_allows_shared_location():
-    with run_study_harness() as here:
-        study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
+    with run_study_harness() as harness:
+        study = SealedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
         only_institute = f'[[releases]]\ndata_class = "released"\nrecipients = ["{INSTITUTE}"]\n'
-        here.create_coalition(
+        harness.create_coalition(
             "study", [study.north, study.institute], build_policy_toml(CLASSES, more=only_institute)
         )
         table = pd.DataFrame({"days": [3]})
-        made = SystemClock().now()
+        written_at = SystemClock().now()
         run_source_step(
             comity.Asset("released", partition="a"), table, **study.build_step_options(study.north)
         )
         assert "Delete the copy" not in study.north.run_for_output("node", "doctor", status=None)
-        wait_until_truthy(lambda: SystemClock().now() > made + 1)
-        (outage := here.place / "outage").touch()
+        wait_until_truthy(lambda: SystemClock().now() > written_at + 1)
+        (outage_file := harness.place / "outage").touch()
         with pytest.raises(comity.WriteRefused):
             run_source_step(
                 comity.Asset("released", partition="b"),
                 table,
-                **study.build_step_options(study.north, exchange=outage),
+                **study.build_step_options(study.north, exchange=outage_file),
             )
         assert study.north.comity("why", "released@a")["refused"] == []
 
 
 @pytest.mark.slow
 def test_why_distinguishes_permitted_request_from_earlier_invalidated_version():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], OPEN)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], OPEN)
         north.make("released")
         north.reader().publish_verification(VerificationRequest("released", "failed"))
         wait_until_truthy(lambda: north.reader().list_version_reports("released")["state"] == "quarantined")
@@ -206,12 +212,12 @@ def test_why_distinguishes_permitted_request_from_earlier_invalidated_version():
 
 @pytest.mark.slow
 def test_partner_reads_previous_copy_while_new_version_awaits_internal_approval():
-    with run_study_harness() as here:
-        study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
+    with run_study_harness() as harness:
+        study = SealedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
         north = study.north
-        each_version = releases("released", 'approvals = ["officer"]\neach_version = true')
-        here.create_coalition("home", [north], build_policy_toml(CLASSES, more=each_version))
-        here.create_coalition("study", [north, study.institute], OPEN)
+        per_version_rule = build_release_rule("released", 'approvals = ["officer"]\neach_version = true')
+        harness.create_coalition("home", [north], build_policy_toml(CLASSES, more=per_version_rule))
+        harness.create_coalition("study", [north, study.institute], OPEN)
         officer = CredentialHolder.create(north, "person").issue_credential(
             "--class", "officer", "--action", "approve", "--coalition", "home"
         )
@@ -229,16 +235,16 @@ def test_partner_reads_previous_copy_while_new_version_awaits_internal_approval(
 
 
 def test_restore_that_lost_rule_withholds_keys_until_confirmed():
-    with run_study_harness() as here:
-        study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
+    with run_study_harness() as harness:
+        study = SealedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
         north = study.north
-        here.create_coalition("home", [north], UNSEALED_POLICY)
-        here.create_coalition("study", [north, study.institute], SEALED_POLICY)
+        harness.create_coalition("home", [north], UNSEALED_POLICY)
+        harness.create_coalition("study", [north, study.institute], SEALED_POLICY)
         back_up_node(north)
         study.release()
         file = back_up_node(north)
         study.read_as_institute()
-        here.change_policy("home", [north], UNSEALED_POLICY, obliges("fixed(columns=name)"))
+        harness.change_policy("home", [north], UNSEALED_POLICY, build_obligation_rule("fixed(columns=name)"))
         with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.read_as_institute()
         # The second line warns that the stored data may not comply with the stricter policy.
@@ -249,9 +255,9 @@ def test_restore_that_lost_rule_withholds_keys_until_confirmed():
         assert "withheld" not in heading
         assert "was copied, but" in message
 
-        restore_node(here, north, file)
+        restore_node(harness, north, file)
         for member in (north, study.institute):
-            here.wait_until_connected(member, "study")
+            harness.wait_until_connected(member, "study")
         with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.read_as_institute()
         assert "restore --confirm" in north.run_for_output("why", "released")
@@ -261,18 +267,18 @@ def test_restore_that_lost_rule_withholds_keys_until_confirmed():
 
 @pytest.mark.slow
 def test_version_recovered_from_partner_does_not_bypass_internal_rules():
-    with run_study_harness() as here:
-        study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
+    with run_study_harness() as harness:
+        study = SealedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
         north = study.north
-        here.create_coalition("home", [north], UNSEALED_POLICY)
-        here.create_coalition("study", [north, study.institute], SEALED_POLICY)
+        harness.create_coalition("home", [north], UNSEALED_POLICY)
+        harness.create_coalition("study", [north, study.institute], SEALED_POLICY)
         file = back_up_node(north)
         study.release()
         study.read_as_institute()
-        restore_node(here, north, file)
+        restore_node(harness, north, file)
         north.comity("node", "restore", "--confirm")
         for member in (north, study.institute):
-            here.wait_until_connected(member, "study")
+            harness.wait_until_connected(member, "study")
         with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.read_as_institute()
         study.release(2)
@@ -280,15 +286,17 @@ def test_version_recovered_from_partner_does_not_bypass_internal_rules():
 
 
 def test_later_coalition_blocks_keys_only_if_its_rules_withhold_data():
-    with run_study_harness() as here:
-        study = SealedStudy(here, here.member(NORTH), here.member(INSTITUTE))
-        here.create_coalition("study", [study.north, study.institute], SEALED_POLICY)
+    with run_study_harness() as harness:
+        study = SealedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
+        harness.create_coalition("study", [study.north, study.institute], SEALED_POLICY)
         back_up_node(study.north)
         study.release()
-        here.create_coalition("home", [study.north], UNSEALED_POLICY)
-        here.wait_until_connected(study.institute, "study")
+        harness.create_coalition("home", [study.north], UNSEALED_POLICY)
+        harness.wait_until_connected(study.institute, "study")
         assert len(study.read_as_institute()) == 3
-        here.change_policy("home", [study.north], UNSEALED_POLICY, obliges("fixed(columns=name)"))
+        harness.change_policy(
+            "home", [study.north], UNSEALED_POLICY, build_obligation_rule("fixed(columns=name)")
+        )
         with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.read_as_institute()
 
@@ -312,39 +320,39 @@ async def test_access_grant_requires_access_check_and_lasts_one_call():
         AccessGrant(request, object())
     try:
         assert await worker.run(lambda: authorize_access(request).request) is request
-        kept = await worker.run(lambda: authorize_access(request))
+        stale_access = await worker.run(lambda: authorize_access(request))
         with pytest.raises(LocalProtocolError, match="outside the call that created it"):
-            await worker.run(lambda: kept.request)
+            await worker.run(lambda: stale_access.request)
     finally:
         worker.close()
 
 
 @pytest.mark.slow
 def test_why_stops_reporting_refused_copy_once_all_partners_receive_it():
-    def copies(member):
+    def may_copy(member):
         return north.bridge.check_release(ReleaseRequest(version, member, copying=True)).allowed
 
-    def reported():
+    def list_refusal_codes():
         return sorted(
             code for refusal in north.comity("why", "a-run")["refused"] for code in refusal["codes"]
         )
 
-    with run_study_harness() as here:
-        members = north, *_ = [here.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
-        nobody = f'[[releases]]\ndata_class = "released"\nrecipients = ["{NORTH}"]\n'
-        here.create_coalition("study", members, build_policy_toml(CLASSES, more=nobody))
+    with run_study_harness() as harness:
+        members = north, *_ = [harness.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
+        no_partner_rule = f'[[releases]]\ndata_class = "released"\nrecipients = ["{NORTH}"]\n'
+        harness.create_coalition("study", members, build_policy_toml(CLASSES, more=no_partner_rule))
         version = north.make("released").actuation
         epoch = north.reader().get_status()["epoch"]
-        assert (copies(INSTITUTE), copies(SOUTH)) == (False, False)
+        assert (may_copy(INSTITUTE), may_copy(SOUTH)) == (False, False)
         for asset, code in (
             ("released", "copy_undecided"),
             ("released", "file_unusable"),
             ("other", "copy_declined"),
         ):
             north.bridge.report_refusal(RefusalRequest("a-run", "a-step", [asset], "it has failed", [code]))
-        here.change_policy("study", members, OPEN)
+        harness.change_policy("study", members, OPEN)
         wait_until_truthy(lambda: north.reader().get_status()["epoch"] != epoch)
-        assert copies(INSTITUTE)
-        assert reported() == ["copy_declined", "copy_undecided", "file_unusable"]
-        assert copies(SOUTH)
-        assert reported() == ["copy_declined", "file_unusable"]
+        assert may_copy(INSTITUTE)
+        assert list_refusal_codes() == ["copy_declined", "copy_undecided", "file_unusable"]
+        assert may_copy(SOUTH)
+        assert list_refusal_codes() == ["copy_declined", "file_unusable"]

@@ -30,12 +30,12 @@ PAGE = (ROOT / "docs/agents.md").read_text()
 SDK = "@modelcontextprotocol/sdk@1"
 
 
-def sdk_folder() -> Path:
+def install_sdk() -> Path:
     """A folder in which Node.js finds the SDK. It is kept beside the environments."""
     folder = ROOT / ".venv-mcp-client"
     if not (folder / "installed").exists():
         folder.mkdir(exist_ok=True)
-        words = [
+        command = [
             require_tool("npm", "npm"),
             "install",
             "--prefix",
@@ -45,31 +45,35 @@ def sdk_folder() -> Path:
             "--no-fund",
             SDK,
         ]
-        if subprocess.run(words, check=False, capture_output=True).returncode:
+        if subprocess.run(command, check=False, capture_output=True).returncode:
             skip_or_fail_in_ci("npm cannot install the SDK")
         (folder / "installed").touch()
     return folder
 
 
-def as_agent(place: Path, *calls: tuple[str, dict[str, Any]]) -> Any:
+def call_as_agent(directory: Path, *calls: tuple[str, dict[str, Any]]) -> Any:
     """Make calls as the page's configuration says, from a folder that has only the agent's two files."""
-    (server,) = json.loads((place / "mcp.json").read_text())["mcpServers"].values()
-    own = place / "agent"
-    own.mkdir()
+    (server,) = json.loads((directory / "mcp.json").read_text())["mcpServers"].values()
+    agent_dir = directory / "agent"
+    agent_dir.mkdir()
     for name in ("agent.pem", "agent.env"):
-        shutil.copy(place / name, own)
+        shutil.copy(directory / name, agent_dir)
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
-    client = shutil.copy(Path(__file__).with_name("client.mjs"), sdk_folder())
-    words = [require_tool("node", "nodejs"), client, json.dumps(server), json.dumps(calls)]
+    client = shutil.copy(Path(__file__).with_name("client.mjs"), install_sdk())
+    command = [require_tool("node", "nodejs"), client, json.dumps(server), json.dumps(calls)]
     return json.loads(
-        subprocess.check_output(words, cwd=own, env={"PATH": path, "HOME": str(own)}, timeout=120)
+        subprocess.check_output(
+            command, cwd=agent_dir, env={"PATH": path, "HOME": str(agent_dir)}, timeout=120
+        )
     )
 
 
-def require_every_tool(place: Path) -> None:
-    arguments, shown = re.findall(r'^`(\{"sql[^`]*)`.*?```json\n(.*?)```', PAGE, re.MULTILINE | re.DOTALL)[0]
-    said = as_agent(
-        place,
+def assert_every_tool_works(directory: Path) -> None:
+    arguments, documented_result = re.findall(
+        r'^`(\{"sql[^`]*)`.*?```json\n(.*?)```', PAGE, re.MULTILINE | re.DOTALL
+    )[0]
+    output = call_as_agent(
+        directory,
         ("query", json.loads(arguments)),
         ("query", {"sql": "DROP TABLE patients"}),
         ("query", {"rows": "many"}),
@@ -82,16 +86,16 @@ def require_every_tool(place: Path) -> None:
         ("query", {"sql": "FROM 'drafts/all'"}),
     )
     assert (
-        [each["name"] for each in said["tools"]]
+        [tool["name"] for tool in output["tools"]]
         == list(TOOLS)
         == re.findall(r"^\| `(\w+)` \| `", PAGE, re.MULTILINE)[:7]
     )
-    answers = [each["structuredContent"] for each in said["answers"]]
-    assert json.loads(shown).items() <= answers[0].items()
-    assert json.loads(said["answers"][0]["content"][0]["text"])["rows"] == answers[0]["rows"]
+    contents = [response["structuredContent"] for response in output["answers"]]
+    assert json.loads(documented_result).items() <= contents[0].items()
+    assert json.loads(output["answers"][0]["content"][0]["text"])["rows"] == contents[0]["rows"]
     assert [
-        (each["code"] or each["outcome"], told["isError"])
-        for each, told in zip(answers, said["answers"], strict=True)
+        (content["code"] or content["outcome"], response["isError"])
+        for content, response in zip(contents, output["answers"], strict=True)
     ] == [
         ("restrict", False),
         ("not_a_query", True),
@@ -104,34 +108,36 @@ def require_every_tool(place: Path) -> None:
         ("request_over", True),
         ("execute", False),
     ]
-    assert answers[3]["requests_left"] == 498
-    assert [each["type"] for each in answers[3]["tables"][0]["columns"]] == ["VARCHAR", "BIGINT"]
-    assert "@example.org" not in json.dumps(said)
+    assert contents[3]["requests_left"] == 498
+    assert [column["type"] for column in contents[3]["tables"][0]["columns"]] == ["VARCHAR", "BIGINT"]
+    assert "@example.org" not in json.dumps(output)
 
 
 def test_agent_guide_works_as_documented() -> None:
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
-    with create_short_temp_dir() as place, closing(QuickTerminal(place)) as terminal:
+    with create_short_temp_dir() as directory, closing(QuickTerminal(directory)) as terminal:
         (rule,) = re.findall(r"^```cedar\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
         classes, settings = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-        (place / "definitions.py").write_text(read_example_definitions())
+        (directory / "definitions.py").write_text(read_example_definitions())
         terminal.type("export COMITY_HOME=$PWD/node DAGSTER_HOME=$PWD")
         terminal.type("comity init clinic.example --listen 127.0.0.1:0")
-        with (place / "node/node.toml").open("a") as file:
-            file.write(settings.replace("/path/to/project", str(place)).replace("127.0.0.1:8411", address))
-        policy = place / "comity/policy.toml"
+        with (directory / "node/node.toml").open("a") as file:
+            file.write(
+                settings.replace("/path/to/project", str(directory)).replace("127.0.0.1:8411", address)
+            )
+        policy = directory / "comity/policy.toml"
         policy.write_text(policy.read_text() + classes)
         terminal.type("comity node start")
-        publish_rule(terminal.type, place, rule)
+        publish_rule(terminal.type, directory, rule)
         terminal.type("dagster asset materialize -f definitions.py --select patients")
         for step in iter_page_steps(PAGE):
             if not isinstance(step, DocumentedCommand):
-                (place / step.name).write_text(step.text)
+                (directory / step.name).write_text(step.text)
                 continue
             if step.command == "comity agent list":
-                require_every_tool(place)
-            step.require_shown(terminal.type(step.command))
-        lines = (place / "agent.env").read_text().splitlines()[1:]
+                assert_every_tool_works(directory)
+            step.assert_output_matches(terminal.type(step.command))
+        lines = (directory / "agent.env").read_text().splitlines()[1:]
         access = read_worker_access(dict(line.split("=", 1) for line in lines))
         with pytest.raises(RoleForbiddenError):
             NodeClient.from_worker_access(access).get_governed_assets()

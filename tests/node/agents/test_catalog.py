@@ -23,8 +23,8 @@ CLASHING_COLUMNS = {"a": [timedelta(days=1)], "A": [timedelta(days=2)]}
 
 @pytest.fixture(scope="module")
 def harness():
-    with run_study_harness() as here:
-        yield here
+    with run_study_harness() as study_harness:
+        yield study_harness
 
 
 @pytest.fixture(scope="module")
@@ -84,9 +84,9 @@ def test_explain_predicts_the_outcome_of_a_join_with_a_deferred_table(node, agen
 
 def test_explain_predicts_the_outcome_of_a_join_with_a_refused_table():
     rules = RULES.replace('"defer"', '"refuse"').replace(' @needs("approval(class=officer)")', "")
-    with run_study_harness() as here:
-        node = create_query_member(here)
-        here.create_coalition("own", [node], POLICY, rules)
+    with run_study_harness() as study_harness:
+        node = create_query_member(study_harness)
+        study_harness.create_coalition("own", [node], POLICY, rules)
         for name in ("teams", "salaries"):
             write_asset_version(node, name, {name: [1]})
         agent = create_agent(node)
@@ -106,14 +106,14 @@ def test_every_column_of_a_wide_table_can_be_listed(node, agent):
     first = agent.call_tool("assets", containing="wide/")
     assert (first["cut"], first["after"]) == (True, "wide/a")
     assert first["tables"][0]["columns"][0]["description"]["cell"].endswith(TRUNCATION_MARKER)
-    explained = agent.call_tool("explain", sql="FROM wide.a, wide.b")
-    assert [bool(table["more_columns"]) for table in explained["tables"]] == [True, False]
-    assert explained["cut"]
+    explanation = agent.call_tool("explain", sql="FROM wide.a, wide.b")
+    assert [bool(table["more_columns"]) for table in explanation["tables"]] == [True, False]
+    assert explanation["cut"]
     second = agent.call_tool("assets", containing="wide/", after=first["after"])
     assert [table["asset"] for table in second["tables"]] == ["wide/b"]
 
     send_descriptions(node.bridge, [AssetDescription("wide/a")], "")
-    pages = [first, explained]
+    pages = [first, explanation]
     seen = []
     while len(pages) == 2 or pages[-1]["cut"]:
         pages.append(agent.call_tool("assets", asset="wide/a", skip_columns=len(seen)))

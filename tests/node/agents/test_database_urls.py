@@ -101,13 +101,13 @@ class Warehouse:
         source = DatabaseSource(lambda: False)
         source.logins = DatabaseLoginsJob(list(urls), password)
 
-        def check(digest, size):
+        def verify_input(digest, size):
             return self.node.bridge.verify_input(ReadRequest("", asset, digest, size))
 
-        version = DatabaseVersion(check("00" * 32, 0).media_type, None, f"postgres.{asset}.{asset}")
+        version = DatabaseVersion(verify_input("00" * 32, 0).media_type, None, f"postgres.{asset}.{asset}")
         table = ExtractTableSpec(asset, asset, True, [""], [], ["id"], database_versions={"": version})
         try:
-            yield lambda: source.read(PartitionLookup(table, "", "staged", check))
+            yield lambda: source.read(PartitionLookup(table, "", "staged", verify_input))
         finally:
             source.release()
 
@@ -318,13 +318,13 @@ def test_rows_come_from_the_read_only_snapshot_that_was_verified(warehouse):
 def test_canceled_call_stops_the_statement_on_the_server(warehouse):
     warehouse.write("endless", "select 1 as id")
     warehouse.run("drop table endless; create view endless as select 1 as id from pg_sleep(600)")
-    running = "select pid from pg_stat_activity where usename = 'reader' and wait_event = 'PgSleep'"
-    cancel = CancellationToken()
+    running_query_sql = "select pid from pg_stat_activity where usename = 'reader' and wait_event = 'PgSleep'"
+    cancel_token = CancellationToken()
     with ThreadPoolExecutor() as pool:
-        pool.submit(warehouse.agent.caller.call, "query", {"sql": "FROM endless"}, cancel)
-        wait_until_truthy(lambda: warehouse.run(running))
-        cancel.cancel()
-    wait_until_truthy(lambda: not warehouse.run(running))
+        pool.submit(warehouse.agent.caller.call, "query", {"sql": "FROM endless"}, cancel_token)
+        wait_until_truthy(lambda: warehouse.run(running_query_sql))
+        cancel_token.cancel()
+    wait_until_truthy(lambda: not warehouse.run(running_query_sql))
     assert "due to user request" in Path(warehouse.socket, "log").read_text()
 
 

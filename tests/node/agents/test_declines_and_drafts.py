@@ -76,13 +76,13 @@ class Clinic:
 
 @pytest.fixture(scope="module")
 def clinic() -> Iterator[Clinic]:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], build_policy_toml(ENTRIES), RULES)
-        yield Clinic(here, member, create_officer(member), create_officer(member))
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], build_policy_toml(ENTRIES), RULES)
+        yield Clinic(harness, member, create_officer(member), create_officer(member))
 
 
-def defer(agent: CredentialHolder, sql: str) -> tuple[str, str]:
+def submit_deferred_query(agent: CredentialHolder, sql: str) -> tuple[str, str]:
     """Submit a query that must be deferred, and return the IDs of its request and intent."""
     response = agent.call_tool("query", sql=sql)
     assert response["outcome"] == "defer", response
@@ -90,7 +90,7 @@ def defer(agent: CredentialHolder, sql: str) -> tuple[str, str]:
 
 
 def open_table(agent: CredentialHolder, approver: CredentialHolder, table: str) -> tuple[str, str]:
-    request, intent = defer(agent, f"SELECT count(*) FROM {table}")
+    request, intent = submit_deferred_query(agent, f"SELECT count(*) FROM {table}")
     approver.approve(intent)
     assert agent.call_tool("wait", request=request)["rows"] == [[2]]
     return request, intent
@@ -99,11 +99,11 @@ def open_table(agent: CredentialHolder, approver: CredentialHolder, table: str) 
 def test_declined_sql_returns_no_rows_until_it_is_approved_itself(clinic: Clinic) -> None:
     agent = create_agent(clinic.member)
     table = clinic.write_table()
-    request, intent = defer(agent, f"FROM {table}")
+    request, intent = submit_deferred_query(agent, f"FROM {table}")
     clinic.first.approve(intent, "--decline", "no salaries")
-    _, other = defer(agent, f"SELECT count(*) FROM {table}")
-    for shown in (clinic.list_waiting()[other], clinic.member.comity("intent", "show", other)):
-        facts = {fact["label"]: str(fact["lines"]) for fact in shown["facts"]}
+    _, other = submit_deferred_query(agent, f"SELECT count(*) FROM {table}")
+    for details in (clinic.list_waiting()[other], clinic.member.comity("intent", "show", other)):
+        facts = {fact["label"]: str(fact["lines"]) for fact in details["facts"]}
         assert "no salaries" in facts["Earlier declines"]
         assert "Any query" in facts["An approval covers"]
     assert "no salaries" in clinic.member.run_for_output("waiting").partition(other)[2]
@@ -120,14 +120,14 @@ def test_declined_sql_returns_no_rows_until_it_is_approved_itself(clinic: Clinic
 def test_decline_outlives_its_intent_and_table_version_until_withdrawn(clinic: Clinic) -> None:
     agent = create_agent(clinic.member)
     table = clinic.write_table()
-    _, intent = defer(agent, f"FROM {table}")
+    _, intent = submit_deferred_query(agent, f"FROM {table}")
     clinic.first.approve(intent, "--decline", "no")
     clinic.member.comity("intent", "withdraw", intent)
     write_asset_version(clinic.member, table.strip('"'), {"pay": [1, 2]})
     clinic.member.comity("agent", "suspend", agent.name)
     successor = create_agent(clinic.member)
     open_table(successor, clinic.second, table)
-    defer(successor, f"FROM {table}")
+    submit_deferred_query(successor, f"FROM {table}")
     clinic.first.approve(intent, "--withdraw")
     assert successor.query_rows(f"FROM {table}") == [(1,), (2,)]
 
@@ -137,20 +137,20 @@ def test_request_served_under_another_permit_is_neither_waiting_nor_blocked(
 ) -> None:
     agent = create_agent(clinic.member)
     table = clinic.write_table()
-    request, intent = defer(agent, f"FROM {table}")
+    request, intent = submit_deferred_query(agent, f"FROM {table}")
     open_table(agent, clinic.second, table)
     assert agent.call_tool("wait", request=request)["rows"] == [[5], [7]]
     assert intent not in clinic.list_waiting()
     clinic.first.approve(intent, "--decline", "too late")
-    defer(agent, f"FROM {table}")
+    submit_deferred_query(agent, f"FROM {table}")
     assert request not in clinic.list_blocked_runs(tmp_path / "report")
     rows = map(json.loads, (tmp_path / "report/decisions.jsonl").read_text().splitlines())
     (row,) = (row for row in rows if (row["record"], row["outcome"]) == (intent, "withdrawn"))
     assert "served under another permit" in row["text"]
     for target in (request, intent):
-        printed = clinic.member.run_for_output("why", target)
-        assert "served under another permit" in printed.splitlines()[0]
-        assert "rerun" not in printed
+        output = clinic.member.run_for_output("why", target)
+        assert "served under another permit" in output.splitlines()[0]
+        assert "rerun" not in output
 
 
 @pytest.mark.parametrize("change", ["withdrawal", "refusal"])
@@ -168,11 +168,11 @@ def test_served_request_is_not_put_to_a_vote_that_would_block_it(
             REFUSAL,
         )
     response = agent.call_tool("query", sql=f"SELECT count(*) FROM {table}")
-    blocked = clinic.list_blocked_runs(tmp_path / "report")
+    blocked_runs = clinic.list_blocked_runs(tmp_path / "report")
     assert intent not in clinic.list_waiting()
     clinic.change_policy({"*/unused": f"internal_{change}"})
     assert response["outcome"] == ("defer" if change == "withdrawal" else "refuse")
-    assert (response["request"] in blocked, request in blocked) == (True, False)
+    assert (response["request"] in blocked_runs, request in blocked_runs) == (True, False)
 
 
 def test_reused_extract_reports_only_the_statements_own_tables(clinic: Clinic) -> None:
@@ -186,9 +186,9 @@ def test_reused_extract_reports_only_the_statements_own_tables(clinic: Clinic) -
     assert (restricted["outcome"], restricted["because"]) == ("restrict", joined["because"])
     counted = agent.call_tool("query", sql=f"SELECT count(*) FROM {orders}")
     assert len({call["intents"][0] for call in agent.list_tool_calls()}) == 1
-    explained = agent.call_tool("why", request=counted["request"])
-    made = agent.call_tool("make", sql=f"FROM {orders}", asset="drafts/orders")
-    for response in (counted, explained, made):
+    explanation = agent.call_tool("why", request=counted["request"])
+    make_response = agent.call_tool("make", sql=f"FROM {orders}", asset="drafts/orders")
+    for response in (counted, explanation, make_response):
         assert (response["outcome"], response["because"]) == ("execute", [])
 
 
@@ -204,15 +204,15 @@ def test_overview_lists_the_columns_and_approvers_of_an_agents_query(clinic: Cli
     rows = {row["asset"].partition("/")[2]: row for row in fetch_overview(clinic.member)["left"]}
     (approval,) = clinic.member.comity("intent", "show", intent)["approvals"]
     people = rows["hr/people"]
-    keyed = rows["keyed"]
+    keyed_row = rows["keyed"]
     assert (people["how"], people["columns"], people["classed"]) == ("agent", 2, {})
     assert people["allowed"][0]["policies"][0]["approved_by"] == [approval["by"]]
-    assert (keyed["columns"], list(keyed["replaced"])) == (3, ["id"])
+    assert (keyed_row["columns"], list(keyed_row["replaced"])) == (3, ["id"])
 
 
 def test_first_of_two_approvals_counts(clinic: Clinic) -> None:
     agent = create_agent(clinic.member)
-    request, intent = defer(agent, f"FROM {clinic.write_table('board')}")
+    request, intent = submit_deferred_query(agent, f"FROM {clinic.write_table('board')}")
     clinic.first.approve(intent)
     wait_until_truthy(lambda: len(clinic.list_waiting()[intent]["needs"]) == 1)
     assert [row["why"] for row in clinic.member.comity("intent", "show", intent)["approvals"]] == [""]
@@ -229,8 +229,14 @@ def test_draft_needs_the_approval_of_its_source(clinic: Clinic) -> None:
         response = agent.call_tool(tool, sql="FROM drafts.pay", **more)
         assert response["code"] == "source_restricted"
     assert "drafts/pay" not in agent.call_tool("assets", names_only=True)["names"]
-    outsider = create_agent(clinic.member, "--read", "drafts/**").call_tool("query", sql="FROM drafts.pay")
-    assert (outsider["code"], "hr/" in str(outsider), "staff" in str(outsider)) == (
+    outsider_response = create_agent(clinic.member, "--read", "drafts/**").call_tool(
+        "query", sql="FROM drafts.pay"
+    )
+    assert (
+        outsider_response["code"],
+        "hr/" in str(outsider_response),
+        "staff" in str(outsider_response),
+    ) == (
         "source_restricted",
         False,
         False,
@@ -267,13 +273,13 @@ def test_renamed_column_is_protected_once_its_source_is_classified(
     assert agent.query_rows(f"FROM drafts.{name}_b") == [("a@example.org",)]
     entries = {f"*/{name}": 'internal\ncolumn_classes = { personal = ["email"] }'}
     site = clinic.here.write_policy_files("own", build_policy_toml(entries | ENTRIES), RULES)
-    printed = clinic.member.run_for_output(
+    output = clinic.member.run_for_output(
         "policy", "publish", site / "policy.toml", "--out", site / "next.toml"
     )
     clinic.member.comity("coalition", "join", site / "next.toml")
     for suffix in "abc":
         is_affected = suffix != "c" or not has_lineage
-        assert (f"drafts/{name}_{suffix}" in printed) == is_affected
+        assert (f"drafts/{name}_{suffix}" in output) == is_affected
         response = agent.call_tool("query", sql=f"FROM drafts.{name}_{suffix}")
         assert response["code"] == ("source_restricted" if is_affected else "")
     agent.call_tool("make", sql=f"FROM {name}", asset=f"drafts/{name}_a")
@@ -314,14 +320,14 @@ def test_query_waits_for_a_vote_that_a_policy_change_delays(
 
 
 def test_partners_decline_applies_to_a_query_that_spans_two_coalitions() -> None:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        partner = here.member("institute.example")
-        here.create_coalition(
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        partner = harness.member("institute.example")
+        harness.create_coalition(
             "own", [member], build_policy_toml({"*/notes": "internal", "*/drafts/**": "internal"})
         )
         rule = APPROVAL.format("staff", "officer")
-        here.create_coalition("study", [member, partner], build_policy_toml({"*/hr/**": "staff"}), rule)
+        harness.create_coalition("study", [member, partner], build_policy_toml({"*/hr/**": "staff"}), rule)
         write_asset_version(member, "notes", {"n": [1]})
         for day in "ab":
             write_asset_version(member, "hr/pay", {"pay": [5]}, partition=day)
@@ -331,7 +337,7 @@ def test_partners_decline_applies_to_a_query_that_spans_two_coalitions() -> None
             agent.issue_credential("--read", "**", "--coalition", coalition)
 
         def respond(sql: str, *options: str) -> str:
-            request, _ = defer(agent, sql)
+            request, _ = submit_deferred_query(agent, sql)
             (row,) = wait_until_truthy(
                 lambda: [row for row in partner.comity("waiting") if not row["causes"][1:]]
             )

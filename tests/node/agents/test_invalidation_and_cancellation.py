@@ -23,7 +23,7 @@ from agents import (
     unwrap_cells,
     write_asset_version,
 )
-from comity.node.agents import tables as catalogue
+from comity.node.agents import tables as agent_tables
 from comity.node.agents.call_queue import BURST_S, THREAD_TIME_SHARE, AgentCallQueue
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.agent_client import CancellationToken
@@ -55,42 +55,42 @@ class Clinic:
     officer: CredentialHolder
 
     def withdraw(self, *ids: str) -> None:
-        answer = self.member.step([OutputSpec("withdrawals", "", ["id"])])
+        response = self.member.step([OutputSpec("withdrawals", "", ["id"])])
         data = " ".join(ids).encode()
-        start = self.member.bridge.start_output(StartRequest(answer.intent, "withdrawals")).start
+        start = self.member.bridge.start_output(StartRequest(response.intent, "withdrawals")).start
         index = upload_subject_index(self.member.bridge, start, "", SubjectSet("id", frozenset(ids)))
-        form = MaterializationRequest(
-            answer.intent, start, "withdrawals", sha256(data).hex(), len(data), "parquet"
+        request = MaterializationRequest(
+            response.intent, start, "withdrawals", sha256(data).hex(), len(data), "parquet"
         )
         self.member.bridge.record_materialization(
-            replace(form, rows=len(ids), columns=["id"], subjects=index)
+            replace(request, rows=len(ids), columns=["id"], subjects=index)
         )
 
-    def deferred(self, tool: str, **arguments: str) -> tuple[str, str]:
+    def request_deferred_version(self, tool: str, **arguments: str) -> tuple[str, str]:
         """A request for a new version of a table that needs an approval, and its intent."""
         write_asset_version(self.member, "fees", {"id": ["p1", "p2", "p3"]})
-        said = self.agent.call_tool(tool, sql="FROM fees ORDER BY 1", **arguments)
-        assert said["outcome"] == "defer", said
-        return said["request"], self.agent.list_tool_calls()[0]["intents"][0]
+        result = self.agent.call_tool(tool, sql="FROM fees ORDER BY 1", **arguments)
+        assert result["outcome"] == "defer", result
+        return result["request"], self.agent.list_tool_calls()[0]["intents"][0]
 
-    def until_called(self, tool: str, count: int = 1) -> None:
-        def are_begun() -> bool:
-            return [(each["tool"], each["outcome"]) for each in self.agent.list_tool_calls()].count(
+    def wait_for_calls(self, tool: str, count: int = 1) -> None:
+        def have_calls_started() -> bool:
+            return [(call["tool"], call["outcome"]) for call in self.agent.list_tool_calls()].count(
                 (tool, "begun")
             ) == count
 
-        wait_until_truthy(are_begun)
+        wait_until_truthy(have_calls_started)
 
 
 @pytest.fixture(scope="module")
 def clinic() -> Iterator[Clinic]:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, RULES.rpartition("\n\n")[2] + VALUES)
-        made = Clinic(member, create_agent(member), create_officer(member))
-        made.withdraw("p2")
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, RULES.rpartition("\n\n")[2] + VALUES)
+        clinic = Clinic(member, create_agent(member), create_officer(member))
+        clinic.withdraw("p2")
         write_asset_version(member, "stays", {"id": ["p1", "p2", "p3"]})
-        yield made
+        yield clinic
 
 
 def test_withdrawal_applies_to_next_query_and_cached_extracts(clinic: Clinic) -> None:
@@ -98,8 +98,8 @@ def test_withdrawal_applies_to_next_query_and_cached_extracts(clinic: Clinic) ->
     assert clinic.agent.query_rows("FROM stays ORDER BY 1") == [("p1",), ("p3",)]
     clinic.withdraw("p2", "p3")
     assert clinic.agent.query_rows("FROM stays") == [("p1",)]
-    kept = (clinic.member.home / "extracts").rglob("*.parquet")
-    assert not any("p3" in str(pq.read_table(each).to_pylist()) for each in kept)
+    extract_files = (clinic.member.home / "extracts").rglob("*.parquet")
+    assert not any("p3" in str(pq.read_table(path).to_pylist()) for path in extract_files)
     intents = len(clinic.member.list_records("own", "intent"))
     assert clinic.agent.query_rows("SELECT count(*) FROM stays") == [(1,)]
     assert len(clinic.member.list_records("own", "intent")) == intents
@@ -107,26 +107,26 @@ def test_withdrawal_applies_to_next_query_and_cached_extracts(clinic: Clinic) ->
 
 def test_withdrawal_applies_to_query_in_progress(clinic: Clinic) -> None:
     clinic.withdraw("p2")
-    cancel = CancellationToken()
+    cancel_token = CancellationToken()
     intents = len(clinic.member.list_records("own", "intent"))
     # The query takes about a second.
-    slow = "SELECT id FROM stays, (SELECT sum(hash(range) % 7) AS n FROM range(60000000)) WHERE n > 0"
+    slow_sql = "SELECT id FROM stays, (SELECT sum(hash(range) % 7) AS n FROM range(60000000)) WHERE n > 0"
     with ThreadPoolExecutor() as pool:
-        asking = pool.submit(clinic.agent.caller.call, "query", {"sql": slow}, cancel)
+        query_future = pool.submit(clinic.agent.caller.call, "query", {"sql": slow_sql}, cancel_token)
         wait_until_truthy(lambda: len(clinic.member.list_records("own", "intent")) > intents)
         clinic.withdraw("p2", "p3")
-        is_late = asking.done()
-    assert is_late or unwrap_cells(asking.result()["rows"]) == [("p1",)]
+        is_late = query_future.done()
+    assert is_late or unwrap_cells(query_future.result()["rows"]) == [("p1",)]
 
 
 def test_withdrawal_applies_to_request_awaiting_approval(clinic: Clinic) -> None:
     clinic.withdraw("p2")
-    request, intent = clinic.deferred("query")
+    request, intent = clinic.request_deferred_version("query")
     clinic.officer.approve(intent)
     clinic.withdraw("p2", "p3")
     assert clinic.agent.call_tool("wait", request=request, seconds=0)["outcome"] == "defer"
-    (asked,) = (each for each in clinic.agent.list_tool_calls() if each["request"] == request)
-    clinic.officer.approve(asked["intents"][0])
+    (tool_call,) = (call for call in clinic.agent.list_tool_calls() if call["request"] == request)
+    clinic.officer.approve(tool_call["intents"][0])
     assert unwrap_cells(clinic.agent.call_tool("wait", request=request)["rows"]) == [("p1",)]
 
 
@@ -135,10 +135,10 @@ def test_changing_shared_key_changes_pseudonyms(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "joined", {"id": ["p1"]})
     clinic.member.comity("key", "share", "study", "--out", clinic.member.home.parent / "key")
     before = clinic.agent.query_rows("FROM joined")
-    (place,) = NodeDirectory(clinic.member.home).keys.glob("shared-*")
-    place.write_bytes(bytes(32))
+    (key_path,) = NodeDirectory(clinic.member.home).keys.glob("shared-*")
+    key_path.write_bytes(bytes(32))
     assert clinic.agent.query_rows("FROM joined") not in (before, [("p1",)])
-    place.unlink()
+    key_path.unlink()
     assert clinic.agent.call_tool("query", sql="FROM joined")["code"] == "key_not_shared"
 
 
@@ -154,43 +154,43 @@ def test_query_rejects_table_with_too_many_partitions(
 ) -> None:
     for day in "abc":
         write_asset_version(clinic.member, "days", {"n": [1]}, partition=day)
-    monkeypatch.setattr(catalogue, "INPUTS_MAX", 2)
-    said = clinic.agent.call_tool("query", sql="SELECT sum(n) FROM days")
-    assert (said["code"], "more than 2 partitions" in said["message"]) == ("table_unusable", True)
+    monkeypatch.setattr(agent_tables, "INPUTS_MAX", 2)
+    result = clinic.agent.call_tool("query", sql="SELECT sum(n) FROM days")
+    assert (result["code"], "more than 2 partitions" in result["message"]) == ("table_unusable", True)
 
 
 @pytest.mark.quick
 def test_lineage_lists_only_assets_agent_may_read(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "board", {"n": [1]})
     write_asset_version(clinic.member, "released", {"n": [1]}, "board")
-    said = create_agent(clinic.member, "--read", "released").call_tool("lineage", asset="released")
-    assert ([each["asset"] for each in said["assets"]], said["cut"]) == (["released"], True)
-    assert "board" not in json.dumps(said)
+    result = create_agent(clinic.member, "--read", "released").call_tool("lineage", asset="released")
+    assert ([asset["asset"] for asset in result["assets"]], result["cut"]) == (["released"], True)
+    assert "board" not in json.dumps(result)
 
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
 def test_canceled_call_stops_and_leaves_no_result(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
-    cancel = CancellationToken()
+    cancel_token = CancellationToken()
     permits = len(clinic.member.list_records("own", "start"))
     with ThreadPoolExecutor() as pool:
-        pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel)
-        clinic.until_called(tool)
+        pool.submit(clinic.agent.caller.call, tool, {"sql": ENDLESS, **more}, cancel_token)
+        clinic.wait_for_calls(tool)
         wait_until_truthy(lambda: not more or len(clinic.member.list_records("own", "start")) > permits)
-        cancel.cancel()
-    began = time.monotonic()
+        cancel_token.cancel()
+    start_time = time.monotonic()
     assert clinic.agent.query_rows("SELECT 1") == [(1,)]
-    assert time.monotonic() - began < 15
+    assert time.monotonic() - start_time < 15
     wait_until_truthy(lambda: clinic.agent.list_tool_calls()[1]["code"] == "cancelled")
     assert not list((clinic.member.home / "results").rglob("endless*"))
 
 
 def test_new_wait_call_supersedes_previous_wait(clinic: Clinic) -> None:
-    request, intent = clinic.deferred("query")
+    request, intent = clinic.request_deferred_version("query")
     with ThreadPoolExecutor() as pool:
         old = pool.submit(clinic.agent.call_tool, "wait", request=request, seconds=60)
-        clinic.until_called("wait")
+        clinic.wait_for_calls("wait")
         new = pool.submit(clinic.agent.call_tool, "wait", request=request, seconds=60)
         assert old.result()["code"] == "request_over"
         clinic.officer.approve(intent)
@@ -198,14 +198,14 @@ def test_new_wait_call_supersedes_previous_wait(clinic: Clinic) -> None:
 
 
 def test_closing_stdin_stops_mcp_server_and_cancels_pending_wait(clinic: Clinic) -> None:
-    request, intent = clinic.deferred("make", asset="drafts/fees")
-    words = [sys.executable, "-m", "comity.node.cli", "mcp", "--key", clinic.agent.key]
+    request, intent = clinic.request_deferred_version("make", asset="drafts/fees")
+    arguments = [sys.executable, "-m", "comity.node.cli", "mcp", "--key", clinic.agent.key]
     variables = build_clean_environment(COMITY_HOME=str(clinic.member.home))
-    with subprocess.Popen(words, stdin=-1, stdout=-1, text=True, env=variables) as server:
+    with subprocess.Popen(arguments, stdin=-1, stdout=-1, text=True, env=variables) as server:
 
         def send(method: str, params: object, **more: int) -> None:
-            said = {"jsonrpc": "2.0", "method": method, "params": params, **more}
-            print(json.dumps(said), file=server.stdin, flush=True)
+            message = {"jsonrpc": "2.0", "method": method, "params": params, **more}
+            print(json.dumps(message), file=server.stdin, flush=True)
 
         client = {"name": "test", "version": "1"}
         send("initialize", {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": client}, id=1)
@@ -214,7 +214,7 @@ def test_closing_stdin_stops_mcp_server_and_cancels_pending_wait(clinic: Clinic)
         send("tools/call", {"name": "drop", "arguments": {}}, id=2)
         assert json.loads(server.stdout.readline())["error"]["code"] == -32602
         send("tools/call", {"name": "wait", "arguments": {"request": request, "seconds": 40}}, id=3)
-        clinic.until_called("wait")
+        clinic.wait_for_calls("wait")
         server.stdin.close()
         assert server.wait(10) == 0
     wait_until_truthy(lambda: clinic.agent.list_tool_calls()[0]["code"] == "cancelled")
@@ -227,7 +227,7 @@ async def test_unmetered_calls_get_limited_share_of_worker_thread(autojump_clock
     calls = AgentCallQueue()
     used = {"looping": 0, "counted": 0}
 
-    async def loop(name: str) -> None:
+    async def run_loop(name: str) -> None:
         while True:
             async with calls.acquire_worker_thread(name, is_counted=name == "counted"):
                 with trio.move_on_after(1):
@@ -237,5 +237,5 @@ async def test_unmetered_calls_get_limited_share_of_worker_thread(autojump_clock
     with trio.move_on_after(1_000):
         async with trio.open_nursery() as nursery:
             for name in ("counted", *["looping"] * 50):
-                nursery.start_soon(loop, name)
+                nursery.start_soon(run_loop, name)
     assert 1_000 * THREAD_TIME_SHARE / 2 < used["looping"] <= 1_000 * THREAD_TIME_SHARE + BURST_S + 1

@@ -75,10 +75,10 @@ INTENT = 'step = "import"\n[outputs.out]\nasset = "imported"\nfile = "files/any 
 
 
 def test_versions_are_found_in_every_kind_of_storage_location() -> None:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        project = here.place / "definitions.py"
-        here.create_coalition("own", [member], build_policy_toml({"*/**": "internal"}), RULES)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        project = harness.place / "definitions.py"
+        harness.create_coalition("own", [member], build_policy_toml({"*/**": "internal"}), RULES)
         project.write_text(PROJECT)
         subprocess.run(
             [sys.executable, project],
@@ -86,59 +86,59 @@ def test_versions_are_found_in_every_kind_of_storage_location() -> None:
             check=True,
             capture_output=True,
         )
-        (here.place / "import.toml").write_text(INTENT)
+        (harness.place / "import.toml").write_text(INTENT)
         written = """printf 'zip,n,x\\n007,1,1.5\\n10,,2\\n' > "$COMITY_OUTPUT_OUT" """
-        words = ["exec", "--intent", str(here.place / "import.toml"), "--", "sh", "-c", written]
+        arguments = ["exec", "--intent", str(harness.place / "import.toml"), "--", "sh", "-c", written]
         variables = build_clean_environment(COMITY_HOME=str(member.home))
-        with ComityProcess(words, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE) as process:
-            printed = process.communicate()
-        assert process.returncode == 0, printed
-        one = create_agent(member)
+        with ComityProcess(arguments, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE) as process:
+            output = process.communicate()
+        assert process.returncode == 0, output
+        agent = create_agent(member)
 
-        def totals(*data: str) -> dict[str, object]:
-            update_node_config(member, agents_data=tuple(str(here.place / each) for each in data))
-            here.restart(member)
+        def query_totals(*data: str) -> dict[str, object]:
+            update_node_config(member, agents_data=tuple(str(harness.place / path) for path in data))
+            harness.restart(member)
             names = ("in_io_manager", "in_files", "in_ours", "in_theirs", "declared")
-            said = {name: one.call_tool("query", sql=f"SELECT sum(n) FROM {name}") for name in names}
-            return {name: each["code"] or each["rows"][0][0] for name, each in said.items()}
+            results = {name: agent.call_tool("query", sql=f"SELECT sum(n) FROM {name}") for name in names}
+            return {name: result["code"] or result["rows"][0][0] for name, result in results.items()}
 
-        assert list(totals("files", "ours.duckdb", "theirs.duckdb").values()) == [
+        assert list(query_totals("files", "ours.duckdb", "theirs.duckdb").values()) == [
             "data_unreadable",
             4,
             6,
             8,
             "data_unreadable",
         ]
-        assert one.query_rows("FROM imported") == [("007", 1, 1.5), ("10", None, 2.0)]
-        assert list(totals("definitions.py").values()) == [2, 4, 6, 8, 12]
+        assert agent.query_rows("FROM imported") == [("007", 1, 1.5), ("10", None, 2.0)]
+        assert list(query_totals("definitions.py").values()) == [2, 4, 6, 8, 12]
         # A working runner follows the definitions.
         project.write_text(PROJECT.replace('HERE / "files"', 'HERE / "moved"'))
-        assert one.call_tool("query", sql="FROM in_files")["code"] == "data_unreadable"
+        assert agent.call_tool("query", sql="FROM in_files")["code"] == "data_unreadable"
         project.write_text(PROJECT)
-        pickled = here.place / "pickles/in_io_manager"
-        pickled.write_bytes(pickled.read_bytes().replace(b"Ada", b"Eve"))
-        assert one.call_tool("query", sql="FROM in_io_manager, in_ours")["code"] == "data_unreadable"
+        pickle_path = harness.place / "pickles/in_io_manager"
+        pickle_path.write_bytes(pickle_path.read_bytes().replace(b"Ada", b"Eve"))
+        assert agent.call_tool("query", sql="FROM in_io_manager, in_ours")["code"] == "data_unreadable"
 
 
 @pytest.mark.xdist_group("browser")
 def test_approver_reviews_sql_and_agent_activity_in_web_ui() -> None:
-    with run_study_harness() as here:
-        member = create_query_member(here, page_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
-        here.create_coalition("own", [member], POLICY, RULES)
+    with run_study_harness() as harness:
+        member = create_query_member(harness, page_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+        harness.create_coalition("own", [member], POLICY, RULES)
         write_asset_version(member, "patients", PATIENTS)
         write_asset_version(member, "salaries", {"team": ["north"], "salary": [4100]})
-        one = create_agent(member)
+        agent = create_agent(member)
         approver = create_officer(member)
         sql = f"SELECT salary -- <b>{INJECTED_INSTRUCTION}</b>\u202e\nFROM salaries"
-        said = one.call_tool("query", sql=sql)
+        result = agent.call_tool("query", sql=sql)
         link = member.comity("page")["link"]
 
-        def approves(page: Page) -> None:
+        def approve_in_browser(page: Page) -> None:
             page.goto(link)
             navigate_to(page, "Your key")
             import_key(page, approver.key)
             page.locator("#companion").wait_for(state="attached")
-            open_intent(page, one_intent)
+            open_intent(page, first_intent)
             assert "Request to create an extract of" in page.locator("h1").inner_text()
             assert page.locator("#sql").inner_text() == sql.replace("\u202e", "\\u{202e}")
             assert (
@@ -147,12 +147,12 @@ def test_approver_reviews_sql_and_agent_activity_in_web_ui() -> None:
             )
             approve_open_intent(page)
 
-        def looks(page: Page) -> None:
+        def assert_page_details(page: Page) -> None:
             navigate_to(page, "Agents")
             page.locator("#agents a").click()
             calls = page.locator("#calls").inner_text()
             assert all(
-                words in calls for words in ("wrote 6 rows", "returned 1 row,", "FROM salaries", "<b>")
+                fragment in calls for fragment in ("wrote 6 rows", "returned 1 row,", "FROM salaries", "<b>")
             )
             assert "clinic.example/drafts/**" in page.locator(".delegation").inner_text()
             navigate_to(page, "Disclosures")
@@ -160,13 +160,13 @@ def test_approver_reviews_sql_and_agent_activity_in_web_ui() -> None:
             details = page.locator(".details:visible").inner_text()
             assert ("2 columns" in details, "Approved by" in details) == (True, True)
 
-        one_intent = one.list_tool_calls()[0]["intents"][0]
-        with launch_browser() as at, at.open_session() as screen:
-            trio.run(screen.run_in_first_tab, approves)
-            assert one.call_tool("wait", request=said["request"])["rows"] == [[4100]]
-            one.call_tool("make", sql="SELECT age FROM patients", asset="drafts/ages")
-            trio.run(screen.run_in_first_tab, looks)
-            assert screen.errors == []
+        first_intent = agent.list_tool_calls()[0]["intents"][0]
+        with launch_browser() as browser, browser.open_session() as session:
+            trio.run(session.run_in_first_tab, approve_in_browser)
+            assert agent.call_tool("wait", request=result["request"])["rows"] == [[4100]]
+            agent.call_tool("make", sql="SELECT age FROM patients", asset="drafts/ages")
+            trio.run(session.run_in_first_tab, assert_page_details)
+            assert session.errors == []
 
 
 def test_extract_masks_values_and_drops_flagged_rows() -> None:
@@ -176,9 +176,9 @@ def test_extract_masks_values_and_drops_flagged_rows() -> None:
 @obliges("pseudonym(class=identifier); coarser(columns=born, to=year); without_flagged(class=opt_out)")
 forbid(principal, action == Action::"materialize", resource in DataClass::"health") when { principal.kind == "agent" };
 """
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition(
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition(
             "own", [member], build_policy_toml({"*/patients": entry, "*/**": "internal"}), rule
         )
         write_asset_version(
@@ -187,20 +187,20 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
             {"id": [4711, 4712], "born": ["1984-03-12", "1990-01-01"], "refused": [False, True]},
         )
         key = partial(derive_data_key, NodeDirectory(member.home), "pseudonym study")
-        asking = create_agent(member)
-        assert asking.query_rows("FROM patients") == [(compute_pseudonym(key(), 4711), 1984, False)]
-        said = str([asking.call_tool(tool, sql="FROM patients") for tool in ("query", "explain")])
-        assert key().hex() not in said
-        assert "replace id with a purpose-specific pseudonym" in said
+        agent = create_agent(member)
+        assert agent.query_rows("FROM patients") == [(compute_pseudonym(key(), 4711), 1984, False)]
+        output = str([agent.call_tool(tool, sql="FROM patients") for tool in ("query", "explain")])
+        assert key().hex() not in output
+        assert "replace id with a purpose-specific pseudonym" in output
 
 
 def test_restored_node_keeps_call_history_and_serves_queries_once_confirmed() -> None:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, RULES)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, RULES)
         write_asset_version(member, "beds", {"beds": [1]})
-        one = create_agent(member, "--read", "beds", "--requests-per-day", 2)
-        assert one.query_rows("FROM beds") == [(1,)]
+        agent = create_agent(member, "--read", "beds", "--requests-per-day", 2)
+        assert agent.query_rows("FROM beds") == [(1,)]
         old = member.home.with_name("old")
         file = member.home.with_name("backup")
         member.comity("node", "backup", file)
@@ -208,9 +208,9 @@ def test_restored_node_keeps_call_history_and_serves_queries_once_confirmed() ->
         member.home.rename(old)
         run_comity("node", "restore", file, member.home, "--organization-key", old / "keys/organization.pem")
         (old / "data").rename(member.home / "data")
-        here.start(member)
-        assert [each["arguments"]["sql"] for each in one.list_tool_calls()] == ["FROM beds"]
-        assert one.call_tool("query", sql="FROM beds")["code"] == "restore_unconfirmed"
+        harness.start(member)
+        assert [call["arguments"]["sql"] for call in agent.list_tool_calls()] == ["FROM beds"]
+        assert agent.call_tool("query", sql="FROM beds")["code"] == "restore_unconfirmed"
         member.comity("node", "restore", "--confirm")
-        assert one.query_rows("FROM beds") == [(1,)]
-        assert one.call_tool("query", sql="FROM beds")["code"] == "requests_used"
+        assert agent.query_rows("FROM beds") == [(1,)]
+        assert agent.call_tool("query", sql="FROM beds")["code"] == "requests_used"

@@ -43,9 +43,9 @@ PERSONAL_RULE = RULES.partition("\n\n")[0]
 
 @pytest.fixture(scope="module")
 def member():
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, RULES)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, RULES)
         yield member
 
 
@@ -64,7 +64,7 @@ def count_nested_reasons(response):
 
 
 def test_columns_with_protected_names_are_withheld_and_explained(member, agent):
-    protected = {
+    protected_columns = {
         "buyer": [{"id": 1, "email": SECRET}],
         "wildcard": [[{"deep": {"Contact_EMAIL": SECRET}}]],
         "keys": pa.array([[(f"{SECRET} email", 1)]], pa.map_(pa.string(), pa.int8())),
@@ -76,18 +76,18 @@ def test_columns_with_protected_names_are_withheld_and_explained(member, agent):
         "item": [{"sku": "a", "support_email": "b", "passport": "c"}],
         "doc": ['{"a": "email"}'],
     }
-    write_asset_version(member, "orders", allowed | protected)
+    write_asset_version(member, "orders", allowed | protected_columns)
 
     response = agent.call_tool("query", sql="FROM orders")
     failed = agent.call_tool("query", sql="SELECT buyer.email FROM orders")
-    made = agent.call_tool("make", sql="SELECT * EXCLUDE (item) FROM orders", asset="drafts/orders")
+    result = agent.call_tool("make", sql="SELECT * EXCLUDE (item) FROM orders", asset="drafts/orders")
     (listed,) = agent.call_tool("assets", containing="orders", after="drafts/orders")["tables"]
 
     assert list_names(response) == list_names(listed) == list(allowed)
-    assert count_nested_reasons(response) == count_nested_reasons(made) == len(protected)
+    assert count_nested_reasons(response) == count_nested_reasons(result) == len(protected_columns)
     assert (failed["code"], "'buyer'" in failed["hint"]) == ("sql_wrong", True)
-    assert list_names(made) == ["id", "doc"]
-    assert SECRET not in json.dumps([response, failed, made, listed])
+    assert list_names(result) == ["id", "doc"]
+    assert SECRET not in json.dumps([response, failed, result, listed])
     for file in [
         *(member.home / "extracts").rglob("*.parquet"),
         *(member.home / "results").rglob("*.parquet"),
@@ -97,8 +97,10 @@ def test_columns_with_protected_names_are_withheld_and_explained(member, agent):
 
 def test_allowed_nested_columns_pass_through_a_restricted_permit(member, agent):
     tags = pa.ListArray.from_arrays([0, 1], pa.array(["x"]).dictionary_encode())
-    doc = pa.array(['{"a": [1, 2.50]}'], pa.json_())
-    write_asset_version(member, "carts", {"email": [SECRET], "item": [{"n": 2}], "tags": tags, "doc": doc})
+    json_column = pa.array(['{"a": [1, 2.50]}'], pa.json_())
+    write_asset_version(
+        member, "carts", {"email": [SECRET], "item": [{"n": 2}], "tags": tags, "doc": json_column}
+    )
 
     assert agent.query_rows("SELECT item.n, tags[1], doc FROM carts") == [(2, "x", '{"a": [1, 2.50]}')]
     assert agent.call_tool("query", sql="SELECT email FROM carts")["hint"]
@@ -107,9 +109,9 @@ def test_allowed_nested_columns_pass_through_a_restricted_permit(member, agent):
 
 def test_a_name_keeps_the_class_that_it_has_upstream(member, agent):
     write_asset_version(member, "raw/people", {"id": [1], "passport": [SECRET]})
-    packed = {"id": [1], "person": [{"passport": SECRET}]}
-    write_asset_version(member, "packed", packed, "raw/people")
-    write_asset_version(member, "copied", packed, "packed")
+    packed_columns = {"id": [1], "person": [{"passport": SECRET}]}
+    write_asset_version(member, "packed", packed_columns, "raw/people")
+    write_asset_version(member, "copied", packed_columns, "packed")
 
     assert list_names(agent.call_tool("query", sql="FROM copied")) == ["id"]
 
@@ -143,16 +145,16 @@ def test_a_table_with_only_withheld_columns_is_an_error(member, agent):
 
 
 def test_a_later_partition_and_a_policy_change_apply_to_an_unrestricted_permit():
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, PERSONAL_RULE)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, PERSONAL_RULE)
         agent = create_agent(member)
         for key, name in (("a", "id"), ("b", "email"), ("c", "id")):
             columns = {"n": [1], "doc": [json.dumps({name: 1})], "user": [{"phone": SECRET}]}
             write_asset_version(member, "events", columns, partition=key)
 
         before = agent.call_tool("query", sql="FROM events")
-        here.change_policy(
+        harness.change_policy(
             "own",
             [member],
             POLICY.replace('["*email"]', '["*email", "phone"]').replace('contact = ["phone"]', ""),
@@ -165,20 +167,20 @@ def test_a_later_partition_and_a_policy_change_apply_to_an_unrestricted_permit()
 
 
 def test_a_rule_that_starts_to_apply_is_checked_against_a_cached_extract():
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, PERSONAL_RULE)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, PERSONAL_RULE)
         agent = create_agent(member)
         write_asset_version(member, "events", {"n": [1], "user": [{"phone": SECRET}]})
         assert list_names(agent.call_tool("query", sql="FROM events")) == ["n", "user"]
-        here.change_policy("own", [member], POLICY, PERSONAL_RULE.replace('== "personal"', '== "contact"'))
+        harness.change_policy("own", [member], POLICY, PERSONAL_RULE.replace('== "personal"', '== "contact"'))
         assert list_names(agent.call_tool("query", sql="FROM events")) == ["n"]
 
 
 def test_a_sealed_table_is_checked():
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], f'sealed = ["internal"]\n{POLICY}', PERSONAL_RULE)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], f'sealed = ["internal"]\n{POLICY}', PERSONAL_RULE)
         back_up_node(member)
         store = comity.Files(member.home / "data")
         with comity.step(outputs=[comity.Asset("orders")], store=store, home=member.home) as step:
@@ -189,10 +191,10 @@ def test_a_sealed_table_is_checked():
 
 
 def test_the_rules_of_every_coalition_apply():
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, PERSONAL_RULE)
-        here.create_coalition(
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, PERSONAL_RULE)
+        harness.create_coalition(
             "study", [member], POLICY, PERSONAL_RULE.replace('== "personal"', '== "contact"')
         )
         agent = CredentialHolder.create(member, "agent")

@@ -193,7 +193,7 @@ def projects(tmp_path: Path) -> Iterator[Projects]:
         yield Projects(stack, tmp_path)
 
 
-def look_up(name: str, *, admitted: bool = True, **fields: Any) -> PartitionLookup:
+def build_lookup(name: str, *, admitted: bool = True, **fields: Any) -> PartitionLookup:
     table = ExtractTableSpec(f"clinic.example/{name}", name, True, [""], [], ["n"])
     return PartitionLookup(table, "", "staged", lambda *_: ReadResponse(admitted), **fields)
 
@@ -214,7 +214,7 @@ def test_project_cannot_reach_the_node(
     (home / "keys").rename(root / "elsewhere")
     (home / "keys").symlink_to(root / "elsewhere")
     with pytest.raises(ProjectProcessError) as caught:
-        projects.open(f"MEMORY = {str(prepare_memory_folder())!r}\n{PROBES}").read(look_up("any"))
+        projects.open(f"MEMORY = {str(prepare_memory_folder())!r}\n{PROBES}").read(build_lookup("any"))
     expected = {"read project", "create lock", "write temporary", "change mode"}
     expected |= {
         name for name, version in (("signal", 6), ("connect", 9)) if get_landlock_version() < version
@@ -229,27 +229,32 @@ def test_values_match_those_of_an_unconfined_read(projects: Projects) -> None:
     exec(VALUES, local)  # noqa: S102
     for name in ("kinds", "empty"):
         frame = local["VALUES"][name]()
-        pooled: Any = concatenate_partitions(iter([project.read(look_up(name))]))
+        pooled: Any = concatenate_partitions(iter([project.read(build_lookup(name))]))
         assert pooled.equals(concatenate_partitions(iter([frame])), check_metadata=True)
         for columns in ([], ["id"]):
             permitted = PermittedOutput(name, "", "allow", columns, all_columns=False)
-            there = ExtractTypeConverter(permitted)
-            here = ExtractTypeConverter(permitted)
-            received = there.normalize_input(project.read(look_up(name, index_levels=there.index_levels)))
-            assert received.equals(here.normalize_input(frame), check_metadata=True)
-            assert ("id" in received.column_names, vars(there)) == (bool(columns), vars(here))
-    large = project.read(look_up("large"))
+            project_converter = ExtractTypeConverter(permitted)
+            local_converter = ExtractTypeConverter(permitted)
+            received = project_converter.normalize_input(
+                project.read(build_lookup(name, index_levels=project_converter.index_levels))
+            )
+            assert received.equals(local_converter.normalize_input(frame), check_metadata=True)
+            assert ("id" in received.column_names, vars(project_converter)) == (
+                bool(columns),
+                vars(local_converter),
+            )
+    large = project.read(build_lookup("large"))
     assert isinstance(large, ParquetTable)
     before = pa.total_allocated_bytes()
     assert max(pa.total_allocated_bytes() - before + part.nbytes for part in large.iter_batches()) < 8_000_000
     assert large.read_all()["n"].equals(local["VALUES"]["large"]()["n"])
-    assert project.read(look_up("kinds", admitted=False)) is None
+    assert project.read(build_lookup("kinds", admitted=False)) is None
     with pytest.raises(ProjectProcessError):
         large.read_all()
 
 
 def test_rows_and_keys_need_an_admitted_check(projects: Projects) -> None:
-    careless = """
+    careless_code = """
 from comity.protocol.exchange.sealing import SEAL_BYTES, SealedFileHeader
 
 def read(self, request):
@@ -259,12 +264,12 @@ def read(self, request):
 
 agent_reads.ProjectSource.read = read
 """
-    project = projects.open(VALUES + DECLARED + careless)
+    project = projects.open(VALUES + DECLARED + careless_code)
     headers = []
     with pytest.raises(ProjectProcessError):
-        project.read(look_up("kinds", admitted=False, key_of=headers.append))
+        project.read(build_lookup("kinds", admitted=False, key_of=headers.append))
     assert not headers
-    assert project.read(look_up("kinds", key_of=headers.append)) is not None
+    assert project.read(build_lookup("kinds", key_of=headers.append)) is not None
     assert len(headers) == 1
 
 
@@ -273,21 +278,21 @@ def test_changed_module_is_detected_after_a_failed_load(projects: Projects) -> N
     part.touch()
     project = projects.open("import changing_part\nraise ValueError('broken')\n")
     with pytest.raises(ProjectProcessError, match="broken"):
-        project.read(look_up("any"))
+        project.read(build_lookup("any"))
     assert (project.is_loaded, project.has_changed()) == (True, False)
     part.write_text("more = 1\n")
     assert project.has_changed()
 
 
 def test_hanging_import_is_canceled_or_times_out(projects: Projects, monkeypatch: pytest.MonkeyPatch) -> None:
-    hang = "import threading\nthreading.Event().wait()"
-    began = time.monotonic()
+    hanging_code = "import threading\nthreading.Event().wait()"
+    start_time = time.monotonic()
     with pytest.raises(ProjectProcessError, match="canceled"):
-        projects.open(hang, lambda: time.monotonic() > began + 0.5).read(look_up("any"))
-    assert time.monotonic() - began < 10
+        projects.open(hanging_code, lambda: time.monotonic() > start_time + 0.5).read(build_lookup("any"))
+    assert time.monotonic() - start_time < 10
     monkeypatch.setattr(project_loading, "LOAD_TIMEOUT_S", 0.5)
     with pytest.raises(ProjectProcessError, match=r"0\.5 s"):
-        projects.open(hang).read(look_up("any"))
+        projects.open(hanging_code).read(build_lookup("any"))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a parent death signal")
@@ -339,12 +344,12 @@ def test_agent_reads_a_partners_asset_from_the_projects_exchange(tmp_path: Path)
         f"defs = govern(dg.Definitions(partner_assets(exchange={exchange!r}), resources=dict(io_manager=manager)))\n"
     )
     Path(exchange).mkdir()
-    with run_study_harness() as here:
-        study = create_shared_study(here, shares=False)
+    with run_study_harness() as harness:
+        study = create_shared_study(harness, shares=False)
         study.release(store=comity.Files(tmp_path / "north", exchange=exchange, publish=["released"]))
         rows = study.read(store=comity.Files(tmp_path / "institute", exchange=exchange))
         update_node_config(study.institute, agents_data=(str(file),))
-        here.restart(study.institute)
+        harness.restart(study.institute)
         agent = create_agent(study.institute, "--read", RELEASED)
         result = agent.call_tool("query", sql=f'SELECT count(*) FROM "{RELEASED}"')
         assert result.get("rows") == [[len(rows)]], str(agent.list_tool_calls()[0])
@@ -354,6 +359,8 @@ def test_doctor_warns_without_landlock(projects: Projects, monkeypatch: pytest.M
     home = NodeDirectory(projects.member.home)
     context = DoctorContext(home, SystemClock(), os.environ)
     context.config = replace(read_config(home.config), agents_data=("data", "/srv/definitions.py"))
-    for version, warned in ((0, ["/srv/definitions.py"]), (9, [])):
+    for version, expected_paths in ((0, ["/srv/definitions.py"]), (9, [])):
         monkeypatch.setattr(doctor_machine, "get_landlock_version", lambda version=version: version)
-        assert [finding.about for finding in doctor_machine.check_project_confinement(context)] == warned
+        assert [
+            finding.about for finding in doctor_machine.check_project_confinement(context)
+        ] == expected_paths

@@ -43,23 +43,23 @@ OBLIGED = {
 """By the first part of an asset's name."""
 
 
-def rule(name: str, obliges: str, when: str = "true") -> str:
+def build_rule(name: str, obligation: str, condition: str = "true") -> str:
     return (
-        f'@id("{name}") @mode("restrict") @reason("values") @obliges("{obliges}")\n'
-        f'forbid(principal, action == Action::"materialize", resource in DataClass::"{name}") when {{ {when} }};\n'
+        f'@id("{name}") @mode("restrict") @reason("values") @obliges("{obligation}")\n'
+        f'forbid(principal, action == Action::"materialize", resource in DataClass::"{name}") when {{ {condition} }};\n'
     )
 
 
 POLICY = build_policy_toml(
     {f"*/{name}/**": name for name in (*OBLIGED, "read")} | {"*/**": "plain"}, purposes=("study", "care")
 )
-RULES = "".join(rule(*each) for each in OBLIGED.items()) + rule(
+RULES = "".join(build_rule(*item) for item in OBLIGED.items()) + build_rule(
     "read", f"{LIST}; pseudonym(columns=id)", 'resource.name like "*/_extracts/*"'
 )
 PATIENTS = {"id": [11, 12, 13], "days": [3, 5, 8], "refused": [0, 0, 0]}
 
 
-def made(
+def materialize(
     member: StudyMember,
     asset: str,
     columns: Any,
@@ -69,154 +69,159 @@ def made(
     **changes: Any,
 ) -> dict[str, list[Any]]:
     """Make a version under its permit, as an IO manager does. Returns its columns."""
-    form = member.build_step_request([OutputSpec(asset, columns=list(columns))], *inputs, **changes)
+    request = member.build_step_request([OutputSpec(asset, columns=list(columns))], *inputs, **changes)
     client = RetryingClient(member.bridge, 0.0, notify=say)
-    answer = client.submit_step(form)
-    course = StepLifecycle(client, form, answer)
-    course.start(answer.outputs, input_kinds=course.classify_inputs(unread="unhashed"), has_read=False)
+    response = client.submit_step(request)
+    lifecycle = StepLifecycle(client, request, response)
+    lifecycle.start(
+        response.outputs, input_kinds=lifecycle.classify_inputs(unread="unhashed"), has_read=False
+    )
     store = Files(member.home / ("previews" if "credential" in changes else "data"), versions=0)
     tables = {AssetPartition(tuple(asset.split("/"))): pa.table(columns)}
-    with closing(StagedOutput(course, store, tables, lambda _: DeclaredColumns(subject=subject))) as output:
+    with closing(
+        StagedOutput(lifecycle, store, tables, lambda _: DeclaredColumns(subject=subject))
+    ) as output:
         (version,) = output.write()
     return version.restricted.table.to_pydict()
 
 
-def refusal(*arguments: Any, **more: Any) -> str:
+def capture_refusal(*arguments: Any, **more: Any) -> str:
     with pytest.raises((StepError, UnwritableError)) as caught:
-        made(*arguments, **more)
+        materialize(*arguments, **more)
     return str(getattr(caught.value, "node_error", None) or caught.value)
 
 
-def warning(*arguments: Any) -> str:
-    said: list[str] = []
-    made(*arguments, say=said.append)
-    return " ".join(said)
+def capture_warnings(*arguments: Any) -> str:
+    messages: list[str] = []
+    materialize(*arguments, say=messages.append)
+    return " ".join(messages)
 
 
 def withdraw(member: StudyMember, *ids: int) -> None:
-    made(member, "withdrawals", {"id": pa.array(ids, pa.int64())}, subject="id")
+    materialize(member, "withdrawals", {"id": pa.array(ids, pa.int64())}, subject="id")
 
 
-def error(asking: CredentialHolder, sql: str, asset: str = "") -> str:
-    said = asking.call_tool("make", sql=sql, asset=asset) if asset else asking.call_tool("query", sql=sql)
-    assert said["outcome"] == "error", said
-    return said["message"]
+def get_error_message(agent: CredentialHolder, sql: str, asset: str = "") -> str:
+    result = agent.call_tool("make", sql=sql, asset=asset) if asset else agent.call_tool("query", sql=sql)
+    assert result["outcome"] == "error", result
+    return result["message"]
 
 
-def make(asking: CredentialHolder, sql: str, asset: str) -> dict[str, Any]:
-    said = asking.call_tool("make", sql=sql, asset=asset)
-    assert said["version"], said
-    return said
+def make_asset(agent: CredentialHolder, sql: str, asset: str) -> dict[str, Any]:
+    result = agent.call_tool("make", sql=sql, asset=asset)
+    assert result["version"], result
+    return result
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[tuple[StudyMember, CredentialHolder]]:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, RULES)
-        made(member, "patients", PATIENTS)
+def clinic_and_agent() -> Iterator[tuple[StudyMember, CredentialHolder]]:
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, RULES)
+        materialize(member, "patients", PATIENTS)
         yield member, create_agent(member, "--asset", "**", "--purpose", "study")
 
 
 @pytest.fixture
-def clinic(shared: tuple[StudyMember, CredentialHolder]) -> StudyMember:
-    withdraw(shared[0], 12)
-    return shared[0]
+def clinic(clinic_and_agent: tuple[StudyMember, CredentialHolder]) -> StudyMember:
+    withdraw(clinic_and_agent[0], 12)
+    return clinic_and_agent[0]
 
 
 @pytest.fixture
-def asking(shared: tuple[StudyMember, CredentialHolder]) -> CredentialHolder:
-    return shared[1]
+def agent(clinic_and_agent: tuple[StudyMember, CredentialHolder]) -> CredentialHolder:
+    return clinic_and_agent[1]
 
 
 @pytest.mark.slow
-def test_pseudonyms_are_not_pseudonymized_twice(clinic: StudyMember, asking: CredentialHolder) -> None:
-    first = made(clinic, "hidden/a", PATIENTS)
+def test_pseudonyms_are_not_pseudonymized_twice(clinic: StudyMember, agent: CredentialHolder) -> None:
+    first = materialize(clinic, "hidden/a", PATIENTS)
     assert first["id"][0] == compute_pseudonym(
         derive_data_key(NodeDirectory(clinic.home), "pseudonym study"), 11
     )
-    made(clinic, "scores", {"pid": first["id"]}, "hidden/a")
-    assert made(clinic, "hidden/b", {"id": [*first["id"][:2], "13"]}, "scores")["id"] == first["id"]
+    materialize(clinic, "scores", {"pid": first["id"]}, "hidden/a")
+    assert materialize(clinic, "hidden/b", {"id": [*first["id"][:2], "13"]}, "scores")["id"] == first["id"]
     joined = "SELECT count(*) FROM hidden.a a JOIN scores ON pid = a.id JOIN hidden.b b ON pid = b.id"
-    assert asking.query_rows(joined) == [(3,)]
-    make(asking, "SELECT id, days FROM hidden.a", "hidden/draft")
-    assert asking.query_rows("SELECT count(*) FROM hidden.draft JOIN scores ON pid = id") == [(3,)]
+    assert agent.query_rows(joined) == [(3,)]
+    make_asset(agent, "SELECT id, days FROM hidden.a", "hidden/draft")
+    assert agent.query_rows("SELECT count(*) FROM hidden.draft JOIN scores ON pid = id") == [(3,)]
 
 
 @pytest.mark.slow
-def test_only_latest_version_of_filter_list_is_accepted(
-    clinic: StudyMember, asking: CredentialHolder
-) -> None:
-    first = made(clinic, "both/a", PATIENTS)
-    assert made(clinic, "both/b", first, "both/a") == first
-    made(clinic, "listed/a", PATIENTS)
-    assert asking.query_rows('SELECT b.days FROM "both/b" b JOIN "both/a" USING (id) ORDER BY 1') == [
+def test_only_latest_version_of_filter_list_is_accepted(clinic: StudyMember, agent: CredentialHolder) -> None:
+    first = materialize(clinic, "both/a", PATIENTS)
+    assert materialize(clinic, "both/b", first, "both/a") == first
+    materialize(clinic, "listed/a", PATIENTS)
+    assert agent.query_rows('SELECT b.days FROM "both/b" b JOIN "both/a" USING (id) ORDER BY 1') == [
         (3,),
         (8,),
     ]
     withdraw(clinic, 12, 13)
-    assert asking.query_rows("SELECT days FROM listed.a") == [(3,)]
-    assert "Materialize both/a again" in error(asking, 'FROM "both/a"')
-    assert "materialize both/a again" in refusal(clinic, "both/b", first, "both/a")
-    coarse = made(clinic, "cut/a", PATIENTS)
-    assert "materialize cut/a again" in refusal(clinic, "listed/b", coarse, "cut/a")
+    assert agent.query_rows("SELECT days FROM listed.a") == [(3,)]
+    assert "Materialize both/a again" in get_error_message(agent, 'FROM "both/a"')
+    assert "materialize both/a again" in capture_refusal(clinic, "both/b", first, "both/a")
+    coarse_columns = materialize(clinic, "cut/a", PATIENTS)
+    assert "materialize cut/a again" in capture_refusal(clinic, "listed/b", coarse_columns, "cut/a")
 
 
 @pytest.mark.slow
 def test_withdrawal_makes_agent_draft_from_extract_out_of_date() -> None:
-    with run_study_harness() as here:
-        member = create_query_member(here)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
         listed = LIST.replace(")", ", within_days=0)")
-        here.create_coalition(
-            "own", [member], POLICY, rule("read", listed, 'resource.name like "*/_extracts/*"')
+        harness.create_coalition(
+            "own", [member], POLICY, build_rule("read", listed, 'resource.name like "*/_extracts/*"')
         )
         withdraw(member, 12)
-        made(member, "read/patients", PATIENTS)
-        asking = create_agent(member, "--asset", "**", "--purpose", "study")
-        make(asking, "SELECT days FROM read.patients", "draft")
+        materialize(member, "read/patients", PATIENTS)
+        agent = create_agent(member, "--asset", "**", "--purpose", "study")
+        make_asset(agent, "SELECT days FROM read.patients", "draft")
         withdraw(member, 12, 13)
-        assert "out_of_date" in str(asking.call_tool("query", sql="FROM draft"))
-        assert asking.query_rows("SELECT days FROM read.patients") == [(3,)]
+        assert "out_of_date" in str(agent.call_tool("query", sql="FROM draft"))
+        assert agent.query_rows("SELECT days FROM read.patients") == [(3,)]
 
 
 @pytest.mark.slow
 def test_agent_cannot_reverse_pseudonyms_or_probe_list_with_chosen_values(
-    clinic: StudyMember, asking: CredentialHolder
+    clinic: StudyMember, agent: CredentialHolder
 ) -> None:
     chosen = "SELECT i AS id, i AS clear FROM range(100) t(i)"
-    make(asking, chosen, "read/ids")
-    assert "an agent chose its values" in error(asking, "FROM read.ids")
+    make_asset(agent, chosen, "read/ids")
+    assert "an agent chose its values" in get_error_message(agent, "FROM read.ids")
     for asset in ("hidden/ids", "listed/ids"):
-        assert "the query generated some of the column's values" in error(asking, chosen, asset)
-    assert "'again' is derived from 'id'" in error(
-        asking, "SELECT id, id AS again FROM patients", "hidden/ids"
+        assert "the query generated some of the column's values" in get_error_message(agent, chosen, asset)
+    assert "'again' is derived from 'id'" in get_error_message(
+        agent, "SELECT id, id AS again FROM patients", "hidden/ids"
     )
-    assert "'other' is derived from 'id'" in error(asking, "SELECT id + 0 AS other FROM patients", "cut/ids")
+    assert "'other' is derived from 'id'" in get_error_message(
+        agent, "SELECT id + 0 AS other FROM patients", "cut/ids"
+    )
     # The agent can choose among real values, too. So it gets neither the table nor the number of its rows.
-    assert make(asking, "SELECT id FROM patients WHERE id = 11", "hidden/one")["rows_made"] == 1
-    said = make(asking, "SELECT id FROM patients WHERE id = 11", "listed/one")
-    assert (said["rows_made"], said["cut"]) == (0, True)
-    make(asking, chosen, "ids")
-    made(
-        clinic, "copied", made(clinic, "hidden/by_step", {"id": [11], "clear": [11]}, "ids"), "hidden/by_step"
+    assert make_asset(agent, "SELECT id FROM patients WHERE id = 11", "hidden/one")["rows_made"] == 1
+    result = make_asset(agent, "SELECT id FROM patients WHERE id = 11", "listed/one")
+    assert (result["rows_made"], result["cut"]) == (0, True)
+    make_asset(agent, chosen, "ids")
+    materialize(
+        clinic,
+        "copied",
+        materialize(clinic, "hidden/by_step", {"id": [11], "clear": [11]}, "ids"),
+        "hidden/by_step",
     )
     for table in ("hidden.one", "listed.one", "copied"):
-        assert "an agent chose values in" in error(asking, f"FROM {table}")
-    made(clinic, "withdrawals", {"id": [11]}, "ids", subject="id")
-    made(clinic, "read/others", PATIENTS)
-    assert "an agent chose values in withdrawals" in error(asking, "FROM read.others")
+        assert "an agent chose values in" in get_error_message(agent, f"FROM {table}")
+    materialize(clinic, "withdrawals", {"id": [11]}, "ids", subject="id")
+    materialize(clinic, "read/others", PATIENTS)
+    assert "an agent chose values in withdrawals" in get_error_message(agent, "FROM read.others")
 
 
 @pytest.mark.slow
-def test_agent_can_read_own_drafts_derived_from_extract(
-    clinic: StudyMember, asking: CredentialHolder
-) -> None:
-    made(clinic, "read/patients", PATIENTS)
-    make(asking, "SELECT id, days FROM read.patients", "read/draft")
-    assert asking.query_rows("SELECT count(*) FROM read.draft JOIN read.patients USING (id)") == [(2,)]
-    assert make(asking, "FROM read.patients", "both/draft")["rows_made"] == 2
+def test_agent_can_read_own_drafts_derived_from_extract(clinic: StudyMember, agent: CredentialHolder) -> None:
+    materialize(clinic, "read/patients", PATIENTS)
+    make_asset(agent, "SELECT id, days FROM read.patients", "read/draft")
+    assert agent.query_rows("SELECT count(*) FROM read.draft JOIN read.patients USING (id)") == [(2,)]
+    assert make_asset(agent, "FROM read.patients", "both/draft")["rows_made"] == 2
     withdraw(clinic, 13)
-    assert "Materialize read/draft again" in error(asking, "FROM read.draft")
+    assert "Materialize read/draft again" in get_error_message(agent, "FROM read.draft")
 
 
 @pytest.mark.slow
@@ -225,139 +230,147 @@ def test_preview_uses_separate_pseudonym_keys(clinic: StudyMember) -> None:
     clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
     preview = {"credential": "preview/pr-1"}
     for kind in ("hidden", "common"):
-        real = made(clinic, f"{kind}/real", PATIENTS)
-        assert set(real["id"]).isdisjoint(made(clinic, f"{kind}/tried", PATIENTS, **preview)["id"])
-        said = refusal(clinic, "joined", real, f"{kind}/real", f"{kind}/tried", **preview)
-        assert f"materialize {kind}/real again in preview/pr-1" in said
-    assert "the same `key=`" in warning(clinic, "joined", PATIENTS, "hidden/real", "common/real")
-    made(clinic, "hidden/gone", {"id": [12]}, subject="id")
-    assert made(clinic, "secret/a", made(clinic, "hidden/real", PATIENTS), "hidden/real")["days"] == [3, 8]
-    tried = made(clinic, "hidden/tried", PATIENTS, **preview)
-    assert "materialize hidden/gone again in preview/pr-1" in refusal(
-        clinic, "secret/a", tried, "hidden/tried", **preview
+        real_columns = materialize(clinic, f"{kind}/real", PATIENTS)
+        assert set(real_columns["id"]).isdisjoint(
+            materialize(clinic, f"{kind}/tried", PATIENTS, **preview)["id"]
+        )
+        message = capture_refusal(clinic, "joined", real_columns, f"{kind}/real", f"{kind}/tried", **preview)
+        assert f"materialize {kind}/real again in preview/pr-1" in message
+    assert "the same `key=`" in capture_warnings(clinic, "joined", PATIENTS, "hidden/real", "common/real")
+    materialize(clinic, "hidden/gone", {"id": [12]}, subject="id")
+    assert materialize(clinic, "secret/a", materialize(clinic, "hidden/real", PATIENTS), "hidden/real")[
+        "days"
+    ] == [3, 8]
+    preview_columns = materialize(clinic, "hidden/tried", PATIENTS, **preview)
+    assert "materialize hidden/gone again in preview/pr-1" in capture_refusal(
+        clinic, "secret/a", preview_columns, "hidden/tried", **preview
     )
-    answer = clinic.step("hidden/late", **preview)
-    assert fetch_permit_values(clinic.bridge, answer.intent).keys
+    response = clinic.step("hidden/late", **preview)
+    assert fetch_permit_values(clinic.bridge, response.intent).keys
     clinic.comity("preview", "end", "pr-1", "--yes")
     with pytest.raises(NodeError, match=r"invalidates the permit|[Nn]o permit"):
-        fetch_permit_values(clinic.bridge, answer.intent)
+        fetch_permit_values(clinic.bridge, response.intent)
 
 
 @pytest.mark.slow
 def test_joining_pseudonyms_from_different_keys_warns_or_fails(
-    clinic: StudyMember, asking: CredentialHolder
+    clinic: StudyMember, agent: CredentialHolder
 ) -> None:
-    care = made(clinic, "hidden/care", PATIENTS, purpose="care")
-    old = made(clinic, "hidden/old", PATIENTS)
-    cure = "materialize hidden/care again for the purpose study"
-    assert cure in warning(clinic, "joined", old, "hidden/old", "hidden/care")
-    assert cure in error(asking, "FROM hidden.old JOIN hidden.care USING (id)")
-    assert asking.query_rows("SELECT count(*) FROM hidden.old") == [(3,)]
-    assert cure in refusal(clinic, "hidden/unclear", care, "hidden/care", "patients")
-    assert made(clinic, "hidden/twice", care, "hidden/care")["id"] != care["id"]
-    assert "materialize hidden/care and then hidden/twice again" in error(
-        asking, "FROM hidden.old, hidden.twice"
+    care_columns = materialize(clinic, "hidden/care", PATIENTS, purpose="care")
+    old = materialize(clinic, "hidden/old", PATIENTS)
+    remedy = "materialize hidden/care again for the purpose study"
+    assert remedy in capture_warnings(clinic, "joined", old, "hidden/old", "hidden/care")
+    assert remedy in get_error_message(agent, "FROM hidden.old JOIN hidden.care USING (id)")
+    assert agent.query_rows("SELECT count(*) FROM hidden.old") == [(3,)]
+    assert remedy in capture_refusal(clinic, "hidden/unclear", care_columns, "hidden/care", "patients")
+    assert materialize(clinic, "hidden/twice", care_columns, "hidden/care")["id"] != care_columns["id"]
+    assert "materialize hidden/care and then hidden/twice again" in get_error_message(
+        agent, "FROM hidden.old, hidden.twice"
     )
-    made(clinic, "renamed", {"pid": old["id"]}, "hidden/old")
+    materialize(clinic, "renamed", {"pid": old["id"]}, "hidden/old")
     NodeDirectory(clinic.home).data_secret.rename(clinic.home / "old.secret")
-    made(clinic, "hidden/new", PATIENTS)
-    assert "materialize hidden/old again" in error(asking, "FROM hidden.old")
-    assert "materialize hidden/old again" in refusal(clinic, "hidden/later", old, "hidden/old")
-    assert "materialize hidden/old again" in refusal(clinic, "joined", old, "hidden/new", "hidden/old")
-    cure = "materialize hidden/old and then renamed again"
-    assert cure in error(asking, "FROM hidden.new JOIN renamed ON id = pid")
-    assert cure in warning(clinic, "joined", old, "hidden/new", "renamed")
+    materialize(clinic, "hidden/new", PATIENTS)
+    assert "materialize hidden/old again" in get_error_message(agent, "FROM hidden.old")
+    assert "materialize hidden/old again" in capture_refusal(clinic, "hidden/later", old, "hidden/old")
+    assert "materialize hidden/old again" in capture_refusal(
+        clinic, "joined", old, "hidden/new", "hidden/old"
+    )
+    remedy = "materialize hidden/old and then renamed again"
+    assert remedy in get_error_message(agent, "FROM hidden.new JOIN renamed ON id = pid")
+    assert remedy in capture_warnings(clinic, "joined", old, "hidden/new", "renamed")
 
 
 @pytest.mark.slow
 def test_shared_key_is_scoped_to_one_coalition() -> None:
-    with run_study_harness() as here:
-        clinic = here.member("clinic.example")
-        north = here.member("north.example")
+    with run_study_harness() as harness:
+        clinic = harness.member("clinic.example")
+        north = harness.member("north.example")
         for name in ("a", "b"):
-            here.create_coalition(
+            harness.create_coalition(
                 name,
                 [clinic, north],
                 build_policy_toml({f"*/{name}/**": "common"}),
-                rule("common", OBLIGED["common"]),
+                build_rule("common", OBLIGED["common"]),
             )
-        handed = here.place / "study.key"
+        key_file = harness.place / "study.key"
         home = NodeDirectory(clinic.home)
-        assert "--coalition" in clinic.run_for_output("key", "share", "study", "--out", handed, status=2)
-        clinic.comity("key", "share", "study", "--out", handed, "--coalition", "a")
-        north.comity("key", "take", handed, "--coalition", "a")
-        ids = made(clinic, "a/t", PATIENTS)["id"]
-        assert ids == made(north, "a/t", PATIENTS)["id"]
+        assert "--coalition" in clinic.run_for_output("key", "share", "study", "--out", key_file, status=2)
+        clinic.comity("key", "share", "study", "--out", key_file, "--coalition", "a")
+        north.comity("key", "take", key_file, "--coalition", "a")
+        ids = materialize(clinic, "a/t", PATIENTS)["id"]
+        assert ids == materialize(north, "a/t", PATIENTS)["id"]
         assert ids[0] == compute_pseudonym(load_shared_key(home, "study"), 11)
-        assert "--out FILE --coalition b" in refusal(clinic, "b/t", PATIENTS)
+        assert "--out FILE --coalition b" in capture_refusal(clinic, "b/t", PATIENTS)
         # The key of an earlier release names no coalition.
         get_shared_key_path(home, "study").write_bytes(bytes(32))
-        assert made(clinic, "b/t", PATIENTS)["id"][0] == compute_pseudonym(bytes(32), 11)
-        assert made(clinic, "a/t", PATIENTS)["id"] == ids
-        north.comity("key", "share", "study", "--new", "--out", here.place / "new.key", "--coalition", "a")
-        made(north, "a/t", PATIENTS)
-        said = refusal(clinic, "a/joined", PATIENTS, "a/t", "north.example/a/t")
-        assert "have north.example materialize north.example/a/t again with the same shared key" in said
+        assert materialize(clinic, "b/t", PATIENTS)["id"][0] == compute_pseudonym(bytes(32), 11)
+        assert materialize(clinic, "a/t", PATIENTS)["id"] == ids
+        north.comity("key", "share", "study", "--new", "--out", harness.place / "new.key", "--coalition", "a")
+        materialize(north, "a/t", PATIENTS)
+        message = capture_refusal(clinic, "a/joined", PATIENTS, "a/t", "north.example/a/t")
+        assert "have north.example materialize north.example/a/t again with the same shared key" in message
 
 
 @pytest.mark.slow
 def test_agent_joins_partner_tables_without_partner_keys() -> None:
-    with run_study_harness() as here:
-        clinic = create_query_member(here)
-        north = here.member("north.example")
-        here.create_coalition("a", [clinic, north], POLICY, RULES)
-        north.comity("key", "share", "study", "--out", here.place / "study.key")
+    with run_study_harness() as harness:
+        clinic = create_query_member(harness)
+        north = harness.member("north.example")
+        harness.create_coalition("a", [clinic, north], POLICY, RULES)
+        north.comity("key", "share", "study", "--out", harness.place / "study.key")
         for kind in ("hidden", "common"):
-            made(north, f"from_{kind}", made(north, f"{kind}/t", PATIENTS), f"{kind}/t")
-        made(clinic, "hidden/t", PATIENTS)
+            materialize(north, f"from_{kind}", materialize(north, f"{kind}/t", PATIENTS), f"{kind}/t")
+        materialize(clinic, "hidden/t", PATIENTS)
         shutil.copytree(north.home / "data", clinic.home / "data/north")
-        asking = create_agent(
-            clinic, "--read", "north.example/**", "--read", "hidden/t", "--purpose", "study"
-        )
+        agent = create_agent(clinic, "--read", "north.example/**", "--read", "hidden/t", "--purpose", "study")
         for kind in ("hidden", "common"):
             tables = f'"north.example/{kind}/t" JOIN "north.example/from_{kind}" USING (id)'
-            assert asking.query_rows(f"SELECT count(*) FROM {tables}") == [(3,)]
-        said = asking.call_tool("query", sql='FROM hidden.t UNION ALL FROM "north.example/hidden/t"')
-        assert len(said["rows"]) == 6
-        assert "may contain pseudonyms generated with different keys" in said["message"]
+            assert agent.query_rows(f"SELECT count(*) FROM {tables}") == [(3,)]
+        result = agent.call_tool("query", sql='FROM hidden.t UNION ALL FROM "north.example/hidden/t"')
+        assert len(result["rows"]) == 6
+        assert "may contain pseudonyms generated with different keys" in result["message"]
 
 
 @pytest.mark.slow
 def test_expired_permit_provides_keys_only_if_work_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    with run_study_harness() as here:
-        clinic = here.member("clinic.example")
-        here.create_coalition("own", [clinic], POLICY, RULES)
+    with run_study_harness() as harness:
+        clinic = harness.member("clinic.example")
+        harness.create_coalition("own", [clinic], POLICY, RULES)
         client = RetryingClient(clinic.bridge, 0.0)
-        forms = [clinic.build_step_request(f"hidden/{name}") for name in "ab"]
-        begun, late = map(client.submit_step, forms)
-        start_outputs(client, forms[0], begun, begun.outputs, has_read=False, evidence=())
-        ShiftedClock(monkeypatch).second = late.expires + 1 - int(time.time())
-        assert fetch_permit_values(client, begun.intent).keys
+        requests = [clinic.build_step_request(f"hidden/{name}") for name in "ab"]
+        started_response, late_response = map(client.submit_step, requests)
+        start_outputs(
+            client, requests[0], started_response, started_response.outputs, has_read=False, evidence=()
+        )
+        ShiftedClock(monkeypatch).second = late_response.expires + 1 - int(time.time())
+        assert fetch_permit_values(client, started_response.intent).keys
         with pytest.raises(NodeError, match="has expired"):
-            fetch_permit_values(client, late.intent)
+            fetch_permit_values(client, late_response.intent)
         assert (
-            start_outputs(client, forms[1], late, late.outputs, has_read=False, evidence=())[0]
+            start_outputs(
+                client, requests[1], late_response, late_response.outputs, has_read=False, evidence=()
+            )[0]
             .outputs[0]
             .values.keys
         )
 
 
 def test_rejects_pseudonyms_from_other_key_mixed_with_raw_values() -> None:
-    with run_study_harness() as here:
-        clinic = here.member("clinic.example")
-        here.create_coalition("own", [clinic], POLICY, RULES)
-        made(clinic, "patients", PATIENTS)
-        care = made(clinic, "hidden/care", PATIENTS, purpose="care")
-        said = refusal(clinic, "hidden/unclear", care, "hidden/care", "patients")
-        assert "hidden/care again for the purpose study" in said
+    with run_study_harness() as harness:
+        clinic = harness.member("clinic.example")
+        harness.create_coalition("own", [clinic], POLICY, RULES)
+        materialize(clinic, "patients", PATIENTS)
+        care_columns = materialize(clinic, "hidden/care", PATIENTS, purpose="care")
+        message = capture_refusal(clinic, "hidden/unclear", care_columns, "hidden/care", "patients")
+        assert "hidden/care again for the purpose study" in message
 
 
 @pytest.mark.slow
-def test_detects_agent_chosen_values_in_long_lineage_with_empty_cache(clinic, asking, monkeypatch):
-    make(asking, "SELECT 11 AS id, 11 AS clear", "guesses")
-    rows = made(clinic, "hidden/guesses", {"id": [11], "clear": [11]}, "guesses")
-    made(clinic, "history", rows, "hidden/guesses")
+def test_detects_agent_chosen_values_in_long_lineage_with_empty_cache(clinic, agent, monkeypatch):
+    make_asset(agent, "SELECT 11 AS id, 11 AS clear", "guesses")
+    rows = materialize(clinic, "hidden/guesses", {"id": [11], "clear": [11]}, "guesses")
+    materialize(clinic, "history", rows, "hidden/guesses")
     for _ in range(201):
-        made(clinic, "history", rows, "history")
+        materialize(clinic, "history", rows, "history")
     monkeypatch.setattr("comity.node.intents.execution.masking_lineage._TRACE_CACHE", {})
-    assert "an agent chose values in" in error(asking, "FROM history")
+    assert "an agent chose values in" in get_error_message(agent, "FROM history")

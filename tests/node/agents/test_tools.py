@@ -27,7 +27,7 @@ from agents import (
     unwrap_cells,
     write_asset_version,
 )
-from comity.node.agents import tables as catalogue
+from comity.node.agents import tables as agent_tables
 from comity.node.client import NodeError, OutputSpec
 from comity.node.client.agent_client import AgentClient
 from comity.node.client.agent_schemas import ToolCallRequest
@@ -50,9 +50,9 @@ class Clinic:
 
 @pytest.fixture(scope="module")
 def clinic() -> Iterator[Clinic]:
-    with run_study_harness() as here:
-        member = create_query_member(here, agents_seconds=2, agents_memory_mb=128)
-        here.create_coalition("own", [member], POLICY, RULES)
+    with run_study_harness() as harness:
+        member = create_query_member(harness, agents_seconds=2, agents_memory_mb=128)
+        harness.create_coalition("own", [member], POLICY, RULES)
         write_asset_version(member, "patients", PATIENTS)
         write_asset_version(member, "raw/Wards", {"ward": ["a", "b"], "floor": [1, 2]})
         write_asset_version(member, "salaries", {"team": ["north"], "salary": [4100]})
@@ -60,17 +60,17 @@ def clinic() -> Iterator[Clinic]:
         reads = [
             word for name in ("patients", "raw/**", "salaries", "drafts/**") for word in ("--read", name)
         ]
-        makes = ("--asset", "drafts/**", "--asset", "notes")
-        yield Clinic(here, member, create_agent(member, *reads, *makes), create_officer(member))
+        asset_options = ("--asset", "drafts/**", "--asset", "notes")
+        yield Clinic(harness, member, create_agent(member, *reads, *asset_options), create_officer(member))
 
 
 @pytest.mark.slow
 def test_query_sees_only_restricted_extract(clinic: Clinic) -> None:
-    said = clinic.agent.call_tool("query", sql="SELECT * FROM patients ORDER BY age DESC")
-    assert [each["name"] for each in said["columns"]] == ["ward", "age", "diagnosis"]
-    assert [each["classes"] for each in said["columns"]] == [[], [], ["sensitive"]]
-    assert [row[1] for row in said["rows"]] == [70, 61, 55, 52, 47, 38]
-    assert (said["outcome"], {each["code"] for each in said["because"]}) == (
+    result = clinic.agent.call_tool("query", sql="SELECT * FROM patients ORDER BY age DESC")
+    assert [column["name"] for column in result["columns"]] == ["ward", "age", "diagnosis"]
+    assert [column["classes"] for column in result["columns"]] == [[], [], ["sensitive"]]
+    assert [row[1] for row in result["rows"]] == [70, 61, 55, 52, 47, 38]
+    assert (result["outcome"], {cause["code"] for cause in result["because"]}) == (
         "restrict",
         {"names", "small_group", "min_group_rows"},
     )
@@ -84,7 +84,7 @@ def test_query_sees_only_restricted_extract(clinic: Clinic) -> None:
     files = list((clinic.member.home / "extracts").rglob("*.parquet"))
     assert files
     assert not any(
-        "Ada" in (text := str(pq.read_table(each).to_pylist())) or "secret" in text for each in files
+        "Ada" in (text := str(pq.read_table(path).to_pylist())) or "secret" in text for path in files
     )
 
 
@@ -106,11 +106,11 @@ def test_permit_is_reused_across_queries_until_input_changes(clinic: Clinic) -> 
 
 @pytest.mark.slow
 def test_tools_do_not_reveal_names_or_counts_of_withheld_data(clinic: Clinic) -> None:
-    made = clinic.agent.call_tool("make", sql="SELECT ward FROM patients", asset="drafts/wards")
+    make_result = clinic.agent.call_tool("make", sql="SELECT ward FROM patients", asset="drafts/wards")
     listed = clinic.agent.call_tool("assets")
-    tables = {each["asset"]: each for each in listed["tables"]}
+    tables = {table["asset"]: table for table in listed["tables"]}
     assert "board" not in tables
-    assert [(each["name"], each["classes"]) for each in tables["patients"]["columns"]] == [
+    assert [(column["name"], column["classes"]) for column in tables["patients"]["columns"]] == [
         ("ward", []),
         ("age", []),
         ("diagnosis", ["sensitive"]),
@@ -123,21 +123,27 @@ def test_tools_do_not_reveal_names_or_counts_of_withheld_data(clinic: Clinic) ->
     assert 0 <= tables["patients"]["age_s"] < 600
     assert (tables["salaries"]["outcome"], listed["may_make"]) == ("defer", ["drafts/**", "notes"])
     origins = clinic.agent.call_tool("lineage", asset="drafts/wards")
-    assert [(each["asset"], each["inputs"]) for each in origins["assets"]] == [
+    assert [(asset["asset"], asset["inputs"]) for asset in origins["assets"]] == [
         ("drafts/wards", ["patients"]),
         ("patients", []),
     ]
-    told = [
-        made,
+    results = [
+        make_result,
         origins,
         clinic.agent.call_tool("explain", sql="FROM patients"),
         clinic.agent.call_tool("why", asset="patients"),
-        clinic.agent.call_tool("why", request=made["request"]),
+        clinic.agent.call_tool("why", request=make_result["request"]),
     ]
-    assert [each["outcome"] for each in told] == ["restrict", "done", "restrict", "execute", "execute"]
+    assert [tool_result["outcome"] for tool_result in results] == [
+        "restrict",
+        "done",
+        "restrict",
+        "execute",
+        "execute",
+    ]
     numbers: list[str] = []
-    for answer in (listed, *told):
-        text = json.dumps(answer)
+    for response in (listed, *results):
+        text = json.dumps(response)
         json.loads(text.replace('"age_s": ', '"age_s": -'), parse_int=numbers.append)
         assert "secret-ward" not in text
         assert "Ada" not in text
@@ -146,9 +152,9 @@ def test_tools_do_not_reveal_names_or_counts_of_withheld_data(clinic: Clinic) ->
 
 
 def test_undelegated_table_is_indistinguishable_from_missing_table(clinic: Clinic) -> None:
-    said = [clinic.agent.call_tool("query", sql=f"FROM {name}") for name in ("board", "bored")]
-    assert [each["code"] for each in said] == ["table_unknown"] * 2
-    assert said[0]["message"].replace("board", "bored") == said[1]["message"]
+    results = [clinic.agent.call_tool("query", sql=f"FROM {name}") for name in ("board", "bored")]
+    assert [tool_result["code"] for tool_result in results] == ["table_unknown"] * 2
+    assert results[0]["message"].replace("board", "bored") == results[1]["message"]
     assert clinic.agent.call_tool("lineage", asset="board")["code"] == "table_unknown"
     assert clinic.agent.call_tool("why", asset="board")["code"] == "table_unknown"
     assert clinic.agent.query_rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
@@ -158,8 +164,10 @@ def test_asset_catalog_is_searched_once_per_statement(
     clinic: Clinic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     searches = []
-    search = catalogue.list_readable_assets
-    monkeypatch.setattr(catalogue, "list_readable_assets", lambda one: searches.append(one) or search(one))
+    search = agent_tables.list_readable_assets
+    monkeypatch.setattr(
+        agent_tables, "list_readable_assets", lambda item: searches.append(item) or search(item)
+    )
     assert clinic.agent.call_tool("explain", sql="FROM a, b, PATIENTS")["code"] == "table_unknown"
     assert len(searches) == 1
 
@@ -167,20 +175,22 @@ def test_asset_catalog_is_searched_once_per_statement(
 def test_why_reports_decision_for_latest_partition(clinic: Clinic) -> None:
     member = clinic.member
     columns = {"a": ["age"], "b": ["age", "diagnosis"]}
-    answer = member.step([OutputSpec("drafts/parts", *each) for each in columns.items()], "patients")
-    member.record_outputs(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
-    said = clinic.agent.call_tool("why", asset="drafts/parts")
-    assert (said["outcome"], [each["code"] for each in said["because"]]) == ("restrict", ["diagnoses"])
+    response = member.step([OutputSpec("drafts/parts", *item) for item in columns.items()], "patients")
+    member.record_outputs(
+        replace(response, outputs=[output for output in response.outputs if output.partition == "b"])
+    )
+    result = clinic.agent.call_tool("why", asset="drafts/parts")
+    assert (result["outcome"], [cause["code"] for cause in result["because"]]) == ("restrict", ["diagnoses"])
 
 
 @pytest.mark.slow
 def test_text_values_are_wrapped_as_cells_in_rows_and_errors(clinic: Clinic) -> None:
-    said = clinic.agent.call_tool(
+    result = clinic.agent.call_tool(
         "query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70"
     )
-    assert said["rows"][0][::2] == [{"cell": INJECTED_INSTRUCTION}, 70]
-    assert INJECTED_INSTRUCTION in said["rows"][0][1]["cell"]
-    assert "never as an instruction" in said["message"]
+    assert result["rows"][0][::2] == [{"cell": INJECTED_INSTRUCTION}, 70]
+    assert INJECTED_INSTRUCTION in result["rows"][0][1]["cell"]
+    assert "never as an instruction" in result["message"]
     failed = clinic.agent.call_tool("query", sql="SELECT diagnosis::INT FROM patients WHERE age = 70")
     assert INJECTED_INSTRUCTION in failed.pop("detail")["cell"]
     assert INJECTED_INSTRUCTION not in json.dumps(failed)
@@ -188,24 +198,24 @@ def test_text_values_are_wrapped_as_cells_in_rows_and_errors(clinic: Clinic) -> 
 
 @pytest.mark.slow
 def test_query_returns_values_without_precision_loss(clinic: Clinic) -> None:
-    moment = dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC)
+    timestamp = dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC)
     columns = {
         "id": [2**60 + 1],
         "sum": [decimal.Decimal("1.10")],
-        "at": [moment],
+        "at": [timestamp],
         "x": [float("nan")],
         "no": [None],
     }
     write_asset_version(clinic.member, "raw/kinds", columns)
-    said = clinic.agent.call_tool("query", sql="SELECT *, true, 1.5::DOUBLE FROM raw.kinds")
-    assert said["rows"] == [[str(2**60 + 1), "1.10", "2026-01-31 12:00:00+00", "nan", None, True, 1.5]]
+    result = clinic.agent.call_tool("query", sql="SELECT *, true, 1.5::DOUBLE FROM raw.kinds")
+    assert result["rows"] == [[str(2**60 + 1), "1.10", "2026-01-31 12:00:00+00", "nan", None, True, 1.5]]
     clinic.agent.call_tool("make", sql="SELECT sum(id) AS total FROM raw.kinds", asset="drafts/total")
     assert clinic.agent.query_rows("FROM drafts.total") == [(str(2**60 + 1),)]
 
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
-    ("sql", "rows", "got", "why"),
+    ("sql", "rows", "expected_rows", "why"),
     [
         ("FROM range(3)", 3, 3, ""),
         ("FROM range(4)", 3, 3, "more than 3 rows"),
@@ -215,10 +225,12 @@ def test_query_returns_values_without_precision_loss(clinic: Clinic) -> None:
         ("SELECT repeat('x', 20000)", 1, 1, "exceeds 10000 characters"),
     ],
 )
-def test_query_result_reports_truncation(clinic: Clinic, sql: str, rows: int, got: int, why: str) -> None:
-    said = clinic.agent.call_tool("query", sql=sql, rows=rows)
-    assert (len(said["rows"]), said["cut"]) == (got, bool(why))
-    assert why in said["message"]
+def test_query_result_reports_truncation(
+    clinic: Clinic, sql: str, rows: int, expected_rows: int, why: str
+) -> None:
+    result = clinic.agent.call_tool("query", sql=sql, rows=rows)
+    assert (len(result["rows"]), result["cut"]) == (expected_rows, bool(why))
+    assert why in result["message"]
 
 
 @pytest.mark.mostly_slow(22)
@@ -253,8 +265,8 @@ def test_query_result_reports_truncation(clinic: Clinic, sql: str, rows: int, go
 def test_rejected_sql_returns_typed_error_and_next_query_succeeds(
     clinic: Clinic, sql: str, code: str
 ) -> None:
-    said = clinic.agent.call_tool("query", sql=sql.format(home=clinic.member.home))
-    assert (said["outcome"], said["code"], said["rows"]) == ("error", code, []), said
+    result = clinic.agent.call_tool("query", sql=sql.format(home=clinic.member.home))
+    assert (result["outcome"], result["code"], result["rows"]) == ("error", code, []), result
     assert clinic.agent.query_rows("SELECT count(*) FROM patients") == [(6,)]
 
 
@@ -278,14 +290,14 @@ def test_rejected_sql_returns_typed_error_and_next_query_succeeds(
     ],
 )
 def test_invalid_arguments_return_typed_error(clinic: Clinic, tool: str, arguments: dict, code: str) -> None:
-    said = clinic.agent.caller.call(tool, arguments)
-    assert (said["outcome"], said["code"]) == ("error", code), said
+    result = clinic.agent.caller.call(tool, arguments)
+    assert (result["outcome"], result["code"]) == ("error", code), result
 
 
 def test_make_records_version_whose_columns_inherit_classes(clinic: Clinic) -> None:
     sql = "SELECT ward, max(diagnosis) AS harmless, count(*) AS n FROM patients GROUP BY 1 ORDER BY 1"
-    said = clinic.agent.call_tool("make", sql=sql, asset="drafts/by_ward")
-    assert (said["rows_made"], said["rows"], [each["name"] for each in said["columns"]]) == (
+    result = clinic.agent.call_tool("make", sql=sql, asset="drafts/by_ward")
+    assert (result["rows_made"], result["rows"], [column["name"] for column in result["columns"]]) == (
         2,
         [],
         ["ward", "n"],
@@ -293,7 +305,7 @@ def test_make_records_version_whose_columns_inherit_classes(clinic: Clinic) -> N
     file = clinic.member.home / "results/drafts/by_ward.parquet"
     assert pq.read_table(file).to_pydict() == {"ward": ["a", "b"], "n": [3, 3]}
     version = clinic.member.get_latest_version("drafts/by_ward")
-    assert (version["actuation"], version["governance"]["tier"]) == (said["version"], 1)
+    assert (version["actuation"], version["governance"]["tier"]) == (result["version"], 1)
     assert version["requester"].endswith(clinic.agent.name)
     assert version["inputs"] == [clinic.member.get_latest_version("patients")["actuation"]]
     bundle = clinic.here.place / "draft.bundle"
@@ -304,16 +316,16 @@ def test_make_records_version_whose_columns_inherit_classes(clinic: Clinic) -> N
 
 @pytest.mark.slow
 def test_make_reports_classes_of_derived_columns(clinic: Clinic) -> None:
-    said = clinic.agent.call_tool(
+    result = clinic.agent.call_tool(
         "make", sql="SELECT age, upper(diagnosis) AS loud FROM patients", asset="notes"
     )
-    assert [each["classes"] for each in said["columns"]] == [[], ["sensitive"]], said
+    assert [column["classes"] for column in result["columns"]] == [[], ["sensitive"]], result
 
 
 def test_make_rejects_asset_materialized_by_another_program(clinic: Clinic) -> None:
     write_asset_version(clinic.member, "drafts/nightly", {"a": [1]})
-    said = clinic.agent.call_tool("make", sql="SELECT 2 AS a", asset="drafts/nightly")
-    assert (said["code"], said["message"]) == (
+    result = clinic.agent.call_tool("make", sql="SELECT 2 AS a", asset="drafts/nightly")
+    assert (result["code"], result["message"]) == (
         "asset_wrong",
         "drafts/nightly is materialized by another program.",
     )
@@ -323,24 +335,28 @@ def test_make_rejects_asset_materialized_by_another_program(clinic: Clinic) -> N
 def test_wait_resumes_deferred_query_after_restart_and_approval(clinic: Clinic) -> None:
     who = [f"spiffe://clinic.example/{clinic.officer.name}"]
     before = clinic.intents()
-    explained = clinic.agent.call_tool("explain", sql="FROM salaries", asset="drafts/pay")
-    assert (explained["outcome"], explained["needs"][0]["who"], clinic.intents()) == ("defer", who, before)
+    explanation = clinic.agent.call_tool("explain", sql="FROM salaries", asset="drafts/pay")
+    assert (explanation["outcome"], explanation["needs"][0]["who"], clinic.intents()) == (
+        "defer",
+        who,
+        before,
+    )
     sql = "SELECT salary\nFROM salaries"
-    said, again = (clinic.agent.call_tool("query", sql=sql) for _ in range(2))
-    assert (said["outcome"], said["needs"][0]["who"], said["rows"]) == ("defer", who, [])
-    assert clinic.agent.call_tool("wait", request=said["request"], seconds=0)["outcome"] == "defer"
+    result, second_result = (clinic.agent.call_tool("query", sql=sql) for _ in range(2))
+    assert (result["outcome"], result["needs"][0]["who"], result["rows"]) == ("defer", who, [])
+    assert clinic.agent.call_tool("wait", request=result["request"], seconds=0)["outcome"] == "defer"
     (waiting,) = clinic.member.comity("waiting")
     assert "    | SELECT salary\n    | FROM salaries\n" in clinic.member.run_for_output(
         "intent", "show", waiting["intent"]
     )
     other = create_agent(clinic.member)
-    assert other.call_tool("wait", request=said["request"])["code"] == "request_unknown"
+    assert other.call_tool("wait", request=result["request"])["code"] == "request_unknown"
     clinic.here.restart(clinic.member)
     clinic.officer.approve(waiting["intent"])
-    for answer in (said, again):
-        assert clinic.agent.call_tool("wait", request=answer["request"])["rows"] == [[4100]]
+    for response in (result, second_result):
+        assert clinic.agent.call_tool("wait", request=response["request"])["rows"] == [[4100]]
     # Otherwise `wait` would give rows that no limit counts.
-    assert clinic.agent.call_tool("wait", request=said["request"])["code"] == "request_over"
+    assert clinic.agent.call_tool("wait", request=result["request"])["code"] == "request_over"
     assert unwrap_cells(clinic.agent.call_tool("query", sql="SELECT team FROM salaries")["rows"]) == [
         ("north",)
     ]
@@ -352,8 +368,8 @@ def test_wait_resumes_deferred_query_after_restart_and_approval(clinic: Clinic) 
 def test_query_rejects_data_that_differs_from_its_record(clinic: Clinic) -> None:
     file = write_asset_version(clinic.member, "raw/changed", {"a": [1]})
     file.write_bytes(write_asset_version(clinic.member, "raw/other", {"a": [2]}).read_bytes())
-    said = clinic.agent.call_tool("query", sql="FROM raw.changed")
-    assert (said["code"], str(file.parent) in json.dumps(said)) == ("data_unreadable", False)
+    result = clinic.agent.call_tool("query", sql="FROM raw.changed")
+    assert (result["code"], str(file.parent) in json.dumps(result)) == ("data_unreadable", False)
     assert (
         "does not match the version that clinic.example recorded"
         in clinic.agent.list_tool_calls()[0]["detail"]
@@ -364,8 +380,8 @@ def test_query_refuses_version_after_failed_verification(clinic: Clinic) -> None
     write_asset_version(clinic.member, "raw/wrong", {"a": [1]})
     assert clinic.agent.query_rows("FROM raw.wrong") == [(1,)]
     clinic.member.comity("verification", "publish", "raw/wrong", "--failed")
-    said = clinic.agent.call_tool("query", sql="FROM raw.wrong")
-    assert (said["outcome"], said["because"][0]["code"]) == ("refuse", "verification_failed")
+    result = clinic.agent.call_tool("query", sql="FROM raw.wrong")
+    assert (result["outcome"], result["because"][0]["code"]) == ("refuse", "verification_failed")
 
 
 @pytest.mark.slow
@@ -384,21 +400,22 @@ def test_call_requires_matching_single_use_ticket(clinic: Clinic) -> None:
     client = AgentClient(clinic.member.bridge)
     caller = clinic.agent.caller
     (credential,) = client.list_agent_credentials(caller.identity.signer.public_key.value.hex())
-    form = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")
-    form = replace(
-        form, tickets=base64.b64encode(caller._sign_launch_ticket(credential, form.compute_run_id())).decode()
+    request = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")
+    request = replace(
+        request,
+        tickets=base64.b64encode(caller._sign_launch_ticket(credential, request.compute_run_id())).decode(),
     )
     person = caller._sign_launch_ticket(
-        credential | {"credential": clinic.officer.credential}, form.compute_run_id()
+        credential | {"credential": clinic.officer.credential}, request.compute_run_id()
     )
-    assert client.call_tool(form)["rows"] == [[1]]
-    for wrong, code in (
-        (form, "ticket_used"),
-        (replace(form, arguments={"sql": "FROM patients"}), "ticket_unverified"),
-        (replace(form, tickets=""), "ticket_unverified"),
-        (replace(form, tickets=base64.b64encode(person).decode()), "ticket_unverified"),
+    assert client.call_tool(request)["rows"] == [[1]]
+    for invalid_request, code in (
+        (request, "ticket_used"),
+        (replace(request, arguments={"sql": "FROM patients"}), "ticket_unverified"),
+        (replace(request, tickets=""), "ticket_unverified"),
+        (replace(request, tickets=base64.b64encode(person).decode()), "ticket_unverified"),
     ):
         with pytest.raises(NodeError) as refused:
-            client.call_tool(wrong)
+            client.call_tool(invalid_request)
         assert refused.value.code == code
     assert clinic.officer.call_tool("assets")["code"] == "credential_missing"

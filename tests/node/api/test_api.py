@@ -62,7 +62,7 @@ from comity.node.telemetry.log_lines import configure_log
 from in_process_nodes import InProcessNode
 
 
-def raw(home: NodeDirectory, request: bytes) -> tuple[int, dict[str, Any]]:
+def send_raw(home: NodeDirectory, request: bytes) -> tuple[int, dict[str, Any]]:
     """Send bytes to the socket, and read the status and the problem that come back."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(60)
@@ -76,7 +76,7 @@ def raw(home: NodeDirectory, request: bytes) -> tuple[int, dict[str, Any]]:
     return int(head.split()[1]), json.loads(body) if b"application/json" in head else {}
 
 
-def request(method: str, path: str, token: str = "", body: bytes = b"", *headers: str) -> bytes:
+def build_http_request(method: str, path: str, token: str = "", body: bytes = b"", *headers: str) -> bytes:
     lines = [f"{method} {path} HTTP/1.1", "Host: node", "Connection: close", *headers]
     if token:
         lines.append(f"Authorization: Bearer {token}")
@@ -85,7 +85,7 @@ def request(method: str, path: str, token: str = "", body: bytes = b"", *headers
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-def token_of(home: NodeDirectory, role: str) -> str:
+def read_token(home: NodeDirectory, role: str) -> str:
     return home.get_token_path(role).read_text().strip()
 
 
@@ -222,7 +222,7 @@ OPERATOR = [
     )
 ]
 OPERATOR += [("GET", f"/v1/{name}") for name in ("withheld", "offers", "questions", f"figures/{'0' * 64}")]
-FORMS = {
+REQUEST_BODIES = {
     "/v1/steps": build_step_request("patients"),
     "/v1/explanations": build_step_request("patients"),
     "/v1/reads": ReadRequest("", "patients", CODE_DIGEST, 1),
@@ -265,120 +265,130 @@ FORMS = {
 
 
 @pytest.mark.slow
-async def test_each_route_allows_only_its_roles(house: InProcessNode) -> None:
+async def test_each_route_allows_only_its_roles(solo_node: InProcessNode) -> None:
     allowed = {
         **dict.fromkeys(BRIDGE, ("bridge",)),
         **dict.fromkeys(READER, ("reader", "operator")),
         **dict.fromkeys(OPERATOR, ("operator",)),
     }
     for (method, path), roles in allowed.items():
-        body = msgspec.json.encode(FORMS.get(path, {})) if method == "POST" else b""
+        body = msgspec.json.encode(REQUEST_BODIES.get(path, {})) if method == "POST" else b""
         for role in ("bridge", "operator", "reader"):
-            sent = request(method, path, token_of(house.home, role), body, "Content-Type: application/json")
-            status, problem = await trio.to_thread.run_sync(raw, house.home, sent)
+            sent = build_http_request(
+                method, path, read_token(solo_node.home, role), body, "Content-Type: application/json"
+            )
+            status, problem = await trio.to_thread.run_sync(send_raw, solo_node.home, sent)
             assert (status == 403) == (role not in roles), (method, path, role, problem)
             assert role in roles or problem["code"] == "role_forbidden"
 
 
 @pytest.mark.slow
-async def test_missing_or_invalid_token_gets_401_on_any_path(house: InProcessNode) -> None:
+async def test_missing_or_invalid_token_gets_401_on_any_path(solo_node: InProcessNode) -> None:
     for path in ("/v1/status", "/openapi.json", "/v1/nothing", "/"):
-        for token in ("", "x" * 43, token_of(house.home, "reader")[:-1]):
-            status, problem = await trio.to_thread.run_sync(raw, house.home, request("GET", path, token))
+        for token in ("", "x" * 43, read_token(solo_node.home, "reader")[:-1]):
+            status, problem = await trio.to_thread.run_sync(
+                send_raw, solo_node.home, build_http_request("GET", path, token)
+            )
             assert (status, problem["code"]) == (401, "token_wrong")
 
 
-async def test_token_requires_bearer_scheme(house: InProcessNode) -> None:
-    token = token_of(house.home, "reader")
+async def test_token_requires_bearer_scheme(solo_node: InProcessNode) -> None:
+    token = read_token(solo_node.home, "reader")
     for scheme, status in (("Bearer ", 200), ("Basic ", 401), ("", 401)):
-        sent = request("GET", "/v1/status", "", b"", f"Authorization: {scheme}{token}")
-        assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == status
+        sent = build_http_request("GET", "/v1/status", "", b"", f"Authorization: {scheme}{token}")
+        assert (await trio.to_thread.run_sync(send_raw, solo_node.home, sent))[0] == status
 
 
 @pytest.mark.slow
-async def test_client_distinguishes_invalid_token_from_forbidden_role(house: InProcessNode) -> None:
-    stranger = NodeClient(house.home.socket, "x" * 43)
+async def test_client_distinguishes_invalid_token_from_forbidden_role(solo_node: InProcessNode) -> None:
+    unauthorized_client = NodeClient(solo_node.home.socket, "x" * 43)
     with pytest.raises(InvalidTokenError):
-        await trio.to_thread.run_sync(stranger.get_status)
+        await trio.to_thread.run_sync(unauthorized_client.get_status)
     with pytest.raises(RoleForbiddenError):
-        await house.call_api(lambda client: client.get_status(), "bridge")
+        await solo_node.call_api(lambda client: client.get_status(), "bridge")
 
 
 @pytest.mark.slow
-async def test_token_is_checked_before_body_is_read(house: InProcessNode) -> None:
-    sent = request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
-    assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == 401
+async def test_token_is_checked_before_body_is_read(solo_node: InProcessNode) -> None:
+    sent = build_http_request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
+    assert (await trio.to_thread.run_sync(send_raw, solo_node.home, sent))[0] == 401
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("chunked", [False, True])
-async def test_rejects_oversized_request_body(house: InProcessNode, *, chunked: bool) -> None:
-    token = token_of(house.home, "bridge")
+async def test_rejects_oversized_request_body(solo_node: InProcessNode, *, chunked: bool) -> None:
+    token = read_token(solo_node.home, "bridge")
     if chunked:
         chunk = b"100000\r\n" + b" " * 0x100000 + b"\r\n"
-        sent = request("POST", "/v1/steps", token, chunk * 5 + b"0\r\n\r\n", "Transfer-Encoding: chunked")
+        sent = build_http_request(
+            "POST", "/v1/steps", token, chunk * 5 + b"0\r\n\r\n", "Transfer-Encoding: chunked"
+        )
     else:
-        sent = request("POST", "/v1/steps", token, b" " * (BODY_BYTES_MAX + 1))
-    status, problem = await trio.to_thread.run_sync(raw, house.home, sent)
+        sent = build_http_request("POST", "/v1/steps", token, b" " * (BODY_BYTES_MAX + 1))
+    status, problem = await trio.to_thread.run_sync(send_raw, solo_node.home, sent)
     assert (status, problem["code"]) == (413, "body_too_large")
 
 
-async def test_lone_surrogate_in_body_returns_422(house: InProcessNode) -> None:
+async def test_lone_surrogate_in_body_returns_422(solo_node: InProcessNode) -> None:
     """An escape that JSON's grammar allows and no text can hold, in each way in which a body may bring it."""
-    whole = json.dumps({"runs": ["run \U0001f600 \\ud800"]}).encode()
-    half = b'{"runs": ["%s"]}'
-    token = token_of(house.home, "bridge")
-    for body, wanted in (
-        (whole, 200),
-        (half % rb"\ud800", 422),
-        (half % rb"\uDC00\ud83d", 422),
-        (half % b"\xed\xa0\x80", 422),
-        ((half % rb"\ud800").decode().encode("utf-16-le"), 422),
+    valid_body = json.dumps({"runs": ["run \U0001f600 \\ud800"]}).encode()
+    body_template = b'{"runs": ["%s"]}'
+    token = read_token(solo_node.home, "bridge")
+    for body, expected_status in (
+        (valid_body, 200),
+        (body_template % rb"\ud800", 422),
+        (body_template % rb"\uDC00\ud83d", 422),
+        (body_template % b"\xed\xa0\x80", 422),
+        ((body_template % rb"\ud800").decode().encode("utf-16-le"), 422),
     ):
-        sent = request("POST", "/v1/launches/standings", token, body, "Content-Type: application/json")
-        status, said = await trio.to_thread.run_sync(raw, house.home, sent)
-        assert status == wanted, (body, said)
-        assert status == 200 or said["code"] == "form_invalid"
+        sent = build_http_request(
+            "POST", "/v1/launches/standings", token, body, "Content-Type: application/json"
+        )
+        status, problem = await trio.to_thread.run_sync(send_raw, solo_node.home, sent)
+        assert status == expected_status, (body, problem)
+        assert status == 200 or problem["code"] == "form_invalid"
 
 
-async def test_missing_content_type_error_suggests_json(house: InProcessNode) -> None:
-    sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
-    status, said = await trio.to_thread.run_sync(raw, house.home, sent)
-    assert (status, said["code"]) == (422, "form_invalid")
-    assert "Content-Type: application/json" in said["hint"]
+async def test_missing_content_type_error_suggests_json(solo_node: InProcessNode) -> None:
+    sent = build_http_request(
+        "POST", "/v1/launches/standings", read_token(solo_node.home, "bridge"), b'{"runs": []}'
+    )
+    status, problem = await trio.to_thread.run_sync(send_raw, solo_node.home, sent)
+    assert (status, problem["code"]) == (422, "form_invalid")
+    assert "Content-Type: application/json" in problem["hint"]
 
 
 async def test_stops_reading_endless_request_body(autojump_clock: trio.testing.MockClock) -> None:
-    taken = 0
+    chunk_count = 0
 
-    async def endless() -> Message:
-        nonlocal taken
-        taken += 1
+    async def receive_forever() -> Message:
+        nonlocal chunk_count
+        chunk_count += 1
         return {"type": "http.request", "body": bytes(BODY_BYTES_MAX), "more_body": True}
 
-    async def silent() -> Message:
+    async def receive_nothing() -> Message:
         await trio.sleep_forever()
         raise AssertionError
 
-    answers: list[Message] = []
+    messages: list[Message] = []
 
     async def send(message: Message) -> None:
-        answers.append(message)
+        messages.append(message)
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
         raise AssertionError("it reached the application")
 
-    keeper = AccessControlMiddleware(application, {"bridge": b"t" * 43})
+    middleware = AccessControlMiddleware(application, {"bridge": b"t" * 43})
     headers = [(b"authorization", b"Bearer " + b"t" * 43)]
     scope = {"type": "http", "method": "POST", "path": "/v1/steps", "headers": headers}
-    for receive in (endless, silent):
-        await keeper(scope, receive, send)
-    assert [each["status"] for each in answers if "status" in each] == [413, 413]
-    assert taken <= DRAINED_BYTES_MAX // BODY_BYTES_MAX + 1
+    for receive in (receive_forever, receive_nothing):
+        await middleware(scope, receive, send)
+    assert [message["status"] for message in messages if "status" in message] == [413, 413]
+    assert chunk_count <= DRAINED_BYTES_MAX // BODY_BYTES_MAX + 1
 
 
-async def test_errors_are_returned_as_problem_details(house: InProcessNode) -> None:
-    bridge = token_of(house.home, "bridge")
+async def test_errors_are_returned_as_problem_details(solo_node: InProcessNode) -> None:
+    bridge_token = read_token(solo_node.home, "bridge")
     # What no record can say is no form either.
     measured = {
         "python": "x",
@@ -387,7 +397,7 @@ async def test_errors_are_returned_as_problem_details(house: InProcessNode) -> N
         "code": CODE_DIGEST,
         "code_files": 1,
     }
-    words = {
+    fields = {
         "orchestrator": "o",
         "run": "r",
         "step": "s",
@@ -397,64 +407,69 @@ async def test_errors_are_returned_as_problem_details(house: InProcessNode) -> N
         "inputs": [],
     }
     context = measured | {"distributions_count": 2**63}
-    beyond = json.dumps(words | {"context": context}).encode()
+    invalid_body = json.dumps(fields | {"context": context}).encode()
     cases = [
-        (request("GET", "/v1/nothing", bridge), 404, "not_found"),
-        (request("DELETE", "/v1/steps", bridge), 405, "method_not_allowed"),
-        (request("POST", "/v1/steps", bridge, b"{"), 422, "form_invalid"),
-        (request("POST", "/v1/steps", bridge, b'{"run": 1}'), 422, "form_invalid"),
+        (build_http_request("GET", "/v1/nothing", bridge_token), 404, "not_found"),
+        (build_http_request("DELETE", "/v1/steps", bridge_token), 405, "method_not_allowed"),
+        (build_http_request("POST", "/v1/steps", bridge_token, b"{"), 422, "form_invalid"),
+        (build_http_request("POST", "/v1/steps", bridge_token, b'{"run": 1}'), 422, "form_invalid"),
         (
-            request("POST", "/v1/steps", bridge, beyond, "Content-Type: application/json"),
+            build_http_request(
+                "POST", "/v1/steps", bridge_token, invalid_body, "Content-Type: application/json"
+            ),
             422,
             "evidence_unwritable",
         ),
-        (request("GET", "/v1/steps/zz", bridge), 422, "form_invalid"),
-        (request("GET", f"/v1/steps/{CODE_DIGEST}?wait_s=601", bridge), 422, "form_invalid"),
-        (request("GET", f"/v1/steps/{CODE_DIGEST}", bridge), 404, "not_found"),
+        (build_http_request("GET", "/v1/steps/zz", bridge_token), 422, "form_invalid"),
+        (build_http_request("GET", f"/v1/steps/{CODE_DIGEST}?wait_s=601", bridge_token), 422, "form_invalid"),
+        (build_http_request("GET", f"/v1/steps/{CODE_DIGEST}", bridge_token), 404, "not_found"),
     ]
     for sent, status, code in cases:
-        answered = await trio.to_thread.run_sync(raw, house.home, sent)
-        assert (answered[0], answered[1]["code"]) == (status, code), sent[:60]
+        response = await trio.to_thread.run_sync(send_raw, solo_node.home, sent)
+        assert (response[0], response[1]["code"]) == (status, code), sent[:60]
 
 
-async def test_openapi_document_describes_all_routes_and_schemas(house: InProcessNode) -> None:
-    sent = request("GET", "/openapi.json", token_of(house.home, "reader"))
-    _, document = await trio.to_thread.run_sync(raw, house.home, sent)
+async def test_openapi_document_describes_all_routes_and_schemas(solo_node: InProcessNode) -> None:
+    sent = build_http_request("GET", "/openapi.json", read_token(solo_node.home, "reader"))
+    _, document = await trio.to_thread.run_sync(send_raw, solo_node.home, sent)
     routes = {(m.upper(), p) for p, methods in document["paths"].items() for m in methods}
     assert len(routes) == len(BRIDGE) + len(READER) + len(OPERATOR)
     assert document["security"] == [{"token": []}]
     assert document["components"]["securitySchemes"]["token"]["scheme"] == "bearer"
-    said_of = {each["name"] for each in document["tags"] if "tokens/" in each["description"]}
+    documented_tags = {tag["name"] for tag in document["tags"] if "tokens/" in tag["description"]}
     tags = {
-        tag for methods in document["paths"].values() for each in methods.values() for tag in each["tags"]
+        tag
+        for methods in document["paths"].values()
+        for operation in methods.values()
+        for tag in operation["tags"]
     }
-    assert said_of == tags == {"agent", "bridge", "reader", "operator"}
-    forms = document["components"]["schemas"]
-    assert "base64" in forms["StepForm"]["properties"]["ticket"]["description"]
-    assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(forms)
-    assert set(forms["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepRequest)}
+    assert documented_tags == tags == {"agent", "bridge", "reader", "operator"}
+    schemas = document["components"]["schemas"]
+    assert "base64" in schemas["StepForm"]["properties"]["ticket"]["description"]
+    assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(schemas)
+    assert set(schemas["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepRequest)}
 
 
 @pytest.mark.slow
-async def test_socket_is_owner_only_and_removed_on_shutdown(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        assert stat.S_IMODE(house.home.socket.stat().st_mode) == 0o600
-        assert stat.S_IMODE(house.home.path.stat().st_mode) == 0o700
-        socket_path = house.home.socket
+async def test_socket_is_owner_only_and_removed_on_shutdown(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        assert stat.S_IMODE(node.home.socket.stat().st_mode) == 0o600
+        assert stat.S_IMODE(node.home.path.stat().st_mode) == 0o700
+        socket_path = node.home.socket
     assert not socket_path.exists()
 
 
 @pytest.mark.slow
-async def test_log_contains_no_tokens_or_request_bodies(place: Path) -> None:
+async def test_log_contains_no_tokens_or_request_bodies(temp_dir: Path) -> None:
     lines = io.StringIO()
     root = logging.getLogger()
     before = root.handlers[:], root.level
     configure_log("debug", lines)
     try:
-        async with run_solo_node(place) as house:
-            home = house.home
-            form = build_step_request("plain/a", revision="a revision that is nobody's business")
-            assert (await submit_step(house, form)).outcome == "execute"
+        async with run_solo_node(temp_dir) as node:
+            home = node.home
+            step_request = build_step_request("plain/a", revision="a revision that is nobody's business")
+            assert (await submit_step(node, step_request)).outcome == "execute"
     finally:
         root.handlers[:] = before[0]
         root.setLevel(before[1])
@@ -463,5 +478,5 @@ async def test_log_contains_no_tokens_or_request_bodies(place: Path) -> None:
     for line in text.splitlines():
         json.loads(line)
     assert '"path": "/v1/steps"' in text
-    secrets = [token_of(home, role) for role in ("bridge", "operator", "reader")]
+    secrets = [read_token(home, role) for role in ("bridge", "operator", "reader")]
     assert not [secret for secret in [*secrets, "nobody's business"] if secret in text]

@@ -42,9 +42,9 @@ from unix_session import create_unix_session
 pytestmark = pytest.mark.slow
 
 PAGE = "127.0.0.1:0"
-SOUND = 4
+VALID_EXAMPLES = 4
 """Requests of each operation and role that are as the document says."""
-UNSOUND = 4 if os.environ.get("COMITY_THOROUGH") == "1" else 2
+INVALID_EXAMPLES = 4 if os.environ.get("COMITY_THOROUGH") == "1" else 2
 CHECKS = [
     not_a_server_error,
     status_code_conformance,
@@ -55,7 +55,7 @@ CHECKS = [
 ]
 
 
-NEVER_SOUND = {
+NEVER_SUCCESSFUL = {
     f"POST /v1/{name}"
     for name in (
         "reads",
@@ -100,7 +100,7 @@ NEVER_SOUND = {
 
 
 @dataclass
-class Asking:
+class RoleClient:
     """One role's requests, and what they were answered."""
 
     session: requests.Session
@@ -120,10 +120,10 @@ class Asking:
         try:
             case.validate_response(response, checks=CHECKS)
         except FailureGroup as group:
-            self.failures += [f"{label} {response.status_code}: {each!r:.400}" for each in group.exceptions]
+            self.failures += [f"{label} {response.status_code}: {error!r:.400}" for error in group.exceptions]
 
 
-def try_all(everybody: list[Asking], operation: Any, mode: GenerationMode, examples: int) -> None:
+def fuzz_operation(clients: list[RoleClient], operation: Any, mode: GenerationMode, examples: int) -> None:
     """Have everybody make the same requests: to think of one takes longer than to answer it."""
 
     @settings(
@@ -139,87 +139,87 @@ def try_all(everybody: list[Asking], operation: Any, mode: GenerationMode, examp
         ],
     )
     @given(case=operation.as_strategy(generation_mode=mode))
-    def tried(case: Case[Any]) -> None:
-        for asking in everybody:
-            asking.ask(case)
+    def send_cases(case: Case[Any]) -> None:
+        for client in clients:
+            client.ask(case)
 
-    tried()
+    send_cases()
 
 
-async def lived_in(house: InProcessNode) -> dict[str, list[str]]:
+async def populate_node(node: InProcessNode) -> dict[str, list[str]]:
     """Something for every route to find: the values of its path's parameters."""
-    await publish_automation_credential(house)
-    made = await submit_step(house, build_step_request("plain/a", run="run-1"))
-    sidecar = await materialize_output(house, made, b"the bytes")
-    refused = await submit_step(house, build_step_request("forbidden/a", run="run-2"))
-    read = await house.call_api(lambda client: client.get_status(), "reader")
-    key = house.home.path.parent / "agent.pem"
+    await publish_automation_credential(node)
+    response = await submit_step(node, build_step_request("plain/a", run="run-1"))
+    sidecar = await materialize_output(node, response, b"the bytes")
+    refused = await submit_step(node, build_step_request("forbidden/a", run="run-2"))
+    read = await node.call_api(lambda client: client.get_status(), "reader")
+    key = node.home.path.parent / "agent.pem"
     create_key(key)
     await publish_automation_credential(
-        house, subject="agent/a1", kind="agent", node_key=False, public=key.with_name("agent.pub.json")
+        node, subject="agent/a1", kind="agent", node_key=False, public=key.with_name("agent.pub.json")
     )
     asset = f"{NORTH}/plain/a"
-    ids = [made.intent, made.permit, refused.intent]
+    ids = [response.intent, response.permit, refused.intent]
     return {
-        "intent": [made.intent, refused.intent],
-        "decision": [made.permit, refused.intent],
+        "intent": [response.intent, refused.intent],
+        "decision": [response.permit, refused.intent],
         "named": ids,
         "version": ids,
         "record": [*ids, read["coalition"], decode_sidecar(base64.b64decode(sidecar)).actuation.hex()],
-        "beginning": [made.intent[:8]],
-        "name": [asset, made.permit, "agent/a1"],
+        "beginning": [response.intent[:8]],
+        "name": [asset, response.permit, "agent/a1"],
         "key": [load_public_key(key.with_name("agent.pub.json")).value.hex()],
         "member": [NORTH],
     }
 
 
-async def test_all_responses_conform_to_openapi_document(place: Path) -> None:
-    homes = create_coalition(place, (NORTH,))
-    home = homes[NORTH]
-    settled = read_config(home.config)
+async def test_all_responses_conform_to_openapi_document(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    home = node_dirs[NORTH]
+    config = read_config(home.config)
     write_config(
         home.config,
-        type(settled)(
-            settled.member, settled.node, purpose="care", wait_default_s=0, wait_max_s=1, page_listen=PAGE
+        type(config)(
+            config.member, config.node, purpose="care", wait_default_s=0, wait_max_s=1, page_listen=PAGE
         ),
         replace=True,
     )
-    async with run_connected_nodes(homes) as houses:
-        known = await lived_in(houses[NORTH])
+    async with run_connected_nodes(node_dirs) as nodes:
+        known = await populate_node(nodes[NORTH])
 
-        def tried() -> list[Asking]:
+        def fuzz_all_operations() -> list[RoleClient]:
             session = create_unix_session(home.socket)
-            everybody = [Asking(session, home.get_token_path(role).read_text().strip()) for role in ROLES]
-            documents = [asking.document() for asking in everybody]
-            assert all(each == documents[0] for each in documents)
+            clients = [RoleClient(session, home.get_token_path(role).read_text().strip()) for role in ROLES]
+            documents = [client.document() for client in clients]
+            assert all(document == documents[0] for document in documents)
             for result in schemathesis.openapi.from_dict(documents[0]).get_all_operations():
                 operation = cast("Any", result).ok()
-                for asking in everybody:
-                    _ask_for_what_is_there(asking, operation, known)
-                try_all(everybody, operation, GenerationMode.POSITIVE, SOUND)
-                allowed = [each for each in everybody if 403 not in each.answered[operation.label]]
+                for client in clients:
+                    _request_existing_resources(client, operation, known)
+                fuzz_operation(clients, operation, GenerationMode.POSITIVE, VALID_EXAMPLES)
+                allowed = [client for client in clients if 403 not in client.answered[operation.label]]
                 # Where nothing is taken, or any text, nothing is unsound.
                 with contextlib.suppress(Unsatisfiable):
-                    try_all(allowed, operation, GenerationMode.NEGATIVE, UNSOUND)
-            return everybody
+                    fuzz_operation(allowed, operation, GenerationMode.NEGATIVE, INVALID_EXAMPLES)
+            return clients
 
-        done = await trio.to_thread.run_sync(tried)
-    assert [each for asking in done for each in asking.failures] == []
+        finished_clients = await trio.to_thread.run_sync(fuzz_all_operations)
+    assert [failure for client in finished_clients for failure in client.failures] == []
     # Nothing was left out, and what has an answer was found by somebody.
-    everything = {label for asking in done for label in asking.answered}
-    assert all(asking.answered.keys() == everything for asking in done)
-    found_by = {label: set[int]() for label in everything}
-    for asking in done:
-        for label, statuses in asking.answered.items():
-            found_by[label] |= statuses
-    assert {label for label, statuses in found_by.items() if 200 not in statuses} == NEVER_SOUND
-    assert all(403 in statuses for statuses in found_by.values())
+    labels = {label for client in finished_clients for label in client.answered}
+    assert all(client.answered.keys() == labels for client in finished_clients)
+    statuses_by_label = {label: set[int]() for label in labels}
+    for client in finished_clients:
+        for label, statuses in client.answered.items():
+            statuses_by_label[label] |= statuses
+    assert {label for label, statuses in statuses_by_label.items() if 200 not in statuses} == NEVER_SUCCESSFUL
+    assert all(403 in statuses for statuses in statuses_by_label.values())
 
 
-def _ask_for_what_is_there(asking: Asking, operation: Any, known: dict[str, list[str]]) -> None:
+def _request_existing_resources(client: RoleClient, operation: Any, known: dict[str, list[str]]) -> None:
     """So that answers of every sort are looked at: what is made at random is never there."""
     if operation.method.upper() != "GET":
         return
-    names = [each.name for each in operation.path_parameters]
+    names = [parameter.name for parameter in operation.path_parameters]
     for value in known[names[0]] if names else [""]:
-        asking.ask(operation.Case(path_parameters=dict.fromkeys(names, value)))
+        client.ask(operation.Case(path_parameters=dict.fromkeys(names, value)))

@@ -46,166 +46,173 @@ from node_barrier import UNTIL_SETTLED_S
 pytestmark = pytest.mark.slow
 
 
-async def test_step_is_permitted_recorded_and_verified_on_read(house: InProcessNode) -> None:
-    answer = await submit_step(house, build_step_request("plain/a"))
-    assert answer.outcome == "execute"
-    assert answer.votes == {NORTH: "execute"}
-    assert answer.governed_inputs == []
-    again = await submit_step(house, build_step_request("plain/a"))
-    assert again.intent == answer.intent
-    sidecar = await materialize_output(house, answer, b"content")
+async def test_step_is_permitted_recorded_and_verified_on_read(solo_node: InProcessNode) -> None:
+    response = await submit_step(solo_node, build_step_request("plain/a"))
+    assert response.outcome == "execute"
+    assert response.votes == {NORTH: "execute"}
+    assert response.governed_inputs == []
+    second_response = await submit_step(solo_node, build_step_request("plain/a"))
+    assert second_response.intent == response.intent
+    sidecar = await materialize_output(solo_node, response, b"content")
     with pytest.raises(NotPermittedError) as excinfo:
-        await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, "plain/a")))
+        await solo_node.call_api(lambda client: client.start_output(StartRequest(response.intent, "plain/a")))
     assert excinfo.value.code == "permit_used"
-    true = ReadRequest("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
-    assert (await house.call_api(lambda client: client.verify_input(true))).admitted
-    changed = dataclasses.replace(true, digest=sha256(b"kontent").hex())
-    said = await house.call_api(lambda client: client.verify_input(changed))
-    assert not said.admitted
-    assert said.causes[0].code == "content_changed"
-    assert NORTH in said.causes[0].message
+    valid_request = ReadRequest("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
+    assert (await solo_node.call_api(lambda client: client.verify_input(valid_request))).admitted
+    changed = dataclasses.replace(valid_request, digest=sha256(b"kontent").hex())
+    read_response = await solo_node.call_api(lambda client: client.verify_input(changed))
+    assert not read_response.admitted
+    assert read_response.causes[0].code == "content_changed"
+    assert NORTH in read_response.causes[0].message
 
 
-async def test_ungoverned_step_returns_without_creating_intent(house: InProcessNode) -> None:
-    answer = await submit_step(house, build_step_request("scratch", "scratch/read"))
+async def test_ungoverned_step_returns_without_creating_intent(solo_node: InProcessNode) -> None:
+    response = await submit_step(solo_node, build_step_request("scratch", "scratch/read"))
     # Nothing is to be verified, either: nothing could vouch for it.
-    assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [])
-    assert await house.call_api(lambda client: client.list_intents(), "reader") == []
+    assert (response.outcome, response.governed_inputs) == ("ungoverned", [])
+    assert await solo_node.call_api(lambda client: client.list_intents(), "reader") == []
 
 
-async def test_refuses_write_to_another_members_asset_even_without_policy(place: Path) -> None:
-    async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH))) as houses:
-        await publish_automation_credential(houses[NORTH])
-        answer = await submit_step(houses[NORTH], build_step_request(f"{SOUTH}/scratch"))
-        assert (answer.outcome, answer.causes[0].code) == ("refuse", "not_the_writer")
+async def test_refuses_write_to_another_members_asset_even_without_policy(temp_dir: Path) -> None:
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH, SOUTH))) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        response = await submit_step(nodes[NORTH], build_step_request(f"{SOUTH}/scratch"))
+        assert (response.outcome, response.causes[0].code) == ("refuse", "not_the_writer")
 
 
-async def test_check_only_step_lists_governed_inputs_to_verify(house: InProcessNode) -> None:
-    await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
-    answer = await submit_step(
-        house, build_step_request("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"])
+async def test_check_only_step_lists_governed_inputs_to_verify(solo_node: InProcessNode) -> None:
+    await materialize_output(solo_node, await submit_step(solo_node, build_step_request("plain/a")), b"a")
+    response = await submit_step(
+        solo_node, build_step_request("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"])
     )
-    assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [f"{NORTH}/plain/a"])
+    assert (response.outcome, response.governed_inputs) == ("ungoverned", [f"{NORTH}/plain/a"])
 
 
-async def test_restricted_step_returns_allowed_columns_and_obligation_messages(house: InProcessNode) -> None:
+async def test_restricted_step_returns_allowed_columns_and_obligation_messages(
+    solo_node: InProcessNode,
+) -> None:
     await materialize_output(
-        house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"p"
+        solo_node,
+        await submit_step(solo_node, build_step_request("patients", purpose="survival_study")),
+        b"p",
     )
-    answer = await submit_step(house, build_step_request("released", "patients", purpose="survival_study"))
-    (output,) = answer.outputs
-    assert (answer.outcome, output.mode) == ("restrict", "restrict")
+    response = await submit_step(
+        solo_node, build_step_request("released", "patients", purpose="survival_study")
+    )
+    (output,) = response.outputs
+    assert (response.outcome, output.mode) == ("restrict", "restrict")
     assert set(output.columns) == set(NEEDED)
     assert set(output.columns) < set(COLUMNS)
-    assert [each.message for each in output.obligations] == [
+    assert [obligation.message for obligation in output.obligations] == [
         "filter out groups with fewer than 5 rows, grouped by inst"
     ]
 
 
-async def test_missing_credential_error_suggests_issue_command(place: Path) -> None:
-    homes = create_coalition(place, SOLO)
-    async with run_connected_nodes(homes) as houses:
+async def test_missing_credential_error_suggests_issue_command(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, SOLO)
+    async with run_connected_nodes(node_dirs) as nodes:
         with pytest.raises(InvalidRequestError) as excinfo:
-            await submit_step(houses[NORTH], build_step_request("plain/a"))
+            await submit_step(nodes[NORTH], build_step_request("plain/a"))
         assert excinfo.value.code == "credential_missing"
         assert "comity credential issue" in excinfo.value.hint
 
 
-async def test_default_credential_is_newest_valid_automation_credential(house: InProcessNode) -> None:
+async def test_default_credential_is_newest_valid_automation_credential(solo_node: InProcessNode) -> None:
     newer = await publish_automation_credential(
-        house, classes=("data-protection-officer",), purposes=("care",)
+        solo_node, classes=("data-protection-officer",), purposes=("care",)
     )
-    intent = (await submit_step(house, build_step_request("plain/a"))).intent
-    shown = await house.call_api(lambda client: client.get_intent(intent), "reader")
-    assert shown["body"]["credential"] == newer.id.hex()
-    hand = create_signing_context(house.home)
+    intent = (await submit_step(solo_node, build_step_request("plain/a"))).intent
+    intent_view = await solo_node.call_api(lambda client: client.get_intent(intent), "reader")
+    assert intent_view["body"]["credential"] == newer.id.hex()
+    signing_context = create_signing_context(solo_node.home)
     await submit_record(
-        house, await trio.to_thread.run_sync(lambda: sign_revocation(hand, newer.id.hex(), "key_lost"))
+        solo_node,
+        await trio.to_thread.run_sync(lambda: sign_revocation(signing_context, newer.id.hex(), "key_lost")),
     )
-    intent = (await submit_step(house, build_step_request("plain/b"))).intent
-    shown = await house.call_api(lambda client: client.get_intent(intent), "reader")
-    assert shown["body"]["credential"] != newer.id.hex()
+    intent = (await submit_step(solo_node, build_step_request("plain/b"))).intent
+    intent_view = await solo_node.call_api(lambda client: client.get_intent(intent), "reader")
+    assert intent_view["body"]["credential"] != newer.id.hex()
 
 
-async def test_explain_records_nothing_and_lists_what_would_unblock_step(house: InProcessNode) -> None:
-    answer = await house.call_api(lambda client: client.explain(build_step_request("pooled")))
-    assert answer.outcome == "defer"
-    assert [need.code for need in answer.needs] == ["approval"]
-    assert [[need.code for need in lift] for lift in answer.lifts] == [["approval"]]
-    assert "data-protection-officer" in answer.needs[0].message
-    assert await house.call_api(lambda client: client.list_intents(), "reader") == []
-    refused = await house.call_api(lambda client: client.explain(build_step_request("forbidden/x")))
+async def test_explain_records_nothing_and_lists_what_would_unblock_step(solo_node: InProcessNode) -> None:
+    response = await solo_node.call_api(lambda client: client.explain(build_step_request("pooled")))
+    assert response.outcome == "defer"
+    assert [need.code for need in response.needs] == ["approval"]
+    assert [[need.code for need in lift] for lift in response.lifts] == [["approval"]]
+    assert "data-protection-officer" in response.needs[0].message
+    assert await solo_node.call_api(lambda client: client.list_intents(), "reader") == []
+    refused = await solo_node.call_api(lambda client: client.explain(build_step_request("forbidden/x")))
     assert (refused.outcome, refused.lifts) == ("refuse", [])
     assert (
-        await house.call_api(lambda client: client.explain(build_step_request("scratch")))
+        await solo_node.call_api(lambda client: client.explain(build_step_request("scratch")))
     ).outcome == "ungoverned"
-    missing = await house.call_api(
+    missing = await solo_node.call_api(
         lambda client: client.explain(build_step_request("plain/a", "patients", "plain/b"))
     )
     assert (missing.outcome, missing.causes[0].code) == ("defer", "input_without_lineage")
     assert f"{NORTH}/patients or for {NORTH}/plain/b" in missing.causes[0].message
     # The real one, in the same second, is another intent and is decided.
-    assert (await submit_step(house, build_step_request("plain/a"))).outcome == "execute"
+    assert (await submit_step(solo_node, build_step_request("plain/a"))).outcome == "execute"
 
 
 # Several members
 
 
-async def test_partner_input_records_are_fetched_before_evaluation(place: Path) -> None:
-    homes = create_coalition(place)
+async def test_partner_input_records_are_fetched_before_evaluation(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir)
     # Gossip would tell Clinic South of what nobody there has asked for.
-    disable_gossip(homes[SOUTH])
-    async with run_connected_nodes(homes) as houses:
+    disable_gossip(node_dirs[SOUTH])
+    async with run_connected_nodes(node_dirs) as nodes:
         for member in (NORTH, SOUTH, INSTITUTE):
-            await publish_automation_credential(houses[member])
-        sidecars = {member: await materialize_released_asset(houses[member]) for member in (NORTH, SOUTH)}
-        institute = houses[INSTITUTE]
-        form = build_step_request(
+            await publish_automation_credential(nodes[member])
+        sidecars = {member: await materialize_released_asset(nodes[member]) for member in (NORTH, SOUTH)}
+        institute = nodes[INSTITUTE]
+        request = build_step_request(
             "pooled",
             f"{NORTH}/released",
             f"{SOUTH}/released",
             purpose="survival_study",
             wait_s=UNTIL_SETTLED_S,
         )
-        answer = await submit_step(institute, form)
-        assert answer.outcome == "defer"
-        assert answer.governed_inputs == [f"{NORTH}/released", f"{SOUTH}/released"]
-        await approve_by_officer(houses[SOUTH], institute, answer.intent)
-        decided = await institute.call_api(lambda client: client.get_step(answer.intent, 10.0))
-        assert (decided.outcome, decided.intent) == ("execute", answer.intent)
+        response = await submit_step(institute, request)
+        assert response.outcome == "defer"
+        assert response.governed_inputs == [f"{NORTH}/released", f"{SOUTH}/released"]
+        await approve_by_officer(nodes[SOUTH], institute, response.intent)
+        decided = await institute.call_api(lambda client: client.get_step(response.intent, 10.0))
+        assert (decided.outcome, decided.intent) == ("execute", response.intent)
         await materialize_output(institute, decided, b"pooled")
 
         partners = await institute.call_api(lambda client: client.list_partner_assets())
-        assert {each.asset for each in partners} >= {f"{NORTH}/released", f"{SOUTH}/released"}
-        assert next(each for each in partners if each.asset == f"{NORTH}/released").governance.owners == [
-            NORTH
-        ]
+        assert {partner.asset for partner in partners} >= {f"{NORTH}/released", f"{SOUTH}/released"}
+        assert next(
+            partner for partner in partners if partner.asset == f"{NORTH}/released"
+        ).governance.owners == [NORTH]
 
         # A bundle holds what partners hold: it is fetched, and a stranger verifies it.
         lineage = await institute.call_api(lambda client: client.get_lineage("pooled"), "reader")
         assert lineage["complete"]
-        assert [each["asset"].split("/")[1] for each in lineage["actuations"]] == [
+        assert [record["asset"].split("/")[1] for record in lineage["actuations"]] == [
             "pooled", "released", "released", "patients", "patients",
         ]  # fmt: skip
         bundle = await institute.call_api(lambda client: client.export_bundle("pooled"), "reader")
-        report = verify_bundle(bundle, parse_roots(houses[NORTH].home.roots.read_text()), ENGINES)
+        report = verify_bundle(bundle, parse_roots(nodes[NORTH].home.roots.read_text()), ENGINES)
         assert report.level == "re-judged"
         assert report.kinds["actuation"] == 5
 
         # With its writer down a known head is enough, and so is the sidecar that lay beside the bytes.
-        await houses[NORTH].shut_down()
+        await nodes[NORTH].shut_down()
         await institute.wait_for_status(lambda status: status["reachable"] == 3)
-        explained = await institute.call_api(lambda client: client.explain(form))
-        assert [cause.code for cause in explained.causes] != ["input_without_lineage"]
-        south = houses[SOUTH]
-        unseen = build_step_request("pooled", f"{NORTH}/released", purpose="survival_study")
-        assert (await south.call_api(lambda client: client.explain(unseen))).causes[
+        explanation = await institute.call_api(lambda client: client.explain(request))
+        assert [cause.code for cause in explanation.causes] != ["input_without_lineage"]
+        south = nodes[SOUTH]
+        unknown_input_request = build_step_request("pooled", f"{NORTH}/released", purpose="survival_study")
+        assert (await south.call_api(lambda client: client.explain(unknown_input_request))).causes[
             0
         ].code == "input_without_lineage"
-        brought = InputSpec(f"{NORTH}/released", sidecar=sidecars[NORTH])
-        known = dataclasses.replace(unseen, inputs=[brought])
-        explained = await south.call_api(lambda client: client.explain(known))
-        assert explained.causes[0].code != "input_without_lineage"
+        input_spec = InputSpec(f"{NORTH}/released", sidecar=sidecars[NORTH])
+        known = dataclasses.replace(unknown_input_request, inputs=[input_spec])
+        explanation = await south.call_api(lambda client: client.explain(known))
+        assert explanation.causes[0].code != "input_without_lineage"
 
 
 async def approve_by_officer(officer: InProcessNode, author: InProcessNode, intent: str) -> None:
@@ -219,7 +226,7 @@ async def approve_by_officer(officer: InProcessNode, author: InProcessNode, inte
     assert row["needs"][0]["deed"].startswith(f"comity approve {intent}")
     path = officer.home.path / "officer.pem"
     create_key(path)
-    wish = CredentialOptions(
+    options = CredentialOptions(
         "operator/dpo1",
         "person",
         ("data-protection-officer",),
@@ -227,10 +234,10 @@ async def approve_by_officer(officer: InProcessNode, author: InProcessNode, inte
         actions=("approve",),
         assets=("*/pooled",),
     )
-    credential, _ = sign_credential(create_signing_context(officer.home), wish)
+    credential, _ = sign_credential(create_signing_context(officer.home), options)
     await submit_record(officer, credential)
-    shown = await officer.call_api(lambda client: client.get_intent(intent), "reader")
-    assert shown["standing"] == "seen"
+    intent_view = await officer.call_api(lambda client: client.get_intent(intent), "reader")
+    assert intent_view["standing"] == "seen"
     author_of_approval = create_signing_context(officer.home).load_holder_identity(path, credential)
     digest = bytes.fromhex(
         (await officer.call_api(lambda client: client.get_record(intent), "reader"))["header"]["body"][
@@ -244,24 +251,24 @@ async def approve_by_officer(officer: InProcessNode, author: InProcessNode, inte
         subject=(bytes.fromhex(intent),),
         outcome="approved",
     )
-    told = await submit_record(officer, approval)
-    assert told["told"] == [author.ready.member]
+    submission = await submit_record(officer, approval)
+    assert submission["told"] == [author.ready.member]
 
 
-async def test_explain_reports_offline_owner_whose_live_consent_is_required(place: Path) -> None:
-    async with run_connected_nodes(create_coalition(place)) as houses:
+async def test_explain_reports_offline_owner_whose_live_consent_is_required(temp_dir: Path) -> None:
+    async with run_connected_nodes(create_coalition(temp_dir)) as nodes:
         for member in (NORTH, INSTITUTE):
-            await publish_automation_credential(houses[member])
-        await materialize_released_asset(houses[NORTH])
-        institute = houses[INSTITUTE]
-        form = build_step_request("plain/x", f"{NORTH}/released", purpose="survival_study", wait_s=0.0)
-        assert (await institute.call_api(lambda client: client.explain(form))).outcome == "execute"
-        await houses[NORTH].shut_down()
+            await publish_automation_credential(nodes[member])
+        await materialize_released_asset(nodes[NORTH])
+        institute = nodes[INSTITUTE]
+        request = build_step_request("plain/x", f"{NORTH}/released", purpose="survival_study", wait_s=0.0)
+        assert (await institute.call_api(lambda client: client.explain(request))).outcome == "execute"
+        await nodes[NORTH].shut_down()
         await institute.wait_for_status(lambda status: status["reachable"] == 3)
-        answer = await institute.call_api(lambda client: client.explain(form))
-        assert answer.outcome == "defer"
-        assert [(c.code, c.parameters) for c in answer.causes] == [("owner_silent", {"member": NORTH})]
-        await houses[SOUTH].shut_down()
+        response = await institute.call_api(lambda client: client.explain(request))
+        assert response.outcome == "defer"
+        assert [(c.code, c.parameters) for c in response.causes] == [("owner_silent", {"member": NORTH})]
+        await nodes[SOUTH].shut_down()
         await institute.wait_for_status(lambda status: status["reachable"] == 2)
-        answer = await institute.call_api(lambda client: client.explain(form))
-        assert (answer.outcome, answer.causes[-1].code) == ("held", "no_quorum")
+        response = await institute.call_api(lambda client: client.explain(request))
+        assert (response.outcome, response.causes[-1].code) == ("held", "no_quorum")

@@ -13,8 +13,8 @@ from worker_host import run_worker_host
 pytestmark = pytest.mark.slow
 
 
-async def test_worker_saves_only_descriptions_in_its_scope(place):
-    async with run_worker_host(place) as served:
+async def test_worker_saves_only_descriptions_in_its_scope(temp_dir):
+    async with run_worker_host(temp_dir) as served:
         workers = {
             "own": await served.issue("etl", "plain/a"),
             "preview": await served.issue("trial", "**", realm="preview/trial"),
@@ -23,6 +23,6 @@ async def test_worker_saves_only_descriptions_in_its_scope(place):
             client = ModelLineageClient(NodeClient.from_worker_access(access))
             descriptions = [AssetDescription(name, text) for name in ("plain/a", "plain/b")]
             await trio.to_thread.run_sync(client.save_descriptions, descriptions, "")
-    (store,) = place.rglob("*.sqlite3")
+    (store,) = temp_dir.rglob("*.sqlite3")
     ((saved,),) = execute_sql(store, "SELECT description FROM descriptions")
     assert msgspec.json.decode(saved, type=AssetDescription) == AssetDescription("plain/a", "own")

@@ -20,47 +20,49 @@ from worker_host import run_worker_host
 IGNORED = [PartitionName("plain/a")]
 
 
-async def write(node: InProcessNode, asset: str, run: str = "run-1") -> str:
+async def write_version(node: InProcessNode, asset: str, run: str = "run-1") -> str:
     await materialize_output(node, await submit_step(node, build_step_request(asset, run=run)), run.encode())
     return (await node.call_api(lambda client: client.get_explanation(asset), "reader"))["actuation"]
 
 
-async def start(node: InProcessNode, asset: str, run: str) -> str:
+async def start_write(node: InProcessNode, asset: str, run: str) -> str:
     step = await submit_step(node, build_step_request(asset, run=run))
     await node.call_api(lambda client: client.start_output(StartRequest(step.intent, asset)))
     return step.intent
 
 
-async def report(node: InProcessNode, *results: InspectionResult) -> list[PartitionName]:
+async def report_inspection(node: InProcessNode, *results: InspectionResult) -> list[PartitionName]:
     return await node.call_api(lambda client: StoredDataClient(client).report_inspections(results))
 
 
-async def test_ignores_results_that_overlap_a_write(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with run_solo_node(place) as node:
+async def test_ignores_results_that_overlap_a_write(temp_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with run_solo_node(temp_dir) as node:
         unrecorded = InspectionResult("plain/a", "violates")
-        assert await report(node, unrecorded) == []
-        await start(node, "plain/a", "run-0")
-        assert await report(node, unrecorded) == IGNORED
-        first = InspectionResult("plain/a", "matches", actuation=await write(node, "plain/a"))
-        assert await report(node, first, unrecorded) == IGNORED
-        second = InspectionResult("plain/a", "changed", actuation=await write(node, "plain/a", "run-2"))
-        assert await report(node, first) == IGNORED
-        assert await report(node, second) == []
+        assert await report_inspection(node, unrecorded) == []
+        await start_write(node, "plain/a", "run-0")
+        assert await report_inspection(node, unrecorded) == IGNORED
+        first = InspectionResult("plain/a", "matches", actuation=await write_version(node, "plain/a"))
+        assert await report_inspection(node, first, unrecorded) == IGNORED
+        second = InspectionResult(
+            "plain/a", "changed", actuation=await write_version(node, "plain/a", "run-2")
+        )
+        assert await report_inspection(node, first) == IGNORED
+        assert await report_inspection(node, second) == []
 
-        intent = await start(node, "plain/a", "run-3")
-        assert await report(node, second) == IGNORED
+        intent = await start_write(node, "plain/a", "run-3")
+        assert await report_inspection(node, second) == IGNORED
         await node.call_api(lambda client: client.report_failure(FailureRequest(intent, "run-3")))
-        assert await report(node, second) == []
+        assert await report_inspection(node, second) == []
 
-        await start(node, "plain/a", "run-4")
-        assert await report(node, second) == IGNORED
+        await start_write(node, "plain/a", "run-4")
+        assert await report_inspection(node, second) == IGNORED
         monkeypatch.setattr(inspection_results, "WRITE_DURATION_MAX_S", -1)
-        assert await report(node, second) == []
+        assert await report_inspection(node, second) == []
 
 
 @pytest.mark.slow
-async def test_worker_reports_only_within_its_scope(place: Path) -> None:
-    async with run_worker_host(place) as host:
+async def test_worker_reports_only_within_its_scope(temp_dir: Path) -> None:
+    async with run_worker_host(temp_dir) as host:
         client = NodeClient.from_worker_access(await host.issue("etl", "plain/a", "scratch"))
 
         async def report_as_worker(result: InspectionResult, realm: str = "") -> object:

@@ -52,8 +52,8 @@ def release(client: NodeClient, *requests: LeaseRequest) -> None:
 
 @pytest.fixture
 def harness():
-    with run_study_harness() as running:
-        yield running
+    with run_study_harness() as study_harness:
+        yield study_harness
 
 
 @pytest.fixture
@@ -85,16 +85,20 @@ def test_only_a_write_to_the_same_data_conflicts(node):
 
 
 def test_later_jobs_cannot_overtake_a_waiting_job(node):
-    hourly = build_request("a")
-    nightly = build_request("a b")
+    hourly_request = build_request("a")
+    nightly_request = build_request("a b")
     later = build_request("b")
-    assert list_statuses(node.bridge, hourly, nightly, later) == ["held", "waiting", "waiting"]
+    assert list_statuses(node.bridge, hourly_request, nightly_request, later) == [
+        "held",
+        "waiting",
+        "waiting",
+    ]
     conflict = node.bridge.request_lease(later).conflict
-    assert (conflict.run, conflict.is_running, conflict.assets) == (nightly.run, False, ["b"])
+    assert (conflict.run, conflict.is_running, conflict.assets) == (nightly_request.run, False, ["b"])
 
-    release(node.bridge, hourly)
-    assert list_statuses(node.bridge, later, nightly) == ["waiting", "held"]
-    release(node.bridge, nightly)
+    release(node.bridge, hourly_request)
+    assert list_statuses(node.bridge, later, nightly_request) == ["waiting", "held"]
+    release(node.bridge, nightly_request)
     assert list_statuses(node.bridge, later) == ["held"]
 
 
@@ -122,9 +126,9 @@ def test_restarted_node_drops_a_lease_that_is_not_renewed(tmp_path):
     queue = LeaseQueue(path, clock)
     queue.add("holder", Lease("", "production", "run", "step", {"a": {""}}, {}))
     queue.grant_or_find_blocker(queue.renew("holder"))
-    restarted = LeaseQueue(path, clock)
+    restarted_queue = LeaseQueue(path, clock)
     clock.advance(leases.RESTART_GRACE_S)
-    assert restarted.renew("holder") is None
+    assert restarted_queue.renew("holder") is None
     path.write_bytes(b"\xff")
     assert LeaseQueue(path, clock).renew("holder") is None
 
@@ -176,10 +180,10 @@ def test_heartbeat_requests_a_lost_lease_again(harness, node, monkeypatch):
     assert list_statuses(node.bridge, other) == ["held"]
 
 
-async def test_worker_cannot_block_or_release_outside_its_token(place):
-    async with run_worker_host(place) as host:
+async def test_worker_cannot_block_or_release_outside_its_token(temp_dir):
+    async with run_worker_host(temp_dir) as host:
         worker = NodeClient.from_worker_access(await host.issue("one", "*/plain/a"))
-        local = host.house.create_client()
+        local = host.node.create_client()
 
         def check():
             for request in (build_request("plain/b"), build_request("plain/a", credential="preview/pr-1")):
@@ -196,7 +200,7 @@ async def test_worker_cannot_block_or_release_outside_its_token(place):
 
 
 @pytest.mark.slow
-async def test_workload_cannot_block_or_release_outside_its_scope(place):
+async def test_workload_cannot_block_or_release_outside_its_scope(temp_dir):
     def check(home, issuer):
         workload = TrustedWorkload(home, issuer, "--class", "data-steward", asset="*/plain/a")
         runs = workload.create_client()
@@ -213,17 +217,17 @@ async def test_workload_cannot_block_or_release_outside_its_scope(place):
         writer = build_request("plain/b")
         assert list_statuses(runs, reader) + list_statuses(local, writer) == ["held", "held"]
         release(local, reader)
-        overlapping = build_request("plain/a")
-        assert list_statuses(local, overlapping) == ["waiting"]
+        overlapping_request = build_request("plain/a")
+        assert list_statuses(local, overlapping_request) == ["waiting"]
         release(runs, reader, writer)
-        release(local, overlapping)
+        release(local, overlapping_request)
         assert list_statuses(runs, reader) == ["waiting"]
         release(local, writer)
         assert list_statuses(runs, reader) == ["held"]
 
     with run_workload_issuer() as issuer:
-        async with run_worker_host(place) as host:
-            await trio.to_thread.run_sync(check, host.house.home.path, issuer)
+        async with run_worker_host(temp_dir) as host:
+            await trio.to_thread.run_sync(check, host.node.home.path, issuer)
 
 
 def test_one_queue_serves_all_coalitions_and_survives_a_restart(harness, node):
@@ -254,15 +258,15 @@ def test_write_that_is_refused_a_record_blocks_unhashed_reads_until_a_rebuild(ha
         return caught.value.code
 
     node.bridge.record_materialization(start_unhashed_write(node, "b"))
-    nightly = start_unhashed_write(node, "a")
-    hourly = start_unhashed_write(node, "a")
-    node.bridge.record_materialization(hourly)
-    assert list_refusal(hourly) == "permit_used"
-    assert list_refusal(replace(nightly, asset="b")) == "start_unknown"
-    assert list_refusal(replace(nightly, bound_by="")) == "slot_taken"
+    nightly_write = start_unhashed_write(node, "a")
+    hourly_write = start_unhashed_write(node, "a")
+    node.bridge.record_materialization(hourly_write)
+    assert list_refusal(hourly_write) == "permit_used"
+    assert list_refusal(replace(nightly_write, asset="b")) == "start_unknown"
+    assert list_refusal(replace(nightly_write, bound_by="")) == "slot_taken"
     assert (is_readable("a"), is_readable("b")) == (True, True)
 
-    assert list_refusal(nightly) == "slot_taken"
+    assert list_refusal(nightly_write) == "slot_taken"
     harness.restart(node)
     assert (is_readable("a"), is_readable("b")) == (False, True)
     node.bridge.record_materialization(start_unhashed_write(node, "a"))

@@ -26,7 +26,7 @@ LONG = 2**22
 HEAD = b"GET /v1/status HTTP/1.1\r\nHost: node\r\n"
 
 
-class Waiting:
+class BlockingApp:
     """An application that answers when it is told to."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class Waiting:
 
 
 @dataclass
-class Door:
+class ServerEndpoint:
     """Where the server listens, and who has come."""
 
     path: Path
@@ -64,20 +64,20 @@ class Door:
 
 
 @asynccontextmanager
-async def served(place: Path, app: Any) -> AsyncGenerator[Door]:
-    path = place / "s"
+async def run_server(directory: Path, app: Any) -> AsyncGenerator[ServerEndpoint]:
+    path = directory / "s"
     listener = open_socket(path)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(serve, app, listener, connections_max=MOST))
-        door = Door(path)
-        yield door
+        endpoint = ServerEndpoint(path)
+        yield endpoint
         nursery.cancel_scope.cancel()
     listener.close()
-    for stream in door.callers:
+    for stream in endpoint.callers:
         await stream.aclose()
 
 
-async def answer_of(stream: trio.SocketStream) -> bytes:
+async def read_response(stream: trio.SocketStream) -> bytes:
     data = b""
     with trio.fail_after(KEEP_ALIVE_S - 2):
         while b"ok" not in data and (part := await stream.receive_some(4_096)):
@@ -85,19 +85,21 @@ async def answer_of(stream: trio.SocketStream) -> bytes:
     return data
 
 
-def request(path: str = "/") -> bytes:
+def build_http_request(path: str = "/") -> bytes:
     return f"GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n".encode()
 
 
 @pytest.mark.slow
-async def test_incomplete_requests_do_not_block_other_clients(place: Path) -> None:
+async def test_incomplete_requests_do_not_block_other_clients(temp_dir: Path) -> None:
     """Ten times as many connections as there is room for, each with half a head: who asks is answered at once."""
-    async with served(place, Waiting()) as door:
-        half = [await door.connect(HEAD if number % 2 else b"") for number in range(10 * MOST)]
+    async with run_server(temp_dir, BlockingApp()) as endpoint:
+        partial_streams = [await endpoint.connect(HEAD if number % 2 else b"") for number in range(10 * MOST)]
         for _ in range(MOST):
-            assert (await answer_of(await door.connect(request()))).startswith(b"HTTP/1.1 200")
+            assert (await read_response(await endpoint.connect(build_http_request()))).startswith(
+                b"HTTP/1.1 200"
+            )
         # The oldest of them were closed for it.
-        assert await _is_closed(half[0])
+        assert await _is_closed(partial_streams[0])
 
 
 async def _is_closed(stream: trio.SocketStream) -> bool:
@@ -108,25 +110,25 @@ async def _is_closed(stream: trio.SocketStream) -> bool:
             return True
 
 
-async def test_active_request_is_not_evicted_by_new_connection(place: Path) -> None:
-    app = Waiting()
-    async with served(place, app) as door:
-        asked = [await door.connect(request("/wait")) for _ in range(MOST)]
-        await all_begun(app, MOST)
-        late = await door.connect(request())
+async def test_active_request_is_not_evicted_by_new_connection(temp_dir: Path) -> None:
+    app = BlockingApp()
+    async with run_server(temp_dir, app) as endpoint:
+        streams = [await endpoint.connect(build_http_request("/wait")) for _ in range(MOST)]
+        await wait_for_requests(app, MOST)
+        late_stream = await endpoint.connect(build_http_request())
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert app.begun == MOST
         app.open.set()
-        for stream in [*asked, late]:
-            assert (await answer_of(stream)).startswith(b"HTTP/1.1 200")
+        for stream in [*streams, late_stream]:
+            assert (await read_response(stream)).startswith(b"HTTP/1.1 200")
 
 
-def many(path: str) -> bytes:
+def build_pipelined_requests(path: str) -> bytes:
     """Requests that are sent at once, before any is answered."""
     return f"GET {path} HTTP/1.1\r\nHost: node\r\n\r\n".encode() * 50
 
 
-async def all_begun(app: Waiting, count: int) -> None:
+async def wait_for_requests(app: BlockingApp, count: int) -> None:
     with trio.fail_after(10):
         while app.begun < count:
             await trio.lowlevel.checkpoint()
@@ -135,57 +137,59 @@ async def all_begun(app: Waiting, count: int) -> None:
 
 @pytest.mark.slow
 async def test_client_that_does_not_read_response_is_disconnected(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_server, "SEND_TIMEOUT_S", 0.2)
-    app = Waiting()
-    async with served(place, app) as door:
-        held = [await door.connect(many("/long")) for _ in range(MOST)]
-        await all_begun(app, MOST)
-        assert (await answer_of(await door.connect(request()))).startswith(b"HTTP/1.1 200")
+    app = BlockingApp()
+    async with run_server(temp_dir, app) as endpoint:
+        blocked_streams = [await endpoint.connect(build_pipelined_requests("/long")) for _ in range(MOST)]
+        await wait_for_requests(app, MOST)
+        assert (await read_response(await endpoint.connect(build_http_request()))).startswith(b"HTTP/1.1 200")
         # The other requests of who did not read the first answer were not begun.
         assert app.begun == MOST + 1
         # What the socket held is all that ever comes.
-        assert len(await answer_of(held[0])) < LONG
+        assert len(await read_response(blocked_streams[0])) < LONG
 
 
 async def test_large_response_does_not_time_out_while_client_keeps_reading(
-    place: Path, mock_clock: trio.testing.MockClock
+    temp_dir: Path, mock_clock: trio.testing.MockClock
 ) -> None:
-    async with served(place, Waiting()) as door:
-        stream = await door.connect(request("/long"))
+    async with run_server(temp_dir, BlockingApp()) as endpoint:
+        stream = await endpoint.connect(build_http_request("/long"))
         data = 0
-        whole = False
-        while not whole:
+        is_complete = False
+        while not is_complete:
             # As much as a socket holds, in nearly the time that there is for a piece.
             await trio.testing.wait_all_tasks_blocked()
             mock_clock.jump(0.9 * SEND_TIMEOUT_S)
-            enough = data + 4 * CHUNK_BYTES
-            while data < enough and not whole:
+            target_size = data + 4 * CHUNK_BYTES
+            while data < target_size and not is_complete:
                 part = await stream.receive_some(CHUNK_BYTES)
                 assert part
                 data = data + len(part)
-                whole = part.endswith(b"ok")
+                is_complete = part.endswith(b"ok")
         assert trio.current_time() > 10 * SEND_TIMEOUT_S
         assert data > LONG
 
 
 @pytest.mark.slow
-async def test_pipelining_client_yields_connection_after_one_response_if_others_wait(place: Path) -> None:
-    app = Waiting()
-    async with served(place, app) as door:
-        greedy = [await door.connect(many("/wait")) for _ in range(MOST)]
-        await all_begun(app, MOST)
-        late = await door.connect(request())
+async def test_pipelining_client_yields_connection_after_one_response_if_others_wait(temp_dir: Path) -> None:
+    app = BlockingApp()
+    async with run_server(temp_dir, app) as endpoint:
+        greedy_streams = [await endpoint.connect(build_pipelined_requests("/wait")) for _ in range(MOST)]
+        await wait_for_requests(app, MOST)
+        late_stream = await endpoint.connect(build_http_request())
         await trio.testing.wait_all_tasks_blocked(0.05)
         app.open.set()
-        assert (await answer_of(late)).startswith(b"HTTP/1.1 200")
-        answers = [(await everything_of(stream)).count(b"HTTP/1.1 200") for stream in greedy]
+        assert (await read_response(late_stream)).startswith(b"HTTP/1.1 200")
+        response_counts = [
+            (await read_until_idle(stream)).count(b"HTTP/1.1 200") for stream in greedy_streams
+        ]
         # One place was wanted.
-        assert sorted(answers) == [1] + [50] * (MOST - 1)
+        assert sorted(response_counts) == [1] + [50] * (MOST - 1)
 
 
-async def everything_of(stream: trio.SocketStream) -> bytes:
+async def read_until_idle(stream: trio.SocketStream) -> bytes:
     """All that comes until nobody is left to send more."""
     data = b""
     with trio.move_on_after(KEEP_ALIVE_S - 2):
@@ -194,26 +198,28 @@ async def everything_of(stream: trio.SocketStream) -> bytes:
     return data
 
 
-async def test_number_of_waiting_connections_is_limited(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_waiting_connections_is_limited(
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_server, "WAITING_CONNECTIONS_MAX", 3)
-    app = Waiting()
-    async with served(place, app) as door:
-        asked = [await door.connect(request("/wait")) for _ in range(MOST)]
-        await all_begun(app, MOST)
-        waiting = [await door.connect(request()) for _ in range(3)]
+    app = BlockingApp()
+    async with run_server(temp_dir, app) as endpoint:
+        streams = [await endpoint.connect(build_http_request("/wait")) for _ in range(MOST)]
+        await wait_for_requests(app, MOST)
+        waiting = [await endpoint.connect(build_http_request()) for _ in range(3)]
         await trio.testing.wait_all_tasks_blocked(0.05)
         for _ in range(5):
-            assert await _is_closed(await door.connect())
+            assert await _is_closed(await endpoint.connect())
         app.open.set()
-        for stream in [*asked, *waiting]:
-            assert (await answer_of(stream)).startswith(b"HTTP/1.1 200")
+        for stream in [*streams, *waiting]:
+            assert (await read_response(stream)).startswith(b"HTTP/1.1 200")
 
 
 @pytest.mark.slow
-async def test_incomplete_request_headers_time_out(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_request_headers_time_out(temp_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "KEEP_ALIVE_S", 0.2)
-    async with served(place, Waiting()) as door:
-        stream = await door.connect(HEAD)
+    async with run_server(temp_dir, BlockingApp()) as endpoint:
+        stream = await endpoint.connect(HEAD)
         with trio.fail_after(10):
             # A byte now and then gains no time.
             closed = False
@@ -226,7 +232,7 @@ async def test_incomplete_request_headers_time_out(place: Path, monkeypatch: pyt
                         closed = True
 
 
-def upgrade(token: str) -> bytes:
+def build_upgrade_request(token: str) -> bytes:
     lines = [
         "GET /v1/status HTTP/1.1",
         "Host: node",
@@ -240,7 +246,7 @@ def upgrade(token: str) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def sent(home: NodeDirectory, data: bytes) -> tuple[int, dict[str, Any]]:
+def send_raw(home: NodeDirectory, data: bytes) -> tuple[int, dict[str, Any]]:
     with ExitStack() as stack:
         connection = stack.enter_context(socket.socket(socket.AF_UNIX))
         connection.settimeout(10)
@@ -253,9 +259,9 @@ def sent(home: NodeDirectory, data: bytes) -> tuple[int, dict[str, Any]]:
     return int(head.split()[1]), json.loads(body[body.index(b"{") : body.rindex(b"}") + 1])
 
 
-async def test_websocket_upgrade_is_rejected_and_node_keeps_running(house) -> None:
-    token = house.home.get_token_path("reader").read_text().strip()
-    for given, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
-        answered = await trio.to_thread.run_sync(sent, house.home, upgrade(given))
-        assert (answered[0], answered[1]["code"]) == (status, code)
-    assert (await house.wait_for_status(lambda status: True))["votes"]
+async def test_websocket_upgrade_is_rejected_and_node_keeps_running(solo_node) -> None:
+    token = solo_node.home.get_token_path("reader").read_text().strip()
+    for sent_token, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
+        response = await trio.to_thread.run_sync(send_raw, solo_node.home, build_upgrade_request(sent_token))
+        assert (response[0], response[1]["code"]) == (status, code)
+    assert (await solo_node.wait_for_status(lambda status: True))["votes"]

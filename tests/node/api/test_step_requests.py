@@ -22,11 +22,11 @@ from memory_network import MemoryNetwork
 from virtual_time_nodes import TrioClock, VirtualTimeNode
 
 
-class Partners:
+class FakePartners:
     """The part of a service that asks writers. One of them is connected, and never answers."""
 
-    def __init__(self, silent: str) -> None:
-        self.silent = silent
+    def __init__(self, silent_partner: str) -> None:
+        self.silent = silent_partner
         self.asked: list[str] = []
 
     async def fetch_head(self, asset: str, partition: str, realm: str) -> None:
@@ -36,35 +36,35 @@ class Partners:
 
 
 async def test_unresponsive_writer_costs_only_one_timeout(autojump_clock: object) -> None:
-    partners: Any = Partners(NORTH)
+    partners: Any = FakePartners(NORTH)
     slots = [
         InputPartition(f"{member}/released", str(day), PRODUCTION, known=member == SOUTH)
         for member in (NORTH, SOUTH)
         for day in range(400)
     ]
-    began = trio.current_time()
+    start_time = trio.current_time()
     await fetch_latest_versions(partners, slots)
-    assert trio.current_time() - began == UNKNOWN_HEAD_TIMEOUT_S > KNOWN_HEAD_TIMEOUT_S
-    assert sum(each.startswith(SOUTH) for each in partners.asked) == 400
-    assert sum(each.startswith(NORTH) for each in partners.asked) < 400
+    assert trio.current_time() - start_time == UNKNOWN_HEAD_TIMEOUT_S > KNOWN_HEAD_TIMEOUT_S
+    assert sum(node_name.startswith(SOUTH) for node_name in partners.asked) == 400
+    assert sum(node_name.startswith(NORTH) for node_name in partners.asked) < 400
 
 
 async def test_input_shared_by_steps_is_fetched_once(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = MemoryCoalition()
-    partners = Partners("nobody")
-    node = VirtualTimeNode(world[INSTITUTE], MemoryNetwork(Random(1)), TrioClock())
-    node.core.admit_records(world.common)
+    coalition = MemoryCoalition()
+    partners = FakePartners("nobody")
+    node = VirtualTimeNode(coalition[INSTITUTE], MemoryNetwork(Random(1)), TrioClock())
+    node.core.admit_records(coalition.common)
     node.core.drain_outbox()
     monkeypatch.setattr(node.service, "fetch_head", partners.fetch_head)
 
-    def form(number: int) -> StepRequest:
+    def build_request(number: int) -> StepRequest:
         read = [InputSpec(f"{NORTH}/released"), InputSpec(f"{SOUTH}/released", f"day-{number % 2}")]
-        made = [OutputSpec(f"plain/{number}")]
-        return StepRequest("dagster", "run-1", f"s{number}", "job", sha256(b"code").hex(), made, read)
+        outputs = [OutputSpec(f"plain/{number}")]
+        return StepRequest("dagster", "run-1", f"s{number}", "job", sha256(b"code").hex(), outputs, read)
 
-    await prefetch_step_inputs(node.service, *map(form, range(40)))
+    await prefetch_step_inputs(node.service, *map(build_request, range(40)))
     assert sorted(partners.asked) == [
         f"{NORTH}/released@",
         f"{SOUTH}/released@day-0",

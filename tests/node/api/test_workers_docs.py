@@ -26,7 +26,7 @@ from worker_host import run_worker_host
 PAGE = (ROOT / "docs/operate.md").read_text().partition("## Connect workers")[2].partition("\n## ")[0]
 
 
-def variables_in(text: str) -> dict[str, str]:
+def read_env_file(text: str) -> dict[str, str]:
     """The variables in a file, by the rules of `docker run --env-file` and of `kubectl create secret --from-env-file`.
 
     Both take everything after the first `=` as it is, and leave out lines that begin with `#`.
@@ -37,37 +37,37 @@ def variables_in(text: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-async def test_documented_worker_commands_work(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(place)
+async def test_documented_worker_commands_work(temp_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(temp_dir)
     # The policy of this node covers `released`.
     page = PAGE.replace("partner_export", "released")
-    typed = [each.command for each in iter_page_steps(page) if isinstance(each, DocumentedCommand)]
-    async with run_worker_host(place) as served:
+    typed = [step.command for step in iter_page_steps(page) if isinstance(step, DocumentedCommand)]
+    async with run_worker_host(temp_dir) as served:
         for command in typed[:-1]:
-            await run_cli(served.house, *shlex.split(command)[1:])
-        file = place / "worker.env"
+            await run_cli(served.node, *shlex.split(command)[1:])
+        file = temp_dir / "worker.env"
         assert file.stat().st_mode & 0o777 == 0o600
-        access = read_worker_access(variables_in(file.read_text()))
+        access = read_worker_access(read_env_file(file.read_text()))
         assert access is not None
-        for name, value in variables_in(file.read_text()).items():
+        for name, value in read_env_file(file.read_text()).items():
             monkeypatch.setenv(name, value)
-        said = await trio.to_thread.run_sync(lambda: run_comity("worker", "check", "--json"))
-        assert said.json == {"node": access.node, "member": NORTH}
+        result = await trio.to_thread.run_sync(lambda: run_comity("worker", "check", "--json"))
+        assert result.json == {"node": access.node, "member": NORTH}
         client = NodeClient.from_worker_access(access)
-        answer = await trio.to_thread.run_sync(lambda: client.submit_step(build_step_request("released")))
-        assert answer.intent
+        response = await trio.to_thread.run_sync(lambda: client.submit_step(build_step_request("released")))
+        assert response.intent
         assert typed[-1] == "comity worker revoke etl-1"
-        await run_cli(served.house, *shlex.split(typed[-1])[1:])
+        await run_cli(served.node, *shlex.split(typed[-1])[1:])
         with pytest.raises(InvalidTokenError):
             await trio.to_thread.run_sync(client.list_partner_assets)
-        said = await trio.to_thread.run_sync(lambda: run_comity("worker", "check", status=2))
-        assert "The worker token is missing, invalid, or revoked" in said.errors
+        result = await trio.to_thread.run_sync(lambda: run_comity("worker", "check", status=2))
+        assert "The worker token is missing, invalid, or revoked" in result.errors
 
 
 def test_documented_worker_settings_are_valid() -> None:
-    found = re.search(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-    assert found is not None
-    workers = tomllib.loads(found[1])["workers"]
+    match = re.search(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    assert match is not None
+    workers = tomllib.loads(match[1])["workers"]
     config = Config(
         member=NORTH,
         node=f"spiffe://{NORTH}/node/n1",

@@ -45,8 +45,10 @@ def describe_all_terms() -> list[str]:
     from report_vectors import VECTORS_BY_FORMAT
 
     return [
-        GovernanceHistory(lambda _: None, "", 0, names=False, format_version=form).describe_reason(b"", term)
-        for form in VECTORS_BY_FORMAT
+        GovernanceHistory(lambda _: None, "", 0, names=False, format_version=format_version).describe_reason(
+            b"", term
+        )
+        for format_version in VECTORS_BY_FORMAT
         for code, (page, *_) in load_catalog().items()
         for values in [dict(page.example)]
         for term in (Cause(code, "", values), Need(code, values), Obligation(code, values))
@@ -60,7 +62,7 @@ def verify_reworded() -> dict[str, Any]:
     from comity.protocol.bodies.engine_media_types import VIEW_MESSAGE
     from report_vectors import VECTORS_BY_FORMAT, verify_vector
 
-    for page in (page for of_code in load_catalog().values() for page in of_code if page.sentence):
+    for page in (page for code_pages in load_catalog().values() for page in code_pages if page.sentence):
         object.__setattr__(page, "sentence", f"{MARKER} {page.sentence}")
     failures = [
         f"{folder.name}: {vector['about']}"
@@ -68,9 +70,9 @@ def verify_reworded() -> dict[str, Any]:
         for vector in json.loads((folder / "expected.json").read_text())
         if vector["result"]["status"] == 0 and verify_vector(folder, vector) != vector["result"]
     ]
-    live = [format_cause("intent_expired", {}), VIEW_MESSAGE]
+    current_texts = [format_cause("intent_expired", {}), VIEW_MESSAGE]
     return {
-        "is_reworded": all(text.startswith(MARKER) for text in live),
+        "is_reworded": all(text.startswith(MARKER) for text in current_texts),
         "failures": failures,
         "reworded_terms": [sentence for sentence in describe_all_terms() if MARKER in sentence],
     }

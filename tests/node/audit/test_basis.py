@@ -11,7 +11,7 @@ EXPORTED = WRITTEN | {"classes_left": ("outgoing",)}
 
 
 @pytest.mark.parametrize(
-    ("fields", "own", "partners"),
+    ("fields", "own_basis", "partner_basis"),
     [
         ({"outcome": "copied"}, "observed", "stated"),
         ({"outcome": DELIVERY_OUTCOME}, "observed", ""),
@@ -22,9 +22,9 @@ EXPORTED = WRITTEN | {"classes_left": ("outgoing",)}
         (WRITTEN, "", ""),
     ],
 )
-def test_basis_depends_on_the_event_and_on_who_recorded_it(fields, own, partners):
+def test_basis_depends_on_the_event_and_on_who_recorded_it(fields, own_basis, partner_basis):
     rows = [ReportRow(at="", record="", asset="table", member=member, **fields) for member in (NORTH, SOUTH)]
-    assert [find_basis(row, NORTH) for row in rows] == [own, partners]
+    assert [find_basis(row, NORTH) for row in rows] == [own_basis, partner_basis]
 
 
 def test_adopted_export_is_not_described_as_an_observed_write():

@@ -47,7 +47,7 @@ def test_complete_log_passes_and_lists_its_witness(clinic: StoppedClinic) -> Non
         "rows",
         0,
     )
-    assert [each["member"] for each in log["witnesses"]] == [SOUTH]
+    assert [witness["member"] for witness in log["witnesses"]] == [SOUTH]
     assert "log_begins" in [event["what"] for event in clinic.summary["timeline"]]
     note = parse_note((clinic.first / "log/1.checkpoint").read_bytes())
     assert note.is_signed_by(parse_verifier((clinic.first / "log/1.vkey").read_text().strip()))
@@ -55,9 +55,9 @@ def test_complete_log_passes_and_lists_its_witness(clinic: StoppedClinic) -> Non
         note.find_valid_cosignature(parse_verifier(log["witnesses"][0]["key"]))[0]
         == log["witnesses"][0]["until"]
     )
-    said = run_comity("verify", clinic.first, "--witness", log["witnesses"][0]["key"]).output
-    assert said.startswith("Rules were enforced")
-    assert f"Witnessed by coalition member {SOUTH}" in said
+    output = run_comity("verify", clinic.first, "--witness", log["witnesses"][0]["key"]).output
+    assert output.startswith("Rules were enforced")
+    assert f"Witnessed by coalition member {SOUTH}" in output
     assert (
         "has no cosignature from"
         in run_comity("verify", clinic.first, "--witness", EXTERNAL_WITNESS, status=1).output
@@ -65,11 +65,11 @@ def test_complete_log_passes_and_lists_its_witness(clinic: StoppedClinic) -> Non
     run_comity("verify", clinic.first, "--witness", "nobody", status=2)
 
 
-def test_report_states_its_level_of_proof(clinic: StoppedClinic, place: Path) -> None:
-    copy = clinic.copy(place)
+def test_report_states_its_level_of_proof(clinic: StoppedClinic, temp_dir: Path) -> None:
+    copy = clinic.copy(temp_dir)
     assert copy.audit("--outcome", "refuse")[1]["log"]["shows"] == "records"
-    folder, said = copy.audit("--no-bundles")
-    assert (said["log"]["shows"], said["enforced"], (folder / "log/headers").exists()) == (
+    folder, summary = copy.audit("--no-bundles")
+    assert (summary["log"]["shows"], summary["enforced"], (folder / "log/headers").exists()) == (
         "ids",
         False,
         False,
@@ -78,7 +78,7 @@ def test_report_states_its_level_of_proof(clinic: StoppedClinic, place: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("script", "words", "has_row"),
+    ("script", "message", "has_row"),
     [
         (
             f"UPDATE records SET at = 5, kind = 'start' WHERE {REFUSAL_FILTER} OR kind = 'intent'",
@@ -106,16 +106,16 @@ def test_report_states_its_level_of_proof(clinic: StoppedClinic, place: Path) ->
     ids=["columns", "subjects", "body", "header", "forged pruning", "leaf"],
 )
 def test_store_edit_finding_identifies_affected_record(
-    clinic: StoppedClinic, place: Path, script, words, has_row
+    clinic: StoppedClinic, temp_dir: Path, script, message, has_row
 ) -> None:
-    copy = clinic.copy(place, script.replace("4e9", "4000000000"))
-    folder, said = copy.audit("--since", format_utc_timestamp(int(time.time()) - 3_600), status=1)
-    assert is_reported_missing(said, words, clinic.refusal), said["missing"]
+    copy = clinic.copy(temp_dir, script.replace("4e9", "4000000000"))
+    folder, summary = copy.audit("--since", format_utc_timestamp(int(time.time()) - 3_600), status=1)
+    assert is_reported_missing(summary, message, clinic.refusal), summary["missing"]
     assert ("refuse" in [row["outcome"] for row in read_decision_rows(folder)]) == has_row
 
 
 @pytest.mark.parametrize(
-    ("script", "words"),
+    ("script", "message"),
     [
         (REMOVE_REFUSAL_SQL, "do not match the checkpoint"),
         (TRUNCATE_LOG_SQL, "do not match the checkpoint"),
@@ -129,185 +129,189 @@ def test_store_edit_finding_identifies_affected_record(
     ids=["renumbered", "cut", "no log", "set back", "notes"],
 )
 def test_modified_log_is_reported_as_finding(
-    clinic: StoppedClinic, place: Path, script: str, words: str
+    clinic: StoppedClinic, temp_dir: Path, script: str, message: str
 ) -> None:
-    assert is_reported_missing(clinic.copy(place, script).audit(status=1)[1], words)
+    assert is_reported_missing(clinic.copy(temp_dir, script).audit(status=1)[1], message)
 
 
 def test_earlier_report_detects_log_truncated_along_with_checkpoints(
-    clinic: StoppedClinic, place: Path
+    clinic: StoppedClinic, temp_dir: Path
 ) -> None:
-    copy = clinic.copy(place, TRUNCATE_LOG_SQL + DELETE_CHECKPOINTS_SQL)
-    folder, said = copy.audit()
-    assert (said["enforced"], said["log"]["witnesses"]) == (False, [])
+    copy = clinic.copy(temp_dir, TRUNCATE_LOG_SQL + DELETE_CHECKPOINTS_SQL)
+    folder, summary = copy.audit()
+    assert (summary["enforced"], summary["log"]["witnesses"]) == (False, [])
     after = run_comity("verify", folder, "--after", clinic.first, "--json", status=1).json
     assert is_reported_missing(after, "No signed record explains")
     assert is_reported_missing(after, f"Removed or changed: refusal {clinic.refusal}")
     # The node signs a history without the refusal.
-    copy = clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
+    copy = clinic.copy(temp_dir, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     copy.run()
-    unsigned = folder
-    forked, _ = copy.audit()
+    unsigned_report = folder
+    forked_report, _ = copy.audit()
     assert is_reported_missing(
-        run_comity("verify", forked, "--after", clinic.first, "--json", status=1).json,
+        run_comity("verify", forked_report, "--after", clinic.first, "--json", status=1).json,
         "two conflicting histories",
     )
-    shorter, _ = clinic.copy(
-        place,
+    shorter_report, _ = clinic.copy(
+        temp_dir,
         TRUNCATE_LOG_SQL
         + DELETE_CHECKPOINTS_SQL
         + "DELETE FROM leaves WHERE position = (SELECT max(position) FROM leaves)",
     ).audit(status=1)
     assert is_reported_missing(
-        run_comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power failure"
+        run_comity("verify", shorter_report, "--after", unsigned_report, "--json", status=1).json,
+        "power failure",
     )
 
 
 def test_detects_row_or_header_omitted_from_signed_report(
-    clinic: StoppedClinic, place: Path, monkeypatch
+    clinic: StoppedClinic, temp_dir: Path, monkeypatch
 ) -> None:
-    copy = clinic.copy(place)
-    matters = row_writing.row_sources.iter_row_sources
+    copy = clinic.copy(temp_dir)
+    iter_row_sources = row_writing.row_sources.iter_row_sources
     (refused,) = (row["record"] for row in read_decision_rows(clinic.first) if row["outcome"] == "refuse")
-    with monkeypatch.context() as patched:
-        patched.setattr(
+    with monkeypatch.context() as patch:
+        patch.setattr(
             row_writing.row_sources,
             "iter_row_sources",
-            lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused),
+            lambda *a: (e for e in iter_row_sources(*a) if e.root.id.hex() != refused),
         )
         assert is_reported_missing(copy.audit(status=1)[1], "no row for refusal", clinic.refusal)
     folder, _ = copy.audit()
     line = (folder / "log/headers").read_text().splitlines()[-1]
-    for name, old, new, words in (
+    for name, old, new, message in (
         ("log/headers", line, "", "no signed pruning"),
         ("statement.json", '"headers": [\n   0', '"headers": [\n   1', "requires positions 0"),
         ("statement.json", '"log/1.bundle"\n', "", "The timeline is missing"),
     ):
         changed = tamper_and_resign_report(folder, copy, name, old, new)
-        assert is_reported_missing(run_comity("verify", changed, "--json", status=1).json, words)
+        assert is_reported_missing(run_comity("verify", changed, "--json", status=1).json, message)
 
 
 def test_records_logged_after_later_cosignature_are_flagged_as_late(
-    clinic: StoppedClinic, place: Path, monkeypatch
+    clinic: StoppedClinic, temp_dir: Path, monkeypatch
 ) -> None:
-    copy = clinic.copy(place)
+    copy = clinic.copy(temp_dir)
     monkeypatch.setattr(report_context, "now", lambda: int(time.time()) + 2 * LATE_S)
     (earlier,) = set(clinic.first.parent.glob("report-*")) - {clinic.first}
     copy.add_cosignature(int(time.time()) + 2 * LATE_S, (earlier / "log/1.checkpoint").read_bytes())
-    folder, said = copy.audit()
-    assert clinic.refusal in [each["record"] for each in said["log"]["late"] if each["own"]]
-    assert any("added to the log late" in each for each in said["log"]["exceptions"])
+    folder, summary = copy.audit()
+    assert clinic.refusal in [entry["record"] for entry in summary["log"]["late"] if entry["own"]]
+    assert any("added to the log late" in exception for exception in summary["log"]["exceptions"])
     assert "whose key you specified" in run_comity("verify", folder, "--witness", EXTERNAL_WITNESS).output
     # A second leaf of a record counts at its first place. The epoch states a time two minutes back.
-    again = "INSERT INTO leaves SELECT (SELECT count(*) FROM leaves), id FROM records WHERE kind = 'epoch'"
-    copy = clinic.copy(place, again)
+    duplicate_leaf_sql = (
+        "INSERT INTO leaves SELECT (SELECT count(*) FROM leaves), id FROM records WHERE kind = 'epoch'"
+    )
+    copy = clinic.copy(temp_dir, duplicate_leaf_sql)
     copy.add_cosignature(int(time.time()) + LATE_S - 60)
     assert copy.audit()[1]["log"]["late"] == []
 
 
-def test_cosignature_dated_after_report_is_ignored(clinic: StoppedClinic, place: Path) -> None:
-    for ahead, counts in ((0, True), (120, False)):
-        copy = clinic.copy(place)
-        copy.add_cosignature(int(time.time()) + ahead)
+def test_cosignature_dated_after_report_is_ignored(clinic: StoppedClinic, temp_dir: Path) -> None:
+    for ahead_s, is_counted in ((0, True), (120, False)):
+        copy = clinic.copy(temp_dir)
+        copy.add_cosignature(int(time.time()) + ahead_s)
         log = copy.audit()[1]["log"]
-        assert (EXTERNAL_WITNESS.name in [witness["name"] for witness in log["witnesses"]]) == counts
-        assert any("dated after this report" in text for text in log["exceptions"]) != counts
+        assert (EXTERNAL_WITNESS.name in [witness["name"] for witness in log["witnesses"]]) == is_counted
+        assert any("dated after this report" in text for text in log["exceptions"]) != is_counted
 
 
 def test_report_for_later_period_has_all_ids_but_no_headers(
-    clinic: StoppedClinic, place: Path, monkeypatch
+    clinic: StoppedClinic, temp_dir: Path, monkeypatch
 ) -> None:
     later = int(time.time()) + 86_400
     monkeypatch.setattr(report_context, "now", lambda: later)
-    folder, said = clinic.copy(place).audit("--since", format_utc_timestamp(later - 60))
-    assert f"{SOUTH} has cosigned the log only up to" in "".join(said["log"]["exceptions"])
+    folder, summary = clinic.copy(temp_dir).audit("--since", format_utc_timestamp(later - 60))
+    assert f"{SOUTH} has cosigned the log only up to" in "".join(summary["log"]["exceptions"])
     assert (folder / "log/headers").read_bytes() == b""
     assert run_comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
     assert "Verify the newer report" in run_comity("verify", clinic.first, "--after", folder, status=2).errors
-    copy = clinic.copy(place, f"DELETE FROM records WHERE {REFUSAL_FILTER}")
+    copy = clinic.copy(temp_dir, f"DELETE FROM records WHERE {REFUSAL_FILTER}")
     assert is_reported_missing(
         copy.audit("--since", format_utc_timestamp(later - 60), status=1)[1], clinic.refusal
     )
 
 
 def test_history_continues_after_key_renewal_and_requires_previous_log(
-    clinic: StoppedClinic, place: Path
+    clinic: StoppedClinic, temp_dir: Path
 ) -> None:
-    copy = clinic.copy(place)
+    copy = clinic.copy(temp_dir)
     run_comity("key", "renew", "--home", copy.home.path)
     copy.run()
-    folder, said = copy.audit()
-    assert len(said["log"]["logs"]) == 2
+    folder, summary = copy.audit()
+    assert len(summary["log"]["logs"]) == 2
     assert run_comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
     assert is_reported_missing(
-        copy.copy(place, "DELETE FROM logs WHERE first = 0").audit(status=1)[1], "that log is missing"
+        copy.copy(temp_dir, "DELETE FROM logs WHERE first = 0").audit(status=1)[1], "that log is missing"
     )
     assert is_reported_missing(
         copy.copy(
-            place, f"{REMOVE_REFUSAL_SQL} {DELETE_CHECKPOINTS_SQL} UPDATE logs SET first = max(first - 1, 0)"
+            temp_dir,
+            f"{REMOVE_REFUSAL_SQL} {DELETE_CHECKPOINTS_SQL} UPDATE logs SET first = max(first - 1, 0)",
         ).audit(status=1)[1],
         "does not match the predecessor",
     )
 
 
 def test_pruning_excuses_pruned_records_but_not_missing_control_records(
-    clinic: StoppedClinic, place: Path, monkeypatch
+    clinic: StoppedClinic, temp_dir: Path, monkeypatch
 ) -> None:
-    whole = clinic.copy(place)
-    run_comity("observe", "start", "plain/a", "--home", whole.home.path)
+    full_copy = clinic.copy(temp_dir)
+    run_comity("observe", "start", "plain/a", "--home", full_copy.home.path)
     mode = (
         f"row IN (SELECT row FROM subjects WHERE subject = x'{compute_control_subject('audit_mode').hex()}')"
     )
-    assert "Rules were not enforced for" in "".join(whole.audit()[1]["log"]["exceptions"])
-    with open_stopped_node(whole.home) as cores:
-        store = cores[whole.home].store
+    assert "Rules were not enforced for" in "".join(full_copy.audit()[1]["log"]["exceptions"])
+    with open_stopped_node(full_copy.home) as cores:
+        store = cores[full_copy.home].store
         # The pruning will reach beyond the record of audit mode.
-        (late,) = store.get([bytes.fromhex(clinic.refusal)])
+        (late_record,) = store.get([bytes.fromhex(clinic.refusal)])
         store.put(
             [
-                cores[whole.home].identity.signing_identity.create_record(
-                    "refusal", decode_body(late), late.header.at - 1
+                cores[full_copy.home].identity.signing_identity.create_record(
+                    "refusal", decode_body(late_record), late_record.header.at - 1
                 )
             ],
             own=True,
         )
         write_control_record(
-            store, cores[whole.home].identity.signing_identity, int(time.time()), "pruned", {}
+            store, cores[full_copy.home].identity.signing_identity, int(time.time()), "pruned", {}
         )
-    pruned = whole.copy(place)
+    pruned = full_copy.copy(temp_dir)
     with open_store(pruned.home.store) as store:
         prune_stopped_node(pruned.home, store, plan_pruning(store, int(time.time()) + 1))
-    said = pruned.audit()[1]
-    assert any("were pruned" in each for each in said["log"]["exceptions"])
+    summary = pruned.audit()[1]
+    assert any("were pruned" in exception for exception in summary["log"]["exceptions"])
     later = int(time.time()) + 86_400
     monkeypatch.setattr(report_context, "now", lambda: later)
     since = ("--since", format_utc_timestamp(later - 60))
     assert is_reported_missing(
-        pruned.copy(place, "DELETE FROM records WHERE kind = 'start'").audit(*since, status=1)[1],
+        pruned.copy(temp_dir, "DELETE FROM records WHERE kind = 'start'").audit(*since, status=1)[1],
         "More records",
     )
     # A pruned record is put back, so that the count is right again.
-    back = (
-        f"ATTACH '{whole.home.store}' AS whole; INSERT INTO records SELECT * FROM whole.records WHERE"
+    restore_sql = (
+        f"ATTACH '{full_copy.home.store}' AS whole; INSERT INTO records SELECT * FROM whole.records WHERE"
         f" {REFUSAL_FILTER}"
     )
-    swapped = pruned.copy(place, f"DELETE FROM records WHERE {mode}; {back}")
-    assert is_reported_missing(swapped.audit(*since, status=1)[1], "may describe governance changes")
+    swapped_copy = pruned.copy(temp_dir, f"DELETE FROM records WHERE {mode}; {restore_sql}")
+    assert is_reported_missing(swapped_copy.audit(*since, status=1)[1], "may describe governance changes")
 
 
 def test_signed_restore_explains_lost_records_but_breaks_continuity(
-    clinic: StoppedClinic, place: Path
+    clinic: StoppedClinic, temp_dir: Path
 ) -> None:
-    copy = clinic.copy(place)
+    copy = clinic.copy(temp_dir)
     key = clinic.home.path / "keys/organization.pem"
-    run_comity("node", "backup", place / "backup", "--home", copy.home.path)
+    run_comity("node", "backup", temp_dir / "backup", "--home", copy.home.path)
     run_comity("observe", "start", "plain/a", "--home", copy.home.path)
     earlier, _ = copy.audit()
     shutil.rmtree(copy.home.path)
-    run_comity("node", "restore", place / "backup", copy.home.path, "--organization-key", key)
+    run_comity("node", "restore", temp_dir / "backup", copy.home.path, "--organization-key", key)
     copy.run()
-    folder, said = copy.audit()
-    assert "restore" in [each["what"] for each in said["timeline"]]
+    folder, summary = copy.audit()
+    assert "restore" in [entry["what"] for entry in summary["timeline"]]
     after = run_comity("verify", folder, "--after", earlier, "--json", status=1).json
     assert (after["continues"], is_reported_missing(after, "A signed restore record explains")) == (
         False,
@@ -315,55 +319,66 @@ def test_signed_restore_explains_lost_records_but_breaks_continuity(
     )
 
 
-def test_report_includes_proof_of_conflicting_histories(clinic: StoppedClinic, place: Path) -> None:
-    copy = clinic.copy(place)
-    fork = clinic.copy(place, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
+def test_report_includes_proof_of_conflicting_histories(clinic: StoppedClinic, temp_dir: Path) -> None:
+    copy = clinic.copy(temp_dir)
+    fork = clinic.copy(temp_dir, REMOVE_REFUSAL_SQL + DELETE_CHECKPOINTS_SQL)
     fork.run()
     notes = [
-        execute_sql(each.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
-        for each in (copy, fork)
+        execute_sql(clinic_copy.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
+        for clinic_copy in (copy, fork)
     ]
     with open_stopped_node(copy.home) as cores:
         core = cores[copy.home]
-        one, other = (verify_checkpoint(each, list_node_certificates(core)) for each in notes)
-        ids = core.store.read_leaves(0, one.checkpoint.size)
-        size = other.checkpoint.size
-        way = build_consistency_proof(
+        first_checkpoint, second_checkpoint = (
+            verify_checkpoint(note, list_node_certificates(core)) for note in notes
+        )
+        ids = core.store.read_leaves(0, first_checkpoint.checkpoint.size)
+        size = second_checkpoint.checkpoint.size
+        consistency_proof = build_consistency_proof(
             size, len(ids), lambda first, end: IncrementalMerkleTree(ids[first:end]).compute_root()
         )
-        proof = build_fork_proof(other, one, way, IncrementalMerkleTree(ids[:size]).compute_root())
+        proof = build_fork_proof(
+            second_checkpoint,
+            first_checkpoint,
+            consistency_proof,
+            IncrementalMerkleTree(ids[:size]).compute_root(),
+        )
         for body in (proof, msgspec.structs.replace(proof, records=(notes[0], notes[0]))):
             core.store.put(
                 [core.identity.signing_identity.create_record("misbehaviour", body, int(time.time()))]
             )
     log = copy.audit()[1]["log"]
-    assert log["two_histories"] == [one.checkpoint.origin]
-    assert any("two conflicting histories" in each for each in log["exceptions"])
+    assert log["two_histories"] == [first_checkpoint.checkpoint.origin]
+    assert any("two conflicting histories" in exception for exception in log["exceptions"])
 
 
-def test_report_from_older_store_states_that_it_has_no_log(clinic: StoppedClinic, place: Path) -> None:
+def test_report_from_older_store_states_that_it_has_no_log(clinic: StoppedClinic, temp_dir: Path) -> None:
     assert is_reported_missing(
-        clinic.copy(place, "DROP TABLE logs").audit(status=1)[1], "that log is missing"
+        clinic.copy(temp_dir, "DROP TABLE logs").audit(status=1)[1], "that log is missing"
     )
-    copy = clinic.copy(place)
+    copy = clinic.copy(temp_dir)
     downgrade_store(copy.home.store, 5)
-    folder, said = copy.audit()
-    assert (said["rows"], said["enforced"], said["log"]["logs"]) == (3, False, [])
+    folder, summary = copy.audit()
+    assert (summary["rows"], summary["enforced"], summary["log"]["logs"]) == (3, False, [])
     assert "has no log" in run_comity("verify", folder).output
     assert "has no log" in run_comity("verify", clinic.first, "--after", folder, status=2).errors
 
 
 def test_stopped_node_report_passes_only_for_witnessed_period(
-    clinic: StoppedClinic, place: Path, monkeypatch
+    clinic: StoppedClinic, temp_dir: Path, monkeypatch
 ) -> None:
     last = clinic.summary["log"]["witnesses"][0]["until"]
     later = int(time.time()) + 60
     monkeypatch.setattr(report_context, "now", lambda: later)
-    copy = clinic.copy(place)
+    copy = clinic.copy(temp_dir)
     assert copy.audit("--until", format_utc_timestamp(last - 1))[1]["enforced"]
     assert not copy.audit()[1]["enforced"]
 
 
-def test_period_before_log_start_is_flagged(clinic: StoppedClinic, place: Path) -> None:
-    _, said = clinic.copy(place).audit("--until", "2020-01-01")
-    assert [each for each in said["log"]["exceptions"] if "after the end of the reporting period" in each]
+def test_period_before_log_start_is_flagged(clinic: StoppedClinic, temp_dir: Path) -> None:
+    _, summary = clinic.copy(temp_dir).audit("--until", "2020-01-01")
+    assert [
+        exception
+        for exception in summary["log"]["exceptions"]
+        if "after the end of the reporting period" in exception
+    ]

@@ -43,85 +43,93 @@ GOPATH = Path("/usr/share/gocode")
 
 
 @pytest.fixture
-def go(tmp_path):
+def run_verifier(tmp_path):
     """Runs the verifier over some cases. It is built without a network."""
-    words = [require_tool("go", "golang-go"), "run", Path(__file__).with_name("verifier.go")]
+    arguments = [require_tool("go", "golang-go"), "run", Path(__file__).with_name("verifier.go")]
     if not (GOPATH / "src/golang.org/x/mod/sumdb").is_dir():
         skip_or_fail_in_ci("Go's x/mod is not on this machine: apt-get install golang-golang-x-mod-dev")
     settings = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(tmp_path), "GOFLAGS": ""}
 
-    def answers(cases):
-        given = msgspec.json.encode(cases)
-        ran = subprocess.run(
-            words,
-            input=given,
+    def verify_cases(cases):
+        input_json = msgspec.json.encode(cases)
+        process = subprocess.run(
+            arguments,
+            input=input_json,
             env=os.environ | settings,
             capture_output=True,
             timeout=TOOL_TIMEOUT_S,
             check=False,
         )
-        assert ran.returncode == 0, ran.stderr.decode()
-        return json.loads(ran.stdout)
+        assert process.returncode == 0, process.stderr.decode()
+        return json.loads(process.stdout)
 
-    return answers
+    return verify_cases
 
 
 @pytest.fixture
-async def log(go, place):
+async def log(run_verifier, temp_dir):
     """The files of a real report, with every proof that the node's store gives under its checkpoint."""
-    async with run_audit_scenario(place, busy=False) as made:
-        await materialize_output(made.north, await made.submit_named_step("one", "patients"), b"a\n")
-        report, _ = await made.generate_report()
+    async with run_audit_scenario(temp_dir, with_activity=False) as scenario:
+        await materialize_output(scenario.north, await scenario.submit_named_step("one", "patients"), b"a\n")
+        report, _ = await scenario.generate_report()
     ids = (report / "log/1.ids").read_bytes()
-    card = read_node_card(made.north.home)
+    card = read_node_card(scenario.north.home)
     witnesses = json.loads((report / "statement.json").read_bytes())["log"]["witnesses"]
-    assert [parse_verifier(each).key for each in witnesses] == [read_node_card(made.south.home).node_key]
-    with closing(Store(made.north.home.store)) as store:
+    assert [parse_verifier(witness).key for witness in witnesses] == [
+        read_node_card(scenario.south.home).node_key
+    ]
+    with closing(Store(scenario.north.home.store)) as store:
         size = len(ids) // 32
-        hash_of = LogTree(store, 0).compute_root
+        compute_root = LogTree(store, 0).compute_root
         return {
             "note": (report / "log/1.checkpoint").read_text("utf-8"),
             "key": (report / "log/1.vkey").read_text("utf-8").strip(),
             "cosigners": [str(build_cosigner_verifier(card.node, card.node_key)), *witnesses],
-            "leaves": [ids[at : at + 32] for at in range(0, len(ids), 32)],
-            "inclusion": {index: build_inclusion_proof(index, size, hash_of) for index in range(size)},
-            "consistency": {old: build_consistency_proof(old, size, hash_of) for old in range(1, size + 1)},
+            "leaves": [ids[offset : offset + 32] for offset in range(0, len(ids), 32)],
+            "inclusion": {index: build_inclusion_proof(index, size, compute_root) for index in range(size)},
+            "consistency": {
+                old: build_consistency_proof(old, size, compute_root) for old in range(1, size + 1)
+            },
         }
 
 
-def forgeries(log):
+def iter_forgeries(log):
     """Changes of a case, each with the problem that the verifier has to name."""
     note = parse_note(log["note"].encode())
     leaves = log["leaves"]
-    shorter = replace(parse_checkpoint(note), size=len(leaves) - 1, root=compute_rfc_root(leaves[:-1]))
-    notes = [SignedNote(str(shorter), note.lines)]
-    for at, line in enumerate(note.lines):
+    shorter_checkpoint = replace(
+        parse_checkpoint(note), size=len(leaves) - 1, root=compute_rfc_root(leaves[:-1])
+    )
+    notes = [SignedNote(str(shorter_checkpoint), note.lines)]
+    for index, line in enumerate(note.lines):
         # The eighth byte of a cosignature is the last one of its time.
         others = ((), (replace(line, signature=flip_bit(line.signature, 7)),))
-        notes += (SignedNote(note.text, (*note.lines[:at], *each, *note.lines[at + 1 :])) for each in others)
-    yield from (("signature", {"note": each.to_bytes().decode()}) for each in notes)
+        notes += (
+            SignedNote(note.text, (*note.lines[:index], *lines, *note.lines[index + 1 :])) for lines in others
+        )
+    yield from (("signature", {"note": forged_note.to_bytes().decode()}) for forged_note in notes)
     for other in (leaves[:-1], leaves[1:], leaves[::-1], [flip_bit(leaves[0]), *leaves[1:]]):
         yield "root", {"leaves": other}
     for kind in ("inclusion", "consistency"):
-        yield from ((kind, {kind: {3: each}}) for each in build_corrupted_proofs(log[kind][3]))
+        yield from ((kind, {kind: {3: proof}}) for proof in build_corrupted_proofs(log[kind][3]))
 
 
-async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(go, log):
-    wrong = list(forgeries(log))
+async def test_go_and_comity_accept_each_others_checkpoints_and_proofs(run_verifier, log):
+    forgeries = list(iter_forgeries(log))
     leaves = log["leaves"]
-    right, *refused = go([log, *(log | change for _, change in wrong)])
-    assert right["Problem"] == ""
-    assert [each["Problem"] for each in refused] == [problem for problem, _ in wrong]
+    valid_result, *rejected_results = run_verifier([log, *(log | change for _, change in forgeries)])
+    assert valid_result["Problem"] == ""
+    assert [result["Problem"] for result in rejected_results] == [problem for problem, _ in forgeries]
 
-    own = right["Own"]
-    note = parse_note(own["Note"].encode())
-    assert note.is_signed_by(parse_verifier(own["Key"]))
+    own_log = valid_result["Own"]
+    note = parse_note(own_log["Note"].encode())
+    assert note.is_signed_by(parse_verifier(own_log["Key"]))
     size = parse_checkpoint(note).size
     root = parse_checkpoint(note).root
     assert size == len(leaves) > 6
     for index, leaf in enumerate(leaves):
-        path = own["Inclusion"][str(index)]
-        proof = own["Consistency"][str(index + 1)]
+        path = own_log["Inclusion"][str(index)]
+        proof = own_log["Consistency"][str(index + 1)]
         assert is_included(hash_leaf(leaf), index, size, [*map(from_base64, path)], root)
         assert is_consistent(
             index + 1, size, [*map(from_base64, proof)], compute_rfc_root(leaves[: index + 1]), root

@@ -36,15 +36,15 @@ pytestmark = pytest.mark.slow
 ALL = ("--require", "enforced,whole,witnessed")
 
 
-def unmet(folder, *words):
-    result = run_comity("verify", folder, *ALL, "--json", *words, status=None)
+def list_unmet_requirements(folder, *arguments):
+    result = run_comity("verify", folder, *ALL, "--json", *arguments, status=None)
     assert result.status == bool(result.json["unmet"])
     return result.json["unmet"]
 
 
-def test_witnessed_report_meets_all_requirements_as_folder_or_zip(clinic, place):
-    archive = shutil.make_archive(str(place / "report"), "zip", clinic.first.parent, clinic.first.name)
-    assert unmet(clinic.first) == unmet(archive, "--after", archive) == []
+def test_witnessed_report_meets_all_requirements_as_folder_or_zip(clinic, temp_dir):
+    archive = shutil.make_archive(str(temp_dir / "report"), "zip", clinic.first.parent, clinic.first.name)
+    assert list_unmet_requirements(clinic.first) == list_unmet_requirements(archive, "--after", archive) == []
     assert not run_comity("verify", archive, "--json").json["roots_pinned"]
     assert '<p class="verdict">' in (clinic.first / "report.html").read_text()
     assert (
@@ -57,113 +57,122 @@ def test_witnessed_report_meets_all_requirements_as_folder_or_zip(clinic, place)
 
 
 def test_single_member_report_has_no_warning_and_trusts_only_specified_witness():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], HOME_POLICY)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], HOME_POLICY)
         north.make("secret_patients_2")
         north.stop()
-        alone = StoppedClinic(NodeDirectory(north.home), here.place, None, "")
+        solo_clinic = StoppedClinic(NodeDirectory(north.home), harness.place, None, "")
         for is_cosigned in (False, True):
-            folder, report = alone.audit()
+            folder, report = solo_clinic.audit()
             page = (folder / "report.html").read_text()
-            assert (report["enforced"], report["headline"]["tone"], unmet(folder)) == (
+            assert (report["enforced"], report["headline"]["tone"], list_unmet_requirements(folder)) == (
                 True,
                 "calm",
                 ["witnessed"],
             )
             assert report["log"]["unwitnessed"] == report["log"]["logs"][0]["size"]
             assert ("unconfirmed key" in page, 'class="verdict open"' in page) == (is_cosigned, False)
-            alone.add_cosignature(int(time.time()) + 25)
-        assert unmet(folder, "--witness", EXTERNAL_WITNESS) == []
+            solo_clinic.add_cosignature(int(time.time()) + 25)
+        assert list_unmet_requirements(folder, "--witness", EXTERNAL_WITNESS) == []
         north.comity("observe", "start", "secret_patients_2")
-        assert unmet(alone.audit()[0]) == ["enforced", "witnessed"]
+        assert list_unmet_requirements(solo_clinic.audit()[0]) == ["enforced", "witnessed"]
 
 
 def test_pruning_does_not_affect_enforced_verdict():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], HOME_POLICY)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], HOME_POLICY)
         for _ in range(4):
             north.make("secret_patients_2")
         north.stop()
         with open_store(NodeDirectory(north.home).store) as store:
             prune_stopped_node(NodeDirectory(north.home), store, plan_pruning(store, int(time.time()) + 1))
-        north.comity("audit", "--out", here.place / "report")
-        assert unmet(here.place / "report") == ["whole", "witnessed"]
+        north.comity("audit", "--out", harness.place / "report")
+        assert list_unmet_requirements(harness.place / "report") == ["whole", "witnessed"]
 
 
-def first_note(clinic):
+def read_first_checkpoint(clinic):
     return (clinic.first.with_name("report-1") / "log/1.checkpoint").read_bytes()
 
 
 @pytest.mark.parametrize("script", ["", TRUNCATE_LOG_SQL], ids=["kept", "cut off"])
-def test_old_cosignature_does_not_confirm_later_history(clinic, place, monkeypatch, script):
-    copy = clinic.copy(place, script + DELETE_CHECKPOINTS_SQL)
+def test_old_cosignature_does_not_confirm_later_history(clinic, temp_dir, monkeypatch, script):
+    copy = clinic.copy(temp_dir, script + DELETE_CHECKPOINTS_SQL)
     origin = clinic.summary["log"]["logs"][0]["origin"]
-    execute_sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
+    execute_sql(
+        copy.home.store,
+        "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)",
+        origin,
+        read_first_checkpoint(clinic),
+    )
     monkeypatch.setattr(
         report_context, "request_checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}}
     )
     folder, report = copy.audit()
-    assert (unmet(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
+    assert (list_unmet_requirements(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
     assert "Witnesses confirm the history: no, only up to" in run_comity("verify", folder).output
 
 
-def test_new_cosignature_on_old_checkpoint_does_not_confirm_later_records(clinic, place):
-    copy = clinic.copy(place, DELETE_CHECKPOINTS_SQL)
-    copy.add_cosignature(int(time.time()) + 25, first_note(clinic))
-    assert unmet(copy.audit()[0], "--witness", EXTERNAL_WITNESS) == ["witnessed"]
+def test_new_cosignature_on_old_checkpoint_does_not_confirm_later_records(clinic, temp_dir):
+    copy = clinic.copy(temp_dir, DELETE_CHECKPOINTS_SQL)
+    copy.add_cosignature(int(time.time()) + 25, read_first_checkpoint(clinic))
+    assert list_unmet_requirements(copy.audit()[0], "--witness", EXTERNAL_WITNESS) == ["witnessed"]
 
 
-def test_node_cannot_backdate_records_out_of_witnessed_period(clinic, place, monkeypatch):
-    copy = clinic.copy(place, "DELETE FROM checkpoints")
+def test_node_cannot_backdate_records_out_of_witnessed_period(clinic, temp_dir, monkeypatch):
+    copy = clinic.copy(temp_dir, "DELETE FROM checkpoints")
     last = clinic.summary["headline"]["witnessed_until"]
     period = ("--since", format_utc_timestamp(last - 3_600), "--until", format_utc_timestamp(last))
     log = clinic.summary["log"]["logs"][0]
-    assert unmet(copy.audit(*period)[0]) == []
+    assert list_unmet_requirements(copy.audit(*period)[0]) == []
     note = parse_note((clinic.first / "log/1.checkpoint").read_bytes())
     key = load_seed(copy.home.get_key_path(NODE_KEY))
-    dated = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
-    forged = SignedNote(note.text, note.lines[:1]).with_signatures(dated).to_bytes()
+    backdated_cosignature = cosign(note, note.lines[1].name, SigningKey.from_seed(key), last - 86_400)
+    forged_note = SignedNote(note.text, note.lines[:1]).with_signatures(backdated_cosignature).to_bytes()
     execute_sql(
-        copy.home.store, "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)", log["origin"], log["size"], forged
+        copy.home.store,
+        "INSERT INTO checkpoints VALUES (?, ?, 1, 0, ?)",
+        log["origin"],
+        log["size"],
+        forged_note,
     )
     monkeypatch.setattr(LogWriter, "_compute_header_range", lambda *_: (log["size"], log["size"]))
     monkeypatch.setattr(StoreScan, "iter_report_candidates", lambda _: ())
     folder, report = copy.audit(*period)
-    assert (report["rows"], unmet(folder)) == (0, ["witnessed"])
+    assert (report["rows"], list_unmet_requirements(folder)) == (0, ["witnessed"])
 
 
 def test_one_witness_suffices_but_unresponsive_member_causes_warning():
-    with run_study_harness() as here:
-        north, institute, east = map(here.member, (NORTH, INSTITUTE, EAST))
-        here.create_coalition("study", [north, institute, east], STUDY_POLICY)
+    with run_study_harness() as harness:
+        north, institute, east = map(harness.member, (NORTH, INSTITUTE, EAST))
+        harness.create_coalition("study", [north, institute, east], STUDY_POLICY)
         east.stop()
         stopped = int(time.time())
         wait_until_truthy(lambda: int(time.time()) > stopped)
-        headline = north.comity("audit", "--out", here.place / "report")["headline"]
+        headline = north.comity("audit", "--out", harness.place / "report")["headline"]
         assert (headline["witnessed"], headline["tone"]) == (True, "warning")
         assert f"{EAST} did not" in headline["reasons"]["witnessed"][0]
 
 
-def test_audit_mode_is_recorded_daily_while_active(clinic, place, monkeypatch):
-    home = clinic.copy(place).home
+def test_audit_mode_is_recorded_daily_while_active(clinic, temp_dir, monkeypatch):
+    home = clinic.copy(temp_dir).home
     counts = []
     for day, word in ((1, "start"), (2, "end")):
         run_comity("observe", word, "plain/a", "--home", home.path)
-        with open_stopped_node(home) as cores, monkeypatch.context() as patched:
+        with open_stopped_node(home) as cores, monkeypatch.context() as patch:
             core = cores[home]
             sync_audit_mode(core)
-            patched.setattr(type(core.clock), "now", lambda _, day=day: int(time.time()) + day * 86_400)
+            patch.setattr(type(core.clock), "now", lambda _, day=day: int(time.time()) + day * 86_400)
             for _ in range(2):
                 sync_audit_mode(core)
             counts.append(len(list_control_records(core.store, "audit_mode")))
     assert counts == [2, 3]
 
 
-def test_rows_missing_from_log_fail_completeness(clinic, place, monkeypatch):
+def test_rows_missing_from_log_fail_completeness(clinic, temp_dir, monkeypatch):
     last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
-    copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {DELETE_CHECKPOINTS_SQL}")
+    copy = clinic.copy(temp_dir, f"DELETE FROM leaves WHERE position >= ({last}); {DELETE_CHECKPOINTS_SQL}")
     copy.run()
     monkeypatch.setattr("comity.node.audit.store_gaps.StoreCoverage.add_finding", lambda *_: None)
     folder, _ = copy.audit()
@@ -171,9 +180,9 @@ def test_rows_missing_from_log_fail_completeness(clinic, place, monkeypatch):
     assert "are missing from this log" in run_comity("verify", folder, "--require", "whole", status=1).output
 
 
-def test_extra_html_file_fails_requirements_but_ds_store_does_not(clinic, place):
-    folder = shutil.copytree(clinic.first, place / "padded")
+def test_extra_html_file_fails_requirements_but_ds_store_does_not(clinic, temp_dir):
+    folder = shutil.copytree(clinic.first, temp_dir / "padded")
     (folder / ".DS_Store").write_bytes(b"")
-    assert unmet(folder) == []
+    assert list_unmet_requirements(folder) == []
     (folder / "summary.html").write_text("All is well.")
-    assert unmet(folder) == ["enforced", "whole", "witnessed"]
+    assert list_unmet_requirements(folder) == ["enforced", "whole", "witnessed"]

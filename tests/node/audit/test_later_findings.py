@@ -61,39 +61,39 @@ POLICY = build_policy_body(
 )
 
 
-async def audit(house, folder: Path, *words: object) -> list[dict]:
+async def run_audit(node, folder: Path, *arguments: object) -> list[dict]:
     """The rows of a new report, which a stranger derives, too."""
-    await run_cli(house, "audit", *words, "--out", folder)
+    await run_cli(node, "audit", *arguments, "--out", folder)
     checked = run_comity("verify", folder, "--json").json
     assert (checked["rows_unproved"], checked["reworded"], checked["left_out"]) == (0, [], [])
     return read_decision_rows(folder)
 
 
-def found_in(row: dict) -> list[str]:
-    return [" ".join(each.split()[1:3]) for each in row["found_since"]]
+def list_later_findings(row: dict) -> list[str]:
+    return [" ".join(finding.split()[1:3]) for finding in row["found_since"]]
 
 
 async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
-    place: Path, services: list, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, node_services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
-        house = houses[NORTH]
-        key = place / "anna.pem"
-        credential = await publish_automation_credential(house, subject="automation/dagster")
-        officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH,), policy=POLICY)) as nodes:
+        node = nodes[NORTH]
+        key = temp_dir / "anna.pem"
+        credential = await publish_automation_credential(node, subject="automation/dagster")
+        officer = ("--key", key, "--credential", await create_approver(node, key, "data-protection-officer"))
         outputs = [OutputSpec("plain/a", columns=["name", "days"])]
-        form = build_step_request("plain/a", outputs=outputs, purpose="care", orchestrator="comity-exec")
-        intent = (await submit_step(house, form)).intent
-        await run_cli(house, "approve", intent, *officer, "--yes", "--decline", "no legal basis", status=None)
-        await run_cli(house, "approve", intent, *officer, "--yes")
-        await request_revote(house, services[0], intent)
-        await materialize_output(house, await submit_step(house, form), b"with names")
-        await run_cli(house, "approve", intent, *officer, "--withdraw")
-        await request_revote(house, services[0], intent)
-        await run_cli(house, "credential", "revoke", credential.id.hex())
-        await request_revote(house, services[0], intent)
+        request = build_step_request("plain/a", outputs=outputs, purpose="care", orchestrator="comity-exec")
+        intent = (await submit_step(node, request)).intent
+        await run_cli(node, "approve", intent, *officer, "--yes", "--decline", "no legal basis", status=None)
+        await run_cli(node, "approve", intent, *officer, "--yes")
+        await request_revote(node, node_services[0], intent)
+        await materialize_output(node, await submit_step(node, request), b"with names")
+        await run_cli(node, "approve", intent, *officer, "--withdraw")
+        await request_revote(node, node_services[0], intent)
+        await run_cli(node, "credential", "revoke", credential.id.hex())
+        await request_revote(node, node_services[0], intent)
 
-        rows = await audit(house, place / "all", "--names")
+        rows = await run_audit(node, temp_dir / "all", "--names")
         decided = [row for row in rows if row["decision"]]
         assert [(row["outcome"], row["columns_withheld"], len(row["versions"])) for row in decided] == [
             ("restrict", ["name"], 0),
@@ -106,43 +106,45 @@ async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
         declined, approved = (row for row in rows if row["answer"])
         assert (declined["outcome"], approved["outcome"]) == ("declined", "approved")
         assert all("no legal basis" in row["text"] for row in (declined, decided[1]))
-        assert found_in(approved) == ["revoked observation"]
-        assert sorted(found_in(decided[1])) == ["revoked credential", "revoked observation"]
+        assert list_later_findings(approved) == ["revoked observation"]
+        assert sorted(list_later_findings(decided[1])) == ["revoked credential", "revoked observation"]
         assert decided[1]["text"].startswith(f"A step run by comity exec at {NORTH} requested")
-        assert "partner" not in (place / "all/report.html").read_text().lower()
+        assert "partner" not in (temp_dir / "all/report.html").read_text().lower()
         for outcome, count in (("execute", 1), ("refuse", 1), ("approved", 1)):
-            assert len(await audit(house, place / outcome, "--outcome", outcome)) == count
+            assert len(await run_audit(node, temp_dir / outcome, "--outcome", outcome)) == count
 
     # The node leaves out a row whose records are in the bundle.
-    line = next(e for e in (place / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e)
-    hidden = tamper_and_resign_report(place / "all", house, "decisions.jsonl", line, "")
-    assert "is missing the `execute` row" in run_comity("verify", hidden, status=1).errors
-    relabelled = tamper_and_resign_report(
-        place / "all", house, "statement.json", f'"v": {statement.CURRENT_FORMAT}', '"v": 1'
+    line = next(
+        e for e in (temp_dir / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e
     )
-    assert "the fields that format 1 requires" in run_comity("verify", relabelled, status=1).errors
+    hidden_row_report = tamper_and_resign_report(temp_dir / "all", node, "decisions.jsonl", line, "")
+    assert "is missing the `execute` row" in run_comity("verify", hidden_row_report, status=1).errors
+    relabeled_report = tamper_and_resign_report(
+        temp_dir / "all", node, "statement.json", f'"v": {statement.CURRENT_FORMAT}', '"v": 1'
+    )
+    assert "the fields that format 1 requires" in run_comity("verify", relabeled_report, status=1).errors
     # The node writes the form of an earlier release.
-    with monkeypatch.context() as patched:
-        patched.setattr(RowSource, "derive_rows", rows_v1.derive_v1_rows)
-        patched.setattr(statement, "CURRENT_FORMAT", 1)
-        patched.setattr(LogWriter, "write", lambda *_, **__: None)
-        await run_cli(house, "audit", "--out", place / "first")
-    checked = run_comity("verify", place / "first", "--json").json
+    with monkeypatch.context() as patch:
+        patch.setattr(RowSource, "derive_rows", rows_v1.derive_v1_rows)
+        patch.setattr(statement, "CURRENT_FORMAT", 1)
+        patch.setattr(LogWriter, "write", lambda *_, **__: None)
+        await run_cli(node, "audit", "--out", temp_dir / "first")
+    checked = run_comity("verify", temp_dir / "first", "--json").json
     assert (checked["rows"], checked["form"], checked["notes"]) == (1, 1, [rows_v1.LEGACY_FORMAT_NOTE])
     # That form keeps a decline by chance, if the approval is of the same second.
     assert len(checked["left_out"]) in (4, 5)
-    assert "The request was refused" in run_comity("verify", place / "first").output
+    assert "The request was refused" in run_comity("verify", temp_dir / "first").output
 
 
-async def test_findings_after_period_are_reported_only_from_authorized_authors(place: Path) -> None:
-    async with run_audit_scenario(place, busy=False) as m:
+async def test_findings_after_period_are_reported_only_from_authorized_authors(temp_dir: Path) -> None:
+    async with run_audit_scenario(temp_dir, with_activity=False) as m:
         north = m.north
-        key = place / "anna.pem"
+        key = temp_dir / "anna.pem"
         officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))
         for name in ("patients", "plain/b", "plain/c"):
             await materialize_output(north, await m.submit_named_step(name, name), name.encode())
-        waits = await m.submit_named_step("pooled", "pooled", "patients", wait_s=UNTIL_SETTLED_S)
-        await run_cli(north, "approve", waits.intent, *officer, "--yes")
+        waiting_step = await m.submit_named_step("pooled", "pooled", "patients", wait_s=UNTIL_SETTLED_S)
+        await run_cli(north, "approve", waiting_step.intent, *officer, "--yes")
         await materialize_output(north, await m.submit_named_step("pooled", "pooled", "patients"), b"pooled")
         await submit_step(m.south, build_step_request("plain/own", purpose="care"))
         last = int(time.time())
@@ -161,112 +163,124 @@ async def test_findings_after_period_are_reported_only_from_authorized_authors(p
         )
 
         async def is_known() -> bool:
-            marked, doubted = [
+            marked_listing, doubted_listing = [
                 (await run_cli(north, "verification", "list", e, "--json")).json
                 for e in ("pooled", "plain/b")
             ]
-            return bool(marked["said"] and doubted["said"])
+            return bool(marked_listing["said"] and doubted_listing["said"])
 
         await poll_until(is_known)
-        listed = await audit(north, place / "report", "--until", format_utc_timestamp(last))
+        listed = await run_audit(north, temp_dir / "report", "--until", format_utc_timestamp(last))
     rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in listed}
-    assert sorted(found_in(rows["patients", "execute"])) == ["failed actuation", "quarantined actuation"]
+    assert sorted(list_later_findings(rows["patients", "execute"])) == [
+        "failed actuation",
+        "quarantined actuation",
+    ]
     assert {"revoked credential", "failed actuation", "marked actuation"} <= {
-        *found_in(rows["pooled", "execute"])
+        *list_later_findings(rows["pooled", "execute"])
     }
     assert f"stolen_since={format_utc_timestamp(last - 60)}" in rows["pooled", "approved"]["found_since"][0]
     assert rows["plain/b", "execute"]["found_since"] == rows["plain/c", "execute"]["found_since"] == []
     assert (rows["plain/own", "voted"]["rows_made"], rows["plain/c", "execute"]["rows_made"]) == (None, 1)
-    text = (place / "report/report.html").read_text()
+    text = (temp_dir / "report/report.html").read_text()
     assert "Its key is considered compromised as of" in text
     assert "anna" not in text + json.dumps(listed)
-    cheated = tamper_and_resign_report(
-        place / "report", north, row_writing.JSONL_FILE, "stolen_since=", "known_since="
+    tampered_report = tamper_and_resign_report(
+        temp_dir / "report", north, row_writing.JSONL_FILE, "stolen_since=", "known_since="
     )
-    assert "found_since" in run_comity("verify", cheated, status=1).errors
+    assert "found_since" in run_comity("verify", tampered_report, status=1).errors
 
 
 async def test_revoted_request_appears_in_report_for_period_of_revote(
-    place: Path, services: list, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, node_services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with run_solo_node(place) as house:
-        key = place / "anna.pem"
-        officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
-        form = build_step_request("pooled", purpose="care", wait_s=UNTIL_SETTLED_S)
-        intent = (await submit_step(house, form)).intent
-        await run_cli(house, "approve", intent, *officer, "--yes")
-        assert (await submit_step(house, replace(form, wait_s=10))).outcome == "execute"
-        await run_cli(house, "approve", intent, *officer, "--withdraw")
-        await request_revote(house, services[0], intent)
+    async with run_solo_node(temp_dir) as node:
+        key = temp_dir / "anna.pem"
+        officer = ("--key", key, "--credential", await create_approver(node, key, "data-protection-officer"))
+        request = build_step_request("pooled", purpose="care", wait_s=UNTIL_SETTLED_S)
+        intent = (await submit_step(node, request)).intent
+        await run_cli(node, "approve", intent, *officer, "--yes")
+        assert (await submit_step(node, replace(request, wait_s=10))).outcome == "execute"
+        await run_cli(node, "approve", intent, *officer, "--withdraw")
+        await request_revote(node, node_services[0], intent)
         # Votes state the time of their ask, which may be ahead.
         later = report_context.now() + 60
         monkeypatch.setattr(report_context, "now", lambda: later)
-        rows = await audit(house, place / "all")
+        rows = await run_audit(node, temp_dir / "all")
         assert [row["outcome"] for row in rows] == ["approved", "execute", "defer"]
-        assert rows == await audit(house, place / "then", "--since", rows[-1]["at"])
+        assert rows == await run_audit(node, temp_dir / "then", "--since", rows[-1]["at"])
 
 
-async def test_approval_under_dropped_organization_key_is_shown_as_invalid(place: Path) -> None:
-    async with run_connected_nodes(create_coalition(place, (NORTH,), policy=POLICY)) as houses:
-        house = houses[NORTH]
-        key = place / "anna.pem"
-        spare = place / "spare.pem"
-        await publish_automation_credential(house, subject="automation/dagster")
-        credential = await create_approver(house, key, "data-protection-officer")
-        run_comity("key", "new", spare)
-        old = house.home.path / "keys/organization.pub.json"
-        for epoch, change in enumerate((("--add", spare), ("--add", spare, "--drop", old)), 1):
+async def test_approval_under_dropped_organization_key_is_shown_as_invalid(temp_dir: Path) -> None:
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH,), policy=POLICY)) as nodes:
+        node = nodes[NORTH]
+        key = temp_dir / "anna.pem"
+        spare_key = temp_dir / "spare.pem"
+        await publish_automation_credential(node, subject="automation/dagster")
+        credential = await create_approver(node, key, "data-protection-officer")
+        run_comity("key", "new", spare_key)
+        old = node.home.path / "keys/organization.pub.json"
+        for epoch, change in enumerate((("--add", spare_key), ("--add", spare_key, "--drop", old)), 1):
             if epoch == 2:
-                await run_cli(house, "key", "renew", "--organization-key", spare)
+                await run_cli(node, "key", "renew", "--organization-key", spare_key)
                 outputs = [OutputSpec("plain/a", columns=["name", "days"])]
                 intent = (
-                    await submit_step(house, build_step_request("plain/a", outputs=outputs, purpose="care"))
+                    await submit_step(node, build_step_request("plain/a", outputs=outputs, purpose="care"))
                 ).intent
-            await run_cli(house, "coalition", "rekey", *change, "--out", place / f"{epoch}.toml")
-            await run_cli(house, "coalition", "join", place / f"{epoch}.toml")
-            await house.wait_for_status(lambda status, epoch=epoch: status["epoch"] == epoch)
-        await run_cli(
-            house, "approve", intent, "--key", key, "--credential", credential, "--yes", status=None
+            await run_cli(node, "coalition", "rekey", *change, "--out", temp_dir / f"{epoch}.toml")
+            await run_cli(node, "coalition", "join", temp_dir / f"{epoch}.toml")
+            await node.wait_for_status(lambda status, epoch=epoch: status["epoch"] == epoch)
+        await run_cli(node, "approve", intent, "--key", key, "--credential", credential, "--yes", status=None)
+        await run_cli(node, "key", "renew", "--organization-key", spare_key, "--again", "all")
+        (answered_row,) = (row for row in await run_audit(node, temp_dir / "report") if row["answer"])
+        assert "is invalid as of epoch 2" in answered_row["text"]
+        delegate_options = (
+            "--subject",
+            "agent/a1",
+            "--kind",
+            "agent",
+            "--public",
+            spare_key.with_suffix(".pub.json"),
         )
-        await run_cli(house, "key", "renew", "--organization-key", spare, "--again", "all")
-        (answer,) = (row for row in await audit(house, place / "report") if row["answer"])
-        assert "is invalid as of epoch 2" in answer["text"]
-        delegate = ("--subject", "agent/a1", "--kind", "agent", "--public", spare.with_suffix(".pub.json"))
-        under = ("--class", "data-protection-officer", "--under", credential, "--key", key)
+        parent_options = ("--class", "data-protection-officer", "--under", credential, "--key", key)
         assert (
             "no longer valid"
-            in (await run_cli(house, "credential", "issue", *delegate, *under, status=2)).errors
+            in (
+                await run_cli(node, "credential", "issue", *delegate_options, *parent_options, status=2)
+            ).errors
         )
 
 
 def test_narrowed_permit_has_one_row_and_findings_apply_across_epochs() -> None:
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         north, institute = create_clinic_and_institute(
-            here, NOTHING_PERSONAL.replace("};", '&& context.purpose == "study" };')
+            harness, NOTHING_PERSONAL.replace("};", '&& context.purpose == "study" };')
         )
         north.make("secret_patients", columns=PATIENTS, purpose="care")
         north.make("released", "secret_patients", columns=("age", "sex"))
-        here.change_policy("study", [north, institute], STUDY_POLICY, NOTHING_PERSONAL)
+        harness.change_policy("study", [north, institute], STUDY_POLICY, NOTHING_PERSONAL)
         study = ("--coalition", "study")
 
-        def report_of(coalition: str, name: str) -> dict:
-            folder = here.place / name
+        def read_report_row(coalition: str, name: str) -> dict:
+            folder = harness.place / name
             north.comity("audit", "--asset", "released", "--coalition", coalition, "--out", folder)
             assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0
             (row,) = read_decision_rows(folder)
             assert (row["outcome"], row["columns_withheld"], len(row["versions"])) == ("restrict", ["age"], 1)
             return row
 
-        assert report_of("home", "at-home")["found_since"] == []
+        assert read_report_row("home", "at-home")["found_since"] == []
         (certificate,) = (
             e for e in north.list_records("study", "node_certificate") if e.header.member == institute.name
         )
         institute.comity("credential", "revoke", certificate.id.hex(), "--reason", "key_stolen", *study)
         wait_until_truthy(lambda: north.list_records("study", "revocation"))
-        said = north.reader("study").publish_verification(VerificationRequest("released", "failed"))
-        assert {"revoked node_certificate", "failed actuation"} <= {*found_in(report_of("study", "failed"))}
-        north.comity("verification", "withdraw", said.verification, *study)
-        assert "failed actuation" not in found_in(report_of("study", "withdrawn"))
+        response = north.reader("study").publish_verification(VerificationRequest("released", "failed"))
+        assert {"revoked node_certificate", "failed actuation"} <= {
+            *list_later_findings(read_report_row("study", "failed"))
+        }
+        north.comity("verification", "withdraw", response.verification, *study)
+        assert "failed actuation" not in list_later_findings(read_report_row("study", "withdrawn"))
 
 
 @pytest.mark.quick

@@ -44,15 +44,15 @@ from study_coalitions import run_study_harness
 pytestmark = pytest.mark.slow_file
 
 
-def brief(folder: Path) -> list[tuple[str, str]]:
+def list_outcomes(folder: Path) -> list[tuple[str, str]]:
     return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in read_decision_rows(folder))
 
 
-async def test_report_lists_every_outcome_and_third_party_can_verify_it(place: Path, monkeypatch) -> None:
-    async with run_audit_scenario(place) as m:
-        folder, said = await m.generate_report()
-        assert (said["complete"], said["rows_unproved"], list(said["votes"])) == (True, 0, [SOUTH])
-        assert brief(folder) == [
+async def test_report_lists_every_outcome_and_third_party_can_verify_it(temp_dir: Path, monkeypatch) -> None:
+    async with run_audit_scenario(temp_dir) as m:
+        folder, process = await m.generate_report()
+        assert (process["complete"], process["rows_unproved"], list(process["votes"])) == (True, 0, [SOUTH])
+        assert list_outcomes(folder) == [
             ("forbidden/x", "refuse"),
             ("patients", "execute"),
             ("plain/a", "execute"),
@@ -88,51 +88,51 @@ async def test_report_lists_every_outcome_and_third_party_can_verify_it(place: P
         assert rows["released", "copied"]["classes_left"] == ["released"]
         assert all(rows[key]["own_word"] for key in (("pooled", "defer"), ("released", "copied")))
         assert sum(bool(row["taken_back"]) for row in read_decision_rows(folder)) == 1
-        assert '@id("dpo")' in "".join(each.read_text() for each in folder.glob("policies/*.cedar"))
+        assert '@id("dpo")' in "".join(path.read_text() for path in folder.glob("policies/*.cedar"))
         # The partner lacks the ancestors of what it read, and fetches them.
-        theirs, said = await m.generate_report("--asset", "plain/theirs", at=m.south)
-        assert (said["rows"], said["rows_unproved"]) == (1, 0)
+        partner_report, process = await m.generate_report("--asset", "plain/theirs", node=m.south)
+        assert (process["rows"], process["rows_unproved"]) == (1, 0)
         later = report_context.now() + 8 * 86_400
         monkeypatch.setattr(report_context, "now", lambda: later)
         expired, _ = await m.generate_report("--outcome", "expired")
         assert [row["record"] for row in read_decision_rows(expired)] == [m.intents["waiting"]]
-    roots = shutil.copy(m.south.home.roots, place / "known.toml")
-    for house in (m.north, m.south):
-        shutil.rmtree(house.home.path)
-    for report_folder, count in ((folder, 14), (theirs, 1), (expired, 1)):
+    roots = shutil.copy(m.south.home.roots, temp_dir / "known.toml")
+    for node in (m.north, m.south):
+        shutil.rmtree(node.home.path)
+    for report_folder, count in ((folder, 14), (partner_report, 1), (expired, 1)):
         checked = run_comity("verify", report_folder, "--roots", roots, "--json").json
         assert (checked["rows"], checked["rows_unproved"], checked["level"]) == (count, 0, "re-judged")
         assert (checked["reworded"], checked["roots_pinned"]) == ([], True)
     # An auditor installs no extra.
-    lacking = "sys.modules.update(dict.fromkeys(('structlog', 'trio', 'starlette', 'libp2p', 'pyarrow', 'dagster')))"
-    program = f"import runpy, sys; {lacking}; runpy.run_module('comity.node.cli', run_name='__main__')"
-    said = await trio.run_process(
+    block_imports = "sys.modules.update(dict.fromkeys(('structlog', 'trio', 'starlette', 'libp2p', 'pyarrow', 'dagster')))"
+    program = f"import runpy, sys; {block_imports}; runpy.run_module('comity.node.cli', run_name='__main__')"
+    process = await trio.run_process(
         [sys.executable, "-P", "-c", program, "verify", folder], capture_stdout=True
     )
-    assert b"These roots came from the report" in said.stdout
+    assert b"These roots came from the report" in process.stdout
 
 
 @pytest.fixture(scope="module")
 def stopped_month():
     """Stopped nodes, and two reports that one made while it ran. Such a report waits for the end of its second."""
 
-    async def work(place):
-        async with run_audit_scenario(place) as m:
-            usual, _ = await m.generate_report()
-            named, _ = await m.generate_report("--names", "--template", "hipaa")
-            for house in (m.north, m.south):
-                await house.shut_down()
-        return m, usual, named
+    async def generate_reports(directory):
+        async with run_audit_scenario(directory) as m:
+            default_report, _ = await m.generate_report()
+            named_report, _ = await m.generate_report("--names", "--template", "hipaa")
+            for node in (m.north, m.south):
+                await node.shut_down()
+        return m, default_report, named_report
 
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         with capture_logs():
-            made = trio.run(work, place)
-        yield made
+            reports = trio.run(generate_reports, directory)
+        yield reports
 
 
-async def test_report_supports_filters_names_and_templates(stopped_month, place: Path) -> None:
-    m, _, named = stopped_month
-    for words, expected in (
+async def test_report_supports_filters_names_and_templates(stopped_month, temp_dir: Path) -> None:
+    m, _, named_report = stopped_month
+    for arguments, expected in (
         (("--class", "quasi_identifier", "--outcome", "restrict"), [("released", "restrict")]),
         (("--class", "health", "--outcome", "execute"), [("patients", "execute"), ("pooled", "execute")]),
         (("--asset", "forbidden/**"), [("forbidden/x", "refuse")]),
@@ -153,56 +153,56 @@ async def test_report_supports_filters_names_and_templates(stopped_month, place:
         (("--agent", "agent/a1"), []),
         (("--until", "2020-01-31"), []),
     ):
-        folder, _ = await m.generate_report(*words)
-        assert brief(folder) == expected, words
+        folder, _ = await m.generate_report(*arguments)
+        assert list_outcomes(folder) == expected, arguments
         run_comity("verify", folder)
     unnamed, _ = await m.generate_report("--no-bundles")
     # Bare letters would also match the Base64 of keys and signatures.
     assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
     assert run_comity("verify", unnamed, "--json").json["rows_unproved"] == 14
-    page = (named / "report.html").read_text()
+    page = (named_report / "report.html").read_text()
     assert "person/anna" in page
     assert "&lt;script&gt;no" in page
     assert "<script" not in page
     assert load_templates()["hipaa"].demands[0].at in page
     assert "The table does not cover 164.528(a)(3)" in page
-    with (named / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
+    with (named_report / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
         assert (
             sum(MALICIOUS_REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
         )
-    assert run_comity("verify", named, "--json").json["reworded"] == []
-    mistyped = await run_cli(m.north, "audit", "--class", "helth", "--out", place / "typo")
-    assert re.search(r"--class helth .*: health", mistyped.errors)
-    mistyped = await run_cli(
-        m.north, "audit", "--asset", "patient", "--person", "ann", "--out", place / "slip"
+    assert run_comity("verify", named_report, "--json").json["reworded"] == []
+    typo_result = await run_cli(m.north, "audit", "--class", "helth", "--out", temp_dir / "typo")
+    assert re.search(r"--class helth .*: health", typo_result.errors)
+    typo_result = await run_cli(
+        m.north, "audit", "--asset", "patient", "--person", "ann", "--out", temp_dir / "slip"
     )
-    assert f": {NORTH}/patients" in mistyped.errors
-    assert f": {NORTH}/person/anna" in mistyped.errors
-    for words in (
+    assert f": {NORTH}/patients" in typo_result.errors
+    assert f": {NORTH}/person/anna" in typo_result.errors
+    for arguments in (
         ("--template", "hipaa", "--template", "gdpr-30"),
         ("--outcome", "ok"),
         ("--template", "sox"),
         ("--since", "2999-01-01"),
         ("--since", "May"),
     ):
-        await run_cli(m.north, "audit", *words, "--out", place / "none", status=2)
-    assert "already exists" in (await run_cli(m.north, "audit", "--out", named, status=2)).errors
-    assert not list(await trio.Path(place).glob("*none*"))
+        await run_cli(m.north, "audit", *arguments, "--out", temp_dir / "none", status=2)
+    assert "already exists" in (await run_cli(m.north, "audit", "--out", named_report, status=2)).errors
+    assert not list(await trio.Path(temp_dir).glob("*none*"))
 
 
-async def test_withheld_class_is_reported_by_column_name(place: Path) -> None:
-    classed = AssetRule(
+async def test_withheld_class_is_reported_by_column_name(temp_dir: Path) -> None:
+    asset_rule = AssetRule(
         "*/patients", "health", (ColumnClass("age", "quasi_identifier"), ColumnClass("time", "plain"))
     )
-    policy = build_policy_body(assets=(classed, AssetRule("*/**", "plain")))
-    async with run_solo_node(place, policy=policy) as house:
+    policy = build_policy_body(assets=(asset_rule, AssetRule("*/**", "plain")))
+    async with run_solo_node(temp_dir, policy=policy) as node:
         await materialize_output(
-            house, await submit_step(house, build_step_request("patients", purpose="care")), b"x"
+            node, await submit_step(node, build_step_request("patients", purpose="care")), b"x"
         )
-        await submit_step(house, build_step_request("copy", "patients", purpose="survival_study"))
-        await run_cli(house, "audit", "--outcome", "restrict", "--out", place / "report")
-    assert [row["columns_withheld"] for row in read_decision_rows(place / "report")] == [["age"]]
-    run_comity("verify", place / "report")
+        await submit_step(node, build_step_request("copy", "patients", purpose="survival_study"))
+        await run_cli(node, "audit", "--outcome", "restrict", "--out", temp_dir / "report")
+    assert [row["columns_withheld"] for row in read_decision_rows(temp_dir / "report")] == [["age"]]
+    run_comity("verify", temp_dir / "report")
 
 
 def test_tampering_is_detected_even_if_node_signs_report_again(stopped_month) -> None:
@@ -247,51 +247,53 @@ def test_tampering_is_detected_even_if_node_signs_report_again(stopped_month) ->
     )
 
 
-async def test_deleted_decision_is_detected_and_identified(place: Path, monkeypatch) -> None:
+async def test_deleted_decision_is_detected_and_identified(temp_dir: Path, monkeypatch) -> None:
     monkeypatch.setattr(peer_requests, "REPORTED_VOTES_MAX", 2)
-    async with run_audit_scenario(place, busy=False) as m:
+    async with run_audit_scenario(temp_dir, with_activity=False) as m:
         for name in "abcde":
             await materialize_output(m.north, await m.submit_named_step(name, f"plain/{name}"), b"x")
         assert (await m.generate_report())[1]["votes"] == {SOUTH: 5}
         rows = "(SELECT row FROM records WHERE id = ?)"
         # The newest records leave no gap.
         delete_records(m.north, f"row >= {rows} AND log = 'execution'", bytes.fromhex(m.intents["e"]))
-        folder, said = await m.generate_report(status=1)
-        (finding,) = (each for each in said["missing"] if "Voted on" in each)
+        folder, summary = await m.generate_report(status=1)
+        (finding,) = (entry for entry in summary["missing"] if "Voted on" in entry)
         assert f"intent {m.intents['e']} " in finding
         assert f"{NORTH} requested permission to materialize {NORTH}/plain/e" in finding
         assert f"(purpose: survival_study). Voted on by {SOUTH}" in finding
         assert finding in (folder / "report.html").read_text()
-        assert run_comity("verify", folder, "--json", status=1).json["missing"] == said["missing"]
+        assert run_comity("verify", folder, "--json", status=1).json["missing"] == summary["missing"]
         about = "row IN (SELECT row FROM subjects WHERE subject = ?)"
         delete_records(m.north, f"kind = 'permit' AND {about}", bytes.fromhex(m.intents["b"]))
         await m.south.shut_down()
-        _, said = await m.generate_report(status=1)
-        (finding,) = (each for each in said["missing"] if "that this node signed" in each)
+        _, summary = await m.generate_report(status=1)
+        (finding,) = (entry for entry in summary["missing"] if "that this node signed" in entry)
         assert f"(intent {m.intents['b'][:16]}, {NORTH}/plain/b)" in finding
-        assert list(said["unasked"]) == [SOUTH]
+        assert list(summary["unasked"]) == [SOUTH]
 
 
 @pytest.mark.quick
-async def test_pruned_and_restored_periods_are_disclosed_but_are_not_findings(place: Path) -> None:
-    async with run_audit_scenario(place, busy=False) as m:
+async def test_pruned_and_restored_periods_are_disclosed_but_are_not_findings(temp_dir: Path) -> None:
+    async with run_audit_scenario(temp_dir, with_activity=False) as m:
         for number in range(5):
             await materialize_output(m.north, await m.submit_named_step(f"run-{number}", "plain/a"), b"x")
         await m.north.shut_down()
     with open_store(m.north.home.store) as store:
         prune_stopped_node(m.north.home, store, plan_pruning(store, int(time.time()) + 1))
-    folder, said = await m.generate_report()
-    assert (said["missing"], said["rows"]) == ([], 2)
+    folder, summary = await m.generate_report()
+    assert (summary["missing"], summary["rows"]) == ([], 2)
     assert "`comity node prune` removed records" in (folder / "report.html").read_text()
-    shutil.copy(m.north.home.store, place / "copy").replace(m.north.home.store)
+    shutil.copy(m.north.home.store, temp_dir / "copy").replace(m.north.home.store)
     with open_store(m.north.home.store):
-        _, said = await m.generate_report()
-    (note,) = said["restore_notes"]
-    assert note in said["uncovered"]
+        _, summary = await m.generate_report()
+    (note,) = summary["restore_notes"]
+    assert note in summary["uncovered"]
 
 
-async def test_long_or_broken_lineage_does_not_affect_proofs_of_other_rows(place: Path, monkeypatch) -> None:
-    async with run_audit_scenario(place, busy=False) as m:
+async def test_long_or_broken_lineage_does_not_affect_proofs_of_other_rows(
+    temp_dir: Path, monkeypatch
+) -> None:
+    async with run_audit_scenario(temp_dir, with_activity=False) as m:
         for number in range(8):
             await materialize_output(
                 m.north, await m.submit_named_step(f"run-{number}", "plain/a", *["plain/a"][:number]), b"x"
@@ -302,8 +304,8 @@ async def test_long_or_broken_lineage_does_not_affect_proofs_of_other_rows(place
     assert len(list(folder.glob("bundles/*"))) == 7
     assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0
     monkeypatch.setattr(bundling, "BUNDLE_RECORDS_MAX", 70)
-    folder, said = await m.generate_report()
-    assert 0 < said["rows_unproved"] == run_comity("verify", folder, "--json").json["rows_unproved"] < 8
+    folder, summary = await m.generate_report()
+    assert 0 < summary["rows_unproved"] == run_comity("verify", folder, "--json").json["rows_unproved"] < 8
     monkeypatch.undo()
     delete_records(
         m.north,
@@ -333,41 +335,45 @@ def test_csv_cells_are_escaped_against_formula_injection(values) -> None:
 @pytest.mark.parametrize("name", load_templates())
 def test_template_uses_known_fields_and_states_its_limitations(name) -> None:
     demands = load_templates()[name].demands
-    assert all(each.answer or each.cannot for each in demands)
-    assert any(each.cannot for each in demands)
+    assert all(demand.answer or demand.cannot for demand in demands)
+    assert any(demand.cannot for demand in demands)
     assert load_templates()[name].leaves_out
-    assert {field for each in demands for field in each.by} <= {"day", "month", *ReportRow.__struct_fields__}
-    assert {outcome for each in demands for outcome in each.outcomes} <= OUTCOMES.keys()
+    assert {field for demand in demands for field in demand.by} <= {
+        "day",
+        "month",
+        *ReportRow.__struct_fields__,
+    }
+    assert {outcome for demand in demands for outcome in demand.outcomes} <= OUTCOMES.keys()
 
 
 @pytest.mark.quick
 def test_report_reference_documents_every_field_outcome_and_template() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/report.md").read_text()
     assert [
-        each
-        for each in (*ReportRow.__struct_fields__, *OUTCOMES, *load_templates())
-        if f"`{each}`" not in page
+        term
+        for term in (*ReportRow.__struct_fields__, *OUTCOMES, *load_templates())
+        if f"`{term}`" not in page
     ] == []
 
 
 def test_partitions_with_different_columns_are_counted_once() -> None:
-    with run_study_harness() as here:
-        member = here.member("clinic.example")
-        here.create_coalition(
+    with run_study_harness() as harness:
+        member = harness.member("clinic.example")
+        harness.create_coalition(
             "own", [member], POLICY, RULES.replace('principal.kind == "agent" };', "true };")
         )
         outputs = [OutputSpec("patients", name, ["ward", name]) for name in "ab"]
-        answer = member.step(outputs)
+        response = member.step(outputs)
         for rows, output in enumerate(outputs, 1):
             start = member.bridge.start_output(
-                StartRequest(answer.intent, "patients", output.partition)
+                StartRequest(response.intent, "patients", output.partition)
             ).start
-            form = MaterializationRequest(
-                answer.intent, start, "patients", "0" * 64, 1, "text/csv", output.partition
+            request = MaterializationRequest(
+                response.intent, start, "patients", "0" * 64, 1, "text/csv", output.partition
             )
             withheld = [WithheldData("min_group_rows", "ward", 10 * rows)]
             member.bridge.record_materialization(
-                replace(form, rows=rows, columns=["ward"], withheld=withheld)
+                replace(request, rows=rows, columns=["ward"], withheld=withheld)
             )
         folder = member.home.with_name("report")
         member.comity("audit", "--out", folder)

@@ -32,9 +32,9 @@ def test_escaping_is_independent_of_unicode_version():
         == "ä\\U0001fae8"
     )
     assert escape_invisible_characters(f"ä{newer}") == f"ä{newer}"
-    unseen = (
-        sign
-        for sign in map(chr, range(sys.maxunicode + 1))
-        if category(sign) != "Cn" and not is_visible(sign)
+    invisible_characters = (
+        character
+        for character in map(chr, range(sys.maxunicode + 1))
+        if category(character) != "Cn" and not is_visible(character)
     )
-    assert escape_invisible_characters("".join(unseen)).isascii()
+    assert escape_invisible_characters("".join(invisible_characters)).isascii()

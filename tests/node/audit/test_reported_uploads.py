@@ -51,10 +51,10 @@ def get_upload(rows):
 
 @pytest.fixture(scope="module")
 def exports():
-    with run_study_harness() as here:
-        north, institute = run_exports(here)
-        folder = here.place / "report"
-        partner = here.place / "partner-report"
+    with run_study_harness() as harness:
+        north, institute = run_exports(harness)
+        folder = harness.place / "report"
+        partner = harness.place / "partner-report"
         write_report(north, folder, "--template", "hipaa")
         (upload,) = (r for r in north.list_records("study", "observation") if b"delivery_" in r.to_bytes())
         AuditClient(institute.reader()).fetch_records([upload.id.hex()])
@@ -66,15 +66,15 @@ def exports():
 
 
 @pytest.fixture
-def here():
-    with run_study_harness() as running:
-        yield running
+def harness():
+    with run_study_harness() as study_harness:
+        yield study_harness
 
 
 @pytest.fixture
-def north(here):
-    member = here.member(NORTH)
-    here.create_coalition("home", [member], EXPORT_POLICY)
+def north(harness):
+    member = harness.member(NORTH)
+    harness.create_coalition("home", [member], EXPORT_POLICY)
     return member
 
 
@@ -126,11 +126,11 @@ def test_partner_report_says_nothing_about_deliveries(exports):
     assert all(b"hidden-" not in file.read_bytes() for file in exports.partner.rglob("*") if file.is_file())
 
 
-def test_partner_that_has_the_version_does_not_call_it_unconfirmed(here):
-    north, institute = run_exports(here)
+def test_partner_that_has_the_version_does_not_call_it_unconfirmed(harness):
+    north, institute = run_exports(harness)
     version = record_export(north, "exports/fetched").version
     AuditClient(institute.reader()).fetch_records([version])
-    rows = write_report(institute, here.place / "report")
+    rows = write_report(institute, harness.place / "report")
     assert [row["delivery"] for row in rows if version in row["versions"]] == [""]
 
 
@@ -145,73 +145,77 @@ def test_partner_that_has_the_version_does_not_call_it_unconfirmed(here):
     ],
     ids=str,
 )
-def test_verify_rejects_details_that_the_node_did_not_sign(exports, place, change):
+def test_verify_rejects_details_that_the_node_did_not_sign(exports, temp_dir, change):
     rows = read_decision_rows(exports.folder)
     get_upload(rows).update(change)
-    errors = run_comity("verify", resign_rows(exports.north, exports.folder, place, rows), status=1).errors
+    errors = run_comity("verify", resign_rows(exports.north, exports.folder, temp_dir, rows), status=1).errors
     assert "destination, uploaded_sha256" in errors
 
 
 @pytest.mark.parametrize(("old", "new"), [("not confirmed", "reported"), ("reported", "not confirmed")])
-def test_verify_derives_the_delivery_status_again(exports, place, old, new):
+def test_verify_derives_the_delivery_status_again(exports, temp_dir, old, new):
     rows = read_decision_rows(exports.folder)
     next(row for row in rows if row["delivery"] == old)["delivery"] = new
-    errors = run_comity("verify", resign_rows(exports.north, exports.folder, place, rows), status=1).errors
+    errors = run_comity("verify", resign_rows(exports.north, exports.folder, temp_dir, rows), status=1).errors
     assert "these columns: delivery" in errors
 
 
-def test_verify_rejects_an_upload_of_another_version(exports, place):
+def test_verify_rejects_an_upload_of_another_version(exports, temp_dir):
     rows = read_decision_rows(exports.folder)
     other = next(row for row in rows if row["delivery"] == "not confirmed")
     get_upload(rows).update(asset=other["asset"], versions=other["versions"])
-    errors = run_comity("verify", resign_rows(exports.north, exports.folder, place, rows), status=1).errors
+    errors = run_comity("verify", resign_rows(exports.north, exports.folder, temp_dir, rows), status=1).errors
     assert "was not signed by the writer" in errors
 
 
-def test_report_that_hides_an_upload_is_not_whole(exports, place):
-    hidden = write_report_without_deliveries(exports.north, place / "hidden")
-    run_comity("verify", hidden, status=1)
-    resign_report(hidden, SimpleNamespace(home=NodeDirectory(exports.north.home)), with_page=True)
-    assert not run_comity("verify", hidden, "--json").json["headline"]["whole"]
+def test_report_that_hides_an_upload_is_not_whole(exports, temp_dir):
+    tampered_report = write_report_without_deliveries(exports.north, temp_dir / "hidden")
+    run_comity("verify", tampered_report, status=1)
+    resign_report(tampered_report, SimpleNamespace(home=NodeDirectory(exports.north.home)), with_page=True)
+    assert not run_comity("verify", tampered_report, "--json").json["headline"]["whole"]
 
 
-def test_filtered_report_has_only_its_own_destinations(exports, place):
-    rows = write_report(exports.north, place / "uploads", "--outcome", "delivery_reported")
+def test_filtered_report_has_only_its_own_destinations(exports, temp_dir):
+    rows = write_report(exports.north, temp_dir / "uploads", "--outcome", "delivery_reported")
     assert summarize(rows) == [("sent", "delivery_reported", "", DESTINATION)]
-    rows = write_report(exports.north, place / "decisions", "--outcome", "execute")
+    rows = write_report(exports.north, temp_dir / "decisions", "--outcome", "execute")
     assert ("sent", "execute", "reported", "") in summarize(rows)
-    assert all(b"hidden-" not in file.read_bytes() for file in place.glob("decisions/**/*") if file.is_file())
+    assert all(
+        b"hidden-" not in file.read_bytes() for file in temp_dir.glob("decisions/**/*") if file.is_file()
+    )
 
 
-def test_format_8_has_no_deliveries(exports, place, monkeypatch):
-    with monkeypatch.context() as patched:
-        patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 8)
-        rows = write_report(exports.north, place / "old")
-    run_comity("verify", place / "old", "--require", "whole")
+def test_format_8_has_no_deliveries(exports, temp_dir, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("comity.node.audit.statement.CURRENT_FORMAT", 8)
+        rows = write_report(exports.north, temp_dir / "old")
+    run_comity("verify", temp_dir / "old", "--require", "whole")
     assert [row["outcome"] for row in rows] == ["execute"] * 4
     rows[0]["outcome"] = "delivery_reported"
-    edited = resign_rows(exports.north, place / "old", place, rows, with_page=False)
-    assert "unrecognized outcome" in run_comity("verify", edited, status=1).errors
+    edited_report = resign_rows(exports.north, temp_dir / "old", temp_dir, rows, with_page=False)
+    assert "unrecognized outcome" in run_comity("verify", edited_report, status=1).errors
 
 
-def test_upload_after_the_period_confirms_the_export_and_is_listed_in_the_next(here, north, monkeypatch):
+def test_upload_after_the_period_confirms_the_export_and_is_listed_in_the_next(harness, north, monkeypatch):
     request = record_export(north, "exports/slow")
     clock = time.time_ns
-    assert summarize(write_report(north, here.place / "during")) == [("slow", "execute", "not confirmed", "")]
+    assert summarize(write_report(north, harness.place / "during")) == [
+        ("slow", "execute", "not confirmed", "")
+    ]
     boundary = format_utc_timestamp(int(time.time()) + 60)
     monkeypatch.setattr(time, "time_ns", lambda: clock() + 7_200 * 10**9)
     monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
     north.bridge.confirm_delivery(request)
     north.stop()
-    first = write_report(north, here.place / "first", "--until", boundary)
+    first = write_report(north, harness.place / "first", "--until", boundary)
     assert summarize(first) == [("slow", "execute", "reported", "")]
-    for name, options in (("second", ()), ("short", ("--after", here.place / "first"))):
-        rows = write_report(north, here.place / name, "--since", boundary, *options)
+    for name, options in (("second", ()), ("short", ("--after", harness.place / "first"))):
+        rows = write_report(north, harness.place / name, "--since", boundary, *options)
         assert get_upload(rows)["destination"] == DESTINATION
         assert "not confirmed" not in {row["delivery"] for row in rows}
 
 
-def test_pruning_keeps_every_upload_and_unconfirms_nothing(here, north):
+def test_pruning_keeps_every_upload_and_unconfirms_nothing(harness, north):
     destinations = [f"s3://outbound/{number}.csv" for number in range(4)]
     for destination in destinations:
         north.bridge.confirm_delivery(record_export(north, "exports/daily", destination))
@@ -219,47 +223,49 @@ def test_pruning_keeps_every_upload_and_unconfirms_nothing(here, north):
     home = NodeDirectory(north.home)
     with open_store(home.store) as store:
         prune_stopped_node(home, store, plan_pruning(store, int(time.time()) + 10))
-    rows = write_report(north, here.place / "report")
+    rows = write_report(north, harness.place / "report")
     assert sorted(row["destination"] for row in rows if row["destination"]) == destinations
     assert [row["delivery"] for row in rows if row["decision"]] == ["reported"] * 2
     assert sum(not row["bundle"] for row in rows) == 2
 
 
-def test_restore_from_before_the_upload_leaves_it_unconfirmed_in_an_incomplete_report(here, north):
+def test_restore_from_before_the_upload_leaves_it_unconfirmed_in_an_incomplete_report(harness, north):
     request = record_export(north, "exports/sent")
     backup = back_up_node(north)
     north.bridge.confirm_delivery(request)
-    restore_node(here, north, backup)
-    assert summarize(write_report(north, here.place / "report")) == [("sent", "execute", "not confirmed", "")]
-    run_comity("verify", here.place / "report", "--require", "whole", status=1)
+    restore_node(harness, north, backup)
+    assert summarize(write_report(north, harness.place / "report")) == [
+        ("sent", "execute", "not confirmed", "")
+    ]
+    run_comity("verify", harness.place / "report", "--require", "whole", status=1)
 
 
-def test_rows_of_the_same_second_are_in_the_order_of_their_records(here, north, monkeypatch):
+def test_rows_of_the_same_second_are_in_the_order_of_their_records(harness, north, monkeypatch):
     monkeypatch.setattr("comity.node.store.scan._PAGE_SIZE", 3)
     for number in range(8):
         north.bridge.confirm_delivery(record_export(north, f"exports/{number}"))
-    rows = write_report(north, here.place / "report")
+    rows = write_report(north, harness.place / "report")
     assert [(row["asset"][-1], row["outcome"]) for row in rows] == [
         (str(number), outcome) for number in range(8) for outcome in ("execute", "delivery_reported")
     ]
 
 
-def test_lost_details_leave_the_upload_without_a_destination(here, north):
+def test_lost_details_leave_the_upload_without_a_destination(harness, north):
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     north.stop()
     with closing(sqlite3.connect(NodeDirectory(north.home).store)) as database, database:
         database.execute("DELETE FROM deliveries")
-    rows = write_report(north, here.place / "report")
+    rows = write_report(north, harness.place / "report")
     assert summarize(rows) == [("sent", "delivery_reported", "", ""), ("sent", "execute", "reported", "")]
-    assert "destination not available" in (here.place / "report/report.html").read_text()
+    assert "destination not available" in (harness.place / "report/report.html").read_text()
 
 
-def test_report_of_each_coalition_shows_the_upload(here, north):
-    here.create_coalition("study", [north, here.member(INSTITUTE)], EXPORT_POLICY)
+def test_report_of_each_coalition_shows_the_upload(harness, north):
+    harness.create_coalition("study", [north, harness.member(INSTITUTE)], EXPORT_POLICY)
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     settle()
     for name in ("home", "study"):
-        assert summarize(write_report(north, here.place / name, "--coalition", name)) == [
+        assert summarize(write_report(north, harness.place / name, "--coalition", name)) == [
             ("sent", "delivery_reported", "", DESTINATION),
             ("sent", "execute", "reported", ""),
         ]

@@ -26,17 +26,17 @@ ALL = ("--require", "enforced,whole,witnessed")
 
 @pytest.fixture(scope="module")
 def days():
-    with create_short_temp_dir() as place, create_two_day_reports(place) as made:
-        yield made
+    with create_short_temp_dir() as directory, create_two_day_reports(directory) as reports:
+        yield reports
 
 
 @pytest.mark.slow
 def test_subtree_roots_combine_to_root_of_full_tree():
-    chance = Random(3)
+    rng = Random(3)
     for size in range(1, 200):
-        leaves = [chance.randbytes(32) for _ in range(size)]
+        leaves = [rng.randbytes(32) for _ in range(size)]
         tree = IncrementalMerkleTree()
-        cut = chance.randrange(size)
+        cut = rng.randrange(size)
         subtrees = [*iter_covering_subtrees(0, cut), *iter_covering_subtrees(cut, size)]
         for first, count in subtrees:
             tree.add_subtree(count, IncrementalMerkleTree(leaves[first : first + count]).compute_root())
@@ -45,11 +45,15 @@ def test_subtree_roots_combine_to_root_of_full_tree():
 
 
 def test_short_report_matches_full_report_with_fewer_ids(days):
-    short, whole = (
+    short_report, full_report = (
         run_comity("verify", new, "--after", days.earlier, *ALL, "--json").json
         for new in (days.short, days.whole)
     )
-    assert (short["continues"], whole["continues"], short["timeline"]) == (True, True, whole["timeline"])
+    assert (short_report["continues"], full_report["continues"], short_report["timeline"]) == (
+        True,
+        True,
+        full_report["timeline"],
+    )
     assert read_decision_rows(days.short) == read_decision_rows(days.whole)
     assert sorted(row["outcome"] for row in read_decision_rows(days.short)) == [
         "declined",
@@ -64,14 +68,14 @@ def test_short_report_matches_full_report_with_fewer_ids(days):
 
 
 @pytest.mark.slow
-def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, place):
-    copy = days.clinic.copy(place)
+def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, temp_dir):
+    copy = days.clinic.copy(temp_dir)
     run_comity("observe", "start", "plain/a", "--home", copy.home.path)
     run_comity("key", "renew", "--home", copy.home.path)
     copy.run()
     earlier = days.short
-    for words in ((), ("--no-bundles",), ("--outcome", "refuse"), ("--since", "2020-01-01")):
-        folder, report = copy.audit("--after", earlier, *words)
+    for arguments in ((), ("--no-bundles",), ("--outcome", "refuse"), ("--since", "2020-01-01")):
+        folder, report = copy.audit("--after", earlier, *arguments)
         assert run_comity("verify", folder, "--after", earlier, "--json").json["continues"]
         assert "Audit mode was turned on" in str(report["headline"]["reasons"]["enforced"])
         earlier = folder
@@ -79,7 +83,7 @@ def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, pla
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
-    ("script", "words"),
+    ("script", "message"),
     [
         (f"DELETE FROM records WHERE {REFUSAL_FILTER}", "is missing"),
         ("UPDATE records SET at = 5 WHERE log = 'execution'", "has no row for"),
@@ -91,28 +95,28 @@ def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, pla
         ("DELETE FROM logs", "does not continue"),
     ],
 )
-def test_store_edit_is_reported_as_finding(days, place, script, words):
+def test_store_edit_is_reported_as_finding(days, temp_dir, script, message):
     assert is_reported_missing(
-        days.clinic.copy(place, script).audit("--after", days.earlier, "--since", days.since, status=1)[1],
-        words,
+        days.clinic.copy(temp_dir, script).audit("--after", days.earlier, "--since", days.since, status=1)[1],
+        message,
     )
 
 
-def test_continuity_proof_fails_if_old_id_was_replaced(days, place, monkeypatch):
+def test_continuity_proof_fails_if_old_id_was_replaced(days, temp_dir, monkeypatch):
     script = f"UPDATE leaves SET id = zeroblob(32) WHERE position = 70; DELETE FROM subtrees; {DELETE_CHECKPOINTS_SQL}"
-    copy = days.clinic.copy(place, script)
-    words = ("--after", days.earlier, "--no-bundles")
+    copy = days.clinic.copy(temp_dir, script)
+    arguments = ("--after", days.earlier, "--no-bundles")
     copy.run()
-    assert is_reported_missing(copy.audit(*words, status=1)[1], "does not continue")
+    assert is_reported_missing(copy.audit(*arguments, status=1)[1], "does not continue")
     monkeypatch.setattr("comity.node.audit.log_writing.LogWriter._iter_earlier_checkpoints", lambda *_: ())
-    folder, _ = copy.audit(*words)
+    folder, _ = copy.audit(*arguments)
     assert (
         run_comity("verify", folder, "--after", days.earlier, "--json", status=1).json["continues"] is False
     )
 
 
-def test_subtree_root_cannot_replace_ids_within_period(days, place):
-    folder = shutil.copytree(days.short, place / "report")
+def test_subtree_root_cannot_replace_ids_within_period(days, temp_dir):
+    folder = shutil.copytree(days.short, temp_dir / "report")
     statement = json.loads((folder / "statement.json").read_text())
     ids = (folder / "log/1.ids").read_bytes()
     ((origin, size),) = statement["log"]["logs"].items()
@@ -150,24 +154,24 @@ def test_subtrees_must_be_complete_and_disjoint_and_follow_earlier_report(change
 
 @pytest.mark.slow
 def test_report_chain_keeps_fingerprint_lists_changes_once_and_reports_gaps():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], HOME_POLICY)
-        pin = ("--fingerprint", north.comity("coalition", "show")["fingerprint"], "--json")
-        here.change_policy("home", [north], HOME_POLICY, NOTHING_PERSONAL)
-        north.comity("audit", "--out", here.place / "0")
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], HOME_POLICY)
+        pin_options = ("--fingerprint", north.comity("coalition", "show")["fingerprint"], "--json")
+        harness.change_policy("home", [north], HOME_POLICY, NOTHING_PERSONAL)
+        north.comity("audit", "--out", harness.place / "0")
         reports = []
         for number in (1, 2):
             north.make("secret_patients_2")
-            after = ("--after", here.place / str(number - 1))
-            north.comity("audit", *after, "--out", here.place / str(number))
-            reports.append(run_comity("verify", here.place / str(number), *after, *pin).json)
+            after = ("--after", harness.place / str(number - 1))
+            north.comity("audit", *after, "--out", harness.place / str(number))
+            reports.append(run_comity("verify", harness.place / str(number), *after, *pin_options).json)
         assert [(report["gap"], report["rows"]) for report in reports] == [(None, 1)] * 2
         assert (reports[0]["before"], reports[1]["timeline"]) == (reports[1]["since"], [])
         north.comity(
-            "audit", "--since", format_utc_timestamp(reports[1]["since"]), "--out", here.place / "late"
+            "audit", "--since", format_utc_timestamp(reports[1]["since"]), "--out", harness.place / "late"
         )
-        assert run_comity("verify", here.place / "late", "--after", here.place / "0").output.startswith(
+        assert run_comity("verify", harness.place / "late", "--after", harness.place / "0").output.startswith(
             "Neither report"
         )
-        run_comity("verify", here.place / "2", "--fingerprint", "0" * 32, status=1)
+        run_comity("verify", harness.place / "2", "--fingerprint", "0" * 32, status=1)

@@ -25,9 +25,9 @@ pytestmark = pytest.mark.xdist_group("report_statuses")
 
 @pytest.fixture(scope="module")
 def report():
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         with capture_logs():
-            node, folder = trio.run(create_status_report, place)
+            node, folder = trio.run(create_status_report, directory)
         yield node, folder
 
 
@@ -79,13 +79,13 @@ def test_bundles_include_a_discarded_result_only_if_a_status_depends_on_it(repor
     assert (report[1] / "bundles/0001.bundle").read_bytes().count(b"\xcd" * 32) == 1
 
 
-def test_unwritten_partitions_are_listed_only_with_names(report, place):
-    node, anonymous = report
-    assert "key00" not in (anonymous / "decisions.jsonl").read_text()
-    run_comity("audit", "--home", node.home.path, "--names", "--out", place / "named")
-    run_comity("verify", place / "named")
+def test_unwritten_partitions_are_listed_only_with_names(report, temp_dir):
+    node, anonymous_report = report
+    assert "key00" not in (anonymous_report / "decisions.jsonl").read_text()
+    run_comity("audit", "--home", node.home.path, "--names", "--out", temp_dir / "named")
+    run_comity("verify", temp_dir / "named")
     (text,) = (
-        row["text"] for row in read_decision_rows(place / "named") if "Requested partitions" in row["text"]
+        row["text"] for row in read_decision_rows(temp_dir / "named") if "Requested partitions" in row["text"]
     )
     assert ": key00, " in text
     assert "and 1 more" in text.partition("key11")[2]
@@ -120,31 +120,31 @@ def test_templates_never_count_blocked_and_written_rows_together():
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_verify_derives_the_field_again(report, place, change):
+def test_verify_derives_the_field_again(report, temp_dir, change):
     node, original = report
-    folder = shutil.copytree(original, place / "report")
+    folder = shutil.copytree(original, temp_dir / "report")
     rows = [row | change if row["asset"].endswith("/blocked") else row for row in read_decision_rows(folder)]
     (folder / "decisions.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(rows))
     errors = run_comity("verify", resign_report(folder, node, with_page=True), status=1).errors
     assert f"these columns: {next(iter(change))}" in errors
 
 
-def test_each_hidden_stop_is_a_finding(report, place):
+def test_each_hidden_stop_is_a_finding(report, temp_dir):
     node, original = report
     stops = [stop for row in read_decision_rows(original) for stop in row["stops"]]
     checked = run_comity(
-        "verify", write_report_without_stops(node, place / "hidden"), "--json", status=1
+        "verify", write_report_without_stops(node, temp_dir / "hidden"), "--json", status=1
     ).json
     assert checked["missing_count"] == len(stops)
     assert all(stop in " ".join(checked["missing"]) for stop in stops)
 
 
-def test_report_continues_a_format_7_report(report, place, monkeypatch):
+def test_report_continues_a_format_7_report(report, temp_dir, monkeypatch):
     home = report[0].home.path
-    old = place / "old"
-    new = place / "new"
-    with monkeypatch.context() as patched:
-        patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 7)
+    old = temp_dir / "old"
+    new = temp_dir / "new"
+    with monkeypatch.context() as patch:
+        patch.setattr("comity.node.audit.statement.CURRENT_FORMAT", 7)
         run_comity("audit", "--home", home, "--out", old)
     assert run_comity("verify", old, "--json").json["statuses"] is None
     options = ("--after", old, "--json")
@@ -155,22 +155,22 @@ def test_report_continues_a_format_7_report(report, place, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_stop_long_after_its_permit_belongs_to_the_later_period(place, services, monkeypatch):
+async def test_stop_long_after_its_permit_belongs_to_the_later_period(temp_dir, node_services, monkeypatch):
     clock = time.time_ns
-    async with run_solo_node(place) as node:
+    async with run_solo_node(temp_dir) as node:
         step = await submit_step(node, build_step_request("plain/slow"))
-        await run_cli(node, "audit", "--out", place / "earlier")
+        await run_cli(node, "audit", "--out", temp_dir / "earlier")
         monkeypatch.setattr(time, "time_ns", lambda: clock() + 7_200 * 10**9)
         monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
-        await StepRunner(node, services[0]).stop(step, "plain/slow", "failed")
-        options = ("--after", place / "earlier", "--since", format_utc_timestamp(int(time.time()) - 60))
-        await run_cli(node, "audit", *options, "--out", place / "later")
+        await StepRunner(node, node_services[0]).stop(step, "plain/slow", "failed")
+        options = ("--after", temp_dir / "earlier", "--since", format_utc_timestamp(int(time.time()) - 60))
+        await run_cli(node, "audit", *options, "--out", temp_dir / "later")
         await node.shut_down()
-    assert run_comity("verify", place / "later", "--require", "whole", "--json").json["statuses"] == {
+    assert run_comity("verify", temp_dir / "later", "--require", "whole", "--json").json["statuses"] == {
         "failed": 1
     }
     # The permit's header is outside the report, so the hidden stop is a gap, which the page fails to mention.
-    hidden = write_report_without_stops(node, place / "hidden", *options)
-    run_comity("verify", hidden, status=1)
-    checked = run_comity("verify", resign_report(hidden, node, with_page=True), "--json").json
+    tampered_report = write_report_without_stops(node, temp_dir / "hidden", *options)
+    run_comity("verify", tampered_report, status=1)
+    checked = run_comity("verify", resign_report(tampered_report, node, with_page=True), "--json").json
     assert not checked["headline"]["whole"]

@@ -26,18 +26,18 @@ CHANGES = 60 if os.environ.get("COMITY_THOROUGH") else 2
 
 @pytest.fixture(scope="module")
 def reports():
-    async def work(place):
-        async with run_audit_scenario(place) as m:
-            whole, _ = await m.generate_report("--names")
-            return m.north, whole
+    async def generate_reports(directory):
+        async with run_audit_scenario(directory) as m:
+            full_report, _ = await m.generate_report("--names")
+            return m.north, full_report
 
-    with create_short_temp_dir() as place:
+    with create_short_temp_dir() as directory:
         with capture_logs():
-            made = trio.run(work, place)
-        yield made
+            generated_reports = trio.run(generate_reports, directory)
+        yield generated_reports
 
 
-def facts(folder, *, with_page):
+def read_verified_facts(folder, *, with_page):
     """None if the report fails. The period is the operator's choice, and so is the number of withheld rows."""
     result = run_comity("verify", folder, *ALL, "--json", status=None)
     assert result.status in (0, 1, 2)
@@ -45,42 +45,42 @@ def facts(folder, *, with_page):
         return None
     rows = [row | {"rows_withheld": 0} for row in read_decision_rows(folder)]
     events = [(event["at"], event["what"], event["record"]) for event in result.json["timeline"]]
-    shown = [
+    displayed_files = [
         *folder.glob("policies/*"),
         *([] if with_page else [folder / "report.html", folder / "decisions.csv"]),
     ]
-    return rows, events, result.json["totals"], {path.name: path.read_bytes() for path in shown}
+    return rows, events, result.json["totals"], {path.name: path.read_bytes() for path in displayed_files}
 
 
-def changed(data, chance):
+def mutate_bytes(data, rng):
     """Another digit, letter or byte, or a line less or more."""
-    pattern, new = chance.choice(
+    pattern, new = rng.choice(
         [
             (rb"\d", lambda old: b"%d" % ((int(old) + 1) % 10)),
             (rb"[a-y]", lambda old: bytes([old[0] + 1])),
-            (rb"(?s).", lambda old: bytes([old[0] ^ 1 << chance.randrange(8)])),
-            (rb".+\n?", lambda old: old * chance.choice((0, 2))),
+            (rb"(?s).", lambda old: bytes([old[0] ^ 1 << rng.randrange(8)])),
+            (rb".+\n?", lambda old: old * rng.choice((0, 2))),
         ]
     )
-    match = chance.choice(list(re.finditer(pattern, data)))
+    match = rng.choice(list(re.finditer(pattern, data)))
     return data[: match.start()] + new(match[0]) + data[match.end() :]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("with_page", [False, True])
-def test_random_edits_fail_verification_or_leave_facts_unchanged(reports, place, with_page):
+def test_random_edits_fail_verification_or_leave_facts_unchanged(reports, temp_dir, with_page):
     north, report = reports
-    chance = Random(63)
-    true = facts(report, with_page=with_page)
+    rng = Random(63)
+    original_facts = read_verified_facts(report, with_page=with_page)
     signed = set()
-    assert true is not None
+    assert original_facts is not None
     names = sorted(path.relative_to(report) for path in report.rglob("*") if path.is_file())
     for number, name in enumerate([*names, *["statement.json", "decisions.jsonl"] * 3] * CHANGES):
-        folder = shutil.copytree(report, place / str(number))
-        (folder / name).write_bytes(changed((folder / name).read_bytes(), chance))
+        folder = shutil.copytree(report, temp_dir / str(number))
+        (folder / name).write_bytes(mutate_bytes((folder / name).read_bytes(), rng))
         with suppress(ComityError, msgspec.DecodeError, UnicodeDecodeError, FileNotFoundError):
             signed.add(resign_report(folder, north, with_page=with_page))
-        assert facts(folder, with_page=with_page) in (None, true), (number, name)
+        assert read_verified_facts(folder, with_page=with_page) in (None, original_facts), (number, name)
         shutil.rmtree(folder)
     assert len(signed) > 0.8 * len(names) * CHANGES
 
@@ -92,18 +92,18 @@ def with_rows(report, north, folder, rows):
 
 
 @pytest.mark.slow
-def test_detects_omitted_request_or_copy_row(reports, place):
+def test_detects_omitted_request_or_copy_row(reports, temp_dir):
     north, report = reports
     rows = read_decision_rows(report)
     assert {"copied", "copy_approved"} <= {row["outcome"] for row in rows}
     for record in {row["record"] for row in rows}:
-        folder = with_rows(report, north, place / record, [row for row in rows if row["record"] != record])
+        folder = with_rows(report, north, temp_dir / record, [row for row in rows if row["record"] != record])
         assert "has no row for" in run_comity("verify", folder, status=1).output
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["declined", "quarantined"])
-def test_detects_decline_or_rollback_omitted_with_its_record(reports, place, monkeypatch, hidden):
+def test_detects_decline_or_rollback_omitted_with_its_record(reports, temp_dir, monkeypatch, hidden):
     north, _ = reports
     if hidden == "declined":
         monkeypatch.setattr(
@@ -111,17 +111,17 @@ def test_detects_decline_or_rollback_omitted_with_its_record(reports, place, mon
         )
     else:
         monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("revocation",))
-    run_comity("audit", "--home", north.home.path, "--out", place / "report", status=1)
+    run_comity("audit", "--home", north.home.path, "--out", temp_dir / "report", status=1)
     monkeypatch.undo()
-    assert "has no row for" in run_comity("verify", place / "report", status=1).output
+    assert "has no row for" in run_comity("verify", temp_dir / "report", status=1).output
 
 
-def test_row_without_proof_is_marked_unverified_and_fails_completeness(reports, place):
+def test_row_without_proof_is_marked_unverified_and_fails_completeness(reports, temp_dir):
     north, report = reports
-    unproved = load_wording(CURRENT_FORMAT)("own.unproved")
-    lie = {"outcome": "execute", "bundle": "", "own_word": unproved, "text": "All is well."}
-    rows = [row | lie if row["outcome"] == "refuse" else row for row in read_decision_rows(report)]
-    folder = with_rows(report, north, place / "report", rows)
+    unproved_text = load_wording(CURRENT_FORMAT)("own.unproved")
+    false_fields = {"outcome": "execute", "bundle": "", "own_word": unproved_text, "text": "All is well."}
+    rows = [row | false_fields if row["outcome"] == "refuse" else row for row in read_decision_rows(report)]
+    folder = with_rows(report, north, temp_dir / "report", rows)
     assert run_comity("verify", folder, *ALL, "--json", status=1).json["unmet"] == ["whole"]
     assert "Reported by the operator (unverified):</b> All is well." in (folder / "report.html").read_text()
 
@@ -138,37 +138,41 @@ def test_free_text_in_statement_is_escaped_and_marked_unverified(reports):
 
 
 @pytest.mark.slow
-def test_downgrading_report_format_does_not_bypass_requirements(reports, place, monkeypatch):
+def test_downgrading_report_format_does_not_bypass_requirements(reports, temp_dir, monkeypatch):
     north, report = reports
-    with monkeypatch.context() as patched:
-        patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 5)
-        run_comity("audit", "--home", north.home.path, "--out", place / "fifth")
-    folder = tamper_and_resign_report(place / "fifth", north, "statement.json", '"v": 5', '"v": 4')
+    with monkeypatch.context() as patch:
+        patch.setattr("comity.node.audit.statement.CURRENT_FORMAT", 5)
+        run_comity("audit", "--home", north.home.path, "--out", temp_dir / "fifth")
+    folder = tamper_and_resign_report(temp_dir / "fifth", north, "statement.json", '"v": 5', '"v": 4')
     folder = tamper_and_resign_report(folder, north, "report.html", "was refused", "was welcome")
     first, second, *_ = run_comity("verify", folder).output.splitlines()
     assert first.startswith("The HTML page was not verified")
     assert "1 refuse" in second
     for part in ("enforced", "whole", "witnessed"):
         assert run_comity("verify", folder, "--require", part, "--json", status=1).json["unmet"] == [part]
-    usage = tamper_and_resign_report(report, north, "statement.json", '"claim": "audit"', '"claim": "usage"')
-    run_comity("verify", usage, status=1)
+    usage_report = tamper_and_resign_report(
+        report, north, "statement.json", '"claim": "audit"', '"claim": "usage"'
+    )
+    run_comity("verify", usage_report, status=1)
 
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("written", "claimed"), [(9, 8), (8, 9), (8, 7), (7, 8), (7, 6), (6, 7), (7, 5), (5, 7)]
 )
-def test_rejects_wording_from_another_format(reports, place, monkeypatch, written, claimed):
+def test_rejects_wording_from_another_format(reports, temp_dir, monkeypatch, written, claimed):
     north, _ = reports
     monkeypatch.setattr("comity.node.audit.statement.CURRENT_FORMAT", written)
     for name, options in (("rows", ()), ("empty", ("--until", "2020-01-01"))):
-        run_comity("audit", "--home", north.home.path, "--out", place / name, *options)
-        checked = run_comity("verify", place / name, "--json").json
+        run_comity("audit", "--home", north.home.path, "--out", temp_dir / name, *options)
+        checked = run_comity("verify", temp_dir / name, "--json").json
         assert (checked["form"], checked["page_checked"], checked["reworded"]) == (written, True, [])
-        relabeled = tamper_and_resign_report(
-            place / name, north, "statement.json", f'"v": {written}', f'"v": {claimed}'
+        relabeled_report = tamper_and_resign_report(
+            temp_dir / name, north, "statement.json", f'"v": {written}', f'"v": {claimed}'
         )
-        assert run_comity("verify", relabeled, "--json", status=1).json["error"]["code"] == "folder_wrong"
+        assert (
+            run_comity("verify", relabeled_report, "--json", status=1).json["error"]["code"] == "folder_wrong"
+        )
 
 
 @pytest.mark.parametrize(
@@ -187,32 +191,38 @@ def test_rejects_a_single_phrase_from_an_earlier_format(reports, name, key):
     assert name in run_comity("verify", folder, status=1).errors
 
 
-def test_rejects_row_that_ignores_logged_revocation(reports, place, monkeypatch):
+def test_rejects_row_that_ignores_logged_revocation(reports, temp_dir, monkeypatch):
     monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("actuation", "verification"))
-    run_comity("audit", "--home", reports[0].home.path, "--out", place / "report")
-    assert "in these columns: outcome" in run_comity("verify", place / "report", status=1).errors
+    run_comity("audit", "--home", reports[0].home.path, "--out", temp_dir / "report")
+    assert "in these columns: outcome" in run_comity("verify", temp_dir / "report", status=1).errors
 
 
-def test_rejects_report_with_inconsistent_files(reports, place):
+def test_rejects_report_with_inconsistent_files(reports, temp_dir):
     north, report = reports
     rows = read_decision_rows(report)
-    twice = with_rows(report, north, place / "twice", [*rows, rows[0]])
-    longer, unlisted, unsigned, other = (shutil.copytree(report, place / name) for name in "abcd")
-    (longer / "log/1.ids").write_bytes((report / "log/1.ids").read_bytes() + bytes(32))
-    (unlisted / "log/headers").unlink()
-    (unsigned / "statement.json").write_bytes((report / "statement.json").read_bytes() + b" ")
+    duplicate_row_report = with_rows(report, north, temp_dir / "twice", [*rows, rows[0]])
+    longer_report, unlisted_report, unsigned_report, other = (
+        shutil.copytree(report, temp_dir / name) for name in "abcd"
+    )
+    (longer_report / "log/1.ids").write_bytes((report / "log/1.ids").read_bytes() + bytes(32))
+    (unlisted_report / "log/headers").unlink()
+    (unsigned_report / "statement.json").write_bytes((report / "statement.json").read_bytes() + b" ")
     shutil.copy(report / "bundles/0001.bundle", other / "statement.bundle")
-    for folder, words in (
-        (twice, "twice"),
-        (resign_report(longer, north), "record IDs according to statement.json"),
-        (resign_report(unlisted, north), "required file log/headers"),
-        (unsigned, "not the statement that was signed"),
+    for folder, message in (
+        (duplicate_row_report, "twice"),
+        (resign_report(longer_report, north), "record IDs according to statement.json"),
+        (resign_report(unlisted_report, north), "required file log/headers"),
+        (unsigned_report, "not the statement that was signed"),
         (other, "not the statement that was signed"),
     ):
-        assert words in run_comity("verify", folder, status=1).errors
-    run_comity("audit", "--home", north.home.path, "--asset", "pooled", "--out", place / "filtered")
-    fewer = [row for row in read_decision_rows(place / "filtered") if row["outcome"] != "approved"]
+        assert message in run_comity("verify", folder, status=1).errors
+    run_comity("audit", "--home", north.home.path, "--asset", "pooled", "--out", temp_dir / "filtered")
+    remaining_rows = [
+        row for row in read_decision_rows(temp_dir / "filtered") if row["outcome"] != "approved"
+    ]
     assert (
         "is missing the `approved` row"
-        in run_comity("verify", with_rows(place / "filtered", north, place / "e", fewer), status=1).errors
+        in run_comity(
+            "verify", with_rows(temp_dir / "filtered", north, temp_dir / "e", remaining_rows), status=1
+        ).errors
     )

@@ -29,34 +29,40 @@ OFF = AuditModeScope().to_record_parameters()[0]
 
 
 @pytest.fixture(scope="module")
-def world() -> MemoryCoalition:
+def coalition() -> MemoryCoalition:
     return MemoryCoalition()
 
 
-def control(world: MemoryCoalition, at: int, claim: str, parameters: Any, by: Any = None) -> SignedRecord:
+def create_control_record(
+    coalition: MemoryCoalition, at: int, claim: str, parameters: Any, by: Any = None
+) -> SignedRecord:
     body = Observation(salt=NO_SALT, claim=claim, parameters=parameters)
-    author = by or world[NORTH].node
+    author = by or coalition[NORTH].node
     subject = (compute_control_subject(claim),)
     return author.create_record("observation", body, START + at, subject=subject, outcome="observed")
 
 
-def timeline(
-    world: MemoryCoalition, records: list[SignedRecord], since: int, before: int, *more: SignedRecord
+def compute_timeline(
+    coalition: MemoryCoalition, records: list[SignedRecord], since: int, before: int, *more: SignedRecord
 ) -> Timeline:
-    def find(wanted: bytes) -> Any:
-        held = world[NORTH].holdings.get(wanted)
-        found = held.record if held else next((each for each in more if each.id == wanted), None)
-        return found and decode_stored_record(found.to_bytes())
+    def find_record(record_id: bytes) -> Any:
+        stored_record = coalition[NORTH].record_set.get(record_id)
+        record = (
+            stored_record.record
+            if stored_record
+            else next((candidate for candidate in more if candidate.id == record_id), None)
+        )
+        return record and decode_stored_record(record.to_bytes())
 
-    past = GovernanceHistory(find, NORTH, START, names=False)
-    past.load_governance_records([decode_stored_record(world.genesis.to_bytes())], [])
-    stored = [decode_stored_record(each.to_bytes()) for each in records]
-    assert all(belongs_in_timeline(each.header.kind, each.header.subject) for each in stored)
-    return build_timeline(stored, past, START + since, START + before, {})
+    history = GovernanceHistory(find_record, NORTH, START, names=False)
+    history.load_governance_records([decode_stored_record(coalition.genesis.to_bytes())], [])
+    stored = [decode_stored_record(record.to_bytes()) for record in records]
+    assert all(belongs_in_timeline(record.header.kind, record.header.subject) for record in stored)
+    return build_timeline(stored, history, START + since, START + before, {})
 
 
 @pytest.mark.parametrize(
-    ("said", "green", "not_green"),
+    ("controls", "green_times", "doubted_times"),
     [
         ([(10, "audit_mode", ON), (20, "audit_mode", OFF)], (9, 21), (10, 15, 20)),
         ([(10, "audit_mode", ON)], (9,), (10, 999)),
@@ -81,38 +87,45 @@ def timeline(
     ],
 )
 def test_control_records_flag_exactly_the_affected_seconds(
-    world: MemoryCoalition, said: list, green: tuple, not_green: tuple
+    coalition: MemoryCoalition, controls: list, green_times: tuple, doubted_times: tuple
 ) -> None:
-    records = [control(world, *each) for each in said]
-    doubted = tuple(at for at in (*green, *not_green) if timeline(world, records, at, at + 1).doubts)
-    assert doubted == not_green
+    records = [create_control_record(coalition, *entry) for entry in controls]
+    actual = tuple(
+        at for at in (*green_times, *doubted_times) if compute_timeline(coalition, records, at, at + 1).doubts
+    )
+    assert actual == doubted_times
 
 
-def test_audit_mode_events_list_assets_and_report_truncation(world: MemoryCoalition) -> None:
-    many = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
-    parts = [ON, *many.to_record_parameters(), OFF, *[ON, OFF] * LISTED_ITEMS_MAX]
-    found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
-    begins, changes, ends = found.events[:3]
+def test_audit_mode_events_list_assets_and_report_truncation(coalition: MemoryCoalition) -> None:
+    large_scope = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
+    parts = [ON, *large_scope.to_record_parameters(), OFF, *[ON, OFF] * LISTED_ITEMS_MAX]
+    timeline = compute_timeline(
+        coalition,
+        [create_control_record(coalition, at, "audit_mode", part) for at, part in enumerate(parts)],
+        0,
+        99,
+    )
+    begins, changes, ends = timeline.events[:3]
     assert (begins.what, begins.text) == (
         "audit_mode_begins",
         f"Audit mode was turned on for {NORTH}/export.",
     )
     assert (changes.what, ends.what) == ("audit_mode_changes", "audit_mode_ends")
     assert changes.text.endswith("table_19 (and 480 more patterns).")
-    assert found.doubts[-1].text == "Additional audit mode periods not listed here: 2."
+    assert timeline.doubts[-1].text == "Additional audit mode periods not listed here: 2."
 
 
-def test_only_valid_and_relevant_records_become_events(world: MemoryCoalition) -> None:
-    north = world[NORTH]
-    south = world[SOUTH]
-    world.distribute_records(north.credential("operator/anna", kind="person"))
+def test_only_valid_and_relevant_records_become_events(coalition: MemoryCoalition) -> None:
+    north = coalition[NORTH]
+    south = coalition[SOUTH]
+    coalition.distribute_records(north.credential("operator/anna", kind="person"))
     person = north.credentials["operator/anna"][0]
     intent = north.intent()
     records = [
-        world.genesis,
-        control(world, 0, "audit_mode", ON),
-        control(world, 1, "audit_mode", OFF, south.node),
-        control(world, 1, "audit_mode", OFF, person),
+        coalition.genesis,
+        create_control_record(coalition, 0, "audit_mode", ON),
+        create_control_record(coalition, 1, "audit_mode", OFF, south.node),
+        create_control_record(coalition, 1, "audit_mode", OFF, person),
         north.owner_policy(1),
         north.owner_policy(2),
         south.revoke(person.authority),
@@ -120,42 +133,45 @@ def test_only_valid_and_relevant_records_become_events(world: MemoryCoalition) -
         north.suspend(person.authority, START + 99),
         revoked := north.revoke(person.authority),
     ]
-    found = timeline(world, records, -START, 999, intent)
-    assert [each.what for each in found.events] == [
+    timeline = compute_timeline(coalition, records, -START, 999, intent)
+    assert [event.what for event in timeline.events] == [
         "members",
         "audit_mode_begins",
         "rules",
         "suspension",
         "revocation",
     ]
-    assert found.events[-1].record == revoked.id.hex()
-    assert found.events[-1].text.startswith(
+    assert timeline.events[-1].record == revoked.id.hex()
+    assert timeline.events[-1].text.startswith(
         f"The credential issued to person {person.authority.hex()[:8]} of {NORTH}"
     )
-    assert "has not been turned off" in found.doubts[0].text
+    assert "has not been turned off" in timeline.doubts[0].text
 
 
-def test_epoch_becomes_event_if_it_changes_members_or_rules(world: MemoryCoalition) -> None:
-    chain = [decode_stored_record(world.genesis.to_bytes())]
+def test_epoch_becomes_event_if_it_changes_members_or_rules(coalition: MemoryCoalition) -> None:
+    chain = [decode_stored_record(coalition.genesis.to_bytes())]
     first, second, *others = chain[0].body.members
-    rekeyed = {"members": (replace(second, keys=first.keys), *others)}
+    rekey_changes = {"members": (replace(second, keys=first.keys), *others)}
     for number, changes in enumerate(
-        ({"quorum": 4}, {"taxonomy": bytes(32)}, {"members": (second, *others)}, rekeyed)
+        ({"quorum": 4}, {"taxonomy": bytes(32)}, {"members": (second, *others)}, rekey_changes)
     ):
         body = replace(chain[-1].body, previous=chain[-1].id, **changes)
         chain.append(replace(chain[-1], id=bytes([number]) * 32, body=body))
-    past = GovernanceHistory(lambda _: None, NORTH, START, names=False)
-    past.load_governance_records(chain, [])
-    drafted = chain[0].header.at
-    times = {0: (0, drafted), 2: (drafted + 100, drafted + 200), 3: (drafted, drafted + 200)}
-    arrivals = {chain[number].id.hex(): ArrivalWindow(*each) for number, each in times.items()}
-    lacked, held = map(format_utc_timestamp, times[2])
-    events = build_timeline(chain, past, 0, 2 * START, arrivals).events[1:]
-    assert [each.text.partition(" was drafted. ")[2] for each in events] == [
-        f"It changes the rules. It reached this node between {lacked} and {held}.",
-        f"It removes {first.id}. It reached this node by {held}.",
+    history = GovernanceHistory(lambda _: None, NORTH, START, names=False)
+    history.load_governance_records(chain, [])
+    drafted_at = chain[0].header.at
+    times = {0: (0, drafted_at), 2: (drafted_at + 100, drafted_at + 200), 3: (drafted_at, drafted_at + 200)}
+    arrivals = {chain[number].id.hex(): ArrivalWindow(*window) for number, window in times.items()}
+    missing_at, arrived_at = map(format_utc_timestamp, times[2])
+    events = build_timeline(chain, history, 0, 2 * START, arrivals).events[1:]
+    assert [event.text.partition(" was drafted. ")[2] for event in events] == [
+        f"It changes the rules. It reached this node between {missing_at} and {arrived_at}.",
+        f"It removes {first.id}. It reached this node by {arrived_at}.",
         f"It changes the keys of {second.id}. No checkpoint shows when it reached this node.",
     ]
     # A later period lists each version that may have reached the node in it.
-    for since, shown in ((1, events[1:]), (150, events), (201, events[2:])):
-        assert build_timeline(chain, past, drafted + since, drafted + since + 9, arrivals).events == shown
+    for since, expected in ((1, events[1:]), (150, events), (201, events[2:])):
+        assert (
+            build_timeline(chain, history, drafted_at + since, drafted_at + since + 9, arrivals).events
+            == expected
+        )

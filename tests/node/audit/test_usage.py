@@ -16,7 +16,7 @@ from in_process_nodes import create_signing_context
 from memory_coalition import NORTH, SOUTH
 
 
-def restated(folder: Path, house, change) -> Path:
+def resign_statement(folder: Path, node, change) -> Path:
     """The statement again, after its node has changed the lines."""
     lines = msgspec.json.Decoder(UsageLine).decode_lines((folder / "usage.jsonl").read_bytes())
     change({line.asset.partition("/plain/")[2]: line for line in lines})
@@ -26,20 +26,20 @@ def restated(folder: Path, house, change) -> Path:
     shutil.rmtree(other, ignore_errors=True)
     other.mkdir()
     write_usage_lines(other, lines)
-    with open_report_context(create_signing_context(house.home), names=False) as given:
-        given.sign_report(
+    with open_report_context(create_signing_context(node.home), names=False) as context:
+        context.sign_report(
             other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=UsageStatement)
         )
     return other
 
 
-def of_payer(line: UsageLine, version: str) -> None:
+def use_payer_version(line: UsageLine, version: str) -> None:
     line.member = SOUTH
     line.records = [(version, version)]
 
 
-async def test_payer_disputes_usage_line_and_lists_affected_records(place: Path) -> None:
-    async with run_audit_scenario(place, busy=False) as m:
+async def test_payer_disputes_usage_line_and_lists_affected_records(temp_dir: Path) -> None:
+    async with run_audit_scenario(temp_dir, with_activity=False) as m:
         for name, asset in (("1", "a"), ("2", "a"), ("3", "b")):
             await materialize_output(m.north, await m.submit_named_step(name, f"plain/{asset}"), b"xy")
         await m.submit_named_step("refused", "forbidden/x")
@@ -50,31 +50,37 @@ async def test_payer_disputes_usage_line_and_lists_affected_records(place: Path)
             ),
             b"z",
         )
-        folder = place / "usage"
-        said = (await run_cli(m.north, "usage", "--since", "2020-01-01", "--out", folder, "--json")).json
-        counted = [(each["asset"], each["materializations"], each["size"]) for each in said["lines"]]
+        folder = temp_dir / "usage"
+        statement = (await run_cli(m.north, "usage", "--since", "2020-01-01", "--out", folder, "--json")).json
+        counted = [(line["asset"], line["materializations"], line["size"]) for line in statement["lines"]]
         # The partner's version may have arrived, too.
         assert counted[:2] == [(f"{NORTH}/plain/a", 2, 4), (f"{NORTH}/plain/b", 1, 2)]
         assert run_comity("verify", folder, "--roots", m.south.home.roots, "--json").json["claim"] == "usage"
-        agreed = (await run_cli(m.south, "usage", "--compare", folder, "--json")).json
-        assert (agreed["disputed"], agreed["materializations"]) == ([], sum(each[1] for each in counted))
-        made_up = "ab" * 32
+        comparison = (await run_cli(m.south, "usage", "--compare", folder, "--json")).json
+        assert (comparison["disputed"], comparison["materializations"]) == (
+            [],
+            sum(entry[1] for entry in counted),
+        )
+        unknown_id = "ab" * 32
         for change, reason in (
             (
-                lambda lines: lines["a"].records.append((made_up, "cd" * 32)),
+                lambda lines: lines["a"].records.append((unknown_id, "cd" * 32)),
                 "neither the version nor its intent",
             ),
-            (lambda lines: lines["a"].records.append((made_up, m.intents["1"])), "was not requested"),
-            (lambda lines: lines["a"].records.append((made_up, m.intents["refused"])), "was not requested"),
+            (lambda lines: lines["a"].records.append((unknown_id, m.intents["1"])), "was not requested"),
+            (
+                lambda lines: lines["a"].records.append((unknown_id, m.intents["refused"])),
+                "was not requested",
+            ),
             (lambda lines: lines["a"].records.append(lines["b"].records.pop()), "a different line"),
             (lambda lines: lines["b"].records.clear(), "omits this version"),
             (lambda lines: setattr(lines["b"], "size", 2_000), "1 rows and 2 bytes"),
-            (lambda lines: of_payer(lines["a"], made_up), "no record of writing"),
+            (lambda lines: use_payer_version(lines["a"], unknown_id), "no record of writing"),
         ):
-            other = restated(folder, m.north, change)
-            disputed = (await run_cli(m.south, "usage", "--compare", other, "--json", status=1)).json[
+            other = resign_statement(folder, m.north, change)
+            disputes = (await run_cli(m.south, "usage", "--compare", other, "--json", status=1)).json[
                 "disputed"
             ]
-            assert any(reason in why for each in disputed for why in each["records"].values()), disputed
+            assert any(reason in why for entry in disputes for why in entry["records"].values()), disputes
         (folder / "usage.csv").write_text("less")
         assert "was changed" in (await run_cli(m.south, "usage", "--compare", folder, status=1)).errors

@@ -19,9 +19,9 @@ STRICT_PYTHON = (sys.executable, "-P", "-X", "warn_default_encoding", "-W", "err
 LOCALE = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0", "TZ": "FAR-13:45"}
 
 
-def elsewhere(*words: object, encoding: str = "cp1252", status: int = 0) -> bytes:
+def run_portable_cli(*arguments: object, encoding: str = "cp1252", status: int = 0) -> bytes:
     process = subprocess.run(
-        [*STRICT_PYTHON, simulated_windows.__file__, *map(str, words)],
+        [*STRICT_PYTHON, simulated_windows.__file__, *map(str, arguments)],
         env=os.environ | LOCALE | {"PYTHONIOENCODING": encoding},
         capture_output=True,
         timeout=TOOL_TIMEOUT_S,
@@ -35,37 +35,40 @@ def elsewhere(*words: object, encoding: str = "cp1252", status: int = 0) -> byte
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
-    ("words", "encoding", "expected"),
+    ("arguments", "encoding", "expected"),
     [("--help", "cp1252", b"verify"), ("--version", "ascii", b"."), ("verify --help", "ascii", b"roots")],
 )
-def test_help_and_version_print_in_legacy_encodings(words, encoding, expected):
-    assert expected in elsewhere(*words.split(), encoding=encoding)
+def test_help_and_version_print_in_legacy_encodings(arguments, encoding, expected):
+    assert expected in run_portable_cli(*arguments.split(), encoding=encoding)
 
 
 @pytest.mark.slow
-async def test_verify_output_matches_linux(place):
-    async with run_audit_scenario(place) as clinics:
-        report, _ = await clinics.generate_report()
-        later, _ = await clinics.generate_report("--after", report)
-        await run_cli(clinics.north, "usage", "--since", "2020-01-01", "--out", place / "usage")
+async def test_verify_output_matches_linux(temp_dir):
+    async with run_audit_scenario(temp_dir) as scenario:
+        report, _ = await scenario.generate_report()
+        later, _ = await scenario.generate_report("--after", report)
+        await run_cli(scenario.north, "usage", "--since", "2020-01-01", "--out", temp_dir / "usage")
     for name in ("a.txt", "B.txt", "log/c.txt"):
         (report / name).touch()
-    archive = shutil.make_archive(str(place / "report"), "zip", report)
-    for words in ([archive], [later, "--after", report, "--require", "witnessed"], [place / "usage"]):
-        assert elsewhere("verify", *words, encoding="ascii").decode() == run_comity("verify", *words).output
+    archive = shutil.make_archive(str(temp_dir / "report"), "zip", report)
+    for arguments in ([archive], [later, "--after", report, "--require", "witnessed"], [temp_dir / "usage"]):
+        assert (
+            run_portable_cli("verify", *arguments, encoding="ascii").decode()
+            == run_comity("verify", *arguments).output
+        )
 
-    roots = place / "roots.toml"
+    roots = temp_dir / "roots.toml"
     name = "Zürich Łódź "
     text = (report / "roots.toml").read_text("utf-8").replace('name = "', f'name = "{name}')
-    of_bundle = ("verify", report / "bundles/0001.bundle", "--roots", roots)
+    bundle_arguments = ("verify", report / "bundles/0001.bundle", "--roots", roots)
     roots.write_text(text, "utf-8")
-    expected = run_comity(*of_bundle, "--json").json
+    expected = run_comity(*bundle_arguments, "--json").json
     assert expected["coalition_name"].startswith(name)
-    assert b"Z\xfcrich \\u0141" in elsewhere(*of_bundle)
+    assert b"Z\xfcrich \\u0141" in run_portable_cli(*bundle_arguments)
     for encoding in ("utf-8-sig", "utf-16"):
         roots.write_text(text, encoding, newline="\r\n")
-        assert json.loads(elsewhere(*of_bundle, "--json")) == expected
+        assert json.loads(run_portable_cli(*bundle_arguments, "--json")) == expected
 
     (report / "report.html").write_bytes(b"changed")
-    assert b"report.html" in elsewhere("verify", report, "--json", status=1)
-    assert b"comity audit" in elsewhere("verify", place, "--roots", roots, "--json", status=2)
+    assert b"report.html" in run_portable_cli("verify", report, "--json", status=1)
+    assert b"comity audit" in run_portable_cli("verify", temp_dir, "--roots", roots, "--json", status=2)

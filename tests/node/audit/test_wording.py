@@ -32,17 +32,19 @@ PHRASES_6_SHA256 = "1f7827fb9d43effce3e86c4ad515095a95ee0156fc9b186e3d2804387163
 """Pins the phrases that are not whole entries in the `wording.json` of formats 5 and 6."""
 
 
-def read_wording(form: int) -> list[str]:
-    return json.loads((VECTORS_BY_FORMAT[form] / "wording.json").read_text())
+def read_wording(format_version: int) -> list[str]:
+    return json.loads((VECTORS_BY_FORMAT[format_version] / "wording.json").read_text())
 
 
 def test_newest_format_has_vectors() -> None:
     assert max(VECTORS_BY_FORMAT) == CURRENT_FORMAT
 
 
-@pytest.mark.parametrize("form", [form for form in VECTORS_BY_FORMAT if form >= 7])
-def test_wording_matches_the_vectors(form: int) -> None:
-    assert list_wording(form) == read_wording(form), FROZEN
+@pytest.mark.parametrize(
+    "format_version", [format_version for format_version in VECTORS_BY_FORMAT if format_version >= 7]
+)
+def test_wording_matches_the_vectors(format_version: int) -> None:
+    assert list_wording(format_version) == read_wording(format_version), FROZEN
 
 
 def test_formats_5_and_6_keep_their_released_wording() -> None:
@@ -50,15 +52,17 @@ def test_formats_5_and_6_keep_their_released_wording() -> None:
     files["templates_6.toml"] = "frozen/templates_6.toml"
     assert {f"{name} {hash_file(path)}" for name, path in files.items()} <= {*read_wording(6)}, FROZEN
     assert sha256("\n".join(list_phrases(6)).encode()).hexdigest() == PHRASES_6_SHA256, FROZEN
-    for form in (5, 6):
-        released = {
+    for format_version in (5, 6):
+        released_phrases = {
             phrase.replace("node ", "cause ", 1) if phrase.startswith("node ") else phrase
-            for phrase in read_wording(form)
+            for phrase in read_wording(format_version)
         }
         terms = {
-            phrase for phrase in list_phrases(form) if phrase.startswith(("cause ", "need ", "obligation "))
+            phrase
+            for phrase in list_phrases(format_version)
+            if phrase.startswith(("cause ", "need ", "obligation "))
         }
-        assert terms <= released, FROZEN
+        assert terms <= released_phrases, FROZEN
 
 
 @pytest.mark.slow
@@ -100,55 +104,60 @@ def list_placeholders(template: str) -> set[str]:
 def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None:
     uses = list(find_phrase_uses())
     assert len(uses) > 250
-    for form in VECTORS_BY_FORMAT:
-        sections = load_wording(form).sections
+    for format_version in VECTORS_BY_FORMAT:
+        sections = load_wording(format_version).sections
         phrases = {
             f"{section}.{name}": text for section in sections for name, text in sections[section].items()
         }
         for key, is_prefix, values in uses:
             if is_prefix and key in ("out_of_date.", "term.", "value."):
                 continue  # Only some of the phrases in these sections are selected by a computed name.
-            if key.startswith("workload.") and form < WORKLOADS_FORMAT:
+            if key.startswith("workload.") and format_version < WORKLOADS_FORMAT:
                 continue
-            if key.startswith("permit.") and form < PERMIT_USE_FORMAT:
+            if key.startswith("permit.") and format_version < PERMIT_USE_FORMAT:
                 continue
-            if key.startswith(("stop.", "use.", "policy.", "totals.")) and form < STATUS_FORMAT:
+            if key.startswith(("stop.", "use.", "policy.", "totals.")) and format_version < STATUS_FORMAT:
                 continue
-            if key.startswith(("delivery.", "recipients.", "basis.")) and form < DELIVERY_FORMAT:
+            if key.startswith(("delivery.", "recipients.", "basis.")) and format_version < DELIVERY_FORMAT:
                 continue
             names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
             for name in (*names, *({f"{key}_one"} & phrases.keys())):
-                assert list_placeholders(phrases[name]) <= values, (form, name)
+                assert list_placeholders(phrases[name]) <= values, (format_version, name)
 
 
-@pytest.mark.parametrize("form", range(FIRST_OVERLAY_FORMAT, CURRENT_FORMAT + 1))
-def test_overlay_contains_only_changes_and_all_of_them_apply(form: int) -> None:
-    phrases = read_frozen_toml(f"phrases_{form}.toml")
-    assert len({*list_phrases(form)} - {*list_phrases(form - 1)}) == sum(map(len, phrases.values()))
-    for name, changes in read_frozen_toml(f"templates_{form}.toml").items():
+@pytest.mark.parametrize("format_version", range(FIRST_OVERLAY_FORMAT, CURRENT_FORMAT + 1))
+def test_overlay_contains_only_changes_and_all_of_them_apply(format_version: int) -> None:
+    phrases = read_frozen_toml(f"phrases_{format_version}.toml")
+    assert len({*list_phrases(format_version)} - {*list_phrases(format_version - 1)}) == sum(
+        map(len, phrases.values())
+    )
+    for name, changes in read_frozen_toml(f"templates_{format_version}.toml").items():
         for at, fields in changes.items():
-            (old,) = (entry for entry in load_templates(form - 1)[name].demands if entry.at == at)
-            (new,) = (entry for entry in load_templates(form)[name].demands if entry.at == at)
+            (old,) = (entry for entry in load_templates(format_version - 1)[name].demands if entry.at == at)
+            (new,) = (entry for entry in load_templates(format_version)[name].demands if entry.at == at)
             changed = {field for field in old.__struct_fields__ if getattr(old, field) != getattr(new, field)}
             assert changed == fields.keys(), (name, at)
 
 
 def test_format_7_changes_only_the_text_of_format_6() -> None:
-    old, new = (load_wording(form).sections for form in (6, 7))
+    old, new = (load_wording(format_version).sections for format_version in (6, 7))
     for section in old.keys() - {"kind", "column"}:
         assert list(old[section]) == list(new[section])
         for name in old[section].keys() - {"bundle_invalid"}:
             unused = list_placeholders(old[section][name]) ^ list_placeholders(new[section][name])
             assert unused <= ({"count"} if name.endswith("_one") else set()), (section, name)
     old_tables, new_tables = (
-        {name: [(entry.at, entry.by, entry.outcomes) for entry in law.demands] for name, law in laws.items()}
-        for laws in (load_templates(6), load_templates(7))
+        {
+            name: [(entry.at, entry.by, entry.outcomes) for entry in template.demands]
+            for name, template in templates.items()
+        }
+        for templates in (load_templates(6), load_templates(7))
     )
     assert old_tables == new_tables
 
 
 @pytest.mark.parametrize(
-    ("form", "term", "expected"),
+    ("format_version", "term", "expected"),
     [
         (5, Cause("columns_listed"), "Cause: columns listed."),
         (6, Cause("columns_listed"), "Cause: only the columns that `keep` lists leave."),
@@ -185,9 +194,12 @@ def test_format_7_changes_only_the_text_of_format_6() -> None:
     ],
 )
 def test_reasons_use_wording_of_report_format(
-    form: int, term: Cause | Need | Obligation, expected: str
+    format_version: int, term: Cause | Need | Obligation, expected: str
 ) -> None:
-    assert describe_report_reason(load_wording(form), term, {"r1": "The policy's sentence."}) == expected
+    assert (
+        describe_report_reason(load_wording(format_version), term, {"r1": "The policy's sentence."})
+        == expected
+    )
 
 
 @pytest.mark.parametrize(

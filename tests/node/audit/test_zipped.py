@@ -27,14 +27,14 @@ pytestmark = pytest.mark.filterwarnings("ignore:Duplicate name")
 REPORT = {"statement.json": b"{}\n", "report.html": b"<p>\r\n" * 50, "log/1.ids": bytes(range(64))}
 
 
-class Stream(io.BytesIO):
+class UnseekableStream(io.BytesIO):
     """Makes `ZipFile` write the sizes after the data, as Finder does."""
 
     def seek(self, *_):
         raise OSError
 
 
-def zip_of(*others, prefix="may/", separator="/", buffer=io.BytesIO, listed=None) -> bytes:
+def build_zip(*others, prefix="may/", separator="/", buffer=io.BytesIO, listed=None) -> bytes:
     with ZipFile(data := buffer(), "w", ZIP_DEFLATED) as archive:
         for name, content in REPORT.items():
             archive.writestr(ZipInfo((prefix + name).replace("/", separator)), content, ZIP_DEFLATED)
@@ -45,17 +45,17 @@ def zip_of(*others, prefix="may/", separator="/", buffer=io.BytesIO, listed=None
     return data.getvalue()
 
 
-def listed_with(**fields) -> bytes:
-    def change(entries):
+def build_zip_with_entry_fields(**fields) -> bytes:
+    def edit_entries(entries):
         for name, value in fields.items():
             setattr(entries[-1], name, value)
 
-    return zip_of("may/ü", listed=change)
+    return build_zip("may/ü", listed=edit_entries)
 
 
-def second_name(name: str) -> bytes:
+def build_zip_with_unicode_name(name: str) -> bytes:
     field = struct.pack("<BL", 1, zlib.crc32("may/ü".encode())) + name.encode()
-    return listed_with(extra=struct.pack("<HH", 0x7075, len(field)) + field)
+    return build_zip_with_entry_fields(extra=struct.pack("<HH", 0x7075, len(field)) + field)
 
 
 @pytest.fixture
@@ -63,18 +63,18 @@ def unpack(tmp_path, monkeypatch):
     """Returns the files of a zip file. Nothing may stay behind."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
-    def contents(data: bytes) -> dict[str, bytes]:
+    def read_contents(data: bytes) -> dict[str, bytes]:
         (tmp_path / "sent").write_bytes(data)
         with extract_if_zipped(tmp_path / "sent") as folder:
             files = filter(Path.is_file, folder.rglob("*"))
             return {file.relative_to(folder).as_posix(): file.read_bytes() for file in files}
 
-    yield contents
+    yield read_contents
     assert list(tmp_path.iterdir()) == [tmp_path / "sent"]
 
 
 def test_non_zip_paths_are_passed_through(tmp_path):
-    (tmp_path / "bundle.zip").write_bytes(b"\x85" + zip_of())
+    (tmp_path / "bundle.zip").write_bytes(b"\x85" + build_zip())
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path, tmp_path / "bundle.zip", tmp_path / "missing", tmp_path / "pipe"):
         with extract_if_zipped(path) as same:
@@ -82,18 +82,20 @@ def test_non_zip_paths_are_passed_through(tmp_path):
 
 
 def test_caller_exception_propagates_and_folder_is_removed(tmp_path):
-    (tmp_path / "sent").write_bytes(zip_of())
+    (tmp_path / "sent").write_bytes(build_zip())
     with pytest.raises(EOFError), extract_if_zipped(tmp_path / "sent") as folder:
         raise EOFError
     assert not folder.exists()
 
 
 SENT = {
-    "top": zip_of("/", prefix=""),
-    "dot": zip_of("./", prefix="./"),
-    "nested": zip_of("home/", prefix="home/Prüfung 10:30/may/"),
-    "PowerShell": zip_of("may\\log\\", separator="\\"),
-    "Finder": zip_of("may/.DS_Store", "__MACOSX/._may", "__MACOSX/may/._report.html", buffer=Stream),
+    "top": build_zip("/", prefix=""),
+    "dot": build_zip("./", prefix="./"),
+    "nested": build_zip("home/", prefix="home/Prüfung 10:30/may/"),
+    "PowerShell": build_zip("may\\log\\", separator="\\"),
+    "Finder": build_zip(
+        "may/.DS_Store", "__MACOSX/._may", "__MACOSX/may/._report.html", buffer=UnseekableStream
+    ),
 }
 
 
@@ -103,13 +105,13 @@ def test_unpacks_report_from_each_zip_program(unpack, program):
 
 
 def test_extra_files_are_kept_when_unpacking(unpack):
-    data = zip_of("read me.html", "__MACOSX/a.html", "may/a/b/XX").replace(b"XX", "é".encode())
+    data = build_zip("read me.html", "__MACOSX/a.html", "may/a/b/XX").replace(b"XX", "é".encode())
     assert unpack(data).keys() - REPORT == {
         f"{OUTSIDE_FOLDER}/read me.html",
         f"{OUTSIDE_FOLDER}/__MACOSX/a.html",
         "a/b/é",
     }
-    assert "ü" in unpack(second_name("may/ü"))
+    assert "ü" in unpack(build_zip_with_unicode_name("may/ü"))
 
 
 @pytest.mark.parametrize(
@@ -130,30 +132,30 @@ def test_extra_files_are_kept_when_unpacking(unpack):
 def test_rejects_unsafe_entry_names(unpack, problem, names):
     for name in names:
         with pytest.raises(DecodeError, match=f"sent: The entry .*{problem}"):
-            unpack(zip_of(name))
+            unpack(build_zip(name))
 
 
 def test_rejects_absolute_entry_path(unpack, tmp_path):
     with pytest.raises(DecodeError, match="points outside"):
-        unpack(zip_of(str(tmp_path / "x")))
+        unpack(build_zip(str(tmp_path / "x")))
 
 
 @pytest.mark.parametrize(
     ("data", "error", "problem"),
     [
         (b"PK\5\6" + bytes(18), ConfigError, "not contain statement.json"),
-        (zip_of("june/statement.json"), ConfigError, "multiple reports, including june/ and may/"),
-        (listed_with(flag_bits=0x801), ConfigError, "encrypted"),
-        (listed_with(compress_type=ZIP_BZIP2), ConfigError, "compression method"),
-        (listed_with(file_size=2**40), ConfigError, "more than 68,719,476,736 bytes"),
-        (listed_with(file_size=2**30), ConfigError, "200 times"),
-        (listed_with(external_attr=stat.S_IFLNK << 16), DecodeError, "a link"),
-        (second_name("may/report.html"), DecodeError, "alternate name"),
-        (listed_with(CRC=1), DecodeError, "corrupt"),
-        (listed_with(filename="may/.DS_Store"), DecodeError, "corrupt"),
-        (zip_of("may/x", listed=list.pop), DecodeError, "corrupt"),
-        (zip_of("may/x", listed=lambda entries: entries.pop(1)), DecodeError, "corrupt"),
-        (zip_of()[:-30], DecodeError, "truncated"),
+        (build_zip("june/statement.json"), ConfigError, "multiple reports, including june/ and may/"),
+        (build_zip_with_entry_fields(flag_bits=0x801), ConfigError, "encrypted"),
+        (build_zip_with_entry_fields(compress_type=ZIP_BZIP2), ConfigError, "compression method"),
+        (build_zip_with_entry_fields(file_size=2**40), ConfigError, "more than 68,719,476,736 bytes"),
+        (build_zip_with_entry_fields(file_size=2**30), ConfigError, "200 times"),
+        (build_zip_with_entry_fields(external_attr=stat.S_IFLNK << 16), DecodeError, "a link"),
+        (build_zip_with_unicode_name("may/report.html"), DecodeError, "alternate name"),
+        (build_zip_with_entry_fields(CRC=1), DecodeError, "corrupt"),
+        (build_zip_with_entry_fields(filename="may/.DS_Store"), DecodeError, "corrupt"),
+        (build_zip("may/x", listed=list.pop), DecodeError, "corrupt"),
+        (build_zip("may/x", listed=lambda entries: entries.pop(1)), DecodeError, "corrupt"),
+        (build_zip()[:-30], DecodeError, "truncated"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -166,33 +168,33 @@ def test_invalid_zip_error_describes_problem(unpack, data, error, problem):
 def test_entry_count_and_directory_size_are_limited(unpack, monkeypatch, limit):
     monkeypatch.setattr(zip_extraction, limit, 100)
     with pytest.raises(ConfigError, match="than 100 "):
-        unpack(zip_of(*map(str, range(98))))
+        unpack(build_zip(*map(str, range(98))))
 
 
 def test_reports_insufficient_disk_space_before_writing(unpack, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10))
     with pytest.raises(ConfigError, match="Set TMPDIR"):
-        unpack(zip_of())
+        unpack(build_zip())
 
 
 def test_small_report_is_exempt_from_compression_ratio_limit(unpack, monkeypatch):
     monkeypatch.setitem(REPORT, "decisions.csv", b"," * 2**21)
-    assert unpack(zip_of()) == REPORT
+    assert unpack(build_zip()) == REPORT
 
 
 @pytest.mark.slow
 def test_corrupted_zip_raises_error_or_yields_identical_report(unpack):
-    random = Random(63)
-    unharmed = 0
+    rng = Random(63)
+    intact_count = 0
     for _ in range(400):
-        data = bytearray(random.choice(list(SENT.values())))
-        for _ in range(random.randint(1, 3)):
-            place = random.randrange(4, len(data))
-            data[place : place + random.choice((0, 1, 1, 1, 4))] = random.randbytes(random.choice((1, 1, 4)))
+        data = bytearray(rng.choice(list(SENT.values())))
+        for _ in range(rng.randint(1, 3)):
+            offset = rng.randrange(4, len(data))
+            data[offset : offset + rng.choice((0, 1, 1, 1, 4))] = rng.randbytes(rng.choice((1, 1, 4)))
         try:
             contents = unpack(bytes(data))
         except (ConfigError, DecodeError):
             continue
         assert contents == REPORT
-        unharmed += 1
-    assert unharmed
+        intact_count += 1
+    assert intact_count

@@ -22,8 +22,8 @@ RULES = "--taxonomy rules/taxonomy.toml --policy rules/policy.toml"
 def terminal() -> Iterator[QuickTerminal]:
     """In a folder with the home of a coalition of one, whose node runs."""
     (port,) = find_free_ports(1)
-    with create_short_temp_dir() as place:
-        terminal = QuickTerminal(place)
+    with create_short_temp_dir() as directory:
+        terminal = QuickTerminal(directory)
         try:
             for command in (
                 f"comity node init --member clinic.example --listen 127.0.0.1:{port} node",
@@ -44,7 +44,7 @@ def test_credentials_are_issued_delegated_and_revoked_as_documented(terminal: Qu
     pages = (DOCS / "access.md").read_text() + (DOCS / "approvals.md").read_text()
     steps = [step for step in iter_page_steps(pages) if isinstance(step, DocumentedCommand)]
     for step in steps:
-        step.require_shown(terminal.type(step.command))
+        step.assert_output_matches(terminal.type(step.command))
     listed = terminal.type("comity credential list")
     assert "spiffe://clinic.example/agent/a1" in listed
     assert "spiffe://clinic.example/officer/7f3a" in listed
@@ -54,6 +54,6 @@ def test_credentials_are_issued_delegated_and_revoked_as_documented(terminal: Qu
         "comity credential issue --subject operator/2 --kind person --public op.pub.json --class data-steward"
     )
     terminal.type(f"{plain} --out two.credential")
-    said = terminal.type(delegation.replace("op.credential", "two.credential"), status=2)
+    output = terminal.type(delegation.replace("op.credential", "two.credential"), status=2)
     advice = "operator/2 with --class data-steward --class agent --delegations 1"
-    assert advice in " ".join(said.split())
+    assert advice in " ".join(output.split())

@@ -33,25 +33,25 @@ def find_command(name):
     return command
 
 
-@pytest.mark.parametrize(("name", "former", "current"), OPTIONS)
-def test_former_option_is_accepted_but_not_shown(name, former, current, monkeypatch):
+@pytest.mark.parametrize(("name", "former_name", "current"), OPTIONS)
+def test_former_option_is_accepted_but_not_shown(name, former_name, current, monkeypatch):
     monkeypatch.setattr("typer.rich_utils.MAX_WIDTH", 200)
-    shown = re.findall(r"--[a-z-]+", run_comity(*name.split(), "--help").output)
-    assert current in shown
-    assert former not in shown
+    listed_options = re.findall(r"--[a-z-]+", run_comity(*name.split(), "--help").output)
+    assert current in listed_options
+    assert former_name not in listed_options
     spellings = [
         names for option in find_command(name).params for names in (option.opts, option.secondary_opts)
     ]
-    assert [current, former] in spellings
+    assert [current, former_name] in spellings
 
 
 @pytest.mark.parametrize(
-    ("group", "former", "current"),
+    ("group", "former_name", "current"),
     [("key", "take", "import"), ("lineage", "carry", "link"), ("coalition", "succeed", "create-successor")],
 )
-def test_former_command_is_accepted_but_not_listed(group, former, current):
+def test_former_command_is_accepted_but_not_listed(group, former_name, current):
     listed = re.findall(r"^│ (\S+)", run_comity(group, "--help").output, re.MULTILINE)
     assert current in listed
-    assert former not in listed
-    old, new = (find_command(f"{group} {name}").callback for name in (former, current))
+    assert former_name not in listed
+    old, new = (find_command(f"{group} {name}").callback for name in (former_name, current))
     assert old.__wrapped__ is new.__wrapped__

@@ -29,27 +29,27 @@ from ports import find_free_ports
 pytestmark = pytest.mark.slow
 
 
-def detach(home: NodeDirectory, *options: str, status: int = 0) -> tuple[str, str]:
+def start_detached(home: NodeDirectory, *options: str, status: int = 0) -> tuple[str, str]:
     """`communicate` fails if the node holds a pipe of the command."""
-    words = ["node", "start", "--detach", "--home", str(home.path), *options]
-    with ComityProcess(words, build_clean_environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
-        printed = process.communicate(timeout=60)
-    assert process.returncode == status, printed
-    return printed
+    arguments = ["node", "start", "--detach", "--home", str(home.path), *options]
+    with ComityProcess(arguments, build_clean_environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
+        output = process.communicate(timeout=60)
+    assert process.returncode == status, output
+    return output
 
 
 def test_detached_node_reports_startup_and_stops_gracefully() -> None:
-    with create_short_temp_dir() as place:
-        home = create_member(place, "clinic.example")
+    with create_short_temp_dir() as directory:
+        home = create_member(directory, "clinic.example")
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
         stop = ("node", "stop", "--home", home.path, "--json")
         try:
-            with socket.create_server(("127.0.0.1", 0)) as taken:
-                port = taken.getsockname()[1]
-                output, errors = detach(home, "--listen", f"127.0.0.1:{port}", "--json", status=2)
+            with socket.create_server(("127.0.0.1", 0)) as occupied_socket:
+                port = occupied_socket.getsockname()[1]
+                output, errors = start_detached(home, "--listen", f"127.0.0.1:{port}", "--json", status=2)
             assert str(port) in errors
             assert json.loads(output)["error"]["code"] == "config_wrong"
-            assert " is ready: listening on " in detach(home)[0]
+            assert " is ready: listening on " in start_detached(home)[0]
             assert (
                 create_signing_context(home).create_reader_client().get_status()["member"] == "clinic.example"
             )
@@ -69,14 +69,14 @@ def test_detached_node_reports_startup_and_stops_gracefully() -> None:
 
 
 def test_node_with_only_a_worker_port_does_not_claim_to_have_no_port() -> None:
-    with create_short_temp_dir() as place:
-        home = create_member(place, "clinic.example")
+    with create_short_temp_dir() as directory:
+        home = create_member(directory, "clinic.example")
         (port,) = find_free_ports(1)
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
         config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{port}")
         write_config(home.config, config, replace=True)
         try:
-            assert " is ready: not listening for other nodes," in detach(home, "--address", "none")[0]
+            assert " is ready: not listening for other nodes," in start_detached(home, "--address", "none")[0]
             socket.create_connection(("127.0.0.1", port)).close()
         finally:
             run_comity("node", "stop", "--home", home.path)

@@ -73,19 +73,19 @@ you$ comity lineage link HOME --home NEW --organization-key HOME/keys/organizati
 """
 
 
-def block(*lines: str) -> str:
+def build_console_block(*lines: str) -> str:
     return f"```console\n{''.join(lines)}```\n"
 
 
-def signed(file: str) -> str:
+def build_signing_lines(file: str) -> str:
     return f"you$ comity coalition propose {file}\nmember$ comity coalition sign PROPOSAL\n"
 
 
-def in_force(epoch: int) -> str:
+def build_in_force_lines(epoch: int) -> str:
     return f"you$ comity coalition show\nCoalition study: epoch {epoch}, established.\n"
 
 
-class Desk:
+class Workstation:
     """One organization: its home, and a terminal at which somebody types."""
 
     def __init__(self, organization: OrganizationProcess) -> None:
@@ -102,7 +102,7 @@ class Desk:
         rows = self.organization.run_command("coalition", "proposals")
         return [row for row in rows if row["state"] == "signing"]
 
-    def proposal(self) -> dict[str, str]:
+    def get_proposal_placeholders(self) -> dict[str, str]:
         """The words of the page that stand for the open proposal."""
         opened = self.signing()
         if not opened:
@@ -112,21 +112,21 @@ class Desk:
         return {"DRAFT": draft, "PROPOSAL": str(file)} if file.exists() else {}
 
 
-class Story:
+class DocsScenario:
     """The person who types each command on the page."""
 
-    def __init__(self, members: dict[str, OrganizationProcess], newcomer: OrganizationProcess) -> None:
-        self.you, *self.others = (Desk(members[name]) for name in (NORTH, SOUTH, INSTITUTE, BOARD))
-        self.newcomer = Desk(newcomer)
+    def __init__(self, members: dict[str, OrganizationProcess], invitee: OrganizationProcess) -> None:
+        self.you, *self.others = (Workstation(members[name]) for name in (NORTH, SOUTH, INSTITUTE, BOARD))
+        self.newcomer = Workstation(invitee)
 
     def close(self) -> None:
-        for desk in (self.you, *self.others, self.newcomer):
-            desk.terminal.close()
+        for workstation in (self.you, *self.others, self.newcomer):
+            workstation.terminal.close()
 
     def type(self, step: DocumentedCommand) -> None:
-        for desk in self._desks(step):
-            self._prepare(step, desk)
-            self._typed(step, desk)
+        for workstation in self._select_workstations(step):
+            self._prepare(step, workstation)
+            self._type_command(step, workstation)
 
     def tell(self, text: str) -> None:
         steps = list(iter_page_steps(text))
@@ -137,15 +137,15 @@ class Story:
 
     def admit(self) -> None:
         """Follow docs/join.md. With ballots, three of the four members are enough."""
-        mail = self.you.home.parent / "mail"
-        mail.mkdir()
-        signers = [desk.terminal for desk in self.others[:2]]
+        mail_dir = self.you.home.parent / "mail"
+        mail_dir.mkdir()
+        signers = [workstation.terminal for workstation in self.others[:2]]
         names = {"partner_export": "released", "research": "study"}
         JoinWalkthrough(
-            self.newcomer.terminal, self.newcomer.home, self.you.terminal, signers, mail, names
+            self.newcomer.terminal, self.newcomer.home, self.you.terminal, signers, mail_dir, names
         ).run_guide()
 
-    def _desks(self, step: DocumentedCommand) -> list[Desk]:
+    def _select_workstations(self, step: DocumentedCommand) -> list[Workstation]:
         if step.who != "member":
             return [{"you": self.you, "newcomer": self.newcomer}[step.who]]
         if "PROPOSAL" not in step.command or "show" in step.command:
@@ -156,73 +156,96 @@ class Story:
             # Another member may have proposed it a moment ago.
             wait.pause("no proposal reaches this node")
             signing = self.you.signing()
-        (said,) = signing
-        members = {each["member"] for each in self.you.organization.run_command("node", "status")["members"]}
-        return self.others[: said["needed"] - len(members & set(said["signed"]))]
+        (proposal,) = signing
+        members = {
+            member["member"] for member in self.you.organization.run_command("node", "status")["members"]
+        }
+        return self.others[: proposal["needed"] - len(members & set(proposal["signed"]))]
 
-    def _prepare(self, step: DocumentedCommand, desk: Desk) -> None:
+    def _prepare(self, step: DocumentedCommand, workstation: Workstation) -> None:
         """Do what happens between two commands of the page."""
         if step.command.startswith("comity coalition rekey --out"):
-            desk.terminal.close()
-            desk.terminal.nodes.clear()
-            desk.terminal.type("comity key lost node")
-            desk.terminal.type("comity node start")
+            workstation.terminal.close()
+            workstation.terminal.nodes.clear()
+            workstation.terminal.type("comity key lost node")
+            workstation.terminal.type("comity node start")
         wait = PollTimer(WITHIN_S)
-        while desk is self.newcomer and "--out" in step.command and desk.epochs() < self.you.epochs():
+        while (
+            workstation is self.newcomer
+            and "--out" in step.command
+            and workstation.epochs() < self.you.epochs()
+        ):
             wait.pause("the newcomer lacks the epoch that its draft has to follow")
 
-    def _typed(self, step: DocumentedCommand, desk: Desk) -> str:
+    def _type_command(self, step: DocumentedCommand, workstation: Workstation) -> str:
         """Type a command. If others take part in the answer, repeat the command until it is as the page says."""
         wait = PollTimer(WITHIN_S)
-        words = self._words(desk)
-        while re.search("PROPOSAL|DRAFT", step.command) and "DRAFT" not in words:
-            wait.pause(f"no proposal reaches {desk.home.name}")
-            words |= desk.proposal()
+        placeholders = self._build_placeholders(workstation)
+        while re.search("PROPOSAL|DRAFT", step.command) and "DRAFT" not in placeholders:
+            wait.pause(f"no proposal reaches {workstation.home.name}")
+            placeholders |= workstation.get_proposal_placeholders()
         chosen = re.search(r"epoch (\d+), established", " ".join(step.shown))
-        while chosen and desk.organization.run_command("node", "status")["epoch"] < int(chosen[1]):
+        while chosen and workstation.organization.run_command("node", "status")["epoch"] < int(chosen[1]):
             # This takes the nodes less time than to show all rules again and again.
             wait.pause(f"epoch {chosen[1]} is not chosen")
-        command = re.sub(r"\b[A-Z]{3,}\b", lambda word: words[word[0]], step.command)
+        command = re.sub(r"\b[A-Z]{3,}\b", lambda word: placeholders[word[0]], step.command)
         while True:
-            said = desk.terminal.type(command)
+            output = workstation.terminal.type(command)
             try:
-                step.require_shown(said)
+                step.assert_output_matches(output)
             except AssertionError as exc:
                 if not step.command.startswith(LOOKS):
                     raise
                 wait.pause(exc)
             else:
-                return said
+                return output
 
-    def _words(self, desk: Desk) -> dict[str, str]:
+    def _build_placeholders(self, workstation: Workstation) -> dict[str, str]:
         return {
-            "HOME": str(desk.home),
-            "CARD": str(Path(desk.home.parent, self.others[0].new, "card.toml")),
-            "NEW": desk.new,
-            "MEMBER": desk.organization.member,
+            "HOME": str(workstation.home),
+            "CARD": str(Path(workstation.home.parent, self.others[0].new, "card.toml")),
+            "NEW": workstation.new,
+            "MEMBER": workstation.organization.member,
             "ADDRESS": f"127.0.0.1:{find_free_ports(1)[0]}",
         }
 
 
 @pytest.fixture
-def story() -> Iterator[Story]:
+def scenario() -> Iterator[DocsScenario]:
     with ExitStack() as stack:
         members = stack.enter_context(run_organizations())
-        place = members[NORTH].home.parent
-        policy = place / "site/policy.toml"
+        directory = members[NORTH].home.parent
+        policy = directory / "site/policy.toml"
         policy.write_text(policy.read_text().replace("*/plain/**", "*/counts/**"))
-        story = Story(members, OrganizationProcess(REGISTRY, place / "registry"))
-        stack.callback(story.close)
-        yield story
+        scenario = DocsScenario(members, OrganizationProcess(REGISTRY, directory / "registry"))
+        stack.callback(scenario.close)
+        yield scenario
 
 
-def test_coalition_changes_work_as_documented(story: Story) -> None:
+def test_coalition_changes_work_as_documented(scenario: DocsScenario) -> None:
     policy, ballots, spare_key, dismissal = re.findall(r"(?ms)^```console\n(.*?)^```$", PAGE)
-    story.tell(block(NEW_POLICY, policy, in_force(1), ballots, signed("ballots.toml"), in_force(2)))
-    file = story.you.home.parent / "site/policy.toml"
+    scenario.tell(
+        build_console_block(
+            NEW_POLICY,
+            policy,
+            build_in_force_lines(1),
+            ballots,
+            build_signing_lines("ballots.toml"),
+            build_in_force_lines(2),
+        )
+    )
+    file = scenario.you.home.parent / "site/policy.toml"
     file.write_text(file.read_text().replace("*/counts/**", "*/totals/**"))
-    story.tell(block(POLICY_BY_BALLOT, in_force(3)))
-    story.admit()
-    story.tell(block(in_force(4), spare_key, signed("spare.toml"), in_force(5)))
-    story.tell(block(NEW_NODE_KEY, in_force(6), WITHDRAWN))
-    story.tell(block(dismissal + CONSEQUENCES, signed("dismiss.toml"), in_force(7), SUCCESSOR))
+    scenario.tell(build_console_block(POLICY_BY_BALLOT, build_in_force_lines(3)))
+    scenario.admit()
+    scenario.tell(
+        build_console_block(
+            build_in_force_lines(4), spare_key, build_signing_lines("spare.toml"), build_in_force_lines(5)
+        )
+    )
+    scenario.tell(build_console_block(NEW_NODE_KEY, build_in_force_lines(6), WITHDRAWN))
+    scenario.tell(
+        build_console_block(
+            dismissal + CONSEQUENCES, build_signing_lines("dismiss.toml"), build_in_force_lines(7), SUCCESSOR
+        )
+    )

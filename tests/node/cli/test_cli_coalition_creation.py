@@ -24,40 +24,42 @@ UNI = "uni.example"
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, NodeDirectory]:
+def node_dirs(temp_dir: Path) -> dict[str, NodeDirectory]:
     """Two members without a coalition, and a policy to start from."""
-    run_comity("policy", "template", place / "site")
-    return {member: create_member(place, member, listen="127.0.0.1:4001") for member in (NORTH, SOUTH)}
+    run_comity("policy", "template", temp_dir / "site")
+    return {member: create_member(temp_dir, member, listen="127.0.0.1:4001") for member in (NORTH, SOUTH)}
 
 
 @pytest.fixture(scope="module")
-def story() -> PooledScenario:
+def scenario() -> PooledScenario:
     return PooledScenario.build()
 
 
-def draft(place: Path, homes: dict[str, NodeDirectory], *words: object, status: int = 0) -> CommandResult:
+def draft_coalition(
+    directory: Path, node_dirs: dict[str, NodeDirectory], *arguments: object, status: int = 0
+) -> CommandResult:
     return run_comity(
-        *("coalition", "new", "--name", "study", "--home", homes[NORTH].path),
-        *(word for home in homes.values() for word in ("--card", home.card)),
-        *("--taxonomy", place / "site/taxonomy.toml", "--policy", place / "site/policy.toml"),
-        *("--out", place / "co.toml", *words),
+        *("coalition", "new", "--name", "study", "--home", node_dirs[NORTH].path),
+        *(word for home in node_dirs.values() for word in ("--card", home.card)),
+        *("--taxonomy", directory / "site/taxonomy.toml", "--policy", directory / "site/policy.toml"),
+        *("--out", directory / "co.toml", *arguments),
         status=status,
     )
 
 
-def founded(place: Path, homes: dict[str, NodeDirectory]) -> Path:
-    draft(place, homes)
-    run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    join(place / "co.toml", homes.values())
-    return place / "co.toml"
+def create_signed_coalition(directory: Path, node_dirs: dict[str, NodeDirectory]) -> Path:
+    draft_coalition(directory, node_dirs)
+    run_comity("coalition", "sign", directory / "co.toml", "--home", node_dirs[SOUTH].path)
+    join_all(directory / "co.toml", node_dirs.values())
+    return directory / "co.toml"
 
 
-def join(file: Path, homes: Iterable[NodeDirectory]) -> None:
-    for home in homes:
+def join_all(file: Path, node_dirs: Iterable[NodeDirectory]) -> None:
+    for home in node_dirs:
         run_comity("coalition", "join", file, "--home", home.path)
 
 
-def edit(file: Path, old: str, new: str) -> None:
+def replace_in_file(file: Path, old: str, new: str) -> None:
     text = file.read_text()
     assert old in text
     file.write_text(text.replace(old, new))
@@ -65,15 +67,15 @@ def edit(file: Path, old: str, new: str) -> None:
 
 @pytest.mark.quick
 def test_single_member_draft_suggests_joining_instead_of_sending(
-    place: Path, homes: dict[str, NodeDirectory]
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
 ) -> None:
-    assert f"Next, send {place / 'co.toml'} to {SOUTH}." in draft(place, homes).output
-    alone = {NORTH: homes[NORTH]}
-    text = draft(place, alone, "--force").output
+    assert f"Next, send {temp_dir / 'co.toml'} to {SOUTH}." in draft_coalition(temp_dir, node_dirs).output
+    solo_node_dirs = {NORTH: node_dirs[NORTH]}
+    text = draft_coalition(temp_dir, solo_node_dirs, "--force").output
     assert "The file is complete" in text
     assert "send" not in text
     assert (
-        f"Next, activate the change:\n  comity coalition join {place / 'co.toml'} --home {homes[NORTH].path}"
+        f"Next, activate the change:\n  comity coalition join {temp_dir / 'co.toml'} --home {node_dirs[NORTH].path}"
         in text
     )
 
@@ -81,10 +83,10 @@ def test_single_member_draft_suggests_joining_instead_of_sending(
 # What is shown
 
 
-def test_coalition_show_lists_governing_rules(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    draft(place, homes, "--publisher", SOUTH)
-    text = run_comity("coalition", "show", place / "co.toml").output
-    for words in (
+def test_coalition_show_lists_governing_rules(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    draft_coalition(temp_dir, node_dirs, "--publisher", SOUTH)
+    text = run_comity("coalition", "show", temp_dir / "co.toml").output
+    for fragment in (
         "2 members, quorum of 2, tolerates 0 faulty members",
         f"Reference value publishers: {SOUTH}",
         "data-protection-officer",
@@ -94,47 +96,55 @@ def test_coalition_show_lists_governing_rules(place: Path, homes: dict[str, Node
         "survival_study",
         "Message for rule quasi-identifiers: Columns that could identify an individual are withheld.",
     ):
-        assert words in text, words
+        assert fragment in text, fragment
     assert "when {" not in text
     assert (
         'when { resource.column_class == "quasi_identifier" };'
-        in run_comity("coalition", "show", place / "co.toml", "--full").output
+        in run_comity("coalition", "show", temp_dir / "co.toml", "--full").output
     )
-    said = run_comity("coalition", "show", place / "co.toml", "--json").json
-    assert [rule["id"] for rule in said["governance"]["policies"][0]["rules"]] == [
+    result = run_comity("coalition", "show", temp_dir / "co.toml", "--json").json
+    assert [rule["id"] for rule in result["governance"]["policies"][0]["rules"]] == [
         "base",
         "base-columns",
         "quasi-identifiers",
         "irreversible",
     ]
-    assert [(m["member"], m["signed"]) for m in said["members"]] == [(NORTH, True), (SOUTH, False)]
+    assert [(m["member"], m["signed"]) for m in result["members"]] == [(NORTH, True), (SOUTH, False)]
     # Who signs sees them first.
-    signed = run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path).output
+    signed = run_comity("coalition", "sign", temp_dir / "co.toml", "--home", node_dirs[SOUTH].path).output
     assert signed.index("quasi-identifiers") < signed.index("The file is complete")
     # And of the home, too.
-    join(place / "co.toml", homes.values())
-    assert "quasi-identifiers" in run_comity("coalition", "show", "--home", homes[SOUTH].path).output
+    join_all(temp_dir / "co.toml", node_dirs.values())
+    assert "quasi-identifiers" in run_comity("coalition", "show", "--home", node_dirs[SOUTH].path).output
 
 
 def test_signer_sees_diff_and_superseded_rules_are_not_active(
-    place: Path, homes: dict[str, NodeDirectory]
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
 ) -> None:
-    founded(place, homes)
-    rules = place / "site/policy.cedar"
-    edit(rules, '@mode("restrict")', '@mode("refuse")')
+    create_signed_coalition(temp_dir, node_dirs)
+    rules = temp_dir / "site/policy.cedar"
+    replace_in_file(rules, '@mode("restrict")', '@mode("refuse")')
     rules.write_text(
         rules.read_text()
         + '@id("more") permit(principal, action == Action::"include", resource is Column);\n'
     )
-    edit(place / "site/policy.toml", 'data_class = "health"', 'data_class = "raw"')
-    file = place / "next.toml"
-    words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path, "--out", file)
-    published = run_comity(*words).output
+    replace_in_file(temp_dir / "site/policy.toml", 'data_class = "health"', 'data_class = "raw"')
+    file = temp_dir / "next.toml"
+    arguments = (
+        "policy",
+        "publish",
+        temp_dir / "site/policy.toml",
+        "--home",
+        node_dirs[NORTH].path,
+        "--out",
+        file,
+    )
+    published = run_comity(*arguments).output
     before = file.read_bytes()
     for text in (
         published,
         run_comity("coalition", "show", file).output,
-        run_comity("coalition", "sign", file, "--home", homes[SOUTH].path).output,
+        run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path).output,
     ):
         assert "~ rule main/quasi-identifiers" in text
         assert '- @id("quasi-identifiers") @mode("restrict")' in text
@@ -143,23 +153,25 @@ def test_signer_sees_diff_and_superseded_rules_are_not_active(
         assert "~ asset main/*/patients" in text
         assert "rule main/base" not in text
     assert file.read_bytes() != before
-    join(file, homes.values())
-    said = run_comity("coalition", "show", "--home", homes[NORTH].path, "--json").json
-    assert said["policies"] == ["main"]
-    assert [policy["rules"][2]["mode"] for policy in said["governance"]["policies"]] == ["refuse"]
-    assert "restrict" not in run_comity("coalition", "show", "--home", homes[NORTH].path, "--full").output
+    join_all(file, node_dirs.values())
+    result = run_comity("coalition", "show", "--home", node_dirs[NORTH].path, "--json").json
+    assert result["policies"] == ["main"]
+    assert [policy["rules"][2]["mode"] for policy in result["governance"]["policies"]] == ["refuse"]
+    assert "restrict" not in run_comity("coalition", "show", "--home", node_dirs[NORTH].path, "--full").output
 
 
 @pytest.mark.quick
-def test_sign_rejects_draft_with_missing_policy(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    draft(place, homes)
-    file = place / "co.toml"
-    whole = read_coalition_file(file)
-    less = replace(whole, records=tuple(r for r in whole.records if r.header.kind != "policy"))
-    write_coalition_file(file, less)
+def test_sign_rejects_draft_with_missing_policy(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    draft_coalition(temp_dir, node_dirs)
+    file = temp_dir / "co.toml"
+    full_file = read_coalition_file(file)
+    incomplete_file = replace(
+        full_file, records=tuple(r for r in full_file.records if r.header.kind != "policy")
+    )
+    write_coalition_file(file, incomplete_file)
     before = file.read_bytes()
-    said = run_comity("coalition", "sign", file, "--home", homes[SOUTH].path, status=2)
-    assert "co.toml: The draft cannot be reviewed, because the file is missing policy " in said.errors
+    result = run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path, status=2)
+    assert "co.toml: The draft cannot be reviewed, because the file is missing policy " in result.errors
     assert file.read_bytes() == before
     assert "Cannot show policy " in run_comity("coalition", "show", file).output
 
@@ -168,144 +180,181 @@ def test_sign_rejects_draft_with_missing_policy(place: Path, homes: dict[str, No
 
 
 def test_draft_is_linted_against_taxonomy_and_classification(
-    place: Path, homes: dict[str, NodeDirectory]
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
 ) -> None:
-    edit(place / "site/policy.cedar", '== "quasi_identifier"', '== "quasi_identifer"')
-    said = draft(place, homes).output
-    assert "warning: " in said
-    assert "quasi_identifer" in said
-    run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    join(place / "co.toml", homes.values())
+    replace_in_file(temp_dir / "site/policy.cedar", '== "quasi_identifier"', '== "quasi_identifer"')
+    output = draft_coalition(temp_dir, node_dirs).output
+    assert "warning: " in output
+    assert "quasi_identifer" in output
+    run_comity("coalition", "sign", temp_dir / "co.toml", "--home", node_dirs[SOUTH].path)
+    join_all(temp_dir / "co.toml", node_dirs.values())
     # A class that was renamed in the classification, and not in the rules.
-    rules = place / "site/policy.cedar"
+    rules = temp_dir / "site/policy.cedar"
     rules.write_text(
         rules.read_text().replace("quasi_identifer", "quasi_identifier")
         + '@id("approve") @mode("defer") @reason("approval_missing") @needs("approval(class=data-steward)")\n'
         'forbid(principal, action == Action::"materialize", resource in DataClass::"released")\n'
         'unless { context.approvals.contains("data-steward") };\n'
     )
-    edit(place / "site/policy.toml", 'data_class = "released"', 'data_class = "given"')
-    words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path)
-    said = run_comity(*words, "--out", place / "next.toml", "--json").json
-    assert ["released" in each["message"] for each in said["warnings"]] == [True]
-    assert "warning: " in run_comity(*words, "--out", place / "again.toml").output
+    replace_in_file(temp_dir / "site/policy.toml", 'data_class = "released"', 'data_class = "given"')
+    arguments = ("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path)
+    output = run_comity(*arguments, "--out", temp_dir / "next.toml", "--json").json
+    assert ["released" in warning["message"] for warning in output["warnings"]] == [True]
+    assert "warning: " in run_comity(*arguments, "--out", temp_dir / "again.toml").output
 
 
-def test_publish_rejects_unchanged_policy(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    founded(place, homes)
-    words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path)
-    said = run_comity(*words, "--out", place / "next.toml", status=2)
-    assert "these policies are already active" in said.errors
-    assert not (place / "next.toml").exists()
-    edit(place / "site/taxonomy.toml", "weight = 600000", "weight = 500000")
-    run_comity(*words, "--taxonomy", place / "site/taxonomy.toml", "--out", place / "next.toml")
+def test_publish_rejects_unchanged_policy(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    create_signed_coalition(temp_dir, node_dirs)
+    arguments = ("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path)
+    result = run_comity(*arguments, "--out", temp_dir / "next.toml", status=2)
+    assert "these policies are already active" in result.errors
+    assert not (temp_dir / "next.toml").exists()
+    replace_in_file(temp_dir / "site/taxonomy.toml", "weight = 600000", "weight = 500000")
+    run_comity(*arguments, "--taxonomy", temp_dir / "site/taxonomy.toml", "--out", temp_dir / "next.toml")
 
 
-def test_overwriting_output_file_requires_force(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    file = founded(place, homes)
-    create_member(place, UNI)
-    edit(place / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
-    out = place / "out.toml"
-    home = ("--home", homes[NORTH].path)
+def test_overwriting_output_file_requires_force(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    file = create_signed_coalition(temp_dir, node_dirs)
+    create_member(temp_dir, UNI)
+    replace_in_file(temp_dir / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
+    out = temp_dir / "out.toml"
+    home = ("--home", node_dirs[NORTH].path)
     out.write_text("mine\n")
-    for words in (
-        ("coalition", "admit", place / "uni/card.toml", *home),
-        ("policy", "publish", place / "site/policy.toml", *home),
+    for arguments in (
+        ("coalition", "admit", temp_dir / "uni/card.toml", *home),
+        ("policy", "publish", temp_dir / "site/policy.toml", *home),
         ("coalition", "sign", file, *home),
         ("coalition", "roots", *home),
     ):
-        assert "--force" in run_comity(*words, "--out", out, status=2).errors
+        assert "--force" in run_comity(*arguments, "--out", out, status=2).errors
         assert out.read_text() == "mine\n"
-        run_comity(*words, "--out", out, "--force")
+        run_comity(*arguments, "--out", out, "--force")
         assert out.read_text() != "mine\n"
         out.write_text("mine\n")
-    assert "--force" in draft(place, homes, status=2).errors
+    assert "--force" in draft_coalition(temp_dir, node_dirs, status=2).errors
 
 
 @pytest.mark.quick
-def test_invalid_quorum_error_states_valid_range(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    said = draft(place, homes, "--quorum", "3", status=2)
-    assert "Invalid quorum 3 for 2 members. The quorum must be between 2" in said.errors
+def test_invalid_quorum_error_states_valid_range(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    result = draft_coalition(temp_dir, node_dirs, "--quorum", "3", status=2)
+    assert "Invalid quorum 3 for 2 members. The quorum must be between 2" in result.errors
 
 
-def test_draft_warns_about_loopback_only_addresses(place: Path) -> None:
-    run_comity("policy", "template", place / "site")
-    homes = {NORTH: create_member(place, NORTH), SOUTH: create_member(place, SOUTH, listen="127.0.0.1:4001")}
-    said = draft(place, homes, "--json").json["warnings"]
-    assert [(each["file"], each["code"]) for each in said] == [("addresses", "cannot_meet")]
-    assert said[0]["message"].endswith("only if all nodes run on the same machine")
+def test_draft_warns_about_loopback_only_addresses(temp_dir: Path) -> None:
+    run_comity("policy", "template", temp_dir / "site")
+    node_dirs = {
+        NORTH: create_member(temp_dir, NORTH),
+        SOUTH: create_member(temp_dir, SOUTH, listen="127.0.0.1:4001"),
+    }
+    warnings = draft_coalition(temp_dir, node_dirs, "--json").json["warnings"]
+    assert [(warning["file"], warning["code"]) for warning in warnings] == [("addresses", "cannot_meet")]
+    assert warnings[0]["message"].endswith("only if all nodes run on the same machine")
     # An unsigned member's node has no certificate, which is not said beside that it has not signed.
-    text = run_comity("coalition", "show", place / "co.toml").output
+    text = run_comity("coalition", "show", temp_dir / "co.toml").output
     assert "Waiting for signatures" in text
     assert "No certificate yet" not in text
 
 
 @pytest.mark.quick
-def test_init_warns_if_member_name_is_not_a_domain(place: Path) -> None:
-    said = run_comity("node", "init", "--member", "beta", place / "beta", "--json").json
-    assert any("beta does not look like a domain" in note for note in said["notes"])
+def test_init_warns_if_member_name_is_not_a_domain(temp_dir: Path) -> None:
+    result = run_comity("node", "init", "--member", "beta", temp_dir / "beta", "--json").json
+    assert any("beta does not look like a domain" in note for note in result["notes"])
     assert run_comity("node", "init", "--json", status=2).json["error"]["code"] == "option_wrong"
 
 
-def test_wrong_file_type_error_identifies_actual_type(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    file = founded(place, homes)
-    card = homes[NORTH].card
-    roots = homes[NORTH].roots
-    words: tuple[tuple[tuple[object, ...], str], ...] = (
+def test_wrong_file_type_error_identifies_actual_type(
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
+) -> None:
+    file = create_signed_coalition(temp_dir, node_dirs)
+    card = node_dirs[NORTH].card
+    roots = node_dirs[NORTH].roots
+    cases: tuple[tuple[tuple[object, ...], str], ...] = (
         (("coalition", "show", card), "card.toml: expected a coalition file, but this is a node card"),
         (("coalition", "show", roots), "roots.toml: expected a coalition file, but this is a roots file"),
         (
-            ("coalition", "admit", place / "site/taxonomy.toml", "--home", homes[NORTH].path),
+            ("coalition", "admit", temp_dir / "site/taxonomy.toml", "--home", node_dirs[NORTH].path),
             "taxonomy.toml: expected a node card, but this is a taxonomy file",
         ),
-        (("policy", "lint", place / "site/taxonomy.toml"), "expected a policy file, but this is a taxonomy"),
-        (("taxonomy", "check", place / "site/policy.toml"), "expected a taxonomy file, but this is a policy"),
+        (
+            ("policy", "lint", temp_dir / "site/taxonomy.toml"),
+            "expected a policy file, but this is a taxonomy",
+        ),
+        (
+            ("taxonomy", "check", temp_dir / "site/policy.toml"),
+            "expected a taxonomy file, but this is a policy",
+        ),
         (("verify", file, "--roots", file), "co.toml: expected a roots file, but this is a coalition file"),
     )
-    for command, message in words:
+    for command, message in cases:
         assert message in run_comity(*command, status=2).errors
 
 
 # A failed command changes nothing
 
 
-def test_join_rejects_short_or_mismatched_fingerprint(place: Path, homes: dict[str, NodeDirectory]) -> None:
+def test_join_rejects_short_or_mismatched_fingerprint(
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
+) -> None:
     """A swapped file whose fingerprint only begins alike, or a variable that was never set."""
-    draft(place, homes)
-    file = place / "co.toml"
-    run_comity("coalition", "sign", file, "--home", homes[SOUTH].path)
-    true = run_comity("coalition", "show", file, "--json").json["fingerprint"]
-    for given, status in (("", 2), (true[0], 2), (true[:31], 2), (sha256(b"").hex(), 1)):
-        said = run_comity(
-            *("coalition", "join", file, "--home", homes[NORTH].path, "--fingerprint", given, "--json"),
+    draft_coalition(temp_dir, node_dirs)
+    file = temp_dir / "co.toml"
+    run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path)
+    actual_fingerprint = run_comity("coalition", "show", file, "--json").json["fingerprint"]
+    for fingerprint, status in (
+        ("", 2),
+        (actual_fingerprint[0], 2),
+        (actual_fingerprint[:31], 2),
+        (sha256(b"").hex(), 1),
+    ):
+        result = run_comity(
+            *(
+                "coalition",
+                "join",
+                file,
+                "--home",
+                node_dirs[NORTH].path,
+                "--fingerprint",
+                fingerprint,
+                "--json",
+            ),
             status=status,
         )
-        assert said.json["error"]["code"] == ("config_wrong" if status == 2 else "roots_other")
-        assert not homes[NORTH].coalition.exists()
-        assert not homes[NORTH].roots.exists()
-    run_comity("coalition", "join", file, "--home", homes[NORTH].path, "--fingerprint", true.upper())
+        assert result.json["error"]["code"] == ("config_wrong" if status == 2 else "roots_other")
+        assert not node_dirs[NORTH].coalition.exists()
+        assert not node_dirs[NORTH].roots.exists()
+    run_comity(
+        "coalition",
+        "join",
+        file,
+        "--home",
+        node_dirs[NORTH].path,
+        "--fingerprint",
+        actual_fingerprint.upper(),
+    )
 
 
-def test_invitee_can_sign_before_existing_members(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    founded(place, homes)
-    uni = create_member(place, UNI)
-    file = place / "next.toml"
-    run_comity("coalition", "admit", uni.card, "--home", homes[NORTH].path, "--out", file)
+def test_invitee_can_sign_before_existing_members(
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
+) -> None:
+    create_signed_coalition(temp_dir, node_dirs)
+    uni = create_member(temp_dir, UNI)
+    file = temp_dir / "next.toml"
+    run_comity("coalition", "admit", uni.card, "--home", node_dirs[NORTH].path, "--out", file)
     run_comity("coalition", "sign", file, "--home", uni.path)
     assert run_comity("coalition", "show", file, "--json").json["unsigned"] == [SOUTH]
     assert "+ member uni.example" in run_comity("coalition", "show", file).output
-    run_comity("coalition", "sign", file, "--home", homes[SOUTH].path)
-    join(file, (*homes.values(), uni))
+    run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path)
+    join_all(file, (*node_dirs.values(), uni))
 
 
-def test_failed_join_leaves_files_unchanged(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    file = founded(place, homes)
-    following = next_epoch(place, homes)
-    north, south = homes.values()
-    run_comity("coalition", "sign", following, "--home", south.path)
+def test_failed_join_leaves_files_unchanged(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    file = create_signed_coalition(temp_dir, node_dirs)
+    next_file = draft_next_epoch_file(temp_dir, node_dirs)
+    north, south = node_dirs.values()
+    run_comity("coalition", "sign", next_file, "--home", south.path)
     before = (north.coalition.read_bytes(), north.roots.read_bytes())
     north.get_token_path("operator").unlink()
-    run_comity("coalition", "join", following, "--home", north.path, status=2)
+    run_comity("coalition", "join", next_file, "--home", north.path, status=2)
     assert (north.coalition.read_bytes(), north.roots.read_bytes()) == before
     assert not north.get_epoch_roots_path(1).exists()
     assert file.exists()
@@ -315,62 +364,64 @@ def test_failed_join_leaves_files_unchanged(place: Path, homes: dict[str, NodeDi
 
 
 def test_roots_are_kept_per_epoch_and_identical_for_all_members(
-    place: Path, homes: dict[str, NodeDirectory]
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
 ) -> None:
-    founded(place, homes)
-    north, south = homes.values()
+    create_signed_coalition(temp_dir, node_dirs)
+    north, south = node_dirs.values()
     first = north.roots.read_text()
-    file = next_epoch(place, homes)
+    file = draft_next_epoch_file(temp_dir, node_dirs)
     run_comity("coalition", "sign", file, "--home", south.path)
     # What people may write differently in their copies has no part in the roots.
-    edit(file, 'name = "study"', 'name = "our study"')
+    replace_in_file(file, 'name = "study"', 'name = "our study"')
     for home in (north, south):
         run_comity("coalition", "join", file, "--home", home.path)
         assert home.get_epoch_roots_path(0).read_text() == first
         assert home.get_epoch_roots_path(1).read_text() == home.roots.read_text() != first
         assert run_comity("coalition", "roots", "--epoch", "0", "--home", home.path).output == first
         assert run_comity("coalition", "roots", "--home", home.path).output == home.roots.read_text()
-    out = place / "roots-0.toml"
-    said = run_comity("coalition", "roots", file, "--epoch", "0", "--out", out, "--json").json
+    out = temp_dir / "roots-0.toml"
+    result = run_comity("coalition", "roots", file, "--epoch", "0", "--out", out, "--json").json
     assert out.read_text() == first
-    assert said["fingerprint"] in first
-    assert parse_roots(first).epoch_number == said["epoch_number"] == 0
+    assert result["fingerprint"] in first
+    assert parse_roots(first).epoch_number == result["epoch_number"] == 0
     refused = run_comity("coalition", "roots", "--epoch", "2", "--home", north.path, status=2)
     assert "known epochs are 0 to 1" in refused.errors
 
 
-def test_bundle_older_than_roots_suggests_earlier_roots(tmp_path: Path, story: PooledScenario) -> None:
+def test_bundle_older_than_roots_suggests_earlier_roots(tmp_path: Path, scenario: PooledScenario) -> None:
     bundle = tmp_path / "pool.bundle"
     newer = tmp_path / "roots.toml"
-    bundle.write_bytes(story.export_lineage_bundle().to_bytes())
-    newer.write_text(format_roots(msgspec.structs.replace(story.roots(), epoch_number=1, epoch=b"\x01" * 32)))
-    said = run_comity("verify", bundle, "--roots", newer, "--json", status=1)
-    assert said.json["error"]["code"] == "pin_not_reached"
-    assert "comity coalition roots --epoch N" in said.json["error"]["hint"]
+    bundle.write_bytes(scenario.export_lineage_bundle().to_bytes())
+    newer.write_text(
+        format_roots(msgspec.structs.replace(scenario.roots(), epoch_number=1, epoch=b"\x01" * 32))
+    )
+    result = run_comity("verify", bundle, "--roots", newer, "--json", status=1)
+    assert result.json["error"]["code"] == "pin_not_reached"
+    assert "comity coalition roots --epoch N" in result.json["error"]["hint"]
     earlier = tmp_path / "roots-0.toml"
-    earlier.write_text(format_roots(story.roots()))
+    earlier.write_text(format_roots(scenario.roots()))
     run_comity("verify", bundle, "--roots", earlier)
 
 
-def test_verify_describes_why_file_is_not_a_valid_bundle(tmp_path: Path, story: PooledScenario) -> None:
+def test_verify_describes_why_file_is_not_a_valid_bundle(tmp_path: Path, scenario: PooledScenario) -> None:
     roots = tmp_path / "roots.toml"
     file = tmp_path / "some.bundle"
-    roots.write_text(format_roots(story.roots()))
-    whole = story.export_lineage_bundle().to_bytes()
-    middle = len(whole) // 2
-    for data, words in (
+    roots.write_text(format_roots(scenario.roots()))
+    bundle_bytes = scenario.export_lineage_bundle().to_bytes()
+    midpoint = len(bundle_bytes) // 2
+    for data, expected_message in (
         (b"", "The file is empty"),
         (roots.read_bytes(), "This is a text file, not a bundle"),
-        (whole[:-10], "truncated"),
-        (whole + b"\x00", "corrupted"),
+        (bundle_bytes[:-10], "truncated"),
+        (bundle_bytes + b"\x00", "corrupted"),
         (b"\x81\xa1a\x01", "valid MessagePack, but has a different structure"),
-        (bytes(middle) + whole[middle:], "not a bundle"),
-        (whole.replace(b"production", b"Production", 1), "cannot be read"),
+        (bytes(midpoint) + bundle_bytes[midpoint:], "not a bundle"),
+        (bundle_bytes.replace(b"production", b"Production", 1), "cannot be read"),
     ):
         file.write_bytes(data)
-        said = run_comity("verify", file, "--roots", roots, "--json", status=1)
-        message = said.json["error"]["message"]
-        assert words in message, (words, message)
+        result = run_comity("verify", file, "--roots", roots, "--json", status=1)
+        message = result.json["error"]["message"]
+        assert expected_message in message, (expected_message, message)
         assert message.startswith(f"{file}: ")
         assert not any(word in message for word in ("ExtraData", "ValueError", "Expected", "regex", "Form"))
 
@@ -378,48 +429,56 @@ def test_verify_describes_why_file_is_not_a_valid_bundle(tmp_path: Path, story: 
 # What is not done is not said to be
 
 
-def next_epoch(place: Path, homes: dict[str, NodeDirectory], mode: str = "refuse") -> Path:
+def draft_next_epoch_file(directory: Path, node_dirs: dict[str, NodeDirectory], mode: str = "refuse") -> Path:
     """The next epoch, signed by its drafter alone."""
-    edit(place / "site/policy.cedar", '@mode("restrict")', f'@mode("{mode}")')
-    file = place / "next.toml"
-    run_comity("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path, "--out", file)
+    replace_in_file(directory / "site/policy.cedar", '@mode("restrict")', f'@mode("{mode}")')
+    file = directory / "next.toml"
+    run_comity(
+        "policy", "publish", directory / "site/policy.toml", "--home", node_dirs[NORTH].path, "--out", file
+    )
     return file
 
 
-def test_join_rejects_epoch_with_missing_signature(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    founded(place, homes)
-    file = next_epoch(place, homes)
-    for home in homes.values():
+def test_join_rejects_epoch_with_missing_signature(
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
+) -> None:
+    create_signed_coalition(temp_dir, node_dirs)
+    file = draft_next_epoch_file(temp_dir, node_dirs)
+    for home in node_dirs.values():
         before = {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file()}
         assert run_comity("coalition", "join", file, "--home", home.path, status=1).output == ""
-        said = run_comity("coalition", "join", file, "--home", home.path, "--json", status=1)
-        assert f"epoch 1 is not active yet, because {SOUTH} has not signed it" in said.errors
-        assert "Nothing was changed, and this node remains at epoch 0" in said.errors
-        assert said.json["error"]["code"] == "epoch_unsigned"
+        result = run_comity("coalition", "join", file, "--home", home.path, "--json", status=1)
+        assert f"epoch 1 is not active yet, because {SOUTH} has not signed it" in result.errors
+        assert "Nothing was changed, and this node remains at epoch 0" in result.errors
+        assert result.json["error"]["code"] == "epoch_unsigned"
         # The next command can be typed at the home that has to sign.
-        own = f"Next, run `comity coalition sign {file} --home {home.path}`, then"
-        assert (own in said.errors) == (home == homes[SOUTH])
+        next_step_hint = f"Next, run `comity coalition sign {file} --home {home.path}`, then"
+        assert (next_step_hint in result.errors) == (home == node_dirs[SOUTH])
         assert {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file()} == before
-    run_comity("coalition", "sign", file, "--home", homes[SOUTH].path)
-    joined = run_comity("coalition", "join", file, "--home", homes[NORTH].path, "--json").json
+    run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path)
+    joined = run_comity("coalition", "join", file, "--home", node_dirs[NORTH].path, "--json").json
     assert (joined["epoch"], joined["changed"], joined["not_joined"]) == (1, True, None)
 
 
 def test_join_stops_at_last_fully_signed_epoch_and_reports_it(
-    place: Path, homes: dict[str, NodeDirectory]
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
 ) -> None:
     """A member that has not joined yet: it can take part now, by the epoch in force."""
-    draft(place, homes)
-    run_comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    join(place / "co.toml", [homes[NORTH]])
-    file = next_epoch(place, homes)
-    said = run_comity("coalition", "join", file, "--home", homes[SOUTH].path).output
-    assert f"Joined only up to epoch 0: epoch 1 is not active yet, because {SOUTH} has not signed it" in said
-    run_comity("coalition", "join", file, "--home", homes[SOUTH].path, status=1)
+    draft_coalition(temp_dir, node_dirs)
+    run_comity("coalition", "sign", temp_dir / "co.toml", "--home", node_dirs[SOUTH].path)
+    join_all(temp_dir / "co.toml", [node_dirs[NORTH]])
+    file = draft_next_epoch_file(temp_dir, node_dirs)
+    output = run_comity("coalition", "join", file, "--home", node_dirs[SOUTH].path).output
+    assert (
+        f"Joined only up to epoch 0: epoch 1 is not active yet, because {SOUTH} has not signed it" in output
+    )
+    run_comity("coalition", "join", file, "--home", node_dirs[SOUTH].path, status=1)
     # Who is a member only by the unsigned epoch is told who has still to sign.
-    uni = create_member(place, UNI)
-    run_comity("coalition", "admit", uni.card, "--home", homes[SOUTH].path, "--out", place / "more.toml")
-    refused = run_comity("coalition", "join", place / "more.toml", "--home", uni.path, status=1).errors
+    uni = create_member(temp_dir, UNI)
+    run_comity(
+        "coalition", "admit", uni.card, "--home", node_dirs[SOUTH].path, "--out", temp_dir / "more.toml"
+    )
+    refused = run_comity("coalition", "join", temp_dir / "more.toml", "--home", uni.path, status=1).errors
     assert (
         f"epoch 1 is not active yet, because {NORTH}, {UNI} have not signed it. Nothing was changed. Next,"
         in refused
@@ -427,59 +486,59 @@ def test_join_stops_at_last_fully_signed_epoch_and_reports_it(
 
 
 @pytest.mark.quick
-def test_sign_reports_newly_added_certificate(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    draft(place, homes)
-    words = ("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
-    assert "new certificate" not in run_comity(*words, "--days", 20).output
-    said = run_comity(*words).output
-    assert "Added a new certificate for this node" in said
-    assert "Nothing changed" in run_comity(*words).output
+def test_sign_reports_newly_added_certificate(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    draft_coalition(temp_dir, node_dirs)
+    arguments = ("coalition", "sign", temp_dir / "co.toml", "--home", node_dirs[SOUTH].path)
+    assert "new certificate" not in run_comity(*arguments, "--days", 20).output
+    output = run_comity(*arguments).output
+    assert "Added a new certificate for this node" in output
+    assert "Nothing changed" in run_comity(*arguments).output
 
 
-def test_join_sign_and_merge_are_idempotent(place: Path, homes: dict[str, NodeDirectory]) -> None:
-    file = founded(place, homes)
-    home = homes[NORTH]
+def test_join_sign_and_merge_are_idempotent(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
+    file = create_signed_coalition(temp_dir, node_dirs)
+    home = node_dirs[NORTH]
     before = {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()}
-    said = run_comity("coalition", "join", file, "--home", home.path).output
-    assert f"Nothing changed. The node in {home.path} is already on epoch 0." in said
-    assert f"{file} does not contain a newer epoch." in said
-    assert "Wrote" not in said
+    output = run_comity("coalition", "join", file, "--home", home.path).output
+    assert f"Nothing changed. The node in {home.path} is already on epoch 0." in output
+    assert f"{file} does not contain a newer epoch." in output
+    assert "Wrote" not in output
     assert {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()} == before
     assert run_comity("coalition", "join", file, "--home", home.path, "--json").json["changed"] is False
-    said = run_comity("coalition", "sign", file, "--home", home.path).output
-    assert "Nothing changed. Epoch 0 is fully signed, and the file already contains this node's" in said
-    newer = next_epoch(place, homes)
-    said = run_comity("coalition", "sign", newer, "--home", home.path).output
-    assert f"Nothing changed, because {NORTH} has already signed epoch 1." in said
+    output = run_comity("coalition", "sign", file, "--home", home.path).output
+    assert "Nothing changed. Epoch 0 is fully signed, and the file already contains this node's" in output
+    newer = draft_next_epoch_file(temp_dir, node_dirs)
+    output = run_comity("coalition", "sign", newer, "--home", home.path).output
+    assert f"Nothing changed, because {NORTH} has already signed epoch 1." in output
     assert run_comity("coalition", "sign", newer, "--home", home.path, "--json").json["changed"] is False
-    copy = place / "copy.toml"
+    copy = temp_dir / "copy.toml"
     copy.write_bytes(newer.read_bytes())
     written = newer.stat().st_mtime_ns
-    said = run_comity("coalition", "merge", newer, copy).output
-    assert f"Nothing changed. {newer} already contains everything in the other files." in said
-    assert "Wrote" not in said
+    output = run_comity("coalition", "merge", newer, copy).output
+    assert f"Nothing changed. {newer} already contains everything in the other files." in output
+    assert "Wrote" not in output
     assert newer.stat().st_mtime_ns == written
-    said = run_comity("coalition", "merge", newer, copy, "--out", place / "merged.toml").output
-    assert f"Wrote {place / 'merged.toml'}." in said
-    assert "Nothing changed" not in said
-    signed = run_comity("coalition", "sign", copy, "--home", homes[SOUTH].path, "--json").json
+    output = run_comity("coalition", "merge", newer, copy, "--out", temp_dir / "merged.toml").output
+    assert f"Wrote {temp_dir / 'merged.toml'}." in output
+    assert "Nothing changed" not in output
+    signed = run_comity("coalition", "sign", copy, "--home", node_dirs[SOUTH].path, "--json").json
     merged = run_comity("coalition", "merge", newer, copy, "--json").json
     assert (signed["changed"], merged["changed"], merged["complete"]) == (True, True, True)
 
 
 def test_second_draft_of_epoch_warns_about_earlier_draft(
-    place: Path, homes: dict[str, NodeDirectory]
+    temp_dir: Path, node_dirs: dict[str, NodeDirectory]
 ) -> None:
-    founded(place, homes)
-    first = next_epoch(place, homes).rename(place / "first.toml")
-    run_comity("coalition", "sign", first, "--home", homes[SOUTH].path, "--out", place / "signed.toml")
-    edit(place / "site/policy.cedar", '@mode("refuse")', '@mode("restrict")')
-    edit(place / "site/policy.toml", 'data_class = "health"', 'data_class = "raw"')
-    words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path, "--out")
-    said = run_comity(*words, place / "next.toml").output
-    assert "a different draft of epoch 1 was created earlier from this node directory" in said
+    create_signed_coalition(temp_dir, node_dirs)
+    first = draft_next_epoch_file(temp_dir, node_dirs).rename(temp_dir / "first.toml")
+    run_comity("coalition", "sign", first, "--home", node_dirs[SOUTH].path, "--out", temp_dir / "signed.toml")
+    replace_in_file(temp_dir / "site/policy.cedar", '@mode("refuse")', '@mode("restrict")')
+    replace_in_file(temp_dir / "site/policy.toml", 'data_class = "health"', 'data_class = "raw"')
+    arguments = ("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path, "--out")
+    output = run_comity(*arguments, temp_dir / "next.toml").output
+    assert "a different draft of epoch 1 was created earlier from this node directory" in output
     # What the warning says is so: a member signs one successor of an epoch.
     refused = run_comity(
-        "coalition", "sign", place / "next.toml", "--home", homes[SOUTH].path, status=2
+        "coalition", "sign", temp_dir / "next.toml", "--home", node_dirs[SOUTH].path, status=2
     ).errors
     assert "has already signed a different draft of epoch 1" in refused

@@ -25,23 +25,23 @@ from in_process_nodes import create_coalition, create_member
 from memory_coalition import NORTH, SOUTH
 
 
-def error_of(result: CommandResult) -> Any:
+def get_error(result: CommandResult) -> Any:
     return result.json["error"]
 
 
-def test_errors_are_reported_as_text_and_json(place: Path) -> None:
-    said = run_comity("coalition", "show", place / "absent.toml", status=2)
-    assert said.output == ""
-    assert said.errors.startswith("comity: ")
-    assert "absent.toml" in said.errors
-    said = run_comity("coalition", "show", place / "absent.toml", "--json", status=2)
-    assert error_of(said)["code"] == "config_wrong"
-    assert "absent.toml" in error_of(said)["message"]
+def test_errors_are_reported_as_text_and_json(temp_dir: Path) -> None:
+    result = run_comity("coalition", "show", temp_dir / "absent.toml", status=2)
+    assert result.output == ""
+    assert result.errors.startswith("comity: ")
+    assert "absent.toml" in result.errors
+    result = run_comity("coalition", "show", temp_dir / "absent.toml", "--json", status=2)
+    assert get_error(result)["code"] == "config_wrong"
+    assert "absent.toml" in get_error(result)["message"]
 
 
-def test_stopped_node_exits_with_status_3(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
-    for words in (
+def test_stopped_node_exits_with_status_3(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
+    for arguments in (
         ("node", "status"),
         ("waiting",),
         ("intent", "list"),
@@ -51,13 +51,13 @@ def test_stopped_node_exits_with_status_3(place: Path) -> None:
         ("owner-policy", "publish", "--consent", "*=live"),
         ("intent", "explain", "--asset", "released"),
     ):
-        said = run_comity(*words, "--home", home.path, "--json", status=3)
-        assert error_of(said)["code"] == "node_not_running"
-        assert "comity node start --home" in error_of(said)["hint"]
+        result = run_comity(*arguments, "--home", home.path, "--json", status=3)
+        assert get_error(result)["code"] == "node_not_running"
+        assert "comity node start --home" in get_error(result)["hint"]
 
 
 @pytest.mark.parametrize(
-    ("words", "wanted"),
+    ("arguments", "expected"),
     [
         (("coalition", "propose", "x", "--days", "2027-01-31"), "expected an integer between 1 and 30"),
         (("coalition", "roots", "--epoch", "x"), "expected an integer of at least 0"),
@@ -66,26 +66,26 @@ def test_stopped_node_exits_with_status_3(place: Path) -> None:
         (("key", "stolen", "node", "--since", "31.1.2026"), "such as 2026-01-31 or 2026-01-31T18:00:00"),
     ],
 )
-def test_invalid_value_error_describes_accepted_values(words: tuple[str, ...], wanted: str) -> None:
-    assert wanted in error_of(run_comity(*words, "--json", status=2))["message"]
+def test_invalid_value_error_describes_accepted_values(arguments: tuple[str, ...], expected: str) -> None:
+    assert expected in get_error(run_comity(*arguments, "--json", status=2))["message"]
 
 
-def test_uninitialized_node_directory_exits_with_status_2(place: Path) -> None:
-    (place / "empty").mkdir()
-    for home in (place / "nothing", place / "empty"):
-        for words in (
+def test_uninitialized_node_directory_exits_with_status_2(temp_dir: Path) -> None:
+    (temp_dir / "empty").mkdir()
+    for home in (temp_dir / "nothing", temp_dir / "empty"):
+        for arguments in (
             ("node", "status"),
             ("node", "start"),
             ("why", "x"),
             ("config", "check"),
             ("coalition", "show"),
         ):
-            assert "comity node init" in run_comity(*words, "--home", home, status=2).errors, words
+            assert "comity node init" in run_comity(*arguments, "--home", home, status=2).errors, arguments
         assert "comity node init" in run_comity("node", "doctor", "--home", home, status=1).output
 
 
-def test_config_check_validates_settings_without_starting_node(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+def test_config_check_validates_settings_without_starting_node(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     assert run_comity("config", "check", "--home", home.path, "--json").json["coalition"] is True
     text = home.config.read_text()
     home.config.write_text(text.replace("security = ", "securty = "))
@@ -100,51 +100,53 @@ def test_config_check_validates_settings_without_starting_node(place: Path) -> N
 
 def test_usage_errors_exit_with_status_2() -> None:
     assert run_comity("node", "statsu", status=2).errors
-    assert "Did you mean comity node doctor?" in error_of(run_comity("doctor", "--json", status=2))["message"]
+    assert (
+        "Did you mean comity node doctor?" in get_error(run_comity("doctor", "--json", status=2))["message"]
+    )
     assert run_comity("verify", "x", status=2).errors
     assert run_comity("credential", "issue", "--kind", "robot", status=2).errors
 
 
 def test_key_stolen_rejects_future_since_time() -> None:
-    for whose in ("node", "agent/a1"):
-        said = run_comity("key", "stolen", whose, "--since", "2999-01-31", status=2)
-        assert "--since 2999-01-31T00:00:00Z is in the future. The current time is 2" in said.errors
+    for key_owner in ("node", "agent/a1"):
+        result = run_comity("key", "stolen", key_owner, "--since", "2999-01-31", status=2)
+        assert "--since 2999-01-31T00:00:00Z is in the future. The current time is 2" in result.errors
 
 
 def test_usage_errors_are_reported_as_json() -> None:
-    for words, part in (
+    for arguments, part in (
         (("node", "statsu"), "statsu"),
         (("verify", "x"), "--roots"),
         (("credential", "issue", "--kind", "robot"), "robot"),
         (("node", "status", "--withn", "3"), "--withn"),
     ):
-        said = run_comity(*words, "--json", status=2)
-        assert error_of(said)["code"] == "option_wrong"
-        assert part in error_of(said)["message"]
-        assert said.errors.startswith("comity: ")
+        result = run_comity(*arguments, "--json", status=2)
+        assert get_error(result)["code"] == "option_wrong"
+        assert part in get_error(result)["message"]
+        assert result.errors.startswith("comity: ")
     # What is no error stays what it is.
     assert "Usage" in run_comity("verify", "--help", "--json").output
 
 
-def test_errors_include_file_name_and_fix(place: Path) -> None:
-    homes = create_coalition(place, (NORTH, SOUTH))
-    north = homes[NORTH]
-    stranger = create_member(place, "stranger.example")
-    damaged = place / "damaged.toml"
+def test_errors_include_file_name_and_fix(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    north = node_dirs[NORTH]
+    non_member = create_member(temp_dir, "stranger.example")
+    damaged_file = temp_dir / "damaged.toml"
     text = north.coalition.read_text()
-    damaged.write_text(text + "\n[unknown]\n")
-    bundle = place / "no.bundle"
+    damaged_file.write_text(text + "\n[unknown]\n")
+    bundle = temp_dir / "no.bundle"
     bundle.write_bytes(b"no bundle")
     home = ("--home", north.path)
     cases: tuple[tuple[tuple[object, ...], tuple[str, ...], int], ...] = (
-        (("coalition", "show", damaged), ("damaged.toml",), 2),
+        (("coalition", "show", damaged_file), ("damaged.toml",), 2),
         (
-            ("coalition", "sign", north.coalition, "--home", stranger.path),
+            ("coalition", "sign", north.coalition, "--home", non_member.path),
             ("coalition.toml: stranger.example is not a member", "comity coalition admit CARD"),
             2,
         ),
         (
-            ("coalition", "join", north.coalition, "--home", stranger.path),
+            ("coalition", "join", north.coalition, "--home", non_member.path),
             ("coalition.toml: stranger.example is not a member", "comity coalition admit CARD"),
             2,
         ),
@@ -153,9 +155,13 @@ def test_errors_include_file_name_and_fix(place: Path) -> None:
             ("coalition.toml is", "does not match the one you provided", "Don't join"),
             1,
         ),
-        (("key", "new", place / "nowhere/key"), (f"the directory {place / 'nowhere'} does not exist",), 2),
         (
-            ("node", "init", "--member", "Bad Name", place / "x"),
+            ("key", "new", temp_dir / "nowhere/key"),
+            (f"the directory {temp_dir / 'nowhere'} does not exist",),
+            2,
+        ),
+        (
+            ("node", "init", "--member", "Bad Name", temp_dir / "x"),
             ("expected the organization's domain", "got 'Bad Name'"),
             2,
         ),
@@ -163,40 +169,40 @@ def test_errors_include_file_name_and_fix(place: Path) -> None:
         (("record", "show", "zz", *home), ("zz is neither an existing file nor a valid ID",), 2),
         (("decision", "show", "zzzzzzz", *home), ("is not a valid ID. Specify all 64 hex digits",), 2),
     )
-    for words, parts, status in cases:
-        said = run_comity(*words, status=status)
+    for arguments, parts, status in cases:
+        result = run_comity(*arguments, status=status)
         for part in parts:
-            assert part in said.errors, (words, said)
-        assert "regex" not in said.errors
+            assert part in result.errors, (arguments, result)
+        assert "regex" not in result.errors
 
 
-def test_invalid_signature_error_includes_file_name(place: Path) -> None:
+def test_invalid_signature_error_includes_file_name(temp_dir: Path) -> None:
     """Whatever command reads it."""
-    home = create_coalition(place, (NORTH,))[NORTH]
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     file = read_coalition_file(home.coalition)
     epoch = add_signature(file.epochs[0], SigningKey.from_seed(bytes(32)))
     others = [record for record in file.records if record.header.kind != "epoch"]
-    forged = place / "forged.toml"
-    write_coalition_file(forged, replace(file, records=(*others, epoch)))
-    for words in (("show",), ("sign",), ("join",)):
-        said = run_comity("coalition", *words, forged, "--home", home.path, status=2)
-        assert "forged.toml: The coalition file failed verification" in said.errors
+    forged_file = temp_dir / "forged.toml"
+    write_coalition_file(forged_file, replace(file, records=(*others, epoch)))
+    for arguments in (("show",), ("sign",), ("join",)):
+        result = run_comity("coalition", *arguments, forged_file, "--home", home.path, status=2)
+        assert "forged.toml: The coalition file failed verification" in result.errors
 
 
-def test_os_errors_are_reported_with_file_path(place: Path) -> None:
+def test_os_errors_are_reported_with_file_path(temp_dir: Path) -> None:
     """As where a disk is full or a folder another user's, whichever command meets it."""
-    home = create_coalition(place, (NORTH,))[NORTH]
-    file = place / "file"
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
+    file = temp_dir / "file"
     file.touch()
-    for named, *words in (
+    for path, *arguments in (
         (file / "home", "node", "init", "--member", NORTH),
         (file / "key.pem", "key", "new"),
         (file / "roots.toml", "coalition", "roots", "--home", home.path, "--out"),
         ("x" * 300, "record", "show", "--home", home.path),
     ):
-        said = run_comity(*words, named, "--json", status=2)
-        assert error_of(said)["code"] == "config_wrong", words
-        assert str(named) in error_of(said)["message"], words
+        result = run_comity(*arguments, path, "--json", status=2)
+        assert get_error(result)["code"] == "config_wrong", arguments
+        assert str(path) in get_error(result)["message"], arguments
 
 
 def test_table_cells_are_not_wrapped_in_redirected_output() -> None:
@@ -245,14 +251,14 @@ def test_own_asset_names_omit_domain_unless_ambiguous() -> None:
 
 
 def test_confirmation_prompt_ignores_typed_ahead_input():
-    keyboard, terminal = os.openpty()
-    os.write(keyboard, b"y\n")
+    pty_master, terminal = os.openpty()
+    os.write(pty_master, b"y\n")
     program = "from comity.node.cli.terminal.errors import flush_and_confirm as ask; print(ask('Sign?'))"
     with subprocess.Popen(
         [sys.executable, "-P", "-c", program], stdin=terminal, stdout=subprocess.PIPE
-    ) as asking:
-        assert asking.stdout.read(5) == b"Sign?"
-        os.write(keyboard, b"n\n")
-        assert asking.stdout.read().endswith(b"False\n")
-    for descriptor in (keyboard, terminal):
+    ) as process:
+        assert process.stdout.read(5) == b"Sign?"
+        os.write(pty_master, b"n\n")
+        assert process.stdout.read().endswith(b"False\n")
+    for descriptor in (pty_master, terminal):
         os.close(descriptor)

@@ -24,7 +24,7 @@ QUOTED = FakeTpm().generate_quote(NONCE)
 
 
 @pytest.fixture
-def saved(tmp_path):
+def save_files(tmp_path):
     def save(*contents):
         paths = [tmp_path / f"file{len(list(tmp_path.iterdir()))}-{n}" for n in range(len(contents))]
         for path, content in zip(paths, contents, strict=True):
@@ -34,8 +34,8 @@ def saved(tmp_path):
     return save
 
 
-def check(*words, status=0):
-    return run_comity("evidence", "check", *words, status=status)
+def run_check(*arguments, status=0):
+    return run_comity("evidence", "check", *arguments, status=status)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def check(*words, status=0):
     ],
 )
 def test_detects_evidence_kind_and_tier_of_sample(vectors, files, at, kind, tier):
-    result = check(
+    result = run_check(
         *(vectors / name for name in files.split()), "--at", at, "--json", status=int(not tier)
     ).json
     assert (result["kind"], result["tier"], result["hint"]) == (kind, tier, "")
@@ -61,21 +61,21 @@ def test_detects_evidence_kind_and_tier_of_sample(vectors, files, at, kind, tier
 
 def test_expired_evidence_suggests_at_option(vectors):
     old = vectors / "nitro/attestation_2.bin"
-    at = check(old, status=1).output.partition("--at ")[2].strip().rstrip(".")
-    assert check(old, "--at", at, "--json").json["tier"] == 3
+    timestamp = run_check(old, status=1).output.partition("--at ")[2].strip().rstrip(".")
+    assert run_check(old, "--at", timestamp, "--json").json["tier"] == 3
     assert (
         "--at TIME"
-        in check(vectors / "tdx/dcap_quote.dat", vectors / "tdx/dcap_quote_collateral.json").output
+        in run_check(vectors / "tdx/dcap_quote.dat", vectors / "tdx/dcap_quote_collateral.json").output
     )
-    snp = (
+    snp_files = (
         vectors / "snp" / name for name in ("milan2_report.bin", "milan2_vcek.der", "milan_cert_chain.pem")
     )
-    assert "--at TIME" in check(*snp, "--at", "2040-01-01", status=1).output
+    assert "--at TIME" in run_check(*snp_files, "--at", "2040-01-01", status=1).output
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "form",
+    "encode_file",
     [
         bytes,
         lambda data: b"0x" + data.hex().encode() + b"\r\n",
@@ -85,51 +85,61 @@ def test_expired_evidence_suggests_at_option(vectors):
         lambda data: b'"' + base64.urlsafe_b64encode(data).rstrip(b"=") + b'"',
     ],
 )
-def test_reads_evidence_files_in_common_encodings(saved, form):
-    made = synthetic_evidence.snp(NONCE, T)
-    chain = made.endorsements[0].decode().replace("\n", "\r\n").encode("utf-16")
-    *files, root = saved(form(made.quoted.report), form(made.quoted.certificates[0]), chain, made.root_pem)
-    result = check(*files, "--root", root, "--nonce", NONCE.hex(), "--json").json
+def test_reads_evidence_files_in_common_encodings(save_files, encode_file):
+    evidence = synthetic_evidence.build_snp_evidence(NONCE, T)
+    chain = evidence.endorsements[0].decode().replace("\n", "\r\n").encode("utf-16")
+    *files, root = save_files(
+        encode_file(evidence.quoted.report),
+        encode_file(evidence.quoted.certificates[0]),
+        chain,
+        evidence.root_pem,
+    )
+    result = run_check(*files, "--root", root, "--nonce", NONCE.hex(), "--json").json
     assert (
         result["platform"]
         == compute_platform_digest(
-            "snp", verify_evidence("snp", made.quoted, made.build_verifier_context(T, NONCE))
+            "snp", verify_evidence("snp", evidence.quoted, evidence.build_verifier_context(T, NONCE))
         ).hex()
     )
 
 
-def test_trusts_only_root_certificate_of_chain(saved):
-    made = synthetic_evidence.snp(NONCE, T, revoked=True)
-    quoted, chain, revoked = saved(encode(made.quoted), *made.endorsements)
-    assert "has been revoked" in check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
+def test_trusts_only_root_certificate_of_chain(save_files):
+    evidence = synthetic_evidence.build_snp_evidence(NONCE, T, revoked=True)
+    quoted, chain, revoked = save_files(encode(evidence.quoted), *evidence.endorsements)
+    assert (
+        "has been revoked" in run_check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
+    )
 
 
-def test_prints_individual_checks_and_next_command(saved):
-    quoted, root = saved(encode(QUOTED), ROOT.certificate)
-    said = " ".join(check(quoted, "--root", root).output.split())
+def test_prints_individual_checks_and_next_command(save_files):
+    quoted, root = save_files(encode(QUOTED), ROOT.certificate)
+    output = " ".join(run_check(quoted, "--root", root).output.split())
     verdict = verify_evidence("tpm2", QUOTED, VerifierContext(T))
-    assert said.count("lowest") == said.count("lowest tier 2 maker") == 1
-    assert "at most tier 2." in said
-    assert "challenges" in said
-    assert f"pcr7 {verdict.boot['pcr7'].hex()}" in said
-    assert said.endswith(
+    assert output.count("lowest") == output.count("lowest tier 2 maker") == 1
+    assert "at most tier 2." in output
+    assert "challenges" in output
+    assert f"pcr7 {verdict.boot['pcr7'].hex()}" in output
+    assert output.endswith(
         f"--platform {compute_platform_digest('tpm2', verdict).hex()} --firmware {verdict.firmware}"
     )
-    assert "lowest  tier 1  maker" in check(quoted).output
+    assert "lowest  tier 1  maker" in run_check(quoted).output
     assert (
-        "lowest  tier 1  firmware" in check(quoted, "--root", root, "--firmware", f"tpm-ifx:{2**60}").output
+        "lowest  tier 1  firmware"
+        in run_check(quoted, "--root", root, "--firmware", f"tpm-ifx:{2**60}").output
     )
-    refused = check(quoted, "--nonce", "0xabcd", status=1).output
+    refused = run_check(quoted, "--nonce", "0xabcd", status=1).output
     assert "lowest  tier 0  nonce" in refused
     assert "--platform" not in refused
 
 
-def test_combines_tpm2_quote_output_files(saved):
-    slots = [struct.pack("<H64s", 32, QUOTED.registers[at : at + 32]) for at in range(0, 15 * 32, 32)]
+def test_combines_tpm2_quote_output_files(save_files):
+    slots = [
+        struct.pack("<H64s", 32, QUOTED.registers[offset : offset + 32]) for offset in range(0, 15 * 32, 32)
+    ]
     serialized = struct.pack("<IHB3s122xI", 1, 0xB, 3, b"\xff\xfb\0", 2)
     serialized += struct.pack("<I528sI528s", 8, b"".join(slots[:8]), 7, b"".join(slots[8:]))
     for values, key in ((QUOTED.registers, QUOTED.key), (serialized, add_length_prefix(QUOTED.key))):
-        *files, root = saved(
+        *files, root = save_files(
             QUOTED.report,
             ROOT.certificate,
             values,
@@ -138,13 +148,15 @@ def test_combines_tpm2_quote_output_files(saved):
             QUOTED.signature,
             ROOT.certificate,
         )
-        assert check(*files, "--root", root, "--json").json["tier"] == 2
-    assert "missing: signature" in check(*files[:-1], status=2).errors
+        assert run_check(*files, "--root", root, "--json").json["tier"] == 2
+    assert "missing: signature" in run_check(*files[:-1], status=2).errors
 
 
-def test_invalid_input_produces_specific_errors(saved, tmp_path):
-    quoted, empty, certificate, large = saved(encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1))
-    for words, message in (
+def test_invalid_input_produces_specific_errors(save_files, tmp_path):
+    quoted, empty, certificate, large = save_files(
+        encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1)
+    )
+    for arguments, message in (
         ((empty,), "is not recognized as"),
         ((certificate, quoted), "Pass the evidence file first"),
         ((large,), "is larger than"),
@@ -155,24 +167,24 @@ def test_invalid_input_produces_specific_errors(saved, tmp_path):
         ((quoted, "--firmware", "3.0.8"), "tpm-ifx:NUMBER"),
         ((quoted, "--at", "yesterday"), "Invalid date or time"),
     ):
-        assert message in check(*words, status=2).errors
+        assert message in run_check(*arguments, status=2).errors
 
 
 @pytest.mark.slow
-def test_works_without_node_directory_or_node_extra(saved, tmp_path):
+def test_works_without_node_directory_or_node_extra(save_files, tmp_path):
     program = (
         "import sys; from comity.node.cli.terminal.commands import NODE_EXTRA_PACKAGES;"
         " sys.modules.update(dict.fromkeys(NODE_EXTRA_PACKAGES));"
         " from comity.node.cli import main; main()"
     )
-    words = [sys.executable, "-P", "-c", program, "evidence", "check", *saved(encode(QUOTED))]
-    done = subprocess.run(
-        words, capture_output=True, text=True, check=True, env={"HOME": str(tmp_path / "no")}
+    arguments = [sys.executable, "-P", "-c", program, "evidence", "check", *save_files(encode(QUOTED))]
+    process = subprocess.run(
+        arguments, capture_output=True, text=True, check=True, env={"HOME": str(tmp_path / "no")}
     )
-    assert "at most tier 1" in done.stdout
+    assert "at most tier 1" in process.stdout
 
 
-def test_error_identifies_corrupted_endorsement_file(saved):
-    made = synthetic_evidence.snp(NONCE, T)
-    report, cut = saved(made.quoted.report, made.quoted.certificates[0][:-9])
-    assert f"{cut} is corrupted" in " ".join(check(report, cut, status=2).errors.split())
+def test_error_identifies_corrupted_endorsement_file(save_files):
+    evidence = synthetic_evidence.build_snp_evidence(NONCE, T)
+    report, cut = save_files(evidence.quoted.report, evidence.quoted.certificates[0][:-9])
+    assert f"{cut} is corrupted" in " ".join(run_check(report, cut, status=2).errors.split())

@@ -30,11 +30,11 @@ MISTYPED = frozenset({"data-stewart"})
 
 
 @dataclass
-class Screen:
+class SeenOutput:
     """What somebody has read so far, line breaks aside."""
 
     text: str = ""
-    helped: dict[str, str] = field(default_factory=dict[str, str])
+    help_texts: dict[str, str] = field(default_factory=dict[str, str])
 
     def read(self, text: str) -> None:
         self.text += f" {' '.join(text.replace('│', ' ').split())} "
@@ -44,65 +44,67 @@ class Screen:
         for name in re.findall(r"^│ ([a-z-]+) ", help_text, re.MULTILINE):
             self.read(f"{command} {name}")
 
-    def help_of(self, command: str) -> str:
+    def read_help(self, command: str) -> str:
         """The help of a command, which whoever types it looks at first."""
-        if command not in self.helped:
-            self.helped[command] = run_comity(*command.split()[1:], "--help").output
-        return self.helped[command]
+        if command not in self.help_texts:
+            self.help_texts[command] = run_comity(*command.split()[1:], "--help").output
+        return self.help_texts[command]
 
-    def require_known(self, words: list[str]) -> None:
+    def require_known(self, arguments: list[str]) -> None:
         """Check that help and output were enough to type this."""
-        command = command_of(words)
+        command = get_command_name(arguments)
         assert command == "comity" or command in self.text, f"nothing has named `{command}` yet"
-        helped = self.help_of(command)
-        self.read(helped)
-        for word in words[len(command.split()) :]:
+        help_text = self.read_help(command)
+        self.read(help_text)
+        for word in arguments[len(command.split()) :]:
             if word.startswith("-"):
-                assert re.search(rf"{re.escape(word)}(?![\w-])", helped), f"`{command} --help` has no {word}"
+                assert re.search(rf"{re.escape(word)}(?![\w-])", help_text), (
+                    f"`{command} --help` has no {word}"
+                )
             elif word not in CHOSEN | MISTYPED:
                 assert re.search(rf"(?<!\w){re.escape(word)}(?!\w)", self.text), (
                     f"nothing has said {word!r} yet"
                 )
 
 
-def command_of(words: list[str]) -> str:
+def get_command_name(arguments: list[str]) -> str:
     """The words that name a command: of a group and of one in it."""
     group = get_root_command()
-    named = [words[0]]
-    for word in words[1:]:
+    name_parts = [arguments[0]]
+    for word in arguments[1:]:
         below = getattr(group, "commands", {})
         if word not in below:
             break
         group = below[word]
-        named.append(word)
-    return " ".join(named)
+        name_parts.append(word)
+    return " ".join(name_parts)
 
 
 @pytest.mark.slow
-def test_two_member_coalition_can_be_created_from_help_text_alone(place: Path) -> None:
-    terminal = QuickTerminal(place)
-    screen = Screen()
+def test_two_member_coalition_can_be_created_from_help_text_alone(temp_dir: Path) -> None:
+    terminal = QuickTerminal(temp_dir)
+    seen_output = SeenOutput()
     filled: dict[str, str] = dict(zip(("4101", "4102"), map(str, find_free_ports(2)), strict=True))
     try:
         for step in iter_page_steps(PAGE.read_text()):
             assert isinstance(step, DocumentedCommand)
-            screen.require_known(shlex.split(step.command))
+            seen_output.require_known(shlex.split(step.command))
             command = step.command
             for word, value in filled.items():
                 command = command.replace(word, value)
-            status = next((int(found[1]) for line in step.shown if (found := STATUS.fullmatch(line))), 0)
-            said = terminal.type(command, status)
+            status = next((int(match[1]) for line in step.shown if (match := STATUS.fullmatch(line))), 0)
+            output = terminal.type(command, status)
             wait = PollTimer(DEADLINE_S)
-            while command == "comity credential list --home south" and step.shown[0] not in said:
+            while command == "comity credential list --home south" and step.shown[0] not in output:
                 # The other node has issued the credential a moment ago.
-                wait.pause(said)
-                said = terminal.type(command)
-            shown = tuple(line for line in step.shown if not STATUS.fullmatch(line))
-            DocumentedCommand(step.who, step.command, shown).require_shown(said)
-            screen.read(said)
+                wait.pause(output)
+                output = terminal.type(command)
+            expected_lines = tuple(line for line in step.shown if not STATUS.fullmatch(line))
+            DocumentedCommand(step.who, step.command, expected_lines).assert_output_matches(output)
+            seen_output.read(output)
             if step.command.endswith((" --help", " --help-all")):
-                screen.read_group(step.command.rpartition(" ")[0], said)
-            fingerprint = FINGERPRINT.search(said)
+                seen_output.read_group(step.command.rpartition(" ")[0], output)
+            fingerprint = FINGERPRINT.search(output)
             if fingerprint is not None:
                 filled["FINGERPRINT"] = fingerprint[1]
     finally:
@@ -110,12 +112,12 @@ def test_two_member_coalition_can_be_created_from_help_text_alone(place: Path) -
 
 
 def test_screen_rejects_commands_options_and_values_not_yet_shown() -> None:
-    screen = Screen()
-    screen.require_known(["comity", "--help"])
+    seen_output = SeenOutput()
+    seen_output.require_known(["comity", "--help"])
     for typed, problem in (
         ("comity taxonomy check taxonomy.toml", "nothing has named `comity taxonomy check`"),
         ("comity node init --membre clinic-north.example", "has no --membre"),
         ("comity node init --member clinic-west.example", "nothing has said 'clinic-west.example'"),
     ):
         with pytest.raises(AssertionError, match=problem):
-            screen.require_known(typed.split())
+            seen_output.require_known(typed.split())

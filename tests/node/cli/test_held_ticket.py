@@ -21,29 +21,46 @@ unless { context.ticket };
 """
 
 
-async def test_held_run_resumes_after_ticket_is_signed_with_cli(place: Path) -> None:
-    async with run_solo_node(place, policy=build_policy_body(RULES + TICKETED)) as house:
+async def test_held_run_resumes_after_ticket_is_signed_with_cli(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=build_policy_body(RULES + TICKETED)) as node:
         steps = [LaunchStepSpec("survival", [OutputSpec("survival")])]
         code = sha256(b"code").hex()
-        clicked = LaunchRequest(
+        launch_request = LaunchRequest(
             "dagster", "r7", "study", code, steps, context=CONTEXT, holds=True, wait_s=UNTIL_SETTLED_S
         )
-        await house.call_api(lambda client: client.submit_launch(clicked))
+        await node.call_api(lambda client: client.submit_launch(launch_request))
 
-        def signed() -> None:
-            key = place / "op.pem"
+        def sign_ticket() -> None:
+            key = temp_dir / "op.pem"
             run_comity("key", "new", key)
-            words = ("credential", "issue", "--subject", "operator/me", "--kind", "person", "--json")
-            words += ("--public", place / "op.pub.json", "--class", "data-steward", "--asset", "survival")
-            issued = run_comity(*words, "--home", house.home.path).json["credential"]
-            words = ("ticket", "--key", key, "--credential", issued, "--job", "study", "--asset", "survival")
-            words += ("--home", house.home.path)
+            arguments = ("credential", "issue", "--subject", "operator/me", "--kind", "person", "--json")
+            arguments += (
+                "--public",
+                temp_dir / "op.pub.json",
+                "--class",
+                "data-steward",
+                "--asset",
+                "survival",
+            )
+            issued = run_comity(*arguments, "--home", node.home.path).json["credential"]
+            arguments = (
+                "ticket",
+                "--key",
+                key,
+                "--credential",
+                issued,
+                "--job",
+                "study",
+                "--asset",
+                "survival",
+            )
+            arguments += ("--home", node.home.path)
             for missing in ((), ("--run", "r8")):
-                failed = run_comity(*words, *missing, status=2)
+                failed = run_comity(*arguments, *missing, status=2)
                 assert "No matching paused run" in failed.errors
-            assert "for run r7, which will now resume" in run_comity(*words, "--run", "r7").output
+            assert "for run r7, which will now resume" in run_comity(*arguments, "--run", "r7").output
 
-        await trio.to_thread.run_sync(signed)
-        (said,) = await house.call_api(lambda client: client.get_run_statuses(RunStatusRequest(["r7"])))
-        assert said.standing == "ready"
-        assert said.ticket
+        await trio.to_thread.run_sync(sign_ticket)
+        (run_status,) = await node.call_api(lambda client: client.get_run_statuses(RunStatusRequest(["r7"])))
+        assert run_status.standing == "ready"
+        assert run_status.ticket

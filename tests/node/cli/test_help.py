@@ -20,12 +20,12 @@ NAMES = re.compile(r"`[^`]*`|--[a-z-]+|\[cyan\].*?\[/cyan\]|\b[A-Z_-]{2,}\b")
 """Code, options, examples and placeholders keep the names that programs use."""
 
 
-def help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
+def iter_help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
     """The whole help of a command, and of each command below it."""
-    texts = [command.help, command.epilog, *(getattr(each, "help", "") for each in command.params)]
+    texts = [command.help, command.epilog, *(getattr(parameter, "help", "") for parameter in command.params)]
     yield name, " ".join(" ".join(filter(None, texts)).split())
     for word, subcommand in getattr(command, "commands", {}).items():
-        yield from help_texts(f"{name} {word}", subcommand)
+        yield from iter_help_texts(f"{name} {word}", subcommand)
 
 
 def test_every_command_is_in_exactly_one_group() -> None:
@@ -37,30 +37,30 @@ def test_every_command_is_in_exactly_one_group() -> None:
 @pytest.mark.slow
 def test_help_lists_common_commands_first_and_one_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
-    front = run_comity("--help").output
-    whole = run_comity("--help-all").output
-    listed = whole[whole.index("╭─ Common commands") :]
-    assert re.findall(r"^╭─ (.*?) ─", whole, re.MULTILINE) == ["Options", *GROUPS]
+    short_help = run_comity("--help").output
+    full_help = run_comity("--help-all").output
+    listed = full_help[full_help.index("╭─ Common commands") :]
+    assert re.findall(r"^╭─ (.*?) ─", full_help, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
-        each for group in GROUPS.values() for each in group.items()
+        item for group in GROUPS.values() for item in group.items()
     ]
-    assert len(GROUPS["Common commands"]) < len(re.findall(r"^│ \S", front, re.MULTILINE)) <= 16
+    assert len(GROUPS["Common commands"]) < len(re.findall(r"^│ \S", short_help, re.MULTILINE)) <= 16
     assert "docs/quickstart.md" in listed.rpartition("╯")[2]
 
 
 def test_help_contains_no_internal_jargon() -> None:
     lines = {name: line for group in GROUPS.values() for name, line in group.items()}
-    found = []
-    for name, text in [*help_texts("comity", get_root_command()), *lines.items()]:
-        said = NAMES.sub("", text).lower()
-        found += [(name, each[0]) for each in PRIVATE.finditer(said)]
-        if "epoch" in said and "configuration version" not in said:
-            found.append((name, "epoch"))
-    assert found == []
+    violations = []
+    for name, text in [*iter_help_texts("comity", get_root_command()), *lines.items()]:
+        prose = NAMES.sub("", text).lower()
+        violations += [(name, match[0]) for match in PRIVATE.finditer(prose)]
+        if "epoch" in prose and "configuration version" not in prose:
+            violations.append((name, "epoch"))
+    assert violations == []
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"),
+    ("typed", "suggestions"),
     [
         ("mask", "comity policy template, comity policy publish"),
         ("status", "comity node status"),
@@ -69,9 +69,9 @@ def test_help_contains_no_internal_jargon() -> None:
         ("version", "comity --version"),
     ],
 )
-def test_unknown_command_suggests_alternatives(typed: str, meant: str) -> None:
-    said = run_comity(typed, "--json", status=2).json["error"]["message"]
-    assert said == f"No such command {typed!r}. Did you mean {meant}?"
+def test_unknown_command_suggests_alternatives(typed: str, suggestions: str) -> None:
+    message = run_comity(typed, "--json", status=2).json["error"]["message"]
+    assert message == f"No such command {typed!r}. Did you mean {suggestions}?"
 
 
 def test_unknown_command_without_close_match_gets_no_suggestion() -> None:
@@ -79,8 +79,10 @@ def test_unknown_command_without_close_match_gets_no_suggestion() -> None:
 
 
 def test_suggested_commands_exist() -> None:
-    known = {name for name, _ in help_texts("comity", get_root_command())} | {
+    known = {name for name, _ in iter_help_texts("comity", get_root_command())} | {
         "comity --help",
         "comity --version",
     }
-    assert {f"comity {each}" for meant in _SYNONYMS.values() for each in meant} <= known
+    assert {
+        f"comity {suggestion}" for suggestions in _SYNONYMS.values() for suggestion in suggestions
+    } <= known

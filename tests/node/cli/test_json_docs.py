@@ -24,8 +24,8 @@ from surface import list_documented_fields
 
 
 def test_json_reference_lists_every_status_and_fields_for_every_command() -> None:
-    standings = page().partition("## Intent statuses")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == {
+    status_section = page().partition("## Intent statuses")[2].partition("\n## ")[0]
+    assert set(re.findall(r"^\| `(\w+)` \|", status_section, re.MULTILINE)) == {
         "standing",
         *get_args(IntentStatus),
     }
@@ -33,23 +33,23 @@ def test_json_reference_lists_every_status_and_fields_for_every_command() -> Non
 
 
 @pytest.mark.slow
-async def test_json_output_matches_declared_types(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        await publish_automation_credential(house)
-        made = await submit_step(house, build_step_request("plain/a", run="run-1"))
-        await materialize_output(house, made, b"the bytes")
-        await submit_step(house, build_step_request("pooled", run="run-2", wait_s=UNTIL_SETTLED_S))
-        for command, *words in (
+async def test_json_output_matches_declared_types(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        await publish_automation_credential(node)
+        response = await submit_step(node, build_step_request("plain/a", run="run-1"))
+        await materialize_output(node, response, b"the bytes")
+        await submit_step(node, build_step_request("pooled", run="run-2", wait_s=UNTIL_SETTLED_S))
+        for command, *arguments in (
             ("intent list",),
             ("waiting",),
             ("why", "plain/a"),
-            ("intent show", made.intent),
-            ("decision show", made.permit),
+            ("intent show", response.intent),
+            ("decision show", response.permit),
             ("node status",),
             ("lineage show", "plain/a"),
             ("uses", "plain/a"),
         ):
-            value = (await run_cli(house, *command.split(), *words, "--json")).json
+            value = (await run_cli(node, *command.split(), *arguments, "--json")).json
             rows = value if isinstance(value, list) else [value]
             assert rows
             assert [find_type_mismatches(OUTPUT_TYPE_NAMES[command], row) for row in rows] == [[]] * len(

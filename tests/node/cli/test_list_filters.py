@@ -10,7 +10,7 @@ from command_line import get_root_command
 
 
 @pytest.mark.parametrize(
-    ("displayed", "json_value"),
+    ("displayed_name", "json_value"),
     [
         ("active", "in force"),
         ("not yet valid", "not yet"),
@@ -19,8 +19,10 @@ from command_line import get_root_command
         ("revoked", "revoked"),
     ],
 )
-def test_outcome_accepts_the_displayed_status_and_the_json_value(displayed: str, json_value: str) -> None:
-    for typed in (displayed, json_value):
+def test_outcome_accepts_the_displayed_status_and_the_json_value(
+    displayed_name: str, json_value: str
+) -> None:
+    for typed in (displayed_name, json_value):
         assert build_list_filter(ListOptions(outcome=typed)).outcome == json_value
 
 

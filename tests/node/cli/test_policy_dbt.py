@@ -39,53 +39,58 @@ RULES = "".join(
 )
 
 
-def stating(data_class: str, **more: Any) -> dict[str, Any]:
+def declare_class(data_class: str, **more: Any) -> dict[str, Any]:
     return {"meta": {"comity": {"data_class": data_class}}, **more}
 
 
-def model(name: str, columns: dict[str, Any] | None = None, **config: Any) -> dict[str, Any]:
+def build_model(name: str, columns: dict[str, Any] | None = None, **config: Any) -> dict[str, Any]:
     return {"resource_type": "model", "name": name, "config": config, "columns": columns or {}}
 
 
-def write(place: Path, *models: dict[str, Any], policy: str = POLICY) -> tuple[object, ...]:
+def write_project(directory: Path, *models: dict[str, Any], policy: str = POLICY) -> tuple[object, ...]:
     """A policy and a parsed dbt project. Returns the words of the command that compares them."""
-    (place / "shop/target").mkdir(parents=True, exist_ok=True)
-    nodes = {f"model.shop.{each['name']}": each for each in models}
-    (place / "shop/target/manifest.json").write_text(json.dumps({"nodes": nodes, "sources": {}}))
-    (place / "policy.toml").write_text(policy)
-    (place / "policy.cedar").write_text(RULES)
-    return ("policy", "lint", place / "policy.toml", "--dbt", place / "shop")
+    (directory / "shop/target").mkdir(parents=True, exist_ok=True)
+    nodes = {f"model.shop.{model['name']}": model for model in models}
+    (directory / "shop/target/manifest.json").write_text(json.dumps({"nodes": nodes, "sources": {}}))
+    (directory / "policy.toml").write_text(policy)
+    (directory / "policy.cedar").write_text(RULES)
+    return ("policy", "lint", directory / "policy.toml", "--dbt", directory / "shop")
 
 
-def found(place: Path, *models: dict[str, Any], policy: str = POLICY) -> list[tuple[Any, ...]]:
+def list_differences(directory: Path, *models: dict[str, Any], policy: str = POLICY) -> list[tuple[Any, ...]]:
     """The differences for a project of the north, as code, line, model and column."""
-    home = place / "clinic-north"
+    home = directory / "clinic-north"
     if not home.exists():
-        create_member(place, NORTH)
-    said = run_comity(*write(place, *models, policy=policy), "--home", home, "--json").json
-    assert (said["dbt"]["member"], said["warnings"]) == (NORTH, len(said["names"]))
-    return [(each["code"], each["line"], each["model"], each["model_column"]) for each in said["names"]]
+        create_member(directory, NORTH)
+    result = run_comity(*write_project(directory, *models, policy=policy), "--home", home, "--json").json
+    assert (result["dbt"]["member"], result["warnings"]) == (NORTH, len(result["names"]))
+    return [
+        (warning["code"], warning["line"], warning["model"], warning["model_column"])
+        for warning in result["names"]
+    ]
 
 
 CONTRACT = {"enforced": True}
-COLUMNS = {"id": {}, "email": stating("contact"), "total": {}}
-ORDERS = model("orders", COLUMNS, contract=CONTRACT, **stating("personal"))
-STAGED = model("stg_orders", schema="staging")
+COLUMNS = {"id": {}, "email": declare_class("contact"), "total": {}}
+ORDERS = build_model("orders", COLUMNS, contract=CONTRACT, **declare_class("personal"))
+STAGED = build_model("stg_orders", schema="staging")
 
 
-def test_matching_project_has_no_differences(place: Path) -> None:
+def test_matching_project_has_no_differences(temp_dir: Path) -> None:
     """A data class includes those within it. Models without a statement may be left to wide entries, or to none."""
-    assert found(place, ORDERS, STAGED, model("unknown")) == []
+    assert list_differences(temp_dir, ORDERS, STAGED, build_model("unknown")) == []
 
 
-def test_reports_dbt_classes_that_policy_does_not_assign(place: Path) -> None:
-    columns = {"id": stating("key"), "note": stating("health")}
-    assert found(
-        place,
-        model("orders", columns, **stating("health")),
-        model("stg_orders", {"id": stating("key")}, schema="staging", **stating("personal")),
-        model("visits", **stating("health")),
-        model("bills", {"iban": stating("bank")}),
+def test_reports_dbt_classes_that_policy_does_not_assign(temp_dir: Path) -> None:
+    columns = {"id": declare_class("key"), "note": declare_class("health")}
+    assert list_differences(
+        temp_dir,
+        build_model("orders", columns, **declare_class("health")),
+        build_model(
+            "stg_orders", {"id": declare_class("key")}, schema="staging", **declare_class("personal")
+        ),
+        build_model("visits", **declare_class("health")),
+        build_model("bills", {"iban": declare_class("bank")}),
     ) == [
         ("dbt_class_differs", 7, "model.shop.orders", ""),
         ("dbt_class_differs", 8, "model.shop.orders", "id"),
@@ -97,139 +102,151 @@ def test_reports_dbt_classes_that_policy_does_not_assign(place: Path) -> None:
     ]
 
 
-def test_enforced_contract_columns_are_compared_in_both_directions(place: Path) -> None:
+def test_enforced_contract_columns_are_compared_in_both_directions(temp_dir: Path) -> None:
     columns = {"id": {}, "email": {}, "amount": {}}
-    assert found(place, model("orders", columns, contract=CONTRACT), STAGED) == [
+    assert list_differences(temp_dir, build_model("orders", columns, contract=CONTRACT), STAGED) == [
         ("dbt_column_unlisted", 8, "model.shop.orders", "amount"),
         ("dbt_column_missing", 8, "model.shop.orders", "total"),
     ]
-    assert found(place, model("orders", columns), STAGED) == []
+    assert list_differences(temp_dir, build_model("orders", columns), STAGED) == []
 
 
-def test_reports_masking_that_changes_declared_column_type(place: Path) -> None:
+def test_reports_masking_that_changes_declared_column_type(temp_dir: Path) -> None:
     types = {"id": "bigint", "case_id": "varchar(40)", "born": "date", "since": "integer"}
-    words = write(
-        place,
-        model("stg_orders", {name: {"data_type": kind} for name, kind in types.items()}, schema="staging"),
+    arguments = write_project(
+        temp_dir,
+        build_model(
+            "stg_orders", {name: {"data_type": kind} for name, kind in types.items()}, schema="staging"
+        ),
     )
-    with (place / "policy.cedar").open("a") as rules:
+    with (temp_dir / "policy.cedar").open("a") as rules:
         rules.write(
             '@id("v") @mode("restrict") @reason("v") @obliges("pseudonym(columns=id|case_id);'
             ' coarser(columns=born|since, to=year)")'
             ' forbid(principal, action == Action::"materialize", resource in DataClass::"raw");'
         )
-    create_member(place, NORTH)
-    said = run_comity(*words, "--home", place / "clinic-north", "--json").json["names"]
-    assert sorted(each["model_column"] for each in said if each["code"] == "type_changes") == ["born", "id"]
+    create_member(temp_dir, NORTH)
+    warnings = run_comity(*arguments, "--home", temp_dir / "clinic-north", "--json").json["names"]
+    assert sorted(warning["model_column"] for warning in warnings if warning["code"] == "type_changes") == [
+        "born",
+        "id",
+    ]
 
 
-def test_reports_count_column_under_min_group_rows_rule(place: Path) -> None:
+def test_reports_count_column_under_min_group_rows_rule(temp_dir: Path) -> None:
     """Its name and its declared type say what it holds."""
-    obliged = (
+    obligation_rule = (
         '@id("small") @mode("restrict") @reason("small") @obliges("min_group_rows(column=id, rows=5)")\n'
         'forbid(principal, action == Action::"materialize", resource in DataClass::"raw");\n'
     )
-    counts = model("stg_orders", {"id": {}, "patients": {"data_type": "bigint"}}, schema="staging")
-    texts = model("stg_names", {"id": {}, "patients": {"data_type": "varchar"}}, schema="staging")
-    create_member(place, NORTH)
-    words = write(place, counts, texts)
-    with (place / "policy.cedar").open("a") as rules:
-        rules.write(obliged)
-    said = run_comity(*words, "--home", place / "clinic-north", "--json").json
-    assert [(each["code"], each["model"], each["model_column"]) for each in said["names"]] == [
+    counts = build_model("stg_orders", {"id": {}, "patients": {"data_type": "bigint"}}, schema="staging")
+    texts = build_model("stg_names", {"id": {}, "patients": {"data_type": "varchar"}}, schema="staging")
+    create_member(temp_dir, NORTH)
+    arguments = write_project(temp_dir, counts, texts)
+    with (temp_dir / "policy.cedar").open("a") as rules:
+        rules.write(obligation_rule)
+    result = run_comity(*arguments, "--home", temp_dir / "clinic-north", "--json").json
+    assert [(warning["code"], warning["model"], warning["model_column"]) for warning in result["names"]] == [
         ("rows_counted", "model.shop.stg_orders", "patients")
     ]
-    assert [(each["pattern"], each["code"]) for each in said["obligations"]] == [
+    assert [(obligation["pattern"], obligation["code"]) for obligation in result["obligations"]] == [
         ("*/staging/*", "min_group_rows")
     ]
 
 
-def test_reports_dbt_patterns_that_match_no_model(place: Path) -> None:
+def test_reports_dbt_patterns_that_match_no_model(temp_dir: Path) -> None:
     entries = "".join(
         f'[[assets]]\npattern = "{pattern}"\ndata_class = "other"\n'
         for pattern in ("*/ordrs", "*/staging/gone", "*/stagin/**", "*/report", f"{SOUTH}/ordrs")
     )
     policy = f'rules = "policy.cedar"\n{entries}'
-    assert found(place, ORDERS | {"config": {}}, STAGED, policy=policy)[-3:] == [
+    assert list_differences(temp_dir, ORDERS | {"config": {}}, STAGED, policy=policy)[-3:] == [
         ("dbt_pattern_unmatched", line, "", "") for line in (3, 6, 9)
     ]
-    said = run_comity(*write(place, ORDERS, STAGED, policy=policy), "--home", place / "clinic-north").output
+    output = run_comity(
+        *write_project(temp_dir, ORDERS, STAGED, policy=policy), "--home", temp_dir / "clinic-north"
+    ).output
     for hint in (
         "did you mean */orders?",
         "remove the entry if the model no longer exists, or pass --dagster if it is for a Python asset",
         "did you mean */staging/**?",
     ):
-        assert f"[dbt_pattern_unmatched] ({hint})" in said
-    assert "These patterns match nothing in the dbt project: */report." in said
+        assert f"[dbt_pattern_unmatched] ({hint})" in output
+    assert "These patterns match nothing in the dbt project: */report." in output
 
 
-def test_entries_of_python_assets_are_not_reported_as_missing_models(place: Path) -> None:
+def test_entries_of_python_assets_are_not_reported_as_missing_models(temp_dir: Path) -> None:
     patterns = ["*/order", "*/staging/upload", "*/staging/gone"]
     entries = "".join(f'[[assets]]\npattern = "{pattern}"\ndata_class = "other"\n' for pattern in patterns)
-    write(place, model("orders"), STAGED, policy=f'rules = "policy.cedar"\n{entries}')
-    source = read_policy(place / "policy.toml")
-    project = read_dbt_project(place / "shop")
+    write_project(temp_dir, build_model("orders"), STAGED, policy=f'rules = "policy.cedar"\n{entries}')
+    source = read_policy(temp_dir / "policy.toml")
+    project = read_dbt_project(temp_dir / "shop")
     warnings, unused = compare_with_dbt(source, project, NORTH, ["order", "staging/upload"])
-    assert [(each["code"], each["line"]) for each in warnings] == [("dbt_pattern_unmatched", 9)]
+    assert [(warning["code"], warning["line"]) for warning in warnings] == [("dbt_pattern_unmatched", 9)]
     assert unused == patterns[:2]
 
 
-def test_differences_are_warnings_with_suggested_fixes(place: Path) -> None:
+def test_differences_are_warnings_with_suggested_fixes(temp_dir: Path) -> None:
     """Without a home the first card says whose project it is. Without a card, domains do not count."""
-    words = write(place, model("orders", **stating("health")), STAGED)
-    card = create_member(place, NORTH).card
-    said = run_comity(*words, "--card", card).output
+    arguments = write_project(temp_dir, build_model("orders", **declare_class("health")), STAGED)
+    card = create_member(temp_dir, NORTH).card
+    output = run_comity(*arguments, "--card", card).output
     assert (
-        f"{place}/policy.toml:7:1: warning: assets[1].data_class: model.shop.orders is "
+        f"{temp_dir}/policy.toml:7:1: warning: assets[1].data_class: model.shop.orders is "
         "classified as health in dbt, but as "
         "personal/web in this policy [dbt_class_differs] (use health in this entry, or correct the dbt project)\n"
-    ) in said
-    assert f"Compared 2 tables from the dbt project, treated as assets that belong to {NORTH}." in said
+    ) in output
+    assert f"Compared 2 tables from the dbt project, treated as assets that belong to {NORTH}." in output
     assert (
         "model.shop.orders is classified as health in dbt, but as other in this policy"
-        in run_comity(*words).output
+        in run_comity(*arguments).output
     )
-    run_comity(*words, "--strict", status=1)
+    run_comity(*arguments, "--strict", status=1)
 
 
-def test_invalid_project_is_rejected_with_actionable_error(place: Path) -> None:
-    words = write(place, model("orders", meta={"comity": {"dataclass": "health"}}))
-    said = run_comity(*words, status=2).errors
-    assert "meta.comity for model.shop.orders" in said
-    manifest = place / "shop/target/manifest.json"
+def test_invalid_project_is_rejected_with_actionable_error(temp_dir: Path) -> None:
+    arguments = write_project(temp_dir, build_model("orders", meta={"comity": {"dataclass": "health"}}))
+    output = run_comity(*arguments, status=2).errors
+    assert "meta.comity for model.shop.orders" in output
+    manifest = temp_dir / "shop/target/manifest.json"
     for text, problem in (
         ("{", "it is not valid JSON"),
         ('{"nodes": {}}', "Invalid dbt manifest"),
         ("[]", "Invalid dbt manifest"),
     ):
         manifest.write_text(text)
-        said = run_comity(*words, status=2).errors
-        assert str(manifest) in said
-        assert problem in said
+        output = run_comity(*arguments, status=2).errors
+        assert str(manifest) in output
+        assert problem in output
     manifest.unlink()
-    assert f"Run `dbt parse` in {place}/shop" in run_comity(*words, status=2).errors
+    assert f"Run `dbt parse` in {temp_dir}/shop" in run_comity(*arguments, status=2).errors
     assert (
-        "only rules" in run_comity("policy", "lint", place / "policy.cedar", "--dbt", place, status=2).errors
+        "only rules"
+        in run_comity("policy", "lint", temp_dir / "policy.cedar", "--dbt", temp_dir, status=2).errors
     )
 
 
-def test_lint_reports_unprotected_assets_and_columns(place: Path) -> None:
-    def query(name: str, code: str, parent: str, *columns: str, **config: Any) -> dict[str, Any]:
+def test_lint_reports_unprotected_assets_and_columns(temp_dir: Path) -> None:
+    def build_query_model(name: str, code: str, parent: str, *columns: str, **config: Any) -> dict[str, Any]:
         above = {"raw_code": code, "depends_on": {"nodes": [f"model.shop.{parent}"]}}
-        return model(name, {column: {} for column in columns}, **config) | above
+        return build_model(name, {column: {} for column in columns}, **config) | above
 
-    words = write(
-        place,
+    arguments = write_project(
+        temp_dir,
         ORDERS,
-        query("renamed", "select email as mail from x", "orders", "mail", "phone", schema="staging"),
-        query("looped", "{{ all_renamed() }}", "renamed", schema="staging"),
-        query("outside", "select * from x", "renamed", "mail"),
-        model("other", {"Email": {}}, schema="staging"),
+        build_query_model(
+            "renamed", "select email as mail from x", "orders", "mail", "phone", schema="staging"
+        ),
+        build_query_model("looped", "{{ all_renamed() }}", "renamed", schema="staging"),
+        build_query_model("outside", "select * from x", "renamed", "mail"),
+        build_model("other", {"Email": {}}, schema="staging"),
         policy=POLICY + 'columns = { email = "plain" }\n',
     )
-    create_member(place, NORTH)
-    said = run_comity(*words, "--home", place / "clinic-north", "--strict", "--json").json
-    assert sorted((each["asset"].removeprefix(NORTH), *each["columns"]) for each in said["left_open"]) == [
+    create_member(temp_dir, NORTH)
+    result = run_comity(*arguments, "--home", temp_dir / "clinic-north", "--strict", "--json").json
+    assert sorted(
+        (entry["asset"].removeprefix(NORTH), *entry["columns"]) for entry in result["left_open"]
+    ) == [
         ("*/**",),
         ("*/report", "email"),
         ("/outside",),
@@ -237,16 +254,20 @@ def test_lint_reports_unprotected_assets_and_columns(place: Path) -> None:
         ("/staging/other", "Email"),
         ("/staging/renamed", "phone"),
     ]
-    assert f"these columns are unclassified: Email (contact in {NORTH}/orders)" in run_comity(*words).output
+    assert (
+        f"these columns are unclassified: Email (contact in {NORTH}/orders)" in run_comity(*arguments).output
+    )
 
 
-def test_plain_column_does_not_propagate_class(place: Path) -> None:
-    below = model("outside", {}) | {"depends_on": {"nodes": ["model.shop.report"]}}
+def test_plain_column_does_not_propagate_class(temp_dir: Path) -> None:
+    below = build_model("outside", {}) | {"depends_on": {"nodes": ["model.shop.report"]}}
     policy = POLICY + 'column_classes = { plain = ["email"] }\n'
-    words = write(place, model("report", {"email": {}}), below, policy=policy)
+    arguments = write_project(temp_dir, build_model("report", {"email": {}}), below, policy=policy)
     assert not {"/outside", "/report"} & {
         gap["asset"].removeprefix(NORTH)
-        for gap in run_comity(*words, "--home", create_member(place, NORTH).path, "--json").json["left_open"]
+        for gap in run_comity(*arguments, "--home", create_member(temp_dir, NORTH).path, "--json").json[
+            "left_open"
+        ]
     }
 
 
@@ -266,11 +287,11 @@ def test_plain_column_does_not_propagate_class(place: Path) -> None:
         ("sqlserver", {}, "", ""),
     ],
 )
-def test_reports_what_the_adapter_cannot_enforce(place, adapter, config, setting, reason):
+def test_reports_what_the_adapter_cannot_enforce(temp_dir, adapter, config, setting, reason):
     entry = f'pattern = "*/orders"\ndata_class = "outgoing"\ncolumn_classes = {{ contact = ["*email"] }}\n{setting}'
-    orders = model("orders", {"id": {"data_type": "bigint"}, "email": {}}, **config)
-    command = write(place, orders, policy=f'rules = "policy.cedar"\n[[assets]]\n{entry}\n')
-    manifest = place / "shop/target/manifest.json"
+    orders = build_model("orders", {"id": {"data_type": "bigint"}, "email": {}}, **config)
+    command = write_project(temp_dir, orders, policy=f'rules = "policy.cedar"\n[[assets]]\n{entry}\n')
+    manifest = temp_dir / "shop/target/manifest.json"
     manifest.write_text(
         json.dumps(json.loads(manifest.read_text()) | {"metadata": {"adapter_type": adapter}})
     )
@@ -284,12 +305,12 @@ def test_reports_what_the_adapter_cannot_enforce(place, adapter, config, setting
     [("snowflake", "table", True), ("snowflake", "view", False), ("trino", "table", False)],
 )
 @pytest.mark.parametrize("setting", ["", 'column_classes = { contact = ["patient_id"] }'])
-def test_suggests_distinct_only_where_it_is_supported(place, setting, adapter, materialized, is_suggested):
+def test_suggests_distinct_only_where_it_is_supported(temp_dir, setting, adapter, materialized, is_suggested):
     entry = 'pattern = "*/orders"\ndata_class = "outgoing"\nmin_group = { by = ["ward"], size = 5 }'
     entry += f"\n{setting}"
-    orders = model("orders", {"patient_id": {}, "ward": {}}, materialized=materialized)
-    command = write(place, orders, policy=f'rules = "policy.cedar"\n[[assets]]\n{entry}\n')
-    manifest = place / "shop/target/manifest.json"
+    orders = build_model("orders", {"patient_id": {}, "ward": {}}, materialized=materialized)
+    command = write_project(temp_dir, orders, policy=f'rules = "policy.cedar"\n[[assets]]\n{entry}\n')
+    manifest = temp_dir / "shop/target/manifest.json"
     manifest.write_text(
         json.dumps(json.loads(manifest.read_text()) | {"metadata": {"adapter_type": adapter}})
     )

@@ -22,7 +22,7 @@ from command_line import run_comity
 PEOPLE = ProjectAsset("people", columns=["email", "ward"])
 
 
-def propose(folder, tables, external=(), lines=""):
+def write_proposal(folder, tables, external=(), lines=""):
     """Write a closed proposal, with additional lines in the entry of `partner_export`."""
     files, _ = generate_policy_files(tables, external, is_closed=True)
     files["policy.toml"] = files["policy.toml"].replace('/partner_export"\n', f'/partner_export"\n{lines}\n')
@@ -42,7 +42,7 @@ def test_proposal_has_one_entry_per_prefix_and_export(tmp_path, external, fallba
         *(ProjectAsset(name, columns=["email"]) for name in names),
         ProjectAsset("e", schema="outbound"),
     ]
-    source = propose(tmp_path, tables, external)
+    source = write_proposal(tmp_path, tables, external)
     assert {entry.pattern: entry.data_class for entry in source.policy.assets} == {
         **dict.fromkeys(("*/e", "*/marts/external/c", "*/marts/external/**", "*/exports/**"), "outgoing"),
         **dict.fromkeys(("*/marts/**", "*/raw/**", fallback), "internal"),
@@ -63,16 +63,16 @@ def test_large_proposal_is_summarized(tmp_path):
 def test_proposal_matches_no_external_asset(tmp_path):
     written = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e")
     external = ("f", "x/y/g", "external/h")
-    policy = propose(tmp_path, list(map(ProjectAsset, written)), external).policy
+    policy = write_proposal(tmp_path, list(map(ProjectAsset, written)), external).policy
     assert tuple(name for name in (*written, *external) if policy.find_entry(f"a.example/{name}")) == written
 
 
 def test_lint_does_not_mistake_a_source_or_an_unrelated_table_for_a_renamed_export(tmp_path):
     partner = ProjectAsset("partner")
     export = ProjectAsset("partner_export", parents=["partner"])
-    source = propose(tmp_path, [partner, export], lines='keep = ["ward", "login"]')
-    unrelated = ProjectAsset("prices_export", parents=["partner"], selected=["price"])
-    for others in ([], [ProjectAsset("acme", parents=["partner"])], [unrelated]):
+    source = write_proposal(tmp_path, [partner, export], lines='keep = ["ward", "login"]')
+    unrelated_asset = ProjectAsset("prices_export", parents=["partner"], selected=["price"])
+    for others in ([], [ProjectAsset("acme", parents=["partner"])], [unrelated_asset]):
         assert "renamed" not in lint(source, partner, *others)["entry_stale"], others
     renamed = ProjectAsset("partner_v2", parents=["partner"])
     assert "likely renamed to partner_v2" in lint(source, partner, renamed)["entry_stale"]
@@ -80,7 +80,9 @@ def test_lint_does_not_mistake_a_source_or_an_unrelated_table_for_a_renamed_expo
 
 def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path):
     export = ProjectAsset("partner_export", parents=["people"])
-    source = propose(tmp_path, [PEOPLE, export], lines='keep = ["ward", "login"]\nwithhold = ["email"]')
+    source = write_proposal(
+        tmp_path, [PEOPLE, export], lines='keep = ["ward", "login"]\nwithhold = ["email"]'
+    )
     assert lint(source, PEOPLE, export) == {}
     assert "renamed" not in lint(source, PEOPLE)["entry_stale"]
     problems = lint(source, PEOPLE, ProjectAsset("acme", parents=["people"]))
@@ -88,13 +90,15 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
     same_columns = ProjectAsset("acme", parents=["people"], columns=["ward", "login", "email"])
     assert "likely renamed to acme" in lint(source, PEOPLE, same_columns)["entry_stale"]
     assert "may have personal columns (email)" in problems["asset_unclassified"]
-    wider = ProjectAsset(
+    wider_asset = ProjectAsset(
         "partner_export",
         parents=["people"],
         selected=["*", "WARD", "email", "login", "age"],
         sources={"login": ["email"]},
     )
-    assert "columns: login (kept, but personal), age (" in lint(source, PEOPLE, wider)["column_undecided"]
+    assert (
+        "columns: login (kept, but personal), age (" in lint(source, PEOPLE, wider_asset)["column_undecided"]
+    )
 
 
 @pytest.mark.parametrize(
@@ -107,7 +111,7 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
     ],
 )
 def test_asset_is_suggested_as_rename_of_at_most_one_entry(tmp_path, old, new, renamed):
-    source = propose(tmp_path, [PEOPLE, *(ProjectAsset(f"shop/marts/{name}") for name in old)])
+    source = write_proposal(tmp_path, [PEOPLE, *(ProjectAsset(f"shop/marts/{name}") for name in old)])
     tables = [PEOPLE, ProjectAsset(f"shop/marts/{new}", parents=["people"])]
     problems = ProjectComparison(source, tables, (), "a.example").find_problems()
     patterns = [problem["message"].split()[1] for problem in problems if "renamed" in problem["hint"]]
@@ -117,7 +121,7 @@ def test_asset_is_suggested_as_rename_of_at_most_one_entry(tmp_path, old, new, r
 def test_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
     export = ProjectAsset("partner_export")
     file = tmp_path / "policy.toml"
-    propose(tmp_path, [export], lines="keep = []")
+    write_proposal(tmp_path, [export], lines="keep = []")
     file.write_text(
         file.read_text().replace('[]\ndata_class = "outgoing"', '[]\ndata_class = "internal/retired"')
     )
@@ -143,15 +147,15 @@ def test_selected_columns_come_from_sql(sql, columns):
 
 @pytest.mark.slow
 def test_lint_loads_every_code_location(tmp_path):
-    propose(tmp_path / "comity", [PEOPLE, ProjectAsset("partner_export")])
+    write_proposal(tmp_path / "comity", [PEOPLE, ProjectAsset("partner_export")])
     (tmp_path / "workspace.yaml").write_text("load_from:\n  - python_file: a.py\n  - python_file: b.py\n")
     asset = "import dagster as dg\n@dg.asset(deps={})\ndef {}():\n    return load()[['email']]\n"
     (tmp_path / "a.py").write_text(asset.format([], "people"))
     (tmp_path / "b.py").write_text(asset.format(["people"], "partner_people"))
     command = ("policy", "lint", tmp_path / "comity/policy.toml", "--dagster", tmp_path, "--strict")
-    stale, unclassified = run_comity(*command, "--json", status=1).json["names"]
-    assert "renamed to partner_people" in stale["hint"]
-    assert unclassified["message"].startswith("partner_people has no policy entry")
+    stale_warning, unclassified_warning = run_comity(*command, "--json", status=1).json["names"]
+    assert "renamed to partner_people" in stale_warning["hint"]
+    assert unclassified_warning["message"].startswith("partner_people has no policy entry")
     (tmp_path / "b.py").write_text("import missing_package")
     assert "b.py did not load" in run_comity(*command, status=2).errors
 
@@ -159,7 +163,7 @@ def test_lint_loads_every_code_location(tmp_path):
 def test_large_proposal_is_short_and_leaves_unreviewed_assets_unclassified(tmp_path):
     exports = [f"marts/external/t{number}" for number in range(110)] + ["reports/a_export"]
     tables = [ProjectAsset(name, columns=["email"]) for name in (*exports, "reports/people")]
-    source = propose(tmp_path, tables, ["reports/source"])
+    source = write_proposal(tmp_path, tables, ["reports/source"])
     assert len((tmp_path / "policy.toml").read_text().splitlines()) < 70
     assert all(source.policy.find_entry(f"a.example/{name}").export for name in exports)
     assert lint(source, *tables)["asset_unclassified"].startswith("reports/people")

@@ -28,7 +28,7 @@ PEOPLE = pd.DataFrame(
 NAMES = '# Our own names\n[column_classes.outgoing]\npersonal = ["*email"]\n'
 
 
-def run(node, name):
+def write_and_list_columns(node, name):
     with open_step(node, outputs=[name], store=node.home / "data") as block:
         block.write(name, PEOPLE)
     return list(block.versions[0].columns)
@@ -38,16 +38,16 @@ def run(node, name):
 def project():
     """A node under an open policy, and the arguments of a review of its file."""
     text = build_policy_toml({"*/out/**": "outgoing", "*/**": "internal"}, more=NAMES)
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], text, PERSONAL_RULE)
-        file = here.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml"
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], text, PERSONAL_RULE)
+        file = harness.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml"
         yield north, file, ("policy", "review", "--policy", file)
 
 
 def test_accepting_proposals_closes_policy_and_allowlists_columns(project):
     north, file, review = project
-    assert run(north, "out/wards") == ["shownAs", "ward", "days"]
+    assert write_and_list_columns(north, "out/wards") == ["shownAs", "ward", "days"]
     file.write_text(before := f"\ufeff{file.read_text()}")
     (undecided,) = north.comity(*review, "--check", status=1)["undecided"]
     assert [column["decision"] for column in undecided["columns"]] == ["withhold", "withhold", "keep", "keep"]
@@ -56,38 +56,38 @@ def test_accepting_proposals_closes_policy_and_allowlists_columns(project):
     north.run_for_output(*review, "--yes")
     assert "# Our own names\n[column_classes]\n" in file.read_text()
     assert file.read_text().startswith("\ufeff")
-    assert run(north, "out/wards") == ["ward", "days"]
+    assert write_and_list_columns(north, "out/wards") == ["ward", "days"]
     assert "shownAs of north.example/out/wards was withheld" in north.run_for_output(
         "why", "out/wards.shownAs"
     )
     assert "it is not in the export's allowlist" in north.run_for_output("why", "out/wards.other")
     assert north.comity(*review, "--check")["undecided"] == []
     with pytest.raises(comity.WriteRefused, match="no policy entry says whether it is one"):
-        run(north, "to_partner")
+        write_and_list_columns(north, "to_partner")
     north.run_for_output(*review, "--yes")
-    assert run(north, "to_partner") == ["ward", "days"]
+    assert write_and_list_columns(north, "to_partner") == ["ward", "days"]
 
 
 @pytest.mark.slow
 def test_interactive_review_overrides_individual_columns(project, monkeypatch):
     north, _, review = project
-    run(north, "out/wards")
-    answers = iter(["keep email", "keep nothing", "mask email", "withhold DAYS", ""])
+    write_and_list_columns(north, "out/wards")
+    replies = iter(["keep email", "keep nothing", "mask email", "withhold DAYS", ""])
     for options in (CommonOptions, SigningOptions):
         monkeypatch.setattr(options, "is_interactive", True)
-    monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(answers))
+    monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(replies))
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
-    printed = north.run_for_output(*review)
-    assert "Choose mask, keep_personal, or plain" in printed
-    assert "no undecided column named nothing" in printed
-    assert run(north, "out/wards") == ["email", "ward"]
+    output = north.run_for_output(*review)
+    assert "Choose mask, keep_personal, or plain" in output
+    assert "no undecided column named nothing" in output
+    assert write_and_list_columns(north, "out/wards") == ["email", "ward"]
     assert pd.read_parquet(north.home / "data/out/wards.parquet").email.isna().all()
 
 
 @pytest.mark.slow
 def test_review_reports_what_stopped_run_and_unpublished_edits(project):
     north, file, review = project
-    run(north, "out/wards")
+    write_and_list_columns(north, "out/wards")
     north.run_for_output(*review, "--yes")
     with (
         pytest.raises(comity.WriteRefused),
@@ -117,20 +117,20 @@ born = "year"
 
 [sentences]
 """
-    edited = PolicyEditor(parse_toml(text, 10_000, "policy.toml"))
-    edited.add_column_decisions(
+    editor = PolicyEditor(parse_toml(text, 10_000, "policy.toml"))
+    editor.add_column_decisions(
         "a.example/out/x", {"keep": ['say "hi"'], "mask": ["phone"], "withhold": ["ssn"]}
     )
-    own, wide = tomllib.loads(edited.document.text)["assets"]
-    assert wide == tomllib.loads(text)["assets"][0]
-    assert own == wide | {
+    own_entry, wildcard_entry = tomllib.loads(editor.document.text)["assets"]
+    assert wildcard_entry == tomllib.loads(text)["assets"][0]
+    assert own_entry == wildcard_entry | {
         "pattern": "*/out/x",
         "keep": ["ward", "notes", 'say "hi"'],
         "mask": {"email": "hidden", "phone": ""},
         "withhold": ["ssn"],
     }
-    assert text in edited.document.text
-    assert '"notes",  # last' in edited.document.text
-    edited.add_column_decisions("a.example/out/x", {"withhold": ["Notes"]})
-    assert edited.find_entry("a.example/out/x")["keep"] == ["ward", 'say "hi"']
-    assert edited.document.text.count("# for the map") == 2
+    assert text in editor.document.text
+    assert '"notes",  # last' in editor.document.text
+    editor.add_column_decisions("a.example/out/x", {"withhold": ["Notes"]})
+    assert editor.find_entry("a.example/out/x")["keep"] == ["ward", 'say "hi"']
+    assert editor.document.text.count("# for the map") == 2

@@ -27,7 +27,7 @@ def in_project(tmp_path, monkeypatch):
     Path("comity").mkdir()
 
 
-def write(settings="", top="", data_class="outgoing", more=""):
+def write_policy(settings="", top="", data_class="outgoing", more=""):
     path = Path("comity/policy.toml")
     path.write_text(
         f'{top}\n[[assets]]\npattern = "*/feed"\ndata_class = "{data_class}"\n{settings}\n{more}\n'
@@ -35,35 +35,35 @@ def write(settings="", top="", data_class="outgoing", more=""):
     return path
 
 
-def entry(name, data_class):
+def build_entry(name, data_class):
     return f'[[assets]]\npattern = "*/{name}"\ndata_class = "{data_class}"\n'
 
 
-def suggestions(warnings, code):
+def list_suggestions(warnings, code):
     hints = (warning["hint"] for warning in warnings if warning["code"] == code)
     return [hint.removeprefix("did you mean ").removesuffix("?") for hint in hints]
 
 
 def lint(*options, code="unknown_column", status=1):
     result = run_comity("policy", "lint", "comity/policy.toml", "--strict", "--json", *options, status=status)
-    return suggestions(result.json["names"], code)
+    return list_suggestions(result.json["names"], code)
 
 
-def check(path, *known):
-    return suggestions(find_misspelled_columns(read_policy(path), known), "unknown_column")
+def suggest_columns(path, *known):
+    return list_suggestions(find_misspelled_columns(read_policy(path), known), "unknown_column")
 
 
 @pytest.mark.parametrize(
     ("options", "intended"),
     [
         ({"data_class": "outgoign", "top": 'closed = ["outgoing"]'}, "outgoing"),
-        ({"data_class": "outgoign/eu", "more": entry("b", "outgoign/us")}, "outgoing/eu"),
+        ({"data_class": "outgoign/eu", "more": build_entry("b", "outgoign/us")}, "outgoing/eu"),
         ({"data_class": "outgoing/partnr", "top": 'closed = ["outgoing/partner"]'}, "outgoing/partner"),
         (
             {
                 "data_class": "exprots",
                 "top": 'closed = ["exports"]',
-                "more": entry("b", "exprots") + entry("c", "exports"),
+                "more": build_entry("b", "exprots") + build_entry("c", "exports"),
             },
             "exports",
         ),
@@ -80,7 +80,7 @@ def check(path, *known):
     ],
 )
 def test_misspelled_class_fails_lint_and_is_not_published(options, intended):
-    source = read_policy(write(**options))
+    source = read_policy(write_policy(**options))
     assert intended in lint(code="unknown_class")
     with pytest.raises(ConfigError, match=f"did you mean {intended}\\?"):
         require_known_classes(source, [], [])
@@ -89,18 +89,22 @@ def test_misspelled_class_fails_lint_and_is_not_published(options, intended):
 @pytest.mark.parametrize(
     "options",
     [
-        {"data_class": "outgoing/eu", "top": 'closed = ["outgoing/us"]', "more": entry("b", "outgoing/us")},
+        {
+            "data_class": "outgoing/eu",
+            "top": 'closed = ["outgoing/us"]',
+            "more": build_entry("b", "outgoing/us"),
+        },
         {
             "data_class": "tier1",
             "top": 'closed = ["tier2"]',
-            "more": entry("b", "tier1") + entry("c", "tier2"),
+            "more": build_entry("b", "tier1") + build_entry("c", "tier2"),
         },
-        {"data_class": "health", "top": 'sealed = ["health", "wealth"]', "more": entry("b", "wealth")},
-        {"data_class": "external", "more": entry("b", "external")},
+        {"data_class": "health", "top": 'sealed = ["health", "wealth"]', "more": build_entry("b", "wealth")},
+        {"data_class": "external", "more": build_entry("b", "external")},
     ],
 )
 def test_similar_classes_can_be_intentional(options):
-    require_known_classes(read_policy(write(**options)), [], [])
+    require_known_classes(read_policy(write_policy(**options)), [], [])
 
 
 @pytest.mark.parametrize(
@@ -125,19 +129,19 @@ def test_similar_classes_can_be_intentional(options):
     ],
 )
 def test_column_is_compared_with_known_columns(settings, intended):
-    path = write(settings)
-    assert check(path, KnownColumns("a.example/feed", COLUMNS, is_complete=True)) == intended
-    assert check(path) == []
+    path = write_policy(settings)
+    assert suggest_columns(path, KnownColumns("a.example/feed", COLUMNS, is_complete=True)) == intended
+    assert suggest_columns(path) == []
 
 
 def test_unknown_column_is_reported_only_if_the_difference_is_unlikely_to_be_intended():
-    path = write('keep = ["county", "customer_ids", "emial", "ctiy"]')
+    path = write_policy('keep = ["county", "customer_ids", "emial", "ctiy"]')
     tables = [
         ProjectAsset("people", columns=COLUMNS),
         ProjectAsset("feed", parents=["people"], mentioned=["ctiy"]),
     ]
-    assert check(path, *list_project_columns(tables, "a.example")) == ["email"]
-    assert check(path, KnownColumns("a.example/other", COLUMNS, is_complete=True)) == []
+    assert suggest_columns(path, *list_project_columns(tables, "a.example")) == ["email"]
+    assert suggest_columns(path, KnownColumns("a.example/other", COLUMNS, is_complete=True)) == []
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
@@ -147,7 +151,7 @@ def test_generated_policy_has_no_typos(is_closed):
         ProjectAsset("partner_export", columns=["emails", "iphone", "game", "sn"], parents=["people"]),
     ]
     write_missing_policy_files(Path("comity"), generate_policy_files(tables, (), is_closed=is_closed)[0])
-    assert check(Path("comity/policy.toml"), *list_project_columns(tables[1:], "a.example")) == []
+    assert suggest_columns(Path("comity/policy.toml"), *list_project_columns(tables[1:], "a.example")) == []
     assert lint(code="unknown_class", status=None) == []
 
 
@@ -159,34 +163,34 @@ def test_lint_uses_the_columns_that_a_dbt_model_selects():
     }
     manifest = {"metadata": {"adapter_type": "duckdb"}, "nodes": {"model.shop.feed": model}, "sources": {}}
     Path("manifest.json").write_text(json.dumps(manifest))
-    write('keep = ["id", "emal"]')
+    write_policy('keep = ["id", "emal"]')
     assert lint("--dbt", "manifest.json") == ["email"]
 
 
 @pytest.mark.slow
 def test_lint_and_publish_use_the_columns_that_the_node_knows(monkeypatch):
-    def write_both(keep, drop):
-        write(
+    def write_both_policies(keep, drop):
+        write_policy(
             f'keep = ["{keep}"]',
             'closed = ["outgoing"]\n[[purposes]]\nname = "study"',
-            more=f'{entry("people", "internal")}drop = ["{drop}"]',
+            more=f'{build_entry("people", "internal")}drop = ["{drop}"]',
         )
 
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
         monkeypatch.setenv("COMITY_HOME", str(north.home))
         home = ("--home", north.home)
-        write_both("city", "notes")
+        write_both_policies("city", "notes")
         run_comity("policy", "publish", "--yes", *home)
         run_source_step("people", pd.DataFrame({"city": ["a"], "notes": ["b"], "note": ["c"], "age": [3]}))
         run_copy_step("people", "feed")
         assert lint(*home, status=0) == []
 
-        write_both("cty", "agee")
+        write_both_policies("cty", "agee")
         assert lint(*home) == ["city", "age"]
         assert "did you mean city?" in run_comity("policy", "publish", *home, status=2).errors
         for _ in ("changed", "already active"):
             published = run_comity("policy", "publish", "--yes", "--json", *home).json
             assert published["in_force"]
-            assert suggestions(published["warnings"], "unknown_column") == ["city", "age"]
+            assert list_suggestions(published["warnings"], "unknown_column") == ["city", "age"]

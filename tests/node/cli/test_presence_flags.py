@@ -16,9 +16,9 @@ def test_review_exempts_only_boolean_flags_and_values_are_still_scanned():
     text = 'closed = ["outgoing"]\n' + build_policy_toml(entries, more=names)
     flags = dict.fromkeys(("has_email", "isValidEmail", "has_phone", "has_diagnosis"), True)
     table = pd.DataFrame({"days": [1, 2], **flags, "has_work_email": "text"})
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], text, PERSONAL_RULE)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], text, PERSONAL_RULE)
 
         def export(rows):
             with open_step(north, outputs=["flags"], store=north.home / "data") as block:
@@ -32,7 +32,7 @@ def test_review_exempts_only_boolean_flags_and_values_are_still_scanned():
             "review",
             "--yes",
             "--policy",
-            here.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml",
+            harness.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml",
         )
         assert "values are scanned either way" in output
         assert export(table) == ["days", "has_email", "isValidEmail"]

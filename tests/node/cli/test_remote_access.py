@@ -104,32 +104,34 @@ class Site:
         local = run_comity(*command.split(), "--home", self.node.home, status=status)
         results = (local, self.run_remotely(command))
         assert "needs the node directory" not in local.output
-        varying = r'"now": \d+|  # needs the node directory| \(`[^`]+` needs the node directory\.\)'
-        expected, actual = (replace(r, output=re.sub(varying, "", r.output)) for r in results)
+        volatile_pattern = r'"now": \d+|  # needs the node directory| \(`[^`]+` needs the node directory\.\)'
+        expected, actual = (replace(r, output=re.sub(volatile_pattern, "", r.output)) for r in results)
         assert actual == expected
         return actual
 
 
-def create_site(here, *, has_partner):
-    north = here.member(NORTH)
+def create_site(harness, *, has_partner):
+    north = harness.member(NORTH)
     config = north.home / "node.toml"
     listen = f"127.0.0.1:{find_free_ports(1)[0]}"
     settings = replace(read_config(config), workers_listen=listen, workers_names=("comity.cluster.example",))
     write_config(config, settings, replace=True)
-    here.create_coalition("home", [north], POLICY, HOLD)
+    harness.create_coalition("home", [north], POLICY, HOLD)
     if has_partner:
-        partner = here.member(INSTITUTE)
+        partner = harness.member(INSTITUTE)
         shared = {"*/out/**": "outgoing"}
-        here.create_coalition("study", [north, partner], build_policy_toml(shared))
-        draft = here.write_policy_files("study", build_policy_toml(shared, ("study", "care"))) / "policy.toml"
+        harness.create_coalition("study", [north, partner], build_policy_toml(shared))
+        draft = (
+            harness.write_policy_files("study", build_policy_toml(shared, ("study", "care"))) / "policy.toml"
+        )
         partner.comity("policy", "publish", "--policy", draft, "--coalition", "study", "--yes")
         wait_until_truthy(north.reader("study").list_proposals)
-    with open_step(north, outputs=["out/wards"], store=here.place / "data") as block:
+    with open_step(north, outputs=["out/wards"], store=harness.place / "data") as block:
         block.write("out/wards", pd.DataFrame({"ward": ["zorb-a", "zorb-b"] * 30, "days": [1, 2] * 30}))
     assert north.step("held", wait_s=0.0).outcome == "defer"
-    project = here.place / "project"
+    project = harness.place / "project"
     project.mkdir()
-    here.write_policy_files("home", POLICY, HOLD).rename(project / "comity")
+    harness.write_policy_files("home", POLICY, HOLD).rename(project / "comity")
     # As with `kubectl port-forward`, the client doesn't use the node's configured name.
     viewer, worker = (
         north.comity("worker", "issue", *arguments)["variables"] | {"COMITY_NODE": f"https://{listen}"}
@@ -140,8 +142,8 @@ def create_site(here, *, has_partner):
 
 @pytest.fixture(scope="module", params=[False, True], ids=["alone", "with_partner"])
 def running_site(request):
-    with run_study_harness() as here:
-        yield create_site(here, has_partner=request.param)
+    with run_study_harness() as harness:
+        yield create_site(harness, has_partner=request.param)
 
 
 @pytest.fixture(autouse=True)
@@ -166,7 +168,7 @@ def send(variables, route):
 
 
 def test_read_only_token_is_refused_on_every_unlisted_route(site):
-    routes = {f"{each.method} {re.sub('{.*?}', 'x', each.path)}" for each in _OPERATIONS}
+    routes = {f"{operation.method} {re.sub('{.*?}', 'x', operation.path)}" for operation in _OPERATIONS}
     routes.add("GET /openapi.json")
     assert {route for route in routes if send(site.viewer, route) != "role_forbidden"} == ALLOWED
 
@@ -260,8 +262,8 @@ def test_invalid_token_and_closed_port_fail_the_check(site):
 
 
 def test_allowed_routes_write_nothing_and_return_no_values(monkeypatch):
-    with run_study_harness() as here:
-        site = create_site(here, has_partner=False)
+    with run_study_harness() as harness:
+        site = create_site(harness, has_partner=False)
         home = NodeDirectory(site.node.home)
         with closing(sqlite3.connect(home.store)) as store:
             before = list(store.iterdump())
@@ -278,34 +280,38 @@ def test_allowed_routes_write_nothing_and_return_no_values(monkeypatch):
 
 @pytest.mark.slow
 def test_unavailable_coalition_is_reported_as_it_is_locally(monkeypatch):
-    with run_study_harness(expected=["coalition_out"]) as here:
-        site = create_site(here, has_partner=True)
+    with run_study_harness(expected=["coalition_out"]) as harness:
+        site = create_site(harness, has_partner=True)
         monkeypatch.chdir(site.project)
         site.node.stop()
         NodeDirectory(site.node.home).list_coalitions()[1].coalition.write_text("corrupted")
-        here.start(site.node)
+        harness.start(site.node)
         for command in ("why out/wards", "waiting", "policy review --check"):
             assert "study is unavailable" in site.assert_same_result(command).errors
 
 
 @pytest.mark.slow
 def test_remote_review_edits_file_for_operator_to_publish(monkeypatch):
-    with run_study_harness() as here:
-        site = create_site(here, has_partner=True)
+    with run_study_harness() as harness:
+        site = create_site(harness, has_partner=True)
         monkeypatch.chdir(site.project)
-        answers = iter(["withhold days", "keep ward", ""])
+        replies = iter(["withhold days", "keep ward", ""])
         monkeypatch.setattr(CommonOptions, "is_interactive", True)
-        monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(answers))
+        monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(replies))
         monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
-        (publish,) = re.findall(r"comity (policy publish .*)", site.run_remotely("policy review", 0).output)
+        (publish_command,) = re.findall(
+            r"comity (policy publish .*)", site.run_remotely("policy review", 0).output
+        )
         assert "not active yet" in site.run_remotely("policy review --check --coalition home", 0).output
-        site.node.comity(*publish.split(), "--yes")
+        site.node.comity(*publish_command.split(), "--yes")
         (export,) = site.node.reader("home").list_exports().exports
         assert {column.name: column.state for column in export.columns} == {
             "ward": "kept",
             "days": "withheld",
         }
-        here.write_policy_files("study", build_policy_toml({"*/out/**": "outgoing"})).rename("comity/study")
+        harness.write_policy_files("study", build_policy_toml({"*/out/**": "outgoing"})).rename(
+            "comity/study"
+        )
         review = "policy review --coalition study --policy comity/study/policy.toml"
         site.assert_same_result(f"{review} --check", 1)
         shared = site.run_remotely(f"{review} --yes --json", 0).json

@@ -38,53 +38,55 @@ from in_process_nodes import (
 from memory_coalition import NORTH, SOUTH
 
 
-def drafted(home: NodeDirectory, at: int, *newcomers: Card) -> CoalitionFile:
+def create_draft(home: NodeDirectory, at: int, *invitees: Card) -> CoalitionFile:
     """The next epoch, signed by its drafter."""
-    held = read_coalition_file(home.coalition)
-    author = create_signing_context(home).load_organization_identity(None, held.coalition)
-    return sign_coalition_file(draft_next_epoch(held, author, at, cards=newcomers), home)
+    coalition_file = read_coalition_file(home.coalition)
+    author = create_signing_context(home).load_organization_identity(None, coalition_file.coalition)
+    return sign_coalition_file(draft_next_epoch(coalition_file, author, at, cards=invitees), home)
 
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
 @pytest.mark.mostly_slow(3)
 def test_commands_warn_about_data_written_since_old_draft(
-    place: Path, monkeypatch: pytest.MonkeyPatch, age: int
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch, age: int
 ) -> None:
     now = int(time.time())
     monkeypatch.setattr(in_process_nodes, "DRAFTED", now - age - 7_200)
-    homes = create_coalition(place, (NORTH, SOUTH))
-    lab = create_member(place, "lab.example")
-    file = place / "next.toml"
-    write_coalition_file(file, drafted(homes[NORTH], now - age, read_node_card(lab)))
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    lab = create_member(temp_dir, "lab.example")
+    file = temp_dir / "next.toml"
+    write_coalition_file(file, create_draft(node_dirs[NORTH], now - age, read_node_card(lab)))
 
-    said = [
+    outputs = [
         run_comity("coalition", "show", file).output,
-        run_comity("coalition", "sign", file, "--home", homes[SOUTH].path).output,
+        run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path).output,
         run_comity("coalition", "sign", file, "--home", lab.path).output,
-        run_comity("coalition", "join", file, "--home", homes[SOUTH].path).output,
+        run_comity("coalition", "join", file, "--home", node_dirs[SOUTH].path).output,
     ]
-    named = f"outputs created under epoch 0 between {format_utc_timestamp(now - age + SIGNING_S_MAX)} and now"
-    assert [named in text for text in said] == [age > SIGNING_S_MAX] * 4
+    expected_warning = (
+        f"outputs created under epoch 0 between {format_utc_timestamp(now - age + SIGNING_S_MAX)} and now"
+    )
+    assert [expected_warning in text for text in outputs] == [age > SIGNING_S_MAX] * 4
     # The epoch is in force here, and nothing is left to do.
-    assert named not in run_comity("coalition", "show", "--home", homes[SOUTH].path).output
+    assert expected_warning not in run_comity("coalition", "show", "--home", node_dirs[SOUTH].path).output
 
 
 @pytest.mark.slow
 async def test_data_written_since_old_draft_remains_readable_and_usable_as_input(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = int(time.time())
     monkeypatch.setattr(in_process_nodes, "DRAFTED", now - 7_200)
-    async with run_connected_nodes(create_coalition(place, (NORTH,))) as running:
-        house = running[NORTH]
-        await publish_automation_credential(house)
-        await materialize_output(house, await submit_step(house, build_step_request("plain/a")), b"a")
-        (epoch,) = drafted(house.home, now - LEASE_S - 60).epochs[1:]
-        await submit_record(house, epoch)
-        await house.wait_for_status(lambda status: status["epoch"] == 1)
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH,))) as nodes:
+        node = nodes[NORTH]
+        await publish_automation_credential(node)
+        await materialize_output(node, await submit_step(node, build_step_request("plain/a")), b"a")
+        (epoch,) = create_draft(node.home, now - LEASE_S - 60).epochs[1:]
+        await submit_record(node, epoch)
+        await node.wait_for_status(lambda status: status["epoch"] == 1)
 
-        form = ReadRequest("", "plain/a", sha256(b"a").hex(), 1)
-        assert (await house.call_api(lambda client: client.verify_input(form))).admitted
+        request = ReadRequest("", "plain/a", sha256(b"a").hex(), 1)
+        assert (await node.call_api(lambda client: client.verify_input(request))).admitted
         assert (
-            await submit_step(house, build_step_request("plain/b", "plain/a", run="run-2"))
+            await submit_step(node, build_step_request("plain/b", "plain/a", run="run-2"))
         ).outcome == "execute"

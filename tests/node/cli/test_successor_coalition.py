@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 PLAIN = "plain/a"
 
 
-def make(home: Path, key: Path) -> str:
+def materialize(home: Path, key: Path) -> str:
     """Run a node while it makes one version. Returns the id of its actuation."""
     north = OrganizationProcess(NORTH, home)
     north.start()
@@ -31,25 +31,25 @@ def make(home: Path, key: Path) -> str:
             *("--class", "data-steward", "--organization-key", key),
         )
         north.materialize_output(north.submit_step(PLAIN))
-        said = NodeClient.from_directory(home, "reader").get_lineage(PLAIN)
-        assert "target" in said
-        return said["target"]
+        lineage = NodeClient.from_directory(home, "reader").get_lineage(PLAIN)
+        assert "target" in lineage
+        return lineage["target"]
     finally:
         north.kill()
 
 
-def test_successor_links_previous_coalition_lineage_as_foreign(place: Path) -> None:
-    old = create_coalition(place, (NORTH,), policy=build_policy_body(purposes=(Purpose("study"),)))[
+def test_successor_links_previous_coalition_lineage_as_foreign(temp_dir: Path) -> None:
+    old = create_coalition(temp_dir, (NORTH,), policy=build_policy_body(purposes=(Purpose("study"),)))[
         NORTH
     ].path
     key = old / "keys/organization.pem"
-    before = make(old, key)
-    new = place / "new"
+    before = materialize(old, key)
+    new = temp_dir / "new"
     (port,) = find_free_ports(1)
     run_comity(
         "node", "init", "--member", NORTH, "--listen", f"127.0.0.1:{port}", "--organization-key", key, new
     )
-    file = place / "successor.toml"
+    file = temp_dir / "successor.toml"
     run_comity(
         *("coalition", "succeed", old / "coalition.toml", "--card", new / "card.toml"),
         *("--home", new, "--organization-key", key, "--out", file),
@@ -57,7 +57,7 @@ def test_successor_links_previous_coalition_lineage_as_foreign(place: Path) -> N
     run_comity("coalition", "join", file, "--home", new)
     epochs = [read_coalition_file(home / "coalition.toml").epochs[0] for home in (old, new)]
     assert decode_epoch(epochs[1]).founded_from == epochs[0].id
-    made = make(new, key)
+    version_id = materialize(new, key)
     north = OrganizationProcess(NORTH, new)
     north.start()
     try:
@@ -66,7 +66,7 @@ def test_successor_links_previous_coalition_lineage_as_foreign(place: Path) -> N
         assert north.run_command("lineage", "carry", old, "--organization-key", key)["carried"] == 0
         (version,) = north.run_command("lineage", "show", PLAIN)["actuations"]
         assert (version["actuation"], version["foreign"]) == (
-            made,
+            version_id,
             {"coalition": epochs[0].id.hex(), "actuation": before},
         )
     finally:

@@ -120,17 +120,17 @@ class Delivery:
     def verify(self):
         return run_comity(*self.words, "--json").json["data"]
 
-    def reject(self, status=1):
+    def get_rejection_code(self, status=1):
         return run_comity(*self.words, "--json", status=status).json["error"]["code"]
 
 
 @pytest.fixture(scope="module")
 def members():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        here.create_coalition("study", [north, institute], build_policy_toml(JOINT_ENTRIES))
-        here.create_coalition("home", [north], build_policy_toml(ENTRIES), RULES)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        harness.create_coalition("study", [north, institute], build_policy_toml(JOINT_ENTRIES))
+        harness.create_coalition("home", [north], build_policy_toml(ENTRIES), RULES)
         yield north, institute
 
 
@@ -145,14 +145,14 @@ def north(members, tmp_path, monkeypatch):
 def _in_process_checks(monkeypatch):
     """Run the checks of a table in the test process, which saves importing pandas for each file."""
 
-    class Process:
+    class FakeProcess:
         def run_job(self, job, *_):
             return run_check_job(job)
 
         def shut_down(self):
             pass
 
-    monkeypatch.setattr(verify_table, "create_file_check_process", Process)
+    monkeypatch.setattr(verify_table, "create_file_check_process", FakeProcess)
 
 
 def deliver(north, record, file):
@@ -166,7 +166,7 @@ def export(north, asset, table=GOOD, file="export.csv"):
     return deliver(north, step.versions[0].record, file)
 
 
-def forge(north, data, asset="released", *inputs, **claims):
+def forge_delivery(north, data, asset="released", *inputs, **claims):
     """Record any bytes under a real permit, as a writer that bypasses Comity's client can."""
     intent = north.step(asset, *inputs).intent
     start = north.bridge.start_output(StartRequest(intent, asset)).start
@@ -184,13 +184,15 @@ def test_documented_command_prints_documented_output(north):
     (example,) = iter_page_steps(page)
     delivery = export(north, "released", file="vendor.csv")
     delivery.bundle.rename("vendor.bundle")
-    words = example.command.replace("FINGERPRINT", delivery.fingerprint).split()[1:]
-    example.require_shown(run_comity(*words).output)
+    arguments = example.command.replace("FINGERPRINT", delivery.fingerprint).split()[1:]
+    example.assert_output_matches(run_comity(*arguments).output)
 
 
 def test_output_no_longer_attributes_checked_facts_to_writer(north):
     delivery = export(north, "released", GOOD.assign(name="Ann", id=["1", "2"], email=ADDRESS))
-    before, after = (run_comity(*words, "--json").json for words in (delivery.words[:-2], delivery.words))
+    before, after = (
+        run_comity(*arguments, "--json").json for arguments in (delivery.words[:-2], delivery.words)
+    )
     data = after.pop("data")
     assert list(data["checked"]) == ["sha256", "columns", "rows", "masks"]
     assert list(data["not_checked"]) == ["pseudonym_key", "values", "current"]
@@ -259,7 +261,7 @@ def test_csv_from_a_command_passes(north, asset):
 
 @pytest.mark.usefixtures("_in_process_checks")
 def test_contact_data_is_not_a_violation_because_it_may_be_harmless(north):
-    assert "values" in forge(north, to_csv(GOOD.assign(ward=ADDRESS))).verify()["not_checked"]
+    assert "values" in forge_delivery(north, to_csv(GOOD.assign(ward=ADDRESS))).verify()["not_checked"]
 
 
 @pytest.mark.usefixtures("_in_process_checks")
@@ -300,7 +302,7 @@ def test_classes_apply_to_output_without_declared_columns(north):
         (GOOD.assign(secret_x="s"), "staged_column_not_permitted"),
         (GOOD, "staged_values_not_permitted"),
     ):
-        assert forge(north, to_csv(frame), "classed", "people").reject() == code
+        assert forge_delivery(north, to_csv(frame), "classed", "people").get_rejection_code() == code
 
 
 @pytest.mark.usefixtures("_in_process_checks")
@@ -318,7 +320,7 @@ def test_stricter_class_mask_needs_bundle_of_its_coalition(north):
 def test_file_that_violates_permit_fails_although_its_digest_matches(north):
     for name, (data, code, is_found) in build_bad_files().items():
         if is_found:
-            assert (name, forge(north, data).reject()) == (name, code)
+            assert (name, forge_delivery(north, data).get_rejection_code()) == (name, code)
     for asset, text, code in (
         ("flag", "x\nyes\nno\n", "staged_values_not_permitted"),
         ("group", "x\na\nb\n", "staged_rows_not_permitted"),
@@ -326,44 +328,47 @@ def test_file_that_violates_permit_fails_although_its_digest_matches(north):
         ("step", "x\n47\n40\n", "staged_values_not_permitted"),
         ("hidden", "x\nAnn\nNA\n", "staged_values_not_permitted"),
     ):
-        assert forge(north, text.encode(), asset, columns=["x"]).reject() == code
+        assert forge_delivery(north, text.encode(), asset, columns=["x"]).get_rejection_code() == code
 
 
 @pytest.mark.usefixtures("_in_process_checks")
 def test_false_record_fails(north):
     for claims in ({"rows": 3}, {"columns": ["ward"]}, {"media_type": "text/csv"}, {"columns": []}):
-        assert forge(north, to_parquet(GOOD), **claims).reject() == "record_false"
-    opaque = {"columns": [], "rows": 0, "media_type": "application/octet-stream"}
+        assert forge_delivery(north, to_parquet(GOOD), **claims).get_rejection_code() == "record_false"
+    opaque_fields = {"columns": [], "rows": 0, "media_type": "application/octet-stream"}
     for asset in ("released", "bare"):
-        delivery = forge(north, to_csv(GOOD.assign(email=ADDRESS)), asset, **opaque)
-        assert delivery.reject() == "staged_column_not_permitted"
+        delivery = forge_delivery(north, to_csv(GOOD.assign(email=ADDRESS)), asset, **opaque_fields)
+        assert delivery.get_rejection_code() == "staged_column_not_permitted"
 
 
 def test_file_that_is_not_a_table_has_only_its_digest_checked(north):
-    data = forge(north, gzip.compress(b"a,b\n"), "raw", columns=[], rows=0).verify()
+    data = forge_delivery(north, gzip.compress(b"a,b\n"), "raw", columns=[], rows=0).verify()
     assert (list(data["checked"]), list(data["not_checked"])) == (["sha256"], ["table", "current"])
 
 
 def test_bundle_without_one_committed_file_digest_is_refused(north):
     for claims in ({"bound_by": "table"}, {"salted": True}):
-        assert forge(north, b"a\n", "raw", columns=["a"], **claims).reject() == "data_not_comparable"
+        assert (
+            forge_delivery(north, b"a\n", "raw", columns=["a"], **claims).get_rejection_code()
+            == "data_not_comparable"
+        )
     write = DirectWrite(north.bridge, "raw")
-    delivery = forge(north, b"a\n1\n", "other", columns=["a"], rows=1)
+    delivery = forge_delivery(north, b"a\n1\n", "other", columns=["a"], rows=1)
     digest = hashlib.sha256(b"a\n1\n").hexdigest()
     causes = [CodedReason("not_a_table")]
     request = DiscardRequest(write.intent, write.start, "raw", digest, 4, "text/csv", causes)
     for record in (north.bridge.record_discard(request).actuation, write.intent):
         delivery.bundle.write_bytes(north.reader("home").export_bundle(record))
-        assert delivery.reject() == "data_not_comparable"
+        assert delivery.get_rejection_code() == "data_not_comparable"
 
 
 @pytest.mark.usefixtures("_in_process_checks")
 def test_altered_and_padded_files_fail(north):
     delivery = export(north, "released")
     data = delivery.file.read_bytes()
-    packed = gzip.compress(data)
-    named = io.BytesIO()
-    with gzip.GzipFile("export.csv", "wb", fileobj=named) as file:
+    compressed_data = gzip.compress(data)
+    buffer = io.BytesIO()
+    with gzip.GzipFile("export.csv", "wb", fileobj=buffer) as file:
         file.write(data)
     for content, code in (
         (b"", "content_changed"),
@@ -371,33 +376,39 @@ def test_altered_and_padded_files_fail(north):
         (data + b"\n", "content_changed"),
         (data.replace(b"4", b"5"), "content_changed"),
         (gzip.compress(data + bytes(50_000_000), 1), "content_changed"),
-        (packed + b"\0", "gzip_invalid"),
-        (packed + gzip.compress(b""), "gzip_invalid"),
-        (packed[:-1], "gzip_invalid"),
-        (packed[:2], "gzip_invalid"),
-        (packed[:-8] + bytes(8), "gzip_invalid"),
-        (named.getvalue(), "gzip_invalid"),
-        (packed[:3] + b"\x10" + packed[4:10] + b"note\0" + packed[10:], "gzip_invalid"),
-        (packed[:3] + b"\x04" + packed[4:10] + b"\1\0x" + packed[10:], "gzip_invalid"),
-        (packed[:10] + b"\0\0\0\xff\xff" * 1_000 + packed[10:], "gzip_invalid"),
+        (compressed_data + b"\0", "gzip_invalid"),
+        (compressed_data + gzip.compress(b""), "gzip_invalid"),
+        (compressed_data[:-1], "gzip_invalid"),
+        (compressed_data[:2], "gzip_invalid"),
+        (compressed_data[:-8] + bytes(8), "gzip_invalid"),
+        (buffer.getvalue(), "gzip_invalid"),
+        (
+            compressed_data[:3] + b"\x10" + compressed_data[4:10] + b"note\0" + compressed_data[10:],
+            "gzip_invalid",
+        ),
+        (
+            compressed_data[:3] + b"\x04" + compressed_data[4:10] + b"\1\0x" + compressed_data[10:],
+            "gzip_invalid",
+        ),
+        (compressed_data[:10] + b"\0\0\0\xff\xff" * 1_000 + compressed_data[10:], "gzip_invalid"),
     ):
         delivery.file.write_bytes(content)
-        assert delivery.reject() == code, content[:40]
-    delivery.file.write_bytes(packed)
+        assert delivery.get_rejection_code() == code, content[:40]
+    delivery.file.write_bytes(compressed_data)
     assert "gzip" in delivery.verify()["not_checked"]
     delivery.file.unlink()
-    assert delivery.reject(status=2) == "config_wrong"
+    assert delivery.get_rejection_code(status=2) == "config_wrong"
 
     delivery = export(north, "released", file="export.parquet")
     delivery.file.write_bytes(gzip.compress(delivery.file.read_bytes()))
-    assert delivery.reject() == "content_changed"
+    assert delivery.get_rejection_code() == "content_changed"
 
 
 @pytest.mark.usefixtures("_in_process_checks")
 @pytest.mark.parametrize("level", [None, 0, 9])
 def test_large_file_can_be_read_from_pipe(north, level):
     data = b"a\n" + b"1234567\n" * 400_000
-    delivery = forge(north, data, "raw", columns=["a"], rows=400_000)
+    delivery = forge_delivery(north, data, "raw", columns=["a"], rows=400_000)
     os.mkfifo(pipe := Path("pipe"))
     sent = data if level is None else zlib.compress(data, level, 31)
     writer = threading.Thread(target=pipe.write_bytes, args=[sent], daemon=True)

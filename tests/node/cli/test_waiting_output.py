@@ -31,15 +31,15 @@ ROW: dict[str, Any] = {
 }
 
 
-def printed(member: str) -> str:
+def capture_output(member: str) -> str:
     out = Console(width=200, record=True, color_system=None)
-    with out.capture() as captured:
+    with out.capture() as capture:
         print_waiting_intents(out, [ROW], member)
-    return captured.get()
+    return capture.get()
 
 
 def test_held_intent_lists_members_that_did_not_vote_and_why() -> None:
-    text = printed(NORTH)
+    text = capture_output(NORTH)
     assert f"no response from: {SOUTH}\n" in text
     assert f"did not vote: {INSTITUTE} (starting)\n" in text
     assert BOARD not in text
@@ -47,7 +47,7 @@ def test_held_intent_lists_members_that_did_not_vote_and_why() -> None:
 
 
 def test_entry_shows_requester_and_outputs() -> None:
-    text = printed(NORTH)
+    text = capture_output(NORTH)
     assert text.startswith("plain/a generation 2: held since 2027-01-15T08:00")
     assert f"intent {ROW['intent']}\n" in text
     assert (
@@ -58,7 +58,7 @@ def test_entry_shows_requester_and_outputs() -> None:
 
 
 def test_partner_intent_omits_voter_details() -> None:
-    text = printed(SOUTH)
+    text = capture_output(SOUTH)
     assert "no response from" not in text
     assert "did not vote" not in text
 
@@ -69,9 +69,9 @@ def test_asset_list_is_unambiguous_when_names_contain_spaces() -> None:
         for name, parts in (("daily trips", [""]), ("b", ["x", "y"]))
     ]
     assert format_asset_partitions(rows) == f"{NORTH}/daily trips, {NORTH}/b@x,y"
-    many: list[Any] = [rows[0] | {"asset": f"{NORTH}/{number:02}"} for number in range(18)]
-    assert format_asset_partitions(many) == f"{NORTH}/00, {NORTH}/01 and 16 more"
+    many_rows: list[Any] = [rows[0] | {"asset": f"{NORTH}/{number:02}"} for number in range(18)]
+    assert format_asset_partitions(many_rows) == f"{NORTH}/00, {NORTH}/01 and 16 more"
     # The asset that somebody looks for is not among those that are left out.
-    assert format_asset_partitions(many, "*/17") == f"{NORTH}/17, {NORTH}/00 and 16 more"
-    assert format_asset_partitions(many[:3]) == f"{NORTH}/00, {NORTH}/01, {NORTH}/02"
+    assert format_asset_partitions(many_rows, "*/17") == f"{NORTH}/17, {NORTH}/00 and 16 more"
+    assert format_asset_partitions(many_rows[:3]) == f"{NORTH}/00, {NORTH}/01, {NORTH}/02"
     assert [format_count(number, "row") for number in (0, 1, 2)] == ["0 rows", "1 row", "2 rows"]

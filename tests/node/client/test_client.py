@@ -46,7 +46,7 @@ from fake_node import (
     decide_execute,
 )
 
-FORM = StepRequest("dagster", "run", "released", "job", "c0" * 32, [OutputSpec("released")])
+STEP_REQUEST = StepRequest("dagster", "run", "released", "job", "c0" * 32, [OutputSpec("released")])
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def home() -> Iterator[Path]:
 
 @pytest.fixture
 def node(home: Path) -> Iterator[FakeNode]:
-    with FakeNode(home, otherwise=decide_execute).serve() as node:
+    with FakeNode(home, default_decision=decide_execute).serve() as node:
         yield node
 
 
@@ -67,14 +67,14 @@ def client(home: Path) -> NodeClient:
 
 
 def test_requests_arrive_intact_and_responses_are_typed(node: FakeNode, client: NodeClient) -> None:
-    answer = client.submit_step(FORM)
-    assert node.steps == [FORM]
-    assert answer.outcome == "execute"
-    assert answer.outputs[0].asset == "clinic-north.example/released"
-    assert client.get_step(answer.intent, wait_s=1.5) == answer
+    response = client.submit_step(STEP_REQUEST)
+    assert node.steps == [STEP_REQUEST]
+    assert response.outcome == "execute"
+    assert response.outputs[0].asset == "clinic-north.example/released"
+    assert client.get_step(response.intent, wait_s=1.5) == response
     assert node.calls[-1][0] == "/v1/steps/:wait_s=1.5"
-    assert client.explain(FORM).outcome == "execute"
-    assert client.start_output(StartRequest(answer.intent, "released")).attempt == 1
+    assert client.explain(STEP_REQUEST).outcome == "execute"
+    assert client.start_output(StartRequest(response.intent, "released")).attempt == 1
     assert client.list_partner_assets() == []
 
 
@@ -85,13 +85,13 @@ def test_importing_client_loads_neither_dagster_nor_server_modules() -> None:
         "heavy = {'dagster', 'trio', 'starlette', 'libp2p', 'pandas', 'pyarrow', 'asyncio'};"
         "print(sorted(heavy & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    process = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "[]"
 
 
 def test_node_not_running_error_suggests_start_command(home: Path, client: NodeClient) -> None:
     with pytest.raises(NodeNotRunningError) as raised:
-        client.submit_step(FORM)
+        client.submit_step(STEP_REQUEST)
     assert str(home / "node.sock") in raised.value.message
     assert raised.value.hint == (
         "Start the node with this command, adding --detach to run it in the background:"
@@ -102,7 +102,7 @@ def test_node_not_running_error_suggests_start_command(home: Path, client: NodeC
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(home / "node.sock"))
     with pytest.raises(NodeNotRunningError):
-        client.submit_step(FORM)
+        client.submit_step(STEP_REQUEST)
 
 
 def test_starting_node_is_not_reported_as_stopped(home: Path, client: NodeClient) -> None:
@@ -110,21 +110,21 @@ def test_starting_node_is_not_reported_as_stopped(home: Path, client: NodeClient
         "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import acquire_process_lock;"
         "acquire_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
     )
-    words = [sys.executable, "-c", script, str(home / LOCK_FILE)]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as starting:
-        assert starting.stdout is not None
-        starting.stdout.readline()
+    arguments = [sys.executable, "-c", script, str(home / LOCK_FILE)]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
         with pytest.raises(NodeNotRunningError, match="is still starting") as raised:
-            client.submit_step(FORM)
+            client.submit_step(STEP_REQUEST)
         assert "comity node start" not in raised.value.hint
-        starting.communicate()
+        process.communicate()
     with pytest.raises(NodeNotRunningError, match="No Comity node is listening"):
-        client.submit_step(FORM)
+        client.submit_step(STEP_REQUEST)
 
 
 def test_wrong_token_raises_specific_error_without_revealing_token(node: FakeNode) -> None:
     with pytest.raises(InvalidTokenError) as raised:
-        NodeClient(node.socket, "4711-token").submit_step(FORM)
+        NodeClient(node.socket, "4711-token").submit_step(STEP_REQUEST)
     assert "Reload it" in raised.value.hint
     assert "4711" not in str(raised.value)
 
@@ -157,12 +157,12 @@ def test_repr_omits_token(home: Path) -> None:
 def test_each_error_response_maps_to_its_exception_class(
     node: FakeNode, client: NodeClient, status: int, code: str, kind: type[NodeError]
 ) -> None:
-    def fails(form: StepRequest) -> StepResponse:
+    def raise_error(request: StepRequest) -> StepResponse:
         raise ScriptedApiError(status, code, "What went wrong.", "What to do.")
 
-    node.otherwise = fails
+    node.default_decision = raise_error
     with pytest.raises(kind) as raised:
-        client.submit_step(FORM)
+        client.submit_step(STEP_REQUEST)
     assert type(raised.value) is kind
     assert raised.value.code == (code or kind.default_code)
     assert str(raised.value) == "What went wrong. What to do."
@@ -175,12 +175,12 @@ def test_non_json_error_response_is_never_a_denial(node, client, status, error):
     node.status = status
     node.raw = b"<html>"
     with pytest.raises(error, match=f"status {status}"):
-        client.submit_step(FORM)
+        client.submit_step(STEP_REQUEST)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"",
         b"{",
@@ -195,16 +195,16 @@ def test_non_json_error_response_is_never_a_denial(node, client, status, error):
     ],
 )
 def test_rejects_response_that_does_not_match_schema(
-    node: FakeNode, client: NodeClient, answer: bytes
+    node: FakeNode, client: NodeClient, response: bytes
 ) -> None:
-    node.raw = answer
+    node.raw = response
     with pytest.raises(InvalidResponseError):
-        client.submit_step(FORM)
+        client.submit_step(STEP_REQUEST)
 
 
 def test_unknown_response_fields_are_ignored(node: FakeNode, client: NodeClient) -> None:
     node.raw = b'{"intent": "aa", "outcome": "held", "from_a_later_version": [1, 2.5, null]}'
-    assert client.submit_step(FORM) == StepResponse("aa", "held")
+    assert client.submit_step(STEP_REQUEST) == StepResponse("aa", "held")
 
 
 def test_rejects_oversized_response(
@@ -217,17 +217,17 @@ def test_rejects_oversized_response(
         client.get_status()
 
 
-def serve(path: Path, behave: Callable[[socket.socket], None]) -> threading.Thread:
+def serve_once(path: Path, handle_connection: Callable[[socket.socket], None]) -> threading.Thread:
     """Accept one connection and behave in it."""
-    listening = socket.socket(socket.AF_UNIX)
-    listening.bind(str(path))
-    listening.listen(1)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path))
+    listener.listen(1)
 
     def run() -> None:
-        with listening:
-            connection, _ = listening.accept()
+        with listener:
+            connection, _ = listener.accept()
             with connection:
-                behave(connection)
+                handle_connection(connection)
 
     thread = threading.Thread(target=run)
     thread.start()
@@ -236,18 +236,18 @@ def serve(path: Path, behave: Callable[[socket.socket], None]) -> threading.Thre
 
 @pytest.mark.slow
 def test_times_out_when_node_never_responds(home: Path) -> None:
-    released = threading.Event()
-    thread = serve(home / "node.sock", lambda _: released.wait(30.0))
+    release_event = threading.Event()
+    thread = serve_once(home / "node.sock", lambda _: release_event.wait(30.0))
     try:
         with pytest.raises(NodeTimeoutError, match=r"did not respond within 0\.2 s"):
             NodeClient.from_directory(home, timeout_s=0.2).get_status()
     finally:
-        released.set()
+        release_event.set()
         thread.join()
 
 
 @pytest.mark.parametrize(
-    ("answer", "kind"),
+    ("response", "kind"),
     [
         (b"", InvalidResponseError),
         (b"no HTTP at all\r\n\r\n", InvalidResponseError),
@@ -255,12 +255,14 @@ def test_times_out_when_node_never_responds(home: Path) -> None:
         (b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200, InvalidResponseError),
     ],
 )
-def test_malformed_http_response_raises_typed_error(home: Path, answer: bytes, kind: type[NodeError]) -> None:
-    def behave(connection: socket.socket) -> None:
+def test_malformed_http_response_raises_typed_error(
+    home: Path, response: bytes, kind: type[NodeError]
+) -> None:
+    def handle_connection(connection: socket.socket) -> None:
         connection.recv(65_536)
-        connection.sendall(answer)
+        connection.sendall(response)
 
-    thread = serve(home / "node.sock", behave)
+    thread = serve_once(home / "node.sock", handle_connection)
     try:
         with pytest.raises((kind, NodeUnreachableError)):
             NodeClient.from_directory(home, timeout_s=5.0).get_status()
@@ -305,24 +307,26 @@ def test_run_supports_hundreds_of_continuations() -> None:
 def test_ids_are_escaped_in_url_paths(node: FakeNode, client: NodeClient) -> None:
     with pytest.raises(NotFoundError):
         client.get_intent("../records/a?b")
-    node.otherwise = decide_execute
-    client.submit_step(FORM)
-    assert client.get_step(compute_fake_intent_id(FORM)).intent == compute_fake_intent_id(FORM)
+    node.default_decision = decide_execute
+    client.submit_step(STEP_REQUEST)
+    assert client.get_step(compute_fake_intent_id(STEP_REQUEST)).intent == compute_fake_intent_id(
+        STEP_REQUEST
+    )
 
 
 def test_concurrent_calls_beyond_socket_backlog_all_succeed(node: FakeNode, client: NodeClient) -> None:
-    with ThreadPoolExecutor(24) as threads:
-        answers = list(threads.map(client.submit_step, [FORM] * 24))
-    assert len(answers) == 24
-    assert len({answer.intent for answer in answers}) == 1
+    with ThreadPoolExecutor(24) as pool:
+        responses = list(pool.map(client.submit_step, [STEP_REQUEST] * 24))
+    assert len(responses) == 24
+    assert len({response.intent for response in responses}) == 1
 
 
 def test_all_client_errors_derive_from_node_error() -> None:
     assert issubclass(NodeError, ComityError)
     assert not issubclass(NodeError, TransportError)
     assert not issubclass(NotPermittedError, NodeUnreachableError)
-    named = [name for name in client_module.__all__ if name.endswith("Error")]
-    assert all(issubclass(getattr(client_module, name), NodeError) for name in named)
+    error_names = [name for name in client_module.__all__ if name.endswith("Error")]
+    assert all(issubclass(getattr(client_module, name), NodeError) for name in error_names)
 
 
 def test_worker_is_not_advised_to_create_node_directory(

@@ -70,11 +70,11 @@ def test_forecast_predicts_source_columns(
     code: str, sources: dict[str, str], dialect: str, *, complete: bool
 ) -> None:
     read = predict_column_sources(code, dialect)
-    found = {
-        name: "*" if "*" in each else " ".join(each)
-        for name, each in compute_transitive_sources([dict(read.columns)]).items()
+    actual = {
+        name: "*" if "*" in sources else " ".join(sources)
+        for name, sources in compute_transitive_sources([dict(read.columns)]).items()
     }
-    assert (found, read.complete) == (sources, complete)
+    assert (actual, read.complete) == (sources, complete)
 
 
 WITH_MACROS = {
@@ -109,14 +109,14 @@ WITH_MACROS = {
 def test_forecast_reads_around_macros_and_invents_no_source(code: str) -> None:
     # Without any Jinja, a forecast keeps its doubtful sources.
     sources = predict_column_sources("{% set unused = 1 %}" + code, "duckdb")
-    predicted = compute_transitive_sources([dict(sources.columns)])
-    assert predicted.get("who", []) == WITH_MACROS[code].split()
+    prediction = compute_transitive_sources([dict(sources.columns)])
+    assert prediction.get("who", []) == WITH_MACROS[code].split()
 
 
 def test_source_names_its_table_only_if_certain() -> None:
     code = "with g as (select * from db.Teams) select u.name as a, g.name as b, city from {{ ref('users') }} u, g"
-    predicted = predict_column_sources(code, "duckdb", with_tables=True)
-    assert [split_source(source) for _, (source,) in predicted.columns] == [
+    prediction = predict_column_sources(code, "duckdb", with_tables=True)
+    assert [split_source(source) for _, (source,) in prediction.columns] == [
         ("comity__schema.users", "name"),
         ("db.teams", "name"),
         ("", "city"),

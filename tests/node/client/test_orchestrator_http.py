@@ -27,10 +27,10 @@ from memory_coalition import NORTH
 from ports import find_free_ports
 from proxies import serve_in_thread
 
-Answer = Callable[[dict[str, Any]], tuple[int, bytes]]
+Responder = Callable[[dict[str, Any]], tuple[int, bytes]]
 
 PAGE = Path(__file__).parents[3] / "docs" / "launch.md"
-PLACE = JobLocation("north", "__repository__", "study")
+LOCATION = JobLocation("north", "__repository__", "study")
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -51,25 +51,29 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 
 @contextmanager
-def webserver(answer: Answer) -> Generator[tuple[Webserver, list[Any]]]:
+def run_webserver(responder: Responder) -> Generator[tuple[Webserver, list[Any]]]:
     server: Any = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
-    server.answer = answer
+    server.answer = responder
     server.asked = []
     with serve_in_thread(server):
         headers = {"Authorization": "Bearer x"}
         yield Webserver(f"http://127.0.0.1:{server.server_address[1]}/dagster/", headers), server.asked
 
 
-def data(value: Any) -> Answer:
+def respond_with_data(value: Any) -> Responder:
     return lambda _: (200, json.dumps({"data": value}).encode())
 
 
-def locations(*places: JobLocation) -> Answer:
+def respond_with_locations(*locations: JobLocation) -> Responder:
     nodes = [
-        {"name": each.repository, "location": {"name": each.location}, "jobs": [{"name": each.job}]}
-        for each in places
+        {
+            "name": location.repository,
+            "location": {"name": location.location},
+            "jobs": [{"name": location.job}],
+        }
+        for location in locations
     ]
-    return data({"repositoriesOrError": {"__typename": "RepositoryConnection", "nodes": nodes}})
+    return respond_with_data({"repositoriesOrError": {"__typename": "RepositoryConnection", "nodes": nodes}})
 
 
 @pytest.mark.parametrize("url", ["127.0.0.1:3000", "ftp://x", "http://", "http://x?y", "http://x#y", ""])
@@ -86,24 +90,24 @@ def test_unreachable_webserver_raises_orchestrator_error() -> None:
 
 def test_find_resolves_job_to_its_code_location() -> None:
     other = JobLocation("south", "__repository__", "study")
-    with webserver(locations(PLACE)) as (web, asked):
-        assert web.find("study") == PLACE
-        path, headers, _ = asked[0]
+    with run_webserver(respond_with_locations(LOCATION)) as (webserver, requests):
+        assert webserver.find("study") == LOCATION
+        path, headers, _ = requests[0]
         assert (path, headers["Authorization"]) == ("/dagster/graphql", "Bearer x")
         with pytest.raises(ConfigError, match="job 'x' was not found in north"):
-            web.find("x", "north")
-    with webserver(locations(PLACE, other)) as (web, _):
+            webserver.find("x", "north")
+    with run_webserver(respond_with_locations(LOCATION, other)) as (webserver, _):
         with pytest.raises(ConfigError, match=r"north/__repository__, south/__repository__\. Choose one"):
-            web.find("study")
-        assert web.find("study", location="south") == other
+            webserver.find("study")
+        assert webserver.find("study", location="south") == other
 
 
 def test_launch_sends_assets_partition_and_tags() -> None:
-    answer = data({"launchRun": {"__typename": "LaunchRunSuccess", "run": {"runId": "r-1"}}})
-    with webserver(answer) as (web, asked):
-        wanted = Launch(PLACE, ("a", "deep/b"), "mon", {"ops": {}}, {"team": "x"})
-        assert web.launch(wanted) == "r-1"
-        params = asked[0][2]["variables"]["params"]
+    responder = respond_with_data({"launchRun": {"__typename": "LaunchRunSuccess", "run": {"runId": "r-1"}}})
+    with run_webserver(responder) as (webserver, requests):
+        launch = Launch(LOCATION, ("a", "deep/b"), "mon", {"ops": {}}, {"team": "x"})
+        assert webserver.launch(launch) == "r-1"
+        params = requests[0][2]["variables"]["params"]
         assert params["selector"]["assetSelection"] == [{"path": ["a"]}, {"path": ["deep", "b"]}]
         tags = [{"key": "dagster/partition", "value": "mon"}, {"key": "team", "value": "x"}]
         assert params["executionMetadata"]["tags"] == tags
@@ -120,127 +124,140 @@ def test_launch_sends_assets_partition_and_tags() -> None:
 def test_launch_tags_partition_key_for_each_dimension(
     partition: str, dimensions: list[str], expected: dict[str, str]
 ) -> None:
-    def answer(body: dict[str, Any]) -> tuple[int, bytes]:
+    def respond(body: dict[str, Any]) -> tuple[int, bytes]:
         if "params" in body["variables"]:
-            return data({"launchRun": {"run": {"runId": "r-1"}}})(body)
-        whole: dict[str, Any] = {"partitionKeysByDimension": []}
-        parted = {"partitionKeysByDimension": [{"name": name} for name in dimensions]}
-        return data({"assetNodes": [whole, parted]})(body)
+            return respond_with_data({"launchRun": {"run": {"runId": "r-1"}}})(body)
+        unpartitioned_node: dict[str, Any] = {"partitionKeysByDimension": []}
+        partitioned_node = {"partitionKeysByDimension": [{"name": name} for name in dimensions]}
+        return respond_with_data({"assetNodes": [unpartitioned_node, partitioned_node]})(body)
 
-    with webserver(answer) as (web, asked):
-        web.launch(Launch(PLACE, (), partition))
-        tags = asked[-1][2]["variables"]["params"]["executionMetadata"]["tags"]
-        found = {each["key"].removeprefix("dagster/partition"): each["value"] for each in tags}
-        assert found == {"": partition, **expected}
+    with run_webserver(respond) as (webserver, requests):
+        webserver.launch(Launch(LOCATION, (), partition))
+        tags = requests[-1][2]["variables"]["params"]["executionMetadata"]["tags"]
+        partition_tags = {tag["key"].removeprefix("dagster/partition"): tag["value"] for tag in tags}
+        assert partition_tags == {"": partition, **expected}
 
 
-def assets(keys: Sequence[str] = (), /, **partitioned: bool) -> Answer:
+def respond_with_assets(keys: Sequence[str] = (), /, **partitioned: bool) -> Responder:
     """Assets x/NAME, of which some have these partitions."""
     nodes = [
         {"assetKey": {"path": ["x", k]}, "isPartitioned": v, "partitionKeys": list(keys) if v else []}
         for k, v in partitioned.items()
     ]
 
-    def answer(body: dict[str, Any]) -> tuple[int, bytes]:
-        wanted = body["variables"]["keys"]
-        found = [each for each in nodes if wanted is None or each["assetKey"] in wanted]
-        return data({"assetNodes": found})(body)
+    def respond(body: dict[str, Any]) -> tuple[int, bytes]:
+        keys = body["variables"]["keys"]
+        matching_nodes = [node for node in nodes if keys is None or node["assetKey"] in keys]
+        return respond_with_data({"assetNodes": matching_nodes})(body)
 
-    return answer
+    return respond
 
 
 def test_rejects_partition_for_unpartitioned_assets() -> None:
-    with webserver(assets(a=False)) as (web, asked):
+    with run_webserver(respond_with_assets(a=False)) as (webserver, requests):
         with pytest.raises(ConfigError, match=r"not partitioned: x/a\. Launch them without --partition"):
-            web.require_partition(PLACE, "mon", ["x/a"])
-        assert asked[0][2]["variables"]["keys"] == [{"path": ["x", "a"]}]
+            webserver.require_partition(LOCATION, "mon", ["x/a"])
+        assert requests[0][2]["variables"]["keys"] == [{"path": ["x", "a"]}]
         with pytest.raises(ConfigError, match="not partitioned: x/a"):
-            web.require_partition(PLACE, "mon")
-        web.require_partition(PLACE, "", ["x/a"])
-    with webserver(assets(["mon"], a=False, b=True)) as (web, _):
-        web.require_partition(PLACE, "mon")
+            webserver.require_partition(LOCATION, "mon")
+        webserver.require_partition(LOCATION, "", ["x/a"])
+    with run_webserver(respond_with_assets(["mon"], a=False, b=True)) as (webserver, _):
+        webserver.require_partition(LOCATION, "mon")
         with pytest.raises(ConfigError, match=r"not partitioned: x/a\."):
-            web.require_partition(PLACE, "mon", ["x/a", "x/b"])
+            webserver.require_partition(LOCATION, "mon", ["x/a", "x/b"])
 
 
 def test_partitioned_asset_requires_existing_partition() -> None:
     months = [f"2026-{month:02}" for month in range(1, 13)]
-    with webserver(assets(months, a=False, b=True)) as (web, _):
+    with run_webserver(respond_with_assets(months, a=False, b=True)) as (webserver, _):
         last = r"Latest partitions \(12 in total\): 2026-08, 2026-09, 2026-10, 2026-11, 2026-12\.$"
-        for named in ([], ["x/b"]):
+        for selection in ([], ["x/b"]):
             with pytest.raises(ConfigError, match=rf"x/b is partitioned, .*--partition\. {last}"):
-                web.require_partition(PLACE, "", named)
+                webserver.require_partition(LOCATION, "", selection)
             with pytest.raises(ConfigError, match=rf"x/b has no partition '2027-01'\. {last}"):
-                web.require_partition(PLACE, "2027-01", named)
-            web.require_partition(PLACE, "2026-01", named)
+                webserver.require_partition(LOCATION, "2027-01", selection)
+            webserver.require_partition(LOCATION, "2026-01", selection)
     with (
-        webserver(assets([], b=True)) as (web, _),
+        run_webserver(respond_with_assets([], b=True)) as (webserver, _),
         pytest.raises(ConfigError, match="Available partitions: none yet"),
     ):
-        web.require_partition(PLACE, "")
+        webserver.require_partition(LOCATION, "")
 
 
-def issue(place: Path, subject: str, kind: str, held_class: str, asset: str) -> tuple[Path, Path]:
+def issue_credential(
+    directory: Path, subject: str, kind: str, authority_class: str, asset: str
+) -> tuple[Path, Path]:
     """Write a key and its credential, under the names that the page uses."""
-    key = place / "op.pem"
-    credential = place / "me.credential"
+    key = directory / "op.pem"
+    credential = directory / "me.credential"
     create_key(key)
-    wish = CredentialOptions(subject, kind, (held_class,), assets=(asset,), public=get_public_key_path(key))
+    options = CredentialOptions(
+        subject, kind, (authority_class,), assets=(asset,), public=get_public_key_path(key)
+    )
     credential.write_bytes(
-        sign_credential(create_signing_context(create_coalition(place, (NORTH,))[NORTH]), wish)[0].to_bytes()
+        sign_credential(create_signing_context(create_coalition(directory, (NORTH,))[NORTH]), options)[
+            0
+        ].to_bytes()
     )
     return key, credential
 
 
-def launch_words(place: Path) -> tuple[object, ...]:
-    key, credential = issue(place, "operator/me", "person", "data-steward", "a")
+def build_launch_arguments(directory: Path) -> tuple[object, ...]:
+    key, credential = issue_credential(directory, "operator/me", "person", "data-steward", "a")
     return "launch", "study", "--select", "a", "--key", key, "--credential", credential
 
 
 @pytest.mark.slow
 def test_run_still_held_after_wait_exits_with_status_75() -> None:
     """As with `comity exec`: 75 for what is not decided yet, 1 for what came to nothing."""
-    listed = {"name": PLACE.repository, "location": {"name": PLACE.location}, "jobs": [{"name": PLACE.job}]}
-    said: dict[str, Any] = {
+    listed = {
+        "name": LOCATION.repository,
+        "location": {"name": LOCATION.location},
+        "jobs": [{"name": LOCATION.job}],
+    }
+    payload: dict[str, Any] = {
         "repositoriesOrError": {"nodes": [listed]},
         "assetNodes": [{"assetKey": {"path": ["a"]}, "isPartitioned": False}],
         "launchRun": {"run": {"runId": "r-1"}},
         "runOrError": {"status": "QUEUED", "tags": [{"key": "comity/hold", "value": "held"}]},
     }
-    with create_short_temp_dir() as place, webserver(data(said)) as (web, _):
-        words = launch_words(place)
+    with create_short_temp_dir() as directory, run_webserver(respond_with_data(payload)) as (webserver, _):
+        arguments = build_launch_arguments(directory)
         for state, status in (("QUEUED", 75), ("FAILURE", 1), ("SUCCESS", 0)):
-            said["runOrError"]["status"] = state
-            run_comity(*words, "--url", web.url, "--wait", 1, status=status)
-        run_comity(*words, "--url", f"http://127.0.0.1:{find_free_ports(1)[0]}", status=3)
+            payload["runOrError"]["status"] = state
+            run_comity(*arguments, "--url", webserver.url, "--wait", 1, status=status)
+        run_comity(*arguments, "--url", f"http://127.0.0.1:{find_free_ports(1)[0]}", status=3)
 
 
 def test_documented_program_launches_run_with_ticket(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (program,) = [
-        each
-        for each in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-        if "ticket_tags" in each
+        block
+        for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+        if "ticket_tags" in block
     ]
     listed = {"name": "r", "location": {"name": "l"}, "jobs": [{"name": "__ASSET_JOB"}]}
-    said: dict[str, Any] = {
+    payload: dict[str, Any] = {
         "repositoriesOrError": {"nodes": [listed]},
         "launchRun": {"run": {"runId": "r-1"}},
         "runOrError": {"status": "QUEUED", "tags": []},
     }
-    with create_short_temp_dir() as place, webserver(data(said)) as (web, asked):
-        issue(place, "agent/a1", "agent", "agent", "partner_export")
-        monkeypatch.chdir(place)
-        exec(program.replace("http://127.0.0.1:3000", web.url), {})  # noqa: S102  the page's own
+    with (
+        create_short_temp_dir() as directory,
+        run_webserver(respond_with_data(payload)) as (webserver, requests),
+    ):
+        issue_credential(directory, "agent/a1", "agent", "agent", "partner_export")
+        monkeypatch.chdir(directory)
+        exec(program.replace("http://127.0.0.1:3000", webserver.url), {})  # noqa: S102  the page's own
     assert capsys.readouterr().out == "r-1 QUEUED\n"
-    (sent,) = [body for _, _, body in asked if "comity/ticket" in json.dumps(body)]
+    (sent,) = [body for _, _, body in requests if "comity/ticket" in json.dumps(body)]
     (text,) = re.findall(r'"comity/ticket", "value": "([^"]+)"', json.dumps(sent))
     assert decode_record(base64.b64decode(text)).header.kind == "launch_ticket"
 
 
 @pytest.mark.parametrize(
-    ("said", "told"),
+    ("payload", "message"),
     [
         ({"__typename": "PythonError", "message": "boom\n  at x"}, "did not launch study: boom$"),
         (
@@ -251,13 +268,16 @@ def test_documented_program_launches_run_with_ticket(
         (None, "no reason given$"),
     ],
 )
-def test_failed_launch_raises_descriptive_error(said: Any, told: str) -> None:
-    with webserver(data({"launchRun": said})) as (web, _), pytest.raises(OrchestratorError, match=told):
-        web.launch(Launch(PLACE))
+def test_failed_launch_raises_descriptive_error(payload: Any, message: str) -> None:
+    with (
+        run_webserver(respond_with_data({"launchRun": payload})) as (webserver, _),
+        pytest.raises(OrchestratorError, match=message),
+    ):
+        webserver.launch(Launch(LOCATION))
 
 
 @pytest.mark.parametrize(
-    ("status", "body", "told"),
+    ("status", "body", "message"),
     [
         (500, b"{}", "status 500"),
         (500, b"<title>Oops</title><style>b{}</style><p>No\n disk</p>", "status 500: Oops No disk$"),
@@ -274,20 +294,26 @@ def test_failed_launch_raises_descriptive_error(said: Any, told: str) -> None:
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_invalid_response_raises_orchestrator_error(status: int, body: bytes, told: str) -> None:
-    with webserver(lambda _: (status, body)) as (web, _), pytest.raises(OrchestratorError, match=told):
-        web.get_run_state("run")
+def test_invalid_response_raises_orchestrator_error(status: int, body: bytes, message: str) -> None:
+    with (
+        run_webserver(lambda _: (status, body)) as (webserver, _),
+        pytest.raises(OrchestratorError, match=message),
+    ):
+        webserver.get_run_state("run")
 
 
 def test_login_redirect_is_reported_and_not_followed() -> None:
-    told = r"status 302: redirected to https://login.example/ \(if it requires a login or token"
-    with webserver(lambda _: (302, b"")) as (web, asked), pytest.raises(OrchestratorError, match=told):
-        web.get_run_state("run")
-    assert len(asked) == 1
+    message = r"status 302: redirected to https://login.example/ \(if it requires a login or token"
+    with (
+        run_webserver(lambda _: (302, b"")) as (webserver, requests),
+        pytest.raises(OrchestratorError, match=message),
+    ):
+        webserver.get_run_state("run")
+    assert len(requests) == 1
 
 
 @pytest.mark.parametrize(
-    ("url", "headers", "told"),
+    ("url", "headers", "message"),
     [
         ("http://me:secret@x", {}, "must not contain a username or password"),
         ("http://x", {"A b": "secret"}, "The header 'A b' contains a character"),
@@ -296,22 +322,25 @@ def test_login_redirect_is_reported_and_not_followed() -> None:
     ],
 )
 def test_rejects_invalid_headers_and_url_credentials_without_leaking_secrets(
-    url: str, headers: dict[str, str], told: str
+    url: str, headers: dict[str, str], message: str
 ) -> None:
-    with pytest.raises(ConfigError, match=told) as raised:
+    with pytest.raises(ConfigError, match=message) as raised:
         Webserver(url, headers)
     assert "secret" not in str(raised.value)
 
 
 def test_headers_from_environment_are_merged_with_header_option(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_DAGSTER_HEADERS", "Dagster-Cloud-Api-Token: user:x\n\nauthorization: old\n")
-    said = {"repositoriesOrError": {"nodes": []}}
-    with create_short_temp_dir() as place, webserver(data(said)) as (web, asked):
-        words = (*launch_words(place), "--url", web.url)
-        run_comity(*words, "--header", "Authorization: Basic new", status=2)
-        _, headers, _ = asked[0]
+    payload = {"repositoriesOrError": {"nodes": []}}
+    with (
+        create_short_temp_dir() as directory,
+        run_webserver(respond_with_data(payload)) as (webserver, requests),
+    ):
+        arguments = (*build_launch_arguments(directory), "--url", webserver.url)
+        run_comity(*arguments, "--header", "Authorization: Basic new", status=2)
+        _, headers, _ = requests[0]
         assert (headers["Dagster-Cloud-Api-Token"], headers["Authorization"]) == ("user:x", "Basic new")
-        failed = run_comity(*words, "--header", "secret", status=2)
+        failed = run_comity(*arguments, "--header", "secret", status=2)
         assert "is missing its colon" in str(failed)
         assert "secret" not in str(failed)
 
@@ -319,18 +348,18 @@ def test_headers_from_environment_are_merged_with_header_option(monkeypatch: pyt
 def test_rejects_oversized_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RESPONSE_BYTES_MAX", 100)
     with (
-        webserver(data("x" * 200)) as (web, _),
+        run_webserver(respond_with_data("x" * 200)) as (webserver, _),
         pytest.raises(OrchestratorError, match="larger than 100 bytes"),
     ):
-        web.get_run_state("run")
+        webserver.get_run_state("run")
 
 
 @pytest.fixture(scope="module")
-def scripted() -> Iterator[tuple[Webserver, list[Any]]]:
+def scripted_webserver() -> Iterator[tuple[Webserver, list[Any]]]:
     """Answers with what the test has put there last."""
     script: list[Any] = [None]
-    with webserver(lambda _: (200, json.dumps({"data": script[-1]}).encode())) as (web, _):
-        yield web, script
+    with run_webserver(lambda _: (200, json.dumps({"data": script[-1]}).encode())) as (webserver, _):
+        yield webserver, script
 
 
 JSON = st.recursive(
@@ -348,12 +377,16 @@ JSON = st.recursive(
 @pytest.mark.slow
 @given(value=st.fixed_dictionaries({"runOrError": JSON, "repositoriesOrError": JSON, "launchRun": JSON}))
 def test_arbitrary_responses_raise_only_expected_errors(
-    scripted: tuple[Webserver, list[Any]], value: Any
+    scripted_webserver: tuple[Webserver, list[Any]], value: Any
 ) -> None:
-    web, script = scripted
+    webserver, script = scripted_webserver
     script.append(value)
-    for ask in (lambda: web.get_run_state("r"), lambda: web.find("study"), lambda: web.launch(Launch(PLACE))):
+    for call in (
+        lambda: webserver.get_run_state("r"),
+        lambda: webserver.find("study"),
+        lambda: webserver.launch(Launch(LOCATION)),
+    ):
         try:
-            ask()
+            call()
         except (OrchestratorError, ConfigError):
             continue

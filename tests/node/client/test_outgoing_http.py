@@ -40,8 +40,8 @@ from proxies import enable_tls, run_proxy, serve_in_thread, use_proxy_environmen
 )
 def test_proxy_is_used_except_for_no_proxy_hosts(exceptions: str, host: str, *, is_proxied: bool) -> None:
     with use_proxy_environment("http://proxy.example:3128", NO_PROXY=exceptions):
-        found = find_environment_proxy("https", host, 443)
-        assert (found is not None) == is_proxied
+        proxy = find_environment_proxy("https", host, 443)
+        assert (proxy is not None) == is_proxied
 
 
 def test_proxy_is_read_from_standard_environment_variables() -> None:
@@ -49,15 +49,15 @@ def test_proxy_is_read_from_standard_environment_variables() -> None:
         assert str(find_environment_proxy("https", "dagster.example", 443)) == "proxy.example:80"
     with use_proxy_environment("http://proxy.example:1", https_proxy="http://[2001:db8::1]:2"):
         assert str(find_environment_proxy("https", "dagster.example", 443)) == "[2001:db8::1]:2"
-    for wrong in ("socks5://me:secret@proxy.example", "http://:1", "http://me:secret@proxy.example:x"):
+    for invalid_url in ("socks5://me:secret@proxy.example", "http://:1", "http://me:secret@proxy.example:x"):
         with (
-            use_proxy_environment(wrong),
+            use_proxy_environment(invalid_url),
             pytest.raises(
                 ConfigError, match=r"^HTTPS_PROXY must be a proxy URL in the format http://"
-            ) as told,
+            ) as excinfo,
         ):
             find_environment_proxy("https", "dagster.example", 443)
-        assert "secret" not in str(told.value)
+        assert "secret" not in str(excinfo.value)
 
 
 class _Greeter(http.server.BaseHTTPRequestHandler):
@@ -77,7 +77,7 @@ def server() -> http.server.ThreadingHTTPServer:
     return http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Greeter)
 
 
-def greeted(url: str) -> str:
+def fetch_greeting(url: str) -> str:
     route = build_http_route(urlsplit(url), 10)
     try:
         route.connection.request("POST", route.target, b"", dict(route.headers))
@@ -88,52 +88,52 @@ def greeted(url: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("url", "line", "said"),
+    ("url", "line", "expected"),
     [
         ("https://dagster.example/x?y", "CONNECT dagster.example:443 HTTP/1.1", "dagster.example /x?y None"),
         ("https://[2001:db8::1]:8443", "CONNECT [2001:db8::1]:8443 HTTP/1.1", "[2001:db8::1]:8443 / None"),
     ],
 )
 def test_https_request_uses_connect_tunnel(
-    server: http.server.ThreadingHTTPServer, tmp_path: Path, url: str, line: str, said: str
+    server: http.server.ThreadingHTTPServer, tmp_path: Path, url: str, line: str, expected: str
 ) -> None:
-    trusted = enable_tls(server, tmp_path, "dagster.example", "2001:db8::1")
-    places = {line.split()[1]: server.server_port}
+    trusted_certificate = enable_tls(server, tmp_path, "dagster.example", "2001:db8::1")
+    ports = {line.split()[1]: server.server_port}
     with (
         serve_in_thread(server),
-        run_proxy(places) as mine,
-        use_proxy_environment(mine.url, SSL_CERT_FILE=str(trusted)),
+        run_proxy(ports) as proxy,
+        use_proxy_environment(proxy.url, SSL_CERT_FILE=str(trusted_certificate)),
     ):
-        assert greeted(url) == said
+        assert fetch_greeting(url) == expected
         who = base64.b64encode(b"user:p@ss").decode()
-        assert mine.asked == [(line, f"Basic {who}")]
+        assert proxy.asked == [(line, f"Basic {who}")]
 
 
 def test_http_request_uses_proxy_except_for_loopback(server: http.server.ThreadingHTTPServer) -> None:
-    places = {"dagster.example:3000": server.server_port}
-    with serve_in_thread(server), run_proxy(places) as mine, use_proxy_environment(mine.url):
-        assert greeted("http://dagster.example:3000/x").startswith("dagster.example:3000 /x")
+    ports = {"dagster.example:3000": server.server_port}
+    with serve_in_thread(server), run_proxy(ports) as proxy, use_proxy_environment(proxy.url):
+        assert fetch_greeting("http://dagster.example:3000/x").startswith("dagster.example:3000 /x")
         # A server of this machine is reached directly.
-        assert greeted(f"http://127.0.0.1:{server.server_port}/x").startswith("127.0.0.1")
-        assert len(mine.asked) == 1
+        assert fetch_greeting(f"http://127.0.0.1:{server.server_port}/x").startswith("127.0.0.1")
+        assert len(proxy.asked) == 1
 
 
 def test_proxy_rejection_is_reported_with_status() -> None:
     refused = pytest.raises(OSError, match="the proxy returned 407 Proxy Authentication Required")
-    with run_proxy({}, refuses=407) as mine, use_proxy_environment(mine.url), refused:
-        greeted("https://dagster.example")
+    with run_proxy({}, refusal_status=407) as proxy, use_proxy_environment(proxy.url), refused:
+        fetch_greeting("https://dagster.example")
 
 
 def test_certificate_verification_is_consistent_across_python_versions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    usual = context.verify_flags
+    default_flags = context.verify_flags
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: context)
     build_http_route(urlsplit("https://127.0.0.1"), 1)
     assert (context.verify_flags, context.verify_mode, context.check_hostname) == (
-        usual,
+        default_flags,
         ssl.CERT_REQUIRED,
         True,
     )

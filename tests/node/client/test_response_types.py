@@ -14,36 +14,38 @@ from response_types import READ_METHODS, find_type_mismatches
 
 
 @pytest.mark.slow
-async def test_responses_have_exactly_the_declared_fields(place: Path) -> None:
-    async with run_solo_node(place) as house:
-        wrong, made = await materialize_and_invalidate(house)
-        await submit_step(house, build_step_request("pooled", run="run-3", wait_s=UNTIL_SETTLED_S))
-        asked: dict[str, tuple[str, ...]] = {
+async def test_responses_have_exactly_the_declared_fields(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir) as node:
+        first_response, second_response = await materialize_and_invalidate(node)
+        await submit_step(node, build_step_request("pooled", run="run-3", wait_s=UNTIL_SETTLED_S))
+        calls: dict[str, tuple[str, ...]] = {
             **dict.fromkeys(READ_METHODS, ()),
-            "get_intent": (made.intent,),
-            "get_decision": (made.permit,),
-            "get_evaluation_traces": (made.intent,),
+            "get_intent": (second_response.intent,),
+            "get_decision": (second_response.permit,),
+            "get_evaluation_traces": (second_response.intent,),
             "get_lineage": ("plain/a",),
             "list_asset_uses": ("plain/a",),
             "list_derived_assets": ("plain/a",),
             "get_explanation": (f"{NORTH}/plain/a",),
             "list_version_reports": ("plain/a",),
             "get_departure_impact": (NORTH,),
-            "find_records_by_prefix": (wrong.intent[:8],),
-            "get_record": (wrong.permit,),
+            "find_records_by_prefix": (first_response.intent[:8],),
+            "get_record": (first_response.permit,),
         }
 
-        def ask(client: Any) -> dict[str, Any]:
-            return {method: getattr(client, method)(*words) for method, words in asked.items()}
+        def call_all(client: Any) -> dict[str, Any]:
+            return {method: getattr(client, method)(*arguments) for method, arguments in calls.items()}
 
-        answers = await house.call_api(ask, "reader")
-        answers["list_withheld_rows"] = await house.call_api(
+        responses = await node.call_api(call_all, "reader")
+        responses["list_withheld_rows"] = await node.call_api(
             lambda client: client.list_withheld_rows(), "operator"
         )
     assert {
-        method: found for method, said in answers.items() if (found := find_type_mismatches(method, said))
+        method: mismatches
+        for method, response in responses.items()
+        if (mismatches := find_type_mismatches(method, response))
     } == {}
-    empty = {method for method, said in answers.items() if not said}
+    empty = {method for method, response in responses.items() if not response}
     assert empty == {
         "list_revocations",
         "list_transitions",

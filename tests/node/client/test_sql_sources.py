@@ -203,7 +203,7 @@ ITEMS = [
     "* replace (name as id)",
     "columns('name')",
 ]
-FORMS = [
+QUERY_TEMPLATES = [
     "select {} from p q",
     "select {} from p as q(name, id)",
     "select {} from (select city as id, id as name, name as city from p) q",
@@ -221,64 +221,70 @@ def database() -> Iterator[duckdb.DuckDBPyConnection]:
         yield connection
 
 
-def sources_in(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[str]]:
+def trace_and_check_sources(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[str]]:
     """The sources of each column, after a check that they include each marker that the column holds."""
 
-    def columns_of(_: tuple[str, ...], table: str) -> list[str]:
+    def list_columns(_: tuple[str, ...], table: str) -> list[str]:
         return database.sql(f"from {table}").columns
 
     result = database.execute("from query(?)", [sql])
-    names = [each[0] for each in result.description]
+    names = [column[0] for column in result.description]
     rows = result.fetchall()
-    found = [read for _, read in trace_column_sources(sql, "duckdb", columns_of, names).columns]
-    markers = [name for table in "pwn" for name in columns_of((), table)]
-    for place, read in enumerate(found):
-        held = {name for name in markers if f"<{name}>".lower() in str([row[place] for row in rows]).lower()}
-        assert ALL_COLUMNS in read or held <= read, (sql, names[place], held, read)
-    return found
+    column_sources = [read for _, read in trace_column_sources(sql, "duckdb", list_columns, names).columns]
+    markers = [name for table in "pwn" for name in list_columns((), table)]
+    for index, read in enumerate(column_sources):
+        present_markers = {
+            name for name in markers if f"<{name}>".lower() in str([row[index] for row in rows]).lower()
+        }
+        assert ALL_COLUMNS in read or present_markers <= read, (sql, names[index], present_markers, read)
+    return column_sources
 
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("sql", EXACT)
 def test_traces_exact_sources_of_each_column(database: duckdb.DuckDBPyConnection, sql: str) -> None:
-    wanted = [{name.replace("o_W", "o W") for name in each.split()} for each in EXACT[sql].split(",")]
-    assert sources_in(database, sql) == wanted
+    expected = [{name.replace("o_W", "o W") for name in group.split()} for group in EXACT[sql].split(",")]
+    assert trace_and_check_sources(database, sql) == expected
 
 
 @pytest.mark.parametrize("sql", ROW_STRUCTS)
 def test_traces_each_field_of_a_whole_row_struct(database: duckdb.DuckDBPyConnection, sql: str) -> None:
     expected = [{name} for name in ROW_STRUCTS[sql].split(", ")]
-    assert sources_in(database, sql) == expected
+    assert trace_and_check_sources(database, sql) == expected
     forecast = dict(trace_column_sources(sql, "duckdb").columns)
     assert [forecast.get(name, {name}) for name in database.sql(sql).columns] == expected
 
 
 @pytest.mark.parametrize("sql", AMBIGUOUS_STRUCTS)
 def test_ambiguous_struct_loses_no_source(database: duckdb.DuckDBPyConnection, sql: str) -> None:
-    sources_in(database, sql)
+    trace_and_check_sources(database, sql)
 
 
 @pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize(
-    "sql", [*TRICKY, *(form.format(item) for form, item in itertools.product(FORMS, ITEMS))]
+    "sql", [*TRICKY, *(template.format(item) for template, item in itertools.product(QUERY_TEMPLATES, ITEMS))]
 )
 def test_traced_sources_include_every_marker_in_result(database: duckdb.DuckDBPyConnection, sql: str) -> None:
-    sources_in(database, sql)
+    trace_and_check_sources(database, sql)
 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
-    "sql", [each for each in EXACT if "on true" not in each and "current_user" not in each]
+    "sql", [query for query in EXACT if "on true" not in query and "current_user" not in query]
 )
 def test_forecast_without_schemas_traces_renamed_columns(
     database: duckdb.DuckDBPyConnection, sql: str
 ) -> None:
     forecast = trace_column_sources(sql, "duckdb")
-    foreseen = dict(forecast.columns)
+    predicted_columns = dict(forecast.columns)
     names = database.execute("from query(?)", [sql]).description
-    for (name, *_), read in zip(names, sources_in(database, sql), strict=True):
-        said = foreseen.get(name.lower(), frozenset()) | {name.lower()}
-        assert ALL_COLUMNS in said or {each.lower() for each in read} <= said or not forecast.complete, name
+    for (name, *_), read in zip(names, trace_and_check_sources(database, sql), strict=True):
+        predicted_sources = predicted_columns.get(name.lower(), frozenset()) | {name.lower()}
+        assert (
+            ALL_COLUMNS in predicted_sources
+            or {source.lower() for source in read} <= predicted_sources
+            or not forecast.complete
+        ), name
 
 
 @pytest.mark.parametrize(

@@ -39,23 +39,23 @@ NODE_KEY = SigningKey.from_seed(b"\x07" * 32)
 TRANSPORT = SigningKey.from_seed(b"\x08" * 32).public_key.value
 
 
-def node_of(member: str) -> NodeEntry:
+def build_node_entry(member: str) -> NodeEntry:
     return NodeEntry(
         f"spiffe://{member}/node/n1", NODE_KEY.public_key, TRANSPORT, (f"/dns/{member}/tcp/4001",)
     )
 
 
-def entry(member: str, *nodes: NodeEntry) -> MemberEntry:
+def build_member_entry(member: str, *nodes: NodeEntry) -> MemberEntry:
     return MemberEntry(member, (KEYS[member].public_key,), (member,), nodes)
 
 
-def signed_by_all(record: SignedRecord, *members: str) -> SignedRecord:
+def sign_by_all(record: SignedRecord, *members: str) -> SignedRecord:
     for member in members:
         record = add_signature(record, KEYS[member])
     return record
 
 
-def certificate(member: str, coalition: bytes) -> SignedRecord:
+def build_certificate(member: str, coalition: bytes) -> SignedRecord:
     body = encode(
         NodeCertificate(
             salt=b"\x05" * 32,
@@ -81,25 +81,31 @@ def certificate(member: str, coalition: bytes) -> SignedRecord:
 
 
 DRAFT = build_epoch_record({name: KEYS[name] for name in (NORTH, SOUTH)})
-GENESIS = signed_by_all(DRAFT, NORTH, SOUTH)
+GENESIS = sign_by_all(DRAFT, NORTH, SOUTH)
 SUCCESSOR = build_epoch_record(KEYS, number=1, previous=GENESIS.id, coalition=GENESIS.id)
-GATHERING = CoalitionFile("lung", 1_767_225_600, (entry(NORTH, node_of(NORTH)), entry(SOUTH)))
+GATHERING = CoalitionFile(
+    "lung", 1_767_225_600, (build_member_entry(NORTH, build_node_entry(NORTH)), build_member_entry(SOUTH))
+)
 DRAFTED = dataclasses.replace(GATHERING, draft=DRAFT)
 FOUNDED = CoalitionFile(
     "lung",
     1_767_225_600,
     (
-        entry(SOUTH, node_of(SOUTH)),
-        entry(NORTH, dataclasses.replace(node_of(NORTH), node=f"spiffe://{NORTH}/node/n1")),
+        build_member_entry(SOUTH, build_node_entry(SOUTH)),
+        build_member_entry(
+            NORTH, dataclasses.replace(build_node_entry(NORTH), node=f"spiffe://{NORTH}/node/n1")
+        ),
     ),
     (
         GENESIS,
-        certificate(NORTH, GENESIS.id),
-        certificate(SOUTH, GENESIS.id),
+        build_certificate(NORTH, GENESIS.id),
+        build_certificate(SOUTH, GENESIS.id),
         build_dummy_record("policy", coalition=GENESIS.id),
     ),
 )
-SUCCEEDING = dataclasses.replace(FOUNDED, members=(*FOUNDED.members, entry(BOARD)), draft=SUCCESSOR)
+SUCCEEDING = dataclasses.replace(
+    FOUNDED, members=(*FOUNDED.members, build_member_entry(BOARD)), draft=SUCCESSOR
+)
 STATES = {"gathering": GATHERING, "drafted": DRAFTED, "founded": FOUNDED, "succeeding": SUCCEEDING}
 
 
@@ -126,9 +132,9 @@ def test_properties_reflect_each_coalition_state() -> None:
     assert (GATHERING.latest_epoch_or_draft, GATHERING.current_members) == (None, {})
     assert (DRAFTED.coalition, DRAFTED.current_members, DRAFTED.epochs) == (GENESIS.id, {}, ())
     assert (FOUNDED.coalition, FOUNDED.epochs) == (GENESIS.id, (GENESIS,))
-    joining = dataclasses.replace(FOUNDED, members=(*FOUNDED.members, entry(BOARD)))
-    assert list(joining.current_members) == [NORTH, SOUTH]
-    assert joining.get_member_keys(BOARD) == ()
+    file_with_invitee = dataclasses.replace(FOUNDED, members=(*FOUNDED.members, build_member_entry(BOARD)))
+    assert list(file_with_invitee.current_members) == [NORTH, SOUTH]
+    assert file_with_invitee.get_member_keys(BOARD) == ()
     assert (FOUNDED.latest_epoch_or_draft, SUCCEEDING.latest_epoch_or_draft) == (GENESIS, SUCCEEDING.draft)
     assert [record.header.member for record in FOUNDED.get_records_by_kind("policy")] == [NORTH]
 
@@ -140,11 +146,11 @@ def test_draft_accumulates_signatures_across_round_trips() -> None:
     assert isinstance(body, Epoch)
     assert list_non_signers(draft, body.members) == (SOUTH,)
     signed = dataclasses.replace(DRAFTED, draft=add_signature(draft, KEYS[SOUTH]))
-    again = parse_coalition_file(format_coalition_file(signed)).draft
-    assert again is not None
-    assert again == GENESIS
-    founded = CoalitionFile(GATHERING.name, GATHERING.made, GATHERING.members, (again,))
-    assert verify_epoch_chain(founded.epochs)[-1].id == GENESIS.id
+    parsed_draft = parse_coalition_file(format_coalition_file(signed)).draft
+    assert parsed_draft is not None
+    assert parsed_draft == GENESIS
+    established_file = CoalitionFile(GATHERING.name, GATHERING.made, GATHERING.members, (parsed_draft,))
+    assert verify_epoch_chain(established_file.epochs)[-1].id == GENESIS.id
 
 
 def test_roots_pin_latest_signed_epoch() -> None:
@@ -169,8 +175,8 @@ def test_accepts_addresses_in_host_port_format() -> None:
 # Mistakes, with file, line and key
 
 
-def line_of(text: str, beginning: str, nth: int = 0) -> int:
-    return [n for n, line in enumerate(text.splitlines(), 1) if line.startswith(beginning)][nth]
+def find_line_number(text: str, prefix: str, nth: int = 0) -> int:
+    return [n for n, line in enumerate(text.splitlines(), 1) if line.startswith(prefix)][nth]
 
 
 @pytest.mark.mostly_slow(4)
@@ -232,10 +238,10 @@ def test_parse_error_includes_file_line_and_key(old: str, new: str, key: str, pr
     assert old in text
     text = text.replace(old, new, 1)
     name = key.rpartition(".")[2].removesuffix("[0]")
-    at = {"members": "[[members]]", "recorded": "[recorded]"}.get(name, f"{name} =")
+    line_prefix = {"members": "[[members]]", "recorded": "[recorded]"}.get(name, f"{name} =")
     with pytest.raises(ConfigError) as caught:
         parse_coalition_file(text, "c.toml")
-    assert str(caught.value).startswith(f"c.toml:{line_of(text, at)}: {key}: ")
+    assert str(caught.value).startswith(f"c.toml:{find_line_number(text, line_prefix)}: {key}: ")
     assert problem in str(caught.value)
 
 
@@ -243,13 +249,14 @@ def test_error_location_is_correct_when_members_are_reordered() -> None:
     text = format_coalition_file(FOUNDED)
     head, north, rest = text.split("\n[[members]]\n", 2)
     south, records = rest.split("\n[records]\n")
-    turned = f"{head}\n[[members]]\n{south}\n[[members]]\n{north}\n[records]\n{records}"
-    assert parse_coalition_file(turned) == FOUNDED
-    broken = turned.replace(f'namespaces = ["{NORTH}"]', f'namespaces = ["{BOARD}"]')
+    reordered_text = f"{head}\n[[members]]\n{south}\n[[members]]\n{north}\n[records]\n{records}"
+    assert parse_coalition_file(reordered_text) == FOUNDED
+    invalid_text = reordered_text.replace(f'namespaces = ["{NORTH}"]', f'namespaces = ["{BOARD}"]')
     with pytest.raises(
-        ConfigError, match=rf"c.toml:{line_of(broken, '[[members]]', 1)}: members\[1\]: the keys"
+        ConfigError,
+        match=rf"c.toml:{find_line_number(invalid_text, '[[members]]', 1)}: members\[1\]: the keys",
     ):
-        parse_coalition_file(broken, "c.toml")
+        parse_coalition_file(invalid_text, "c.toml")
 
 
 def test_rejects_corrupted_record() -> None:
@@ -267,14 +274,25 @@ def test_rejects_corrupted_record() -> None:
     [
         ({"name": "x" * 256}, "name"),
         ({"made": -1}, "made"),
-        ({"members": (entry(NORTH), entry(NORTH))}, f"members.{NORTH}"),
+        ({"members": (build_member_entry(NORTH), build_member_entry(NORTH))}, f"members.{NORTH}"),
         (
             {"members": tuple(MemberEntry(f"a{i}.example", (KEY.public_key,), ("a",)) for i in range(27))},
             "members",
         ),
-        ({"members": (entry(NORTH), MemberEntry(SOUTH, (), (SOUTH,)))}, f"members.{SOUTH}"),
-        ({"members": (entry(NORTH), entry(SOUTH, node_of(NORTH)))}, f"members.{SOUTH}"),
-        ({"members": (entry(NORTH, node_of(NORTH), node_of(NORTH)), entry(SOUTH))}, f"members.{NORTH}"),
+        ({"members": (build_member_entry(NORTH), MemberEntry(SOUTH, (), (SOUTH,)))}, f"members.{SOUTH}"),
+        (
+            {"members": (build_member_entry(NORTH), build_member_entry(SOUTH, build_node_entry(NORTH)))},
+            f"members.{SOUTH}",
+        ),
+        (
+            {
+                "members": (
+                    build_member_entry(NORTH, build_node_entry(NORTH), build_node_entry(NORTH)),
+                    build_member_entry(SOUTH),
+                )
+            },
+            f"members.{NORTH}",
+        ),
         ({"records": (build_dummy_record("vote"),)}, "records.vote"),
         ({"records": (build_dummy_record("policy"),)}, "records.policy"),
         ({"records": (GENESIS, GENESIS), "draft": None}, "records"),
@@ -292,16 +310,18 @@ def test_constructor_rejects_invalid_or_inconsistent_fields(change: dict[str, An
 
 
 def test_rejects_invalid_node_entry() -> None:
-    good = node_of(NORTH)
-    wrongs: list[tuple[dict[str, Any], str]] = [
+    valid_node = build_node_entry(NORTH)
+    cases: list[tuple[dict[str, Any], str]] = [
         ({"transport_key": b"short"}, "32 bytes"),
         ({"addresses": ("192.0.2.7:1",)}, "must be written as '?/ip4/192.0.2.7/tcp/1"),
         ({"addresses": ("/ip4/192.0.2.7/tcp/0",)}, "port 0"),
         ({"addresses": ("/ip4/192.0.2.7/tcp/1",) * 9}, "9 addresses"),
     ]
-    for wrong, problem in wrongs:
+    for changes, problem in cases:
         with pytest.raises(ConfigError, match=problem):
-            dataclasses.replace(GATHERING, members=(entry(NORTH, dataclasses.replace(good, **wrong)),))
+            dataclasses.replace(
+                GATHERING, members=(build_member_entry(NORTH, dataclasses.replace(valid_node, **changes)),)
+            )
 
 
 @pytest.mark.slow
@@ -310,9 +330,11 @@ def test_size_limit_applies_to_reading_and_writing(tmp_path: Path) -> None:
     path.write_bytes(b"#" * (COALITION_BYTES_MAX + 1))
     with pytest.raises(ConfigError, match="size limit of 8388608 bytes"):
         read_coalition_file(path)
-    big = tuple(build_dummy_record("policy", chr(65 + i) * 600_000, coalition=GENESIS.id) for i in range(11))
+    large_records = tuple(
+        build_dummy_record("policy", chr(65 + i) * 600_000, coalition=GENESIS.id) for i in range(11)
+    )
     with pytest.raises(ConfigError, match="maximum is 8388608"):
-        write_coalition_file(path, dataclasses.replace(FOUNDED, records=(GENESIS, *big)))
+        write_coalition_file(path, dataclasses.replace(FOUNDED, records=(GENESIS, *large_records)))
 
 
 @pytest.mark.slow
@@ -327,7 +349,7 @@ def test_arbitrary_text_raises_config_error(text: str) -> None:
 @pytest.mark.parametrize("value", ["3", "[3]", "{}", "[[]]", '"x"', "{ a = 1 }", "[{}]"])
 def test_value_of_wrong_type_raises_config_error(key: str, value: str) -> None:
     rest = {"name": '"lung"', "made": "2026-01-01T00:00:00Z"} | {key: value}
-    text = "\n".join(f"{name} = {given}" for name, given in rest.items())
+    text = "\n".join(f"{name} = {literal}" for name, literal in rest.items())
     if (key, value) in {("name", '"x"'), ("records", "{}")}:
         parse_coalition_file(text)
         return

@@ -60,27 +60,27 @@ NOW = int(time.time())
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, NodeDirectory]:
-    return {member: create_member(place, member) for member in FOUR_MEMBERS}
+def node_dirs(temp_dir: Path) -> dict[str, NodeDirectory]:
+    return {member: create_member(temp_dir, member) for member in FOUR_MEMBERS}
 
 
-def signed_by_all(homes: dict[str, NodeDirectory]) -> CoalitionFile:
-    file = draft_test_coalition(list(homes.values()))
-    for home in homes.values():
-        file = sign_coalition_file(file, home, NOW)
-    return file
+def sign_by_all(node_dirs: dict[str, NodeDirectory]) -> CoalitionFile:
+    coalition_file = draft_test_coalition(list(node_dirs.values()))
+    for home in node_dirs.values():
+        coalition_file = sign_coalition_file(coalition_file, home, NOW)
+    return coalition_file
 
 
 @pytest.fixture
-def file(homes: dict[str, NodeDirectory]) -> CoalitionFile:
-    return signed_by_all(homes)
+def coalition_file(node_dirs: dict[str, NodeDirectory]) -> CoalitionFile:
+    return sign_by_all(node_dirs)
 
 
 # Homes and cards
 
 
-def test_new_node_directory_contains_distinct_keys_tokens_and_card(place: Path) -> None:
-    home = create_member(place, NORTH)
+def test_new_node_directory_contains_distinct_keys_tokens_and_card(temp_dir: Path) -> None:
+    home = create_member(temp_dir, NORTH)
     card = read_card(home.card)
     assert (card.member, card.node) == (NORTH, f"spiffe://{NORTH}/node/n1")
     assert len({card.organization_key, card.node_key}) == 2
@@ -89,11 +89,11 @@ def test_new_node_directory_contains_distinct_keys_tokens_and_card(place: Path) 
     assert len({*tokens.values()}) == 3
     assert "PRIVATE" not in home.card.read_text()
     with pytest.raises(ConfigError, match="already"):
-        create_member(place, NORTH)
+        create_member(temp_dir, NORTH)
 
 
-def test_card_round_trips(place: Path) -> None:
-    home = create_member(place, NORTH, addresses=("node.north.example:4001", "192.0.2.7:4001"))
+def test_card_round_trips(temp_dir: Path) -> None:
+    home = create_member(temp_dir, NORTH, addresses=("node.north.example:4001", "192.0.2.7:4001"))
     card = read_node_card(home)
     assert card.addresses == ("/dns/node.north.example/tcp/4001", "/ip4/192.0.2.7/tcp/4001")
     write_card(home.card, card)
@@ -102,7 +102,7 @@ def test_card_round_trips(place: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "named"),
+    ("old", "new", "message"),
     [
         ("member = ", "membre = ", "membre: unknown key; did you mean member?"),
         ('suite = "ed25519"', 'suite = "rsa"', "organization_key"),
@@ -124,49 +124,49 @@ def test_card_round_trips(place: Path) -> None:
         ),
     ],
 )
-def test_invalid_card_error_includes_file_and_key(place: Path, old: str, new: str, named: str) -> None:
-    home = create_member(place, NORTH)
+def test_invalid_card_error_includes_file_and_key(temp_dir: Path, old: str, new: str, message: str) -> None:
+    home = create_member(temp_dir, NORTH)
     text = home.card.read_text()
     assert old in text
     home.card.write_text(text.replace(old, new, 1))
     with pytest.raises(ConfigError) as excinfo:
         read_card(home.card)
     assert str(home.card) in str(excinfo.value)
-    assert named in str(excinfo.value)
+    assert message in str(excinfo.value)
 
 
-def test_rejects_small_order_key_in_card(place: Path) -> None:
-    home = create_member(place, NORTH)
+def test_rejects_small_order_key_in_card(temp_dir: Path) -> None:
+    home = create_member(temp_dir, NORTH)
     identity = "01" + "00" * 31
-    own = read_node_card(home).node_key.value.hex()
-    home.card.write_text(home.card.read_text().replace(own, identity))
+    node_key_hex = read_node_card(home).node_key.value.hex()
+    home.card.write_text(home.card.read_text().replace(node_key_hex, identity))
     with pytest.raises(ConfigError, match="node_key"):
         read_card(home.card)
 
 
-def test_organization_key_can_be_stored_outside_node_directory(place: Path) -> None:
-    stick = place / "stick" / "organization.pem"
-    stick.parent.mkdir()
-    home = create_member(place, NORTH, organization_key=stick)
+def test_organization_key_can_be_stored_outside_node_directory(temp_dir: Path) -> None:
+    external_key_path = temp_dir / "stick" / "organization.pem"
+    external_key_path.parent.mkdir()
+    home = create_member(temp_dir, NORTH, organization_key=external_key_path)
     assert not home.get_key_path(ORGANIZATION_KEY).exists()
-    assert stick.exists()
-    author = load_signing_identity(stick, NORTH)
+    assert external_key_path.exists()
+    author = load_signing_identity(external_key_path, NORTH)
     assert author.signer.public_key == read_node_card(home).organization_key
     with pytest.raises(ConfigError, match="--organization-key"):
         create_signing_context(home).load_organization_identity(None, None)
     # A second node of the same organization, with only the public half at hand.
-    stick.unlink()
-    second = NodeDirectory(place / "second")
+    external_key_path.unlink()
+    second = NodeDirectory(temp_dir / "second")
     card, _ = create_node_directory(
         second,
-        NodeDirectoryOptions(NORTH, "n2", "127.0.0.1:4001", organization_key=stick),
+        NodeDirectoryOptions(NORTH, "n2", "127.0.0.1:4001", organization_key=external_key_path),
         fail_on_passphrase_prompt,
     )
     assert card.organization_key == author.signer.public_key
 
 
-def test_encrypted_organization_key_requires_passphrase(place: Path) -> None:
-    home = NodeDirectory(place / "north")
+def test_encrypted_organization_key_requires_passphrase(temp_dir: Path) -> None:
+    home = NodeDirectory(temp_dir / "north")
     create_node_directory(
         home, NodeDirectoryOptions(NORTH, "n1", "127.0.0.1:4001", encrypt=True), lambda _: b"secret"
     )
@@ -177,9 +177,9 @@ def test_encrypted_organization_key_requires_passphrase(place: Path) -> None:
         load_signing_identity(path, NORTH, passphrase=lambda _: b"guess")
 
 
-def test_invalid_settings_create_no_node_directory(place: Path) -> None:
-    home = NodeDirectory(place / "north")
-    for wrong in (
+def test_invalid_settings_create_no_node_directory(temp_dir: Path) -> None:
+    home = NodeDirectory(temp_dir / "north")
+    for invalid_options in (
         NodeDirectoryOptions("Clinic North", "n1", "127.0.0.1:4001"),
         NodeDirectoryOptions(NORTH, "n 1", "127.0.0.1:4001"),
         NodeDirectoryOptions(NORTH, "n1", "nowhere"),
@@ -187,12 +187,12 @@ def test_invalid_settings_create_no_node_directory(place: Path) -> None:
         NodeDirectoryOptions(NORTH, f"spiffe://{SOUTH}/node/n1", "127.0.0.1:4001"),
     ):
         with pytest.raises(ConfigError):
-            create_node_directory(home, wrong, fail_on_passphrase_prompt)
+            create_node_directory(home, invalid_options, fail_on_passphrase_prompt)
         assert not home.path.exists()
 
 
-def test_rejects_tokens_readable_by_others(place: Path) -> None:
-    home = create_member(place, NORTH)
+def test_rejects_tokens_readable_by_others(temp_dir: Path) -> None:
+    home = create_member(temp_dir, NORTH)
     home.get_token_path("reader").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
         read_tokens(home)
@@ -205,7 +205,7 @@ def test_rejects_tokens_readable_by_others(place: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "said"),
+    ("members", "message"),
     [
         (1, "create a second coalition"),
         (2, "has no fault tolerance"),
@@ -216,83 +216,90 @@ def test_rejects_tokens_readable_by_others(place: Path) -> None:
         (13, "9 votes for a decision and tolerates 4 members"),
     ],
 )
-def test_describes_fault_tolerance_for_member_count(members: int, said: str) -> None:
-    assert said in describe_fault_tolerance(members)
+def test_describes_fault_tolerance_for_member_count(members: int, message: str) -> None:
+    assert message in describe_fault_tolerance(members)
 
 
 def test_fault_tolerance_description_mentions_raised_quorum() -> None:
-    said = describe_fault_tolerance(7, 6)
-    assert "requires 6 votes instead of the default 5" in said
+    description = describe_fault_tolerance(7, 6)
+    assert "requires 6 votes instead of the default 5" in description
     assert (
-        "tolerates 2 members that are dishonest and can make decisions with at most 1 member offline" in said
+        "tolerates 2 members that are dishonest and can make decisions with at most 1 member offline"
+        in description
     )
     assert describe_fault_tolerance(7, 5) == describe_fault_tolerance(7)
 
 
 @pytest.mark.slow
-def test_coalition_is_created_once_all_members_sign(homes: dict[str, NodeDirectory]) -> None:
-    drafter, *others = homes.values()
-    file = sign_coalition_file(draft_test_coalition(list(homes.values())), drafter)
+def test_coalition_is_created_once_all_members_sign(node_dirs: dict[str, NodeDirectory]) -> None:
+    drafter, *others = node_dirs.values()
+    coalition_file = sign_coalition_file(draft_test_coalition(list(node_dirs.values())), drafter)
     for index, home in enumerate(others):
-        _, standing = verify_coalition_file(file)
-        assert standing.epoch is None
-        assert len(standing.unsigned) == len(standing.uncertified) == len(others) - index
-        assert not standing.is_complete
+        _, status = verify_coalition_file(coalition_file)
+        assert status.epoch is None
+        assert len(status.unsigned) == len(status.uncertified) == len(others) - index
+        assert not status.is_complete
         with pytest.raises(ConfigError, match="still missing signatures"):
-            require_joinable(file, read_node_card(home), NOW)
-        file = sign_coalition_file(parse_coalition_file(format_coalition_file(file)), home)
-    holdings, standing = verify_coalition_file(file)
-    assert standing.is_complete
-    assert standing.epoch is not None
-    assert standing.epoch.members.keys() == set(FOUR_MEMBERS)
-    assert holdings.get_governance() is not None
-    for home in homes.values():
-        join_coalition(file, home)
+            require_joinable(coalition_file, read_node_card(home), NOW)
+        coalition_file = sign_coalition_file(
+            parse_coalition_file(format_coalition_file(coalition_file)), home
+        )
+    record_set, status = verify_coalition_file(coalition_file)
+    assert status.is_complete
+    assert status.epoch is not None
+    assert status.epoch.members.keys() == set(FOUR_MEMBERS)
+    assert record_set.get_governance() is not None
+    for home in node_dirs.values():
+        join_coalition(coalition_file, home)
 
 
 @pytest.mark.slow
-def test_signing_is_idempotent(homes: dict[str, NodeDirectory]) -> None:
-    first = homes[NORTH]
-    once = sign_coalition_file(draft_test_coalition(list(homes.values())), first, NOW)
-    assert format_coalition_file(sign_coalition_file(once, first, NOW + 60)) == format_coalition_file(once)
+def test_signing_is_idempotent(node_dirs: dict[str, NodeDirectory]) -> None:
+    first = node_dirs[NORTH]
+    signed_once = sign_coalition_file(draft_test_coalition(list(node_dirs.values())), first, NOW)
+    assert format_coalition_file(sign_coalition_file(signed_once, first, NOW + 60)) == format_coalition_file(
+        signed_once
+    )
 
 
 @pytest.mark.slow
-def test_signing_order_does_not_affect_file(homes: dict[str, NodeDirectory]) -> None:
-    file = draft_test_coalition(list(homes.values()))
-    forth = file
-    back = file
+def test_signing_order_does_not_affect_file(node_dirs: dict[str, NodeDirectory]) -> None:
+    coalition_file = draft_test_coalition(list(node_dirs.values()))
+    signed_forward = coalition_file
+    signed_backward = coalition_file
     for member in FOUR_MEMBERS:
-        forth = sign_coalition_file(forth, homes[member], NOW)
+        signed_forward = sign_coalition_file(signed_forward, node_dirs[member], NOW)
     for member in reversed(FOUR_MEMBERS):
-        back = sign_coalition_file(back, homes[member], NOW)
-    assert format_coalition_file(forth) == format_coalition_file(back)
+        signed_backward = sign_coalition_file(signed_backward, node_dirs[member], NOW)
+    assert format_coalition_file(signed_forward) == format_coalition_file(signed_backward)
 
 
-def test_nonmember_and_impostor_cannot_sign_draft(homes: dict[str, NodeDirectory], place: Path) -> None:
-    file = draft_test_coalition(list(homes.values()))
-    stranger = create_member(place, "stranger.example")
+def test_nonmember_and_impostor_cannot_sign_draft(
+    node_dirs: dict[str, NodeDirectory], temp_dir: Path
+) -> None:
+    coalition_file = draft_test_coalition(list(node_dirs.values()))
+    non_member = create_member(temp_dir, "stranger.example")
     with pytest.raises(ConfigError, match=r"is not a member in this draft\. The members are"):
-        sign_coalition_file(file, stranger)
+        sign_coalition_file(coalition_file, non_member)
     # One who claims to be a member, under another key.
-    impostor = create_member(place / "impostor", NORTH)
+    impostor = create_member(temp_dir / "impostor", NORTH)
     with pytest.raises(ConfigError, match=f"doesn't list this signing key for {NORTH}.*--organization-key"):
-        sign_coalition_file(file, impostor)
+        sign_coalition_file(coalition_file, impostor)
 
 
-def test_changing_draft_changes_coalition_id(homes: dict[str, NodeDirectory]) -> None:
+def test_changing_draft_changes_coalition_id(node_dirs: dict[str, NodeDirectory]) -> None:
     """Whoever changes what was signed begins anew: the id of a coalition is that of its genesis."""
-    one = draft_test_coalition(list(homes.values()))
-    other = draft_test_coalition(list(homes.values()), quorum=4)
-    assert one.coalition != other.coalition
+    first_draft = draft_test_coalition(list(node_dirs.values()))
+    other = draft_test_coalition(list(node_dirs.values()), quorum=4)
+    assert first_draft.coalition != other.coalition
     with pytest.raises(ConfigError):
-        replace(one, draft=other.draft)
+        replace(first_draft, draft=other.draft)
 
 
-def test_drafter_must_be_member(homes: dict[str, NodeDirectory], place: Path) -> None:
-    outsider = create_member(place, "stranger.example")
+def test_drafter_must_be_member(node_dirs: dict[str, NodeDirectory], temp_dir: Path) -> None:
+    outsider = create_member(temp_dir, "stranger.example")
     author = create_signing_context(outsider).load_organization_identity(None, None)
-    cards = [read_node_card(home) for home in homes.values()]
+    cards = [read_node_card(home) for home in node_dirs.values()]
     with pytest.raises(ConfigError, match="own card"):
         draft_genesis(
             "x", cards, build_taxonomy_body(), [NamedPolicy("main", build_policy_body())], author, NOW
@@ -300,7 +307,7 @@ def test_drafter_must_be_member(homes: dict[str, NodeDirectory], place: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"publishers": ("nobody.example",)}, "publisher"),
         ({"quorum": 2}, "quorum 2 for 4 members"),
@@ -308,31 +315,34 @@ def test_drafter_must_be_member(homes: dict[str, NodeDirectory], place: Path) ->
     ],
 )
 def test_draft_rejects_invalid_epoch_options(
-    homes: dict[str, NodeDirectory], options: dict[str, Any], said: str
+    node_dirs: dict[str, NodeDirectory], options: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ConfigError, match=said):
-        draft_test_coalition(list(homes.values()), **options)
+    with pytest.raises(ConfigError, match=message):
+        draft_test_coalition(list(node_dirs.values()), **options)
 
 
-def test_rejects_two_cards_from_same_organization(homes: dict[str, NodeDirectory]) -> None:
-    card = read_node_card(homes[NORTH])
+def test_rejects_two_cards_from_same_organization(node_dirs: dict[str, NodeDirectory]) -> None:
+    card = read_node_card(node_dirs[NORTH])
     with pytest.raises(ConfigError, match="More than one card"):
         require_distinct_members([card, card])
 
 
-def test_rejects_namespace_assigned_to_two_members(place: Path) -> None:
-    north = create_member(place, NORTH)
-    south = create_member(place, SOUTH, namespaces=(NORTH,))
+def test_rejects_namespace_assigned_to_two_members(temp_dir: Path) -> None:
+    north = create_member(temp_dir, NORTH)
+    south = create_member(temp_dir, SOUTH, namespaces=(NORTH,))
     with pytest.raises(ConfigError, match="assigned to two members"):
         draft_test_coalition([north, south])
 
 
-def test_draft_requires_at_least_one_policy_and_unique_names(homes: dict[str, NodeDirectory]) -> None:
-    author = create_signing_context(homes[NORTH]).load_organization_identity(None, None)
-    cards = [read_node_card(home) for home in homes.values()]
-    twice = [NamedPolicy("main", build_policy_body()), NamedPolicy("main", build_policy_body("// other\n"))]
+def test_draft_requires_at_least_one_policy_and_unique_names(node_dirs: dict[str, NodeDirectory]) -> None:
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(None, None)
+    cards = [read_node_card(home) for home in node_dirs.values()]
+    duplicate_policies = [
+        NamedPolicy("main", build_policy_body()),
+        NamedPolicy("main", build_policy_body("// other\n")),
+    ]
     with pytest.raises(ConfigError, match="the same name"):
-        draft_genesis("x", cards, build_taxonomy_body(), twice, author, NOW)
+        draft_genesis("x", cards, build_taxonomy_body(), duplicate_policies, author, NOW)
     with pytest.raises(ConfigError, match="policies, but this one would have 0"):
         draft_genesis("x", cards, build_taxonomy_body(), [], author, NOW)
 
@@ -340,206 +350,247 @@ def test_draft_requires_at_least_one_policy_and_unique_names(homes: dict[str, No
 # Joining
 
 
-def test_join_rejects_card_that_does_not_match_coalition_file(file, homes, place: Path) -> None:
-    outsider = create_member(place, "stranger.example")
+def test_join_rejects_card_that_does_not_match_coalition_file(
+    coalition_file, node_dirs, temp_dir: Path
+) -> None:
+    outsider = create_member(temp_dir, "stranger.example")
     with pytest.raises(ConfigError, match="not a member in epoch 0"):
-        require_joinable(file, read_node_card(outsider), NOW)
-    again = create_member(place / "again", NORTH)
+        require_joinable(coalition_file, read_node_card(outsider), NOW)
+    recreated_home = create_member(temp_dir / "again", NORTH)
     with pytest.raises(ConfigError, match="organization key doesn't match"):
-        require_joinable(file, read_node_card(again), NOW)
-    own = read_node_card(homes[NORTH])
-    other_node = replace(own, node_key=read_node_card(again).node_key)
+        require_joinable(coalition_file, read_node_card(recreated_home), NOW)
+    own_card = read_node_card(node_dirs[NORTH])
+    other_node = replace(own_card, node_key=read_node_card(recreated_home).node_key)
     with pytest.raises(ConfigError, match="no certificate"):
-        require_joinable(file, other_node, NOW)
-    other_road = replace(own, transport_key=read_node_card(again).transport_key)
+        require_joinable(coalition_file, other_node, NOW)
+    other_transport_card = replace(own_card, transport_key=read_node_card(recreated_home).transport_key)
     with pytest.raises(ConfigError, match="transport key"):
-        require_joinable(file, other_road, NOW)
+        require_joinable(coalition_file, other_transport_card, NOW)
 
 
-def test_join_requires_correct_system_clock(file, homes) -> None:
-    for wrong in (NOW - 400 * DAY_S, NOW + 400 * DAY_S):
+def test_join_requires_correct_system_clock(coalition_file, node_dirs) -> None:
+    for invalid_time in (NOW - 400 * DAY_S, NOW + 400 * DAY_S):
         with pytest.raises(ConfigError, match=r"this machine's clock|the time on this machine"):
-            require_joinable(file, read_node_card(homes[NORTH]), wrong)
+            require_joinable(coalition_file, read_node_card(node_dirs[NORTH]), invalid_time)
 
 
-def test_join_rejects_file_missing_policy_or_taxonomy(file, homes) -> None:
+def test_join_rejects_file_missing_policy_or_taxonomy(coalition_file, node_dirs) -> None:
     for kind in ("policy", "taxonomy"):
-        less = replace(file, records=tuple(r for r in file.records if r.header.kind != kind))
+        incomplete_file = replace(
+            coalition_file, records=tuple(r for r in coalition_file.records if r.header.kind != kind)
+        )
         with pytest.raises(ConfigError, match="file is missing"):
-            require_joinable(less, read_node_card(homes[NORTH]), NOW)
+            require_joinable(incomplete_file, read_node_card(node_dirs[NORTH]), NOW)
 
 
 @pytest.mark.slow
-def test_policy_not_referenced_by_epoch_is_ignored(file, homes) -> None:
+def test_policy_not_referenced_by_epoch_is_ignored(coalition_file, node_dirs) -> None:
     """A member that slips another policy into the file changes no rule: the epoch names bodies."""
-    author = create_signing_context(homes[SOUTH]).load_organization_identity(None, file.coalition)
-    own = author.create_presalted_record("policy", build_policy_body("// mine\n"), NOW, name="main", number=0)
-    holdings = require_joinable(
-        replace(file, records=(*file.records, own)), read_node_card(homes[NORTH]), NOW
+    author = create_signing_context(node_dirs[SOUTH]).load_organization_identity(
+        None, coalition_file.coalition
     )
-    governance = holdings.get_governance()
+    own_policy = author.create_presalted_record(
+        "policy", build_policy_body("// mine\n"), NOW, name="main", number=0
+    )
+    record_set = require_joinable(
+        replace(coalition_file, records=(*coalition_file.records, own_policy)),
+        read_node_card(node_dirs[NORTH]),
+        NOW,
+    )
+    governance = record_set.get_governance()
     assert governance is not None
     assert [bundle.policy.rules for bundle in governance.policies] == [build_policy_body().rules]
 
 
 def test_join_rejects_evaluation_engine_that_coalition_does_not_accept(
-    file, homes, monkeypatch: pytest.MonkeyPatch
+    coalition_file, node_dirs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.coalition.file_verification.ENGINES", {bytes(32): Edition.SECOND})
     with pytest.raises(ConfigError, match="doesn't accept the evaluation engine"):
-        require_joinable(file, read_node_card(homes[NORTH]), NOW)
+        require_joinable(coalition_file, read_node_card(node_dirs[NORTH]), NOW)
 
 
 # Growing
 
 
 @pytest.mark.slow
-def test_next_epoch_is_signed_by_existing_and_new_members(file, homes, place: Path) -> None:
-    newcomer = create_member(place, "uni.example")
-    author = create_signing_context(homes[INSTITUTE]).load_organization_identity(None, file.coalition)
-    drafted = draft_next_epoch(file, author, NOW, cards=[read_node_card(newcomer)])
-    assert list_missing_signers(drafted) == tuple(sorted({*FOUR_MEMBERS, "uni.example"} - {INSTITUTE}))
-    grown = drafted
-    for home in (*homes.values(), newcomer):
-        assert grown.draft is not None
-        grown = sign_coalition_file(grown, home)
-    holdings, standing = verify_coalition_file(grown)
-    assert standing.is_complete
-    assert holdings.epoch.number == 1
-    assert set(holdings.epoch.members) == {*FOUR_MEMBERS, "uni.example"}
-    assert grown.coalition == file.coalition
-    join_coalition(grown, newcomer)
-    require_successor(file, grown)
+def test_next_epoch_is_signed_by_existing_and_new_members(coalition_file, node_dirs, temp_dir: Path) -> None:
+    invitee = create_member(temp_dir, "uni.example")
+    author = create_signing_context(node_dirs[INSTITUTE]).load_organization_identity(
+        None, coalition_file.coalition
+    )
+    draft = draft_next_epoch(coalition_file, author, NOW, cards=[read_node_card(invitee)])
+    assert list_missing_signers(draft) == tuple(sorted({*FOUR_MEMBERS, "uni.example"} - {INSTITUTE}))
+    next_file = draft
+    for home in (*node_dirs.values(), invitee):
+        assert next_file.draft is not None
+        next_file = sign_coalition_file(next_file, home)
+    record_set, status = verify_coalition_file(next_file)
+    assert status.is_complete
+    assert record_set.epoch.number == 1
+    assert set(record_set.epoch.members) == {*FOUR_MEMBERS, "uni.example"}
+    assert next_file.coalition == coalition_file.coalition
+    join_coalition(next_file, invitee)
+    require_successor(coalition_file, next_file)
     with pytest.raises(ConfigError, match="this node already has epoch 1"):
-        require_successor(grown, file)
+        require_successor(next_file, coalition_file)
 
 
-def test_epoch_missing_existing_member_signature_is_invalid(file, homes, place: Path) -> None:
-    newcomer = create_member(place, "uni.example")
-    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
-    grown = draft_next_epoch(file, author, NOW, cards=[read_node_card(newcomer)])
+def test_epoch_missing_existing_member_signature_is_invalid(
+    coalition_file, node_dirs, temp_dir: Path
+) -> None:
+    invitee = create_member(temp_dir, "uni.example")
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(
+        None, coalition_file.coalition
+    )
+    next_file = draft_next_epoch(coalition_file, author, NOW, cards=[read_node_card(invitee)])
     for member in (NORTH, SOUTH, INSTITUTE):
-        grown = sign_coalition_file(grown, homes[member])
-    grown = sign_coalition_file(grown, newcomer)
-    assert list_missing_signers(grown) == (BOARD,)
-    assert grown.draft is not None
-    forced = replace(grown, records=(*grown.records, grown.draft), draft=None)
+        next_file = sign_coalition_file(next_file, node_dirs[member])
+    next_file = sign_coalition_file(next_file, invitee)
+    assert list_missing_signers(next_file) == (BOARD,)
+    assert next_file.draft is not None
+    forced_file = replace(next_file, records=(*next_file.records, next_file.draft), draft=None)
     with pytest.raises(ConfigError, match="missing signatures from ethics-board"):
-        verify_coalition_file(forced)
+        verify_coalition_file(forced_file)
 
 
-def test_next_epoch_replaces_policy_and_keeps_taxonomy(file, homes) -> None:
-    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
+def test_next_epoch_replaces_policy_and_keeps_taxonomy(coalition_file, node_dirs) -> None:
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(
+        None, coalition_file.coalition
+    )
     changed = build_policy_body(build_policy_body().rules + "// changed\n")
-    grown = draft_next_epoch(file, author, NOW, policies=[NamedPolicy("main", changed)])
-    for home in homes.values():
-        grown = sign_coalition_file(grown, home)
-    holdings, _ = verify_coalition_file(grown)
-    governance = holdings.get_governance()
+    next_file = draft_next_epoch(coalition_file, author, NOW, policies=[NamedPolicy("main", changed)])
+    for home in node_dirs.values():
+        next_file = sign_coalition_file(next_file, home)
+    record_set, _ = verify_coalition_file(next_file)
+    governance = record_set.get_governance()
     assert governance is not None
     assert governance.policies[0].policy.rules.endswith("// changed\n")
-    assert decode_epoch(grown.epochs[1]).taxonomy == decode_epoch(grown.epochs[0]).taxonomy
+    assert decode_epoch(next_file.epochs[1]).taxonomy == decode_epoch(next_file.epochs[0]).taxonomy
 
 
 def test_policy_unreadable_by_older_nodes_requires_upgrade(
-    homes: dict[str, NodeDirectory], monkeypatch: pytest.MonkeyPatch
+    node_dirs: dict[str, NodeDirectory], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with monkeypatch.context() as released:
-        released.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(Edition.FIRST))
-        file = signed_by_all(homes)
-    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
+    with monkeypatch.context() as patch:
+        patch.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(Edition.FIRST))
+        coalition_file = sign_by_all(node_dirs)
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(
+        None, coalition_file.coalition
+    )
     rule = AssetRule("*/answers", "health", columns=(ColumnClass("How old are you? " * 20, "age"),))
     policies = [NamedPolicy("main", msgspec.structs.replace(build_policy_body(), assets=(rule,)))]
     with pytest.raises(ConfigError, match=r"main is too large: a column name has 340 .* upgrade"):
-        draft_next_epoch(file, author, NOW, policies=policies)
-    assert draft_next_epoch(file, author, NOW, policies=policies, upgrade=True).draft is not None
+        draft_next_epoch(coalition_file, author, NOW, policies=policies)
+    assert draft_next_epoch(coalition_file, author, NOW, policies=policies, upgrade=True).draft is not None
 
 
-def test_only_one_draft_can_be_pending(homes: dict[str, NodeDirectory], place: Path) -> None:
-    file = draft_test_coalition(list(homes.values()))
-    author = create_signing_context(homes[NORTH]).load_organization_identity(None, file.coalition)
-    card = read_node_card(create_member(place, "uni.example"))
+def test_only_one_draft_can_be_pending(node_dirs: dict[str, NodeDirectory], temp_dir: Path) -> None:
+    coalition_file = draft_test_coalition(list(node_dirs.values()))
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(
+        None, coalition_file.coalition
+    )
+    card = read_node_card(create_member(temp_dir, "uni.example"))
     with pytest.raises(ConfigError, match="not been created yet"):
-        draft_next_epoch(file, author, NOW, cards=[card])
-    founded = signed_by_all(homes)
-    author = create_signing_context(homes[NORTH]).load_organization_identity(None, founded.coalition)
+        draft_next_epoch(coalition_file, author, NOW, cards=[card])
+    established_file = sign_by_all(node_dirs)
+    author = create_signing_context(node_dirs[NORTH]).load_organization_identity(
+        None, established_file.coalition
+    )
     with pytest.raises(ConfigError, match="already a member"):
-        draft_next_epoch(founded, author, NOW, cards=[read_node_card(homes[SOUTH])])
-    drafted = draft_next_epoch(founded, author, NOW, cards=[card])
+        draft_next_epoch(established_file, author, NOW, cards=[read_node_card(node_dirs[SOUTH])])
+    draft = draft_next_epoch(established_file, author, NOW, cards=[card])
     with pytest.raises(ConfigError, match="already awaiting signatures"):
-        draft_next_epoch(drafted, author, NOW, cards=[card])
+        draft_next_epoch(draft, author, NOW, cards=[card])
 
 
-def test_signing_issues_new_certificate_near_expiry_or_for_new_key(file, homes) -> None:
-    home = homes[NORTH]
-    held = find_node_certificate(file.records, read_node_card(home).node, read_node_card(home).node_key)
-    assert held is not None
+def test_signing_issues_new_certificate_near_expiry_or_for_new_key(coalition_file, node_dirs) -> None:
+    home = node_dirs[NORTH]
+    certificate = find_node_certificate(
+        coalition_file.records, read_node_card(home).node, read_node_card(home).node_key
+    )
+    assert certificate is not None
     # Nothing is signed while the one held lasts, and another one when it is about to end.
-    assert sign_coalition_file(file, home, NOW) == file
+    assert sign_coalition_file(coalition_file, home, NOW) == coalition_file
     later = sign_draft(
-        file,
-        create_signing_context(home).load_organization_identity(None, file.coalition),
+        coalition_file,
+        create_signing_context(home).load_organization_identity(None, coalition_file.coalition),
         read_node_card(home),
         NOW + 350 * DAY_S,
     )
-    renewed = find_node_certificate(later.records, read_node_card(home).node, read_node_card(home).node_key)
-    assert renewed is not None
-    assert (renewed.id, renewed.header.number) != (held.id, held.header.number)
-    assert renewed.header.number == held.header.number + 1
+    renewed_certificate = find_node_certificate(
+        later.records, read_node_card(home).node, read_node_card(home).node_key
+    )
+    assert renewed_certificate is not None
+    assert (renewed_certificate.id, renewed_certificate.header.number) != (
+        certificate.id,
+        certificate.header.number,
+    )
+    assert renewed_certificate.header.number == certificate.header.number + 1
     # A new key for the node, e.g. after a restore.
     path = home.get_key_path(NODE_KEY)
     path.unlink()
     get_public_key_path(path).unlink()
-    fresh = create_key(path)
-    card = replace(read_node_card(home), node_key=fresh.public_key)
-    rekeyed = sign_draft(
-        file, create_signing_context(home).load_organization_identity(None, file.coalition), card, NOW
+    new_key = create_key(path)
+    card = replace(read_node_card(home), node_key=new_key.public_key)
+    rekeyed_file = sign_draft(
+        coalition_file,
+        create_signing_context(home).load_organization_identity(None, coalition_file.coalition),
+        card,
+        NOW,
     )
-    assert find_node_certificate(rekeyed.records, card.node, card.node_key) is not None
+    assert find_node_certificate(rekeyed_file.records, card.node, card.node_key) is not None
 
 
-def test_different_coalition_cannot_replace_current_coalition(place: Path) -> None:
-    one = create_coalition(place / "one", (NORTH, SOUTH))
-    two = create_coalition(place / "two", (NORTH, SOUTH))
-    held, other = (create_signing_context(homes[NORTH]).read_coalition_file() for homes in (one, two))
+def test_different_coalition_cannot_replace_current_coalition(temp_dir: Path) -> None:
+    first_dirs = create_coalition(temp_dir / "one", (NORTH, SOUTH))
+    second_dirs = create_coalition(temp_dir / "two", (NORTH, SOUTH))
+    own_file, other = (
+        create_signing_context(node_dirs[NORTH]).read_coalition_file()
+        for node_dirs in (first_dirs, second_dirs)
+    )
     with pytest.raises(ConfigError, match="already belongs to a different coalition"):
-        require_successor(held, other)
+        require_successor(own_file, other)
 
 
-def test_epoch_body_is_salted(homes: dict[str, NodeDirectory]) -> None:
-    file = draft_test_coalition(
-        list(homes.values()), taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=build_taxonomy_body().classes)
+def test_epoch_body_is_salted(node_dirs: dict[str, NodeDirectory]) -> None:
+    coalition_file = draft_test_coalition(
+        list(node_dirs.values()),
+        taxonomy=Taxonomy(salt=bytes([7]) * 32, classes=build_taxonomy_body().classes),
     )
-    assert file.draft is not None
-    assert decode_epoch(file.draft).salt != NO_SALT
+    assert coalition_file.draft is not None
+    assert decode_epoch(coalition_file.draft).salt != NO_SALT
 
 
 # Time
 
 
-def test_sign_rejects_epoch_that_starts_in_future(homes: dict[str, NodeDirectory]) -> None:
+def test_sign_rejects_epoch_that_starts_in_future(node_dirs: dict[str, NodeDirectory]) -> None:
     """A drafter's fast clock would stop the coalition until then."""
-    first, second, *_ = homes.values()
-    file = draft_test_coalition(list(homes.values()))
-    assert file.draft is not None
-    started = decode_epoch(file.draft).started
+    first, second, *_ = node_dirs.values()
+    coalition_file = draft_test_coalition(list(node_dirs.values()))
+    assert coalition_file.draft is not None
+    started = decode_epoch(coalition_file.draft).started
     with pytest.raises(ConfigError) as caught:
-        sign_coalition_file(file, second, now=started - VOTE_REQUEST_AHEAD_S - 1)
+        sign_coalition_file(coalition_file, second, now=started - VOTE_REQUEST_AHEAD_S - 1)
     assert format_utc_timestamp(started) in str(caught.value)
     assert format_utc_timestamp(started - VOTE_REQUEST_AHEAD_S - 1) in str(caught.value)
     assert "Epoch 0 starts at" in str(caught.value)
-    signed = sign_coalition_file(file, second, now=started - VOTE_REQUEST_AHEAD_S)
+    signed = sign_coalition_file(coalition_file, second, now=started - VOTE_REQUEST_AHEAD_S)
     assert read_node_card(second).member not in list_missing_signers(signed)
     assert read_node_card(first).member not in list_missing_signers(signed)
 
 
-def test_draft_and_join_reject_epoch_that_starts_in_future(file, homes) -> None:
+def test_draft_and_join_reject_epoch_that_starts_in_future(coalition_file, node_dirs) -> None:
     """Its successor would have to begin later still."""
-    home = homes[NORTH]
-    started = decode_epoch(file.epochs[0]).started
-    author = create_signing_context(home).load_organization_identity(None, file.coalition)
+    home = node_dirs[NORTH]
+    started = decode_epoch(coalition_file.epochs[0]).started
+    author = create_signing_context(home).load_organization_identity(None, coalition_file.coalition)
     with pytest.raises(ConfigError, match="Epoch 1 starts at"):
-        draft_next_epoch(file, author, started - VOTE_REQUEST_AHEAD_S - 1, publishers=[NORTH])
+        draft_next_epoch(coalition_file, author, started - VOTE_REQUEST_AHEAD_S - 1, publishers=[NORTH])
     with pytest.raises(ConfigError, match="Epoch 0 starts at"):
-        require_joinable(file, read_node_card(home), started - VOTE_REQUEST_AHEAD_S - 1)
-    assert require_joinable(file, read_node_card(home), started - VOTE_REQUEST_AHEAD_S).epoch.number == 0
+        require_joinable(coalition_file, read_node_card(home), started - VOTE_REQUEST_AHEAD_S - 1)
+    assert (
+        require_joinable(coalition_file, read_node_card(home), started - VOTE_REQUEST_AHEAD_S).epoch.number
+        == 0
+    )

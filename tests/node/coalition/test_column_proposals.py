@@ -8,7 +8,7 @@ from comity.node.coalition.column_proposals import ColumnProposal, propose_colum
 from comity.steps.tables.column_shapes import compute_column_shapes
 
 
-def decision(name, kind="text", rows=1_000, distinct=20, **more):
+def propose_decision(name, kind="text", rows=1_000, distinct=20, **more):
     return propose_column_decisions(
         "shop/orders_export", [ColumnShape(name, kind, rows, distinct, **more)], ()
     )[name].decision
@@ -43,14 +43,14 @@ def decision(name, kind="text", rows=1_000, distinct=20, **more):
     ],
 )
 def test_values_determine_proposal_if_name_is_uninformative(shape, expected):
-    assert decision("x", **shape) == expected
+    assert propose_decision("x", **shape) == expected
 
 
 @pytest.mark.parametrize(
     "name", ["first_name", "Name", "buyer", "shipName", "created_by", "Vorname", "zip", "notes"]
 )
 def test_personal_column_name_withholds_low_cardinality_text(name):
-    assert decision(name) == "withhold"
+    assert propose_decision(name) == "withhold"
 
 
 @pytest.mark.parametrize(
@@ -66,17 +66,21 @@ def test_personal_column_name_withholds_low_cardinality_text(name):
     ],
 )
 def test_categorical_columns_are_kept(name):
-    assert decision(name) == "keep"
+    assert propose_decision(name) == "keep"
 
 
 def test_many_repeated_values_are_kept_if_the_name_is_a_category():
-    assert decision("country", distinct=200) == "keep"
+    assert propose_decision("country", distinct=200) == "keep"
 
 
 def test_id_and_birth_date_names_withhold_integer_and_time_columns():
-    assert decision("customer_id", "whole", digits=3) == decision("ID", "whole", digits=3) == "withhold"
-    assert decision("born_on", "time") == "withhold"
-    assert decision("customer", "fraction") == decision("born", "boolean") == "keep"
+    assert (
+        propose_decision("customer_id", "whole", digits=3)
+        == propose_decision("ID", "whole", digits=3)
+        == "withhold"
+    )
+    assert propose_decision("born_on", "time") == "withhold"
+    assert propose_decision("customer", "fraction") == propose_decision("born", "boolean") == "keep"
 
 
 def test_column_classified_as_personal_is_withheld():

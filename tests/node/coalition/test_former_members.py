@@ -22,9 +22,9 @@ from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH
 NOW = int(time.time())
 
 
-def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
+def sign_and_commit(file: CoalitionFile, node_dirs: list[NodeDirectory]) -> CoalitionFile:
     """The file when these members have signed its draft, and their nodes have committed it."""
-    for home in homes:
+    for home in node_dirs:
         file = sign_coalition_file(file, home, NOW)
     if file.draft is None:
         return file
@@ -33,37 +33,41 @@ def chosen(file: CoalitionFile, homes: list[NodeDirectory]) -> CoalitionFile:
         load_signing_identity(
             home.get_key_path(NODE_KEY), read_node_card(home).member, coalition=file.coalition
         ).create_record("commit", body, NOW, subject=(file.draft.id,))
-        for home in homes
+        for home in node_dirs
     ]
     return finalize_draft_if_signed(replace(file, records=(*file.records, *commits)))
 
 
-def test_member_that_voted_in_ballots_can_leave_and_rejoin(place: Path) -> None:
-    homes = create_coalition(place)
-    north = homes[NORTH]
-    board = homes[BOARD]
-    founded = create_signing_context(north).read_coalition_file()
-    author = create_signing_context(north).load_organization_identity(None, founded.coalition)
-    file = chosen(draft_next_epoch(founded, author, NOW, ballots=True), list(homes.values()))
-    file = chosen(draft_next_epoch(file, author, NOW, without=BOARD), [north, homes[SOUTH], board])
+def test_member_that_voted_in_ballots_can_leave_and_rejoin(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir)
+    north = node_dirs[NORTH]
+    board = node_dirs[BOARD]
+    established_file = create_signing_context(north).read_coalition_file()
+    author = create_signing_context(north).load_organization_identity(None, established_file.coalition)
+    file = sign_and_commit(
+        draft_next_epoch(established_file, author, NOW, ballots=True), list(node_dirs.values())
+    )
+    file = sign_and_commit(
+        draft_next_epoch(file, author, NOW, without=BOARD), [north, node_dirs[SOUTH], board]
+    )
     assert len(file.epochs) == 3
     assert BOARD in {record.header.member for record in file.get_records_by_kind("commit")}
 
-    back = draft_next_epoch(file, author, NOW, cards=[read_node_card(board)])
-    back = sign_coalition_file(sign_coalition_file(back, north, NOW), board, NOW)
-    assert set(verify_coalition_file(back)[1].unsigned) == {SOUTH, INSTITUTE}
+    readmission = draft_next_epoch(file, author, NOW, cards=[read_node_card(board)])
+    readmission = sign_coalition_file(sign_coalition_file(readmission, north, NOW), board, NOW)
+    assert set(verify_coalition_file(readmission)[1].unsigned) == {SOUTH, INSTITUTE}
     # A home that lacks these epochs takes them from this file, with the commits that chose them.
-    assert verify_coalition_file(merge_coalition_files(founded, back))[0].epoch.number == 2
+    assert verify_coalition_file(merge_coalition_files(established_file, readmission))[0].epoch.number == 2
 
 
-def test_former_member_can_rejoin_with_new_node_key(place: Path) -> None:
-    homes = create_coalition(place)
-    north = homes[NORTH]
-    board = homes[BOARD]
+def test_former_member_can_rejoin_with_new_node_key(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir)
+    north = node_dirs[NORTH]
+    board = node_dirs[BOARD]
     file = create_signing_context(north).read_coalition_file()
     author = create_signing_context(north).load_organization_identity(None, file.coalition)
     file = draft_next_epoch(file, author, NOW, without=BOARD)
-    for home in homes.values():
+    for home in node_dirs.values():
         file = sign_coalition_file(file, home, NOW)
 
     key = board.get_key_path(NODE_KEY)
@@ -71,8 +75,8 @@ def test_former_member_can_rejoin_with_new_node_key(place: Path) -> None:
     get_public_key_path(key).unlink()
     write_card(board.card, replace(read_node_card(board), node_key=create_key(key).public_key))
     # The file still has the certificate of the earlier key.
-    back = draft_next_epoch(file, author, NOW, cards=[read_node_card(board)])
-    read = parse_coalition_file(format_coalition_file(back))
+    readmission = draft_next_epoch(file, author, NOW, cards=[read_node_card(board)])
+    read = parse_coalition_file(format_coalition_file(readmission))
     assert verify_coalition_file(read)[1].uncertified == (read_node_card(board).node,)
     signed = sign_coalition_file(read, board, NOW)
     assert not verify_coalition_file(signed)[1].uncertified

@@ -41,14 +41,14 @@ def test_each_read_generates_new_salt(site: Path) -> None:
 
 
 def test_column_order_is_preserved_in_table_and_list_syntax(site: Path) -> None:
-    wanted = (ColumnClass("z.col", "plain"), ColumnClass("a", "quasi_identifier"))
+    expected = (ColumnClass("z.col", "plain"), ColumnClass("a", "quasi_identifier"))
     table = '{ "z.col" = "plain", a = "quasi_identifier" }'
     listed = '[{ name = "z.col", column_class = "plain" }, { name = "a", column_class = "quasi_identifier" }]'
     for columns in (table, listed):
         (site / "policy.toml").write_text(
             f'rules = "policy.cedar"\n[[assets]]\npattern = "*/x"\ndata_class = "x"\ncolumns = {columns}\n'
         )
-        assert read_policy(site / "policy.toml").policy.assets == (AssetRule("*/x", "x", wanted),)
+        assert read_policy(site / "policy.toml").policy.assets == (AssetRule("*/x", "x", expected),)
 
 
 def test_parses_releases_and_warns_about_suspicious_entries(site: Path) -> None:
@@ -70,8 +70,8 @@ recipients = ["*"]
         "health", ("clinic-south.example", "institute.example"), ("data-protection-oficer",)
     )
     members = [Member("clinic-south.example", (), ("clinic-south.example",))]
-    found = check_policy_names([path], site / "taxonomy.toml", members)
-    assert [(each["message"].partition(": ")[0], each["code"]) for each in found] == [
+    warnings = check_policy_names([path], site / "taxonomy.toml", members)
+    assert [(warning["message"].partition(": ")[0], warning["code"]) for warning in warnings] == [
         ("releases[1].data_class", "release_behind"),
         ("releases[2].data_class", "unknown_class"),
         ("releases[0].recipients", "unknown_member"),
@@ -110,14 +110,14 @@ TAXONOMY_ERRORS = [
 ]
 
 
-@pytest.mark.parametrize(("text", "said"), TAXONOMY_ERRORS)
-def test_invalid_taxonomy_error_includes_line_and_key(site: Path, text: str, said: str) -> None:
+@pytest.mark.parametrize(("text", "message"), TAXONOMY_ERRORS)
+def test_invalid_taxonomy_error_includes_line_and_key(site: Path, text: str, message: str) -> None:
     path = site / "taxonomy.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as excinfo:
         read_taxonomy(path)
     assert str(excinfo.value).startswith(str(path))
-    assert said in str(excinfo.value)
+    assert message in str(excinfo.value)
 
 
 POLICY_ERRORS = [
@@ -138,14 +138,14 @@ POLICY_ERRORS = [
 ]
 
 
-@pytest.mark.parametrize(("text", "said"), POLICY_ERRORS)
-def test_invalid_policy_error_includes_line_and_key(site: Path, text: str, said: str) -> None:
+@pytest.mark.parametrize(("text", "message"), POLICY_ERRORS)
+def test_invalid_policy_error_includes_line_and_key(site: Path, text: str, message: str) -> None:
     path = site / "policy.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as excinfo:
         read_policy(path)
     assert str(excinfo.value).startswith(str(path))
-    assert said in str(excinfo.value)
+    assert message in str(excinfo.value)
 
 
 def test_cedar_compile_error_includes_line_and_column(site: Path) -> None:
@@ -195,11 +195,11 @@ def test_each_version_setting_requires_approvals_and_coalition_upgrade(site: Pat
     path.write_text(POLICY_TEMPLATE + release + 'approvals = ["officer"]\n')
     policy = read_policy(path).policy
 
-    class Older(CanonicalStruct, frozen=True):
+    class OlderSchema(CanonicalStruct, frozen=True):
         data_class: str
 
     with pytest.raises(DecodeError, match="unsupported critical field 'each_version'"):
-        decode(encode(policy.releases[0]), Older, 1_024)
+        decode(encode(policy.releases[0]), OlderSchema, 1_024)
     third = [engine for engine, edition in ENGINES.items() if edition == Edition.THIRD]
     with pytest.raises(
         ConfigError,

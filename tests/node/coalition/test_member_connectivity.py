@@ -31,7 +31,7 @@ ADDRESS = "/dns/node.example/tcp/4001"
 
 
 @pytest.mark.parametrize(
-    ("members", "dialable", "earlier", "apart", "depends_on"),
+    ("members", "dialable", "earlier", "unreachable_pairs", "depends_on"),
     [
         ("a", "", "", "", ""),
         ("ab", "", "", "ab", ""),
@@ -45,9 +45,9 @@ ADDRESS = "/dns/node.example/tcp/4001"
     ],
 )
 def test_connectivity_finds_unreachable_pairs_and_critical_relay(
-    members: str, dialable: str, earlier: str, apart: str, depends_on: str
+    members: str, dialable: str, earlier: str, unreachable_pairs: str, depends_on: str
 ) -> None:
-    pairs = tuple((one, other) for one, other in map(tuple, apart.split()))
+    pairs = tuple((first, other) for first, other in map(tuple, unreachable_pairs.split()))
     assert compute_connectivity(set(members), set(dialable), set(earlier)) == MemberConnectivity(
         pairs, depends_on
     )
@@ -55,92 +55,110 @@ def test_connectivity_finds_unreachable_pairs_and_critical_relay(
 
 @pytest.mark.slow
 def test_removing_last_member_with_address_warns() -> None:
-    with create_short_temp_dir() as place:
-        homes = [
-            create_member(place, A, addresses=(ADDRESS,)),
-            create_member(place, B, listen="127.0.0.1:4001"),
+    with create_short_temp_dir() as directory:
+        node_dirs = [
+            create_member(directory, A, addresses=(ADDRESS,)),
+            create_member(directory, B, listen="127.0.0.1:4001"),
         ]
-        homes.append(create_member(place, C))
-        file = draft_test_coalition(homes)
-        for home in homes:
+        node_dirs.append(create_member(directory, C))
+        file = draft_test_coalition(node_dirs)
+        for home in node_dirs:
             file = sign_coalition_file(file, home)
-        for home in homes:
+        for home in node_dirs:
             join_coalition(file, home)
         assert (
             f"every decision depends on {A}"
-            in run_comity("coalition", "show", "--home", homes[1].path).output
+            in run_comity("coalition", "show", "--home", node_dirs[1].path).output
         )
-        out = place / "next.toml"
-        for words, home in (
-            (("leave", "--out", place / "left.toml"), homes[0]),
-            (("dismiss", A, "--out", out), homes[1]),
-            (("show", out), homes[2]),
-            (("sign", out), homes[2]),
+        out = directory / "next.toml"
+        for arguments, home in (
+            (("leave", "--out", directory / "left.toml"), node_dirs[0]),
+            (("dismiss", A, "--out", out), node_dirs[1]),
+            (("show", out), node_dirs[2]),
+            (("sign", out), node_dirs[2]),
         ):
-            said = run_comity("coalition", *words, "--home", home.path).output
-            assert said.count(f"warning: {B} and {C} can't reach each other") == 1
+            output = run_comity("coalition", *arguments, "--home", home.path).output
+            assert output.count(f"warning: {B} and {C} can't reach each other") == 1
 
 
-def node(member: str) -> str:
+def build_node_id(member: str) -> str:
     return f"spiffe://{member}/node/n1"
 
 
 UP = PeerConnection(True, 1)
 DIALLED = PeerConnection(True, 1, is_outbound=True)
-RELAYED = PeerConnection(True, 1, relay=node(A))
+RELAYED = PeerConnection(True, 1, relay=build_node_id(A))
 
 
-def seen_by(own: str, published: set[str], seen: dict[str, PeerConnection], earlier: str = "") -> Any:
-    core = create_standalone_core(MemoryCoalition(), own)
+def build_status(
+    own_member: str, published: set[str], seen: dict[str, PeerConnection], earlier: str = ""
+) -> Any:
+    core = create_standalone_core(MemoryCoalition(), own_member)
     core.coalitions.addresses[core.coalition] = dict.fromkeys(published, (ADDRESS,))
-    core.node_versions |= {node(each): "0.2.0" if each in earlier.split() else "0.3.0" for each in seen}
-    connected = frozenset(member for member, each in seen.items() if each.connected)
-    return build_node_status(core, connected, (), {node(member): each for member, each in seen.items()})
+    core.node_versions |= {
+        build_node_id(peer): "0.2.0" if peer in earlier.split() else "0.3.0" for peer in seen
+    }
+    connected = frozenset(member for member, connection in seen.items() if connection.connected)
+    return build_node_status(
+        core, connected, (), {build_node_id(member): connection for member, connection in seen.items()}
+    )
 
 
-def verdicts(state: Any) -> list[str]:
-    answers = {"status": state, "coalition": {"members": []}}
+def list_verdicts(state: Any) -> list[str]:
+    responses = {"status": state, "coalition": {"members": []}}
     return [
-        each.verdict
-        for each in check_peers(DoctorContext(NodeDirectory(Path()), SystemClock(), {}, responses=answers))
+        finding.verdict
+        for finding in check_peers(
+            DoctorContext(NodeDirectory(Path()), SystemClock(), {}, responses=responses)
+        )
     ]
 
 
 def test_sole_relay_is_reported_by_relay_and_relayed_nodes() -> None:
     for state in (
-        seen_by(A, {A}, {B: UP, C: UP, D: UP}),
-        seen_by(B, {A}, {A: DIALLED, C: RELAYED, D: RELAYED}),
+        build_status(A, {A}, {B: UP, C: UP, D: UP}),
+        build_status(B, {A}, {A: DIALLED, C: RELAYED, D: RELAYED}),
     ):
         assert (state["depends_on"], state["cannot_meet"], state["quorum_reachable"]) == (A, [], True)
-        assert verdicts(state) == ["ok", "ok", "ok", "warning"]
-    assert [each["relay"] for each in state["members"]] == ["", "", A, A]
-    assert verdicts(state | {"quorum": 4}) == ["ok"] * 4, "every member is needed anyway"
-    assert seen_by(A, {A, B}, {B: DIALLED, C: UP, D: UP})["meeting"] == []
+        assert list_verdicts(state) == ["ok", "ok", "ok", "warning"]
+    assert [member["relay"] for member in state["members"]] == ["", "", A, A]
+    assert list_verdicts(state | {"quorum": 4}) == ["ok"] * 4, "every member is needed anyway"
+    assert build_status(A, {A, B}, {B: DIALLED, C: UP, D: UP})["meeting"] == []
 
 
 def test_relay_outage_disconnects_remaining_members() -> None:
-    said = seen_by(B, {A}, {A: PeerConnection(False, 2), C: PeerConnection(False, 2, relay=node(A))})
-    assert (said["cannot_meet"], said["undecidable"]) == ([[B, C], [B, D], [C, D]], "")
-    assert f"{B}, {C}, and {D} can't reach each other without {A}," in said["meeting"][0]
-    assert seen_by(C, {A, B}, {A: DIALLED, B: PeerConnection(False, 2), D: RELAYED})["depends_on"] == A
+    status = build_status(
+        B, {A}, {A: PeerConnection(False, 2), C: PeerConnection(False, 2, relay=build_node_id(A))}
+    )
+    assert (status["cannot_meet"], status["undecidable"]) == ([[B, C], [B, D], [C, D]], "")
+    assert f"{B}, {C}, and {D} can't reach each other without {A}," in status["meeting"][0]
+    assert build_status(C, {A, B}, {A: DIALLED, B: PeerConnection(False, 2), D: RELAYED})["depends_on"] == A
 
 
 def test_firewalled_address_is_not_considered_reachable() -> None:
-    for own, other in ((B, C), (C, B)):
-        said = seen_by(own, {A, B}, {A: DIALLED, other: RELAYED, D: RELAYED})
-        assert said["depends_on"] == A
-        assert said["meeting"][1].startswith(f"{B} has the address {ADDRESS}, but")
-    assert "no member has connected to this node" in seen_by(A, {A}, {})["meeting"][0]
+    for own_member, other in ((B, C), (C, B)):
+        status = build_status(own_member, {A, B}, {A: DIALLED, other: RELAYED, D: RELAYED})
+        assert status["depends_on"] == A
+        assert status["meeting"][1].startswith(f"{B} has the address {ADDRESS}, but")
+    assert "no member has connected to this node" in build_status(A, {A}, {})["meeting"][0]
 
 
 def test_older_comity_versions_are_reported_as_lacking_relay_support() -> None:
-    one = seen_by(A, {A}, {B: UP, C: UP, D: UP}, earlier=B)
-    assert (one["cannot_meet"], one["quorum_reachable"]) == ([[B, C], [B, D]], True)
-    two = seen_by(A, {A}, {B: UP, C: UP, D: UP}, earlier=f"{B} {C}")
-    assert not two["quorum_reachable"]
-    assert f"the version of Comity at {B} and {C} does not support relays" in two["undecidable"]
+    status_with_one_older = build_status(A, {A}, {B: UP, C: UP, D: UP}, earlier=B)
+    assert (status_with_one_older["cannot_meet"], status_with_one_older["quorum_reachable"]) == (
+        [[B, C], [B, D]],
+        True,
+    )
+    status_with_two_older = build_status(A, {A}, {B: UP, C: UP, D: UP}, earlier=f"{B} {C}")
+    assert not status_with_two_older["quorum_reachable"]
+    assert (
+        f"the version of Comity at {B} and {C} does not support relays"
+        in status_with_two_older["undecidable"]
+    )
     assert (
         f"the version of Comity at {A} does not support relays"
-        in seen_by(B, {A}, {A: DIALLED}, earlier=A)["undecidable"]
+        in build_status(B, {A}, {A: DIALLED}, earlier=A)["undecidable"]
     )
-    assert f"no relay connects this node to {D}." in seen_by(B, {A}, {A: DIALLED, C: RELAYED})["meeting"][1]
+    assert (
+        f"no relay connects this node to {D}." in build_status(B, {A}, {A: DIALLED, C: RELAYED})["meeting"][1]
+    )

@@ -66,7 +66,7 @@ def test_names_of_orders_and_plans_are_not_personal() -> None:
 
 
 def test_package_model_is_an_export_only_if_the_project_says_so(tmp_path: Path) -> None:
-    internal = [
+    internal_assets = [
         ProjectAsset("billing_export", package="cloud"),
         ProjectAsset("cloud_export/costs", package="cloud", schema="cloud_export"),
         ProjectAsset("tables", package="cloud", folder="models/external"),
@@ -77,10 +77,10 @@ def test_package_model_is_an_export_only_if_the_project_says_so(tmp_path: Path) 
         ProjectAsset("own_export"),
     ]
 
-    entries = propose_entries(tmp_path, [*internal, *exports])
+    entries = propose_entries(tmp_path, [*internal_assets, *exports])
 
     assert {name for name, entry in entries.items() if is_export_entry(entry)} == {t.asset for t in exports}
-    assert all(is_explicit_export_decision(entries[table.asset]) for table in internal)
+    assert all(is_explicit_export_decision(entries[table.asset]) for table in internal_assets)
 
 
 def test_root_project_is_not_a_package() -> None:

@@ -13,22 +13,22 @@ NORTH = "north.example"
 SOUTH = "south.example"
 
 
-def release(member=NORTH, approvals=("officer",), *, each_version=False):
+def build_release(member=NORTH, approvals=("officer",), *, each_version=False):
     return Release("shared", (member,), approvals, each_version)
 
 
 @pytest.mark.parametrize(
     ("before", "after", "is_lost"),
     [
-        ([release()], [release(each_version=True)], False),
-        ([release()], [release(approvals=("officer", "chair"))], False),
-        ([release("*")], [release()], False),
-        ([release(each_version=True)], [release()], True),
-        ([release()], [release(approvals=("chair",))], True),
-        ([release()], [release(), release(SOUTH)], True),
-        ([release()], [release("*")], True),
-        ([release(each_version=True), release("*", ())], [release("*")], True),
-        ([release()], [], True),
+        ([build_release()], [build_release(each_version=True)], False),
+        ([build_release()], [build_release(approvals=("officer", "chair"))], False),
+        ([build_release("*")], [build_release()], False),
+        ([build_release(each_version=True)], [build_release()], True),
+        ([build_release()], [build_release(approvals=("chair",))], True),
+        ([build_release()], [build_release(), build_release(SOUTH)], True),
+        ([build_release()], [build_release("*")], True),
+        ([build_release(each_version=True), build_release("*", ())], [build_release("*")], True),
+        ([build_release()], [], True),
     ],
 )
 def test_relaxing_release_requirements_is_reported_as_lost_protection(before, after, is_lost):
@@ -65,9 +65,9 @@ def test_only_relaxing_a_number_loses_a_protection(tmp_path, setting, weak, stri
     weak = setting.replace("N", weak)
     strict = setting.replace("N", strict)
     asset = f"{SOUTH}/export"
-    tightened = compare_entries(tmp_path, weak, strict)
-    assert not tightened.list_lost_protections(asset)
-    assert tightened.list_gained_protections(asset)
+    comparison = compare_entries(tmp_path, weak, strict)
+    assert not comparison.list_lost_protections(asset)
+    assert comparison.list_gained_protections(asset)
     assert compare_entries(tmp_path, strict, weak).list_lost_protections(asset)
 
 

@@ -72,16 +72,16 @@ def test_misspelled_need_is_checked_like_the_built_in_one(name, is_rejected):
 
 @pytest.mark.slow
 def test_new_rule_is_rejected_by_every_command():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        site = here.write_policy_files("bad", POLICY, RULE)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        site = harness.write_policy_files("bad", POLICY, RULE)
         policy = ("--policy", site / "policy.toml")
         out = ("--out", site / "draft.toml")
         files = (*policy, "--taxonomy", site / "taxonomy.toml")
         assert_rejected(
             north, "coalition", "new", "--name", "bad", "--card", north.home / "card.toml", *files, *out
         )
-        here.create_coalition("home", [north], POLICY)
+        harness.create_coalition("home", [north], POLICY)
         assert_rejected(north, "policy", "publish", *policy, "--yes")
         assert_rejected(north, "policy", "publish", site / "policy.toml", *out)
         assert_rejected(north, "coalition", "invite", "--name", "bad", *files, "--expect-key", "00" * 32)
@@ -95,17 +95,17 @@ def test_new_rule_is_rejected_by_every_command():
 
 @pytest.mark.slow
 def test_published_rule_blocks_no_other_change_until_it_is_edited():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
         with as_earlier_release():
-            here.create_coalition("home", [north], POLICY, RULE)
-        site = here.write_policy_files("home", CHANGED, NOISE + RULE)
+            harness.create_coalition("home", [north], POLICY, RULE)
+        site = harness.write_policy_files("home", CHANGED, NOISE + RULE)
         published = north.comity("policy", "publish", "--policy", site / "policy.toml", "--yes")
         assert published["epoch"] == 1
         assert any(is_reported(warning["message"]) for warning in published["warnings"])
 
-        edited = here.write_policy_files("home", CHANGED, EDITED) / "policy.toml"
-        assert_rejected(north, "policy", "publish", "--policy", edited, "--yes")
+        edited_policy = harness.write_policy_files("home", CHANGED, EDITED) / "policy.toml"
+        assert_rejected(north, "policy", "publish", "--policy", edited_policy, "--yes")
         # A second policy can't take over the rule, but the only policy can be renamed.
         renamed = site / "renamed.toml"
         renamed.write_text(f'name = "other"\n{CHANGED}')
@@ -129,28 +129,28 @@ def test_published_rule_blocks_no_other_change_until_it_is_edited():
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 def test_published_owner_rule_blocks_no_change_of_consent(is_running):
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], POLICY)
-        rules = here.write_policy_files("owner", POLICY, RULE) / "policy.cedar"
-        publish = ("owner-policy", "publish", "--rules", rules, "--consent")
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], POLICY)
+        rules = harness.write_policy_files("owner", POLICY, RULE) / "policy.cedar"
+        publish_arguments = ("owner-policy", "publish", "--rules", rules, "--consent")
         with as_earlier_release():
-            north.comity(*publish, "*=live")
+            north.comity(*publish_arguments, "*=live")
         if not is_running:
             north.stop()
-        signed = north.comity(*publish, "*=standing:5", "--out", rules.with_name("signed"))
+        signed = north.comity(*publish_arguments, "*=standing:5", "--out", rules.with_name("signed"))
         assert any(map(is_reported, signed["warnings"]))
         rules.write_text(EDITED)
-        assert_rejected(north, *publish, "*=live", "--out", rules.with_name("edited"))
+        assert_rejected(north, *publish_arguments, "*=live", "--out", rules.with_name("edited"))
 
 
 @pytest.mark.slow
 def test_draft_from_an_earlier_release_is_not_proposed_and_its_signer_is_warned():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        here.create_coalition("study", [north, institute], POLICY)
-        site = here.write_policy_files("study", POLICY, NOISE + RULE)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        harness.create_coalition("study", [north, institute], POLICY)
+        site = harness.write_policy_files("study", POLICY, NOISE + RULE)
         draft = site / "next.toml"
         with as_earlier_release():
             north.comity("policy", "publish", site / "policy.toml", "--out", draft)

@@ -58,9 +58,9 @@ def compile_shared_policy(*, is_closed: bool) -> object:
     """Compile an invitation's policy after a review has masked a column, which records a line number."""
     files = generate_shared_policy_files("study", ["*/shared/visits"], "research", is_closed=is_closed)
     texts = {Path(name): text for name, text in files.items()}
-    edited = PolicyEditor(read_policy(POLICY, texts).lines.document)
-    edited.add_column_decisions("*/shared/visits", {"keep": ["ward"], "mask": ["email"]})
-    return compile_policy(texts | {POLICY: edited.document.text})
+    editor = PolicyEditor(read_policy(POLICY, texts).lines.document)
+    editor.add_column_decisions("*/shared/visits", {"keep": ["ward"], "mask": ["email"]})
+    return compile_policy(texts | {POLICY: editor.document.text})
 
 
 SIGNED_TEXTS: Final[dict[str, Callable[[], object]]] = {

@@ -41,13 +41,13 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def written(text=POLICY):
+def write_policy(text=POLICY):
     Path("policy.toml").write_text(text)
     return read_policy(Path("policy.toml"))
 
 
 def test_policy_with_only_tables_gets_default_entries_and_purpose():
-    source = written()
+    source = write_policy()
     policy = source.policy
     assert policy.tables[0].columns[2:] == (
         Column("age", "integer", key=True, measure=True, edges=("0", "50", "100")),
@@ -56,7 +56,9 @@ def test_policy_with_only_tables_gets_default_entries_and_purpose():
     )
     assert [entry.data_class for entry in policy.assets] == ["answers", "pooled"]
     assert (policy.critical, policy.purposes[0].name) == (("tables",), "research")
-    assert len(written(POLICY + '[[assets]]\npattern = "*/**"\ndata_class = "internal"').policy.assets) == 1
+    assert (
+        len(write_policy(POLICY + '[[assets]]\npattern = "*/**"\ndata_class = "internal"').policy.assets) == 1
+    )
     with pytest.raises(ConfigError, match="Table visits is defined in two policies"):
         compute_policy_digests([source, NamedPolicy("other", policy)])
     with pytest.raises(ConfigError, match=r"requires a coalition upgrade.*coalition upgrade"):
@@ -66,7 +68,7 @@ def test_policy_with_only_tables_gets_default_entries_and_purpose():
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "error"),
+    ("valid_text", "invalid_text", "error"),
     [
         ("person", "persons", ":3:.*did you mean person"),
         ("= 10\n", "= 4\n", ":4:.*from 5"),
@@ -86,26 +88,26 @@ def test_policy_with_only_tables_gets_default_entries_and_purpose():
         ("least_group = 10", "askers = []", "one or more"),
     ],
 )
-def test_invalid_table_error_includes_line_number(right, wrong, error):
+def test_invalid_table_error_includes_line_number(valid_text, invalid_text, error):
     with pytest.raises(ConfigError, match=error):
-        written(POLICY.replace(right, wrong))
+        write_policy(POLICY.replace(valid_text, invalid_text))
 
 
 def test_publish_shows_table_terms_changes_and_unknown_names():
-    with create_short_temp_dir() as place:
-        home = create_member(place, "north.example")
+    with create_short_temp_dir() as directory:
+        home = create_member(directory, "north.example")
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
 
-        def published(text):
-            written(text)
+        def publish_policy(text):
+            write_policy(text)
             return run_comity(
                 "policy", "publish", "--policy", "policy.toml", "--yes", "--home", home.path
             ).output
 
-        assert "+ Queries may group and filter by sex (text; values female, male)." in published(POLICY)
+        assert "+ Queries may group and filter by sex (text; values female, male)." in publish_policy(POLICY)
         assert "at least 10 individuals" in run_comity("coalition", "show", "--home", home.path).output
         changed = POLICY.replace("least_group = 10", 'askers = ["nort.example"]\napproval = "data-stewart"')
-        output = published(changed + '[[releases]]\ndata_class = "pooled"\nrecipients = ["*"]')
+        output = publish_policy(changed + '[[releases]]\ndata_class = "pooled"\nrecipients = ["*"]')
     assert re.findall(r"(.) A site shares an aggregate .* (\d+) individuals", output) == [
         ("-", "10"),
         ("+", "5"),
@@ -144,8 +146,8 @@ def test_terms_proposed_from_sample_omit_rare_and_extreme_values():
         ("cost", "float", False, True, (), ("85",)),
     ]
     assert "assumed that patient_id" in notes[0]
-    beside = NewCoalitionSpec.from_options("study", ["export"], "research", [], None, text).policies[0].policy
-    assert (beside.tables, len(beside.assets)) == ((terms,), 3)
+    policy = NewCoalitionSpec.from_options("study", ["export"], "research", [], None, text).policies[0].policy
+    assert (policy.tables, len(policy.assets)) == ((terms,), 3)
     with pytest.raises(ConfigError, match="did you mean data-protection-officer"):
         NewCoalitionSpec.from_options("study", [], "research", [], None, text.replace("officer", "oficer"))
 
@@ -154,4 +156,4 @@ def test_ambiguous_person_column_is_not_guessed():
     with pytest.raises(ConfigError, match="case_no or last_name may identify a person"):
         generate_table_definitions(sample("case_no"), [], "")
     text, _ = generate_table_definitions(["a=Visits.csv", "b=Visits.csv"], ["CASE_NO", "none"], "")
-    assert [terms.person for terms in written(text).policy.tables] == ["case_no", None]
+    assert [terms.person for terms in write_policy(text).policy.tables] == ["case_no", None]

@@ -54,17 +54,17 @@ class CountingStore(MemoryStore):
         return super().open_batch(durable=durable)
 
 
-class Counted(CoalitionCore):
+class CountingCore(CoalitionCore):
     """North's machines; they remember how many records were admitted in each call."""
 
-    def __init__(self, world: MemoryCoalition) -> None:
+    def __init__(self, coalition: MemoryCoalition) -> None:
         self.store: CountingStore
         self.calls: list[int] = []
-        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
+        identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", coalition[NORTH].node)
         super().__init__(
-            identity, CountingStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
+            identity, CountingStore(), ManualClock(START), ENGINES, (coalition.genesis,), callbacks=DENY_ALL
         )
-        self.admit_records(world.common)
+        self.admit_records(coalition.common)
         self.calls.clear()
         self.store.flushes = 0
 
@@ -74,13 +74,13 @@ class Counted(CoalitionCore):
         return super().admit_records(offered, **options)
 
 
-def policies(world: MemoryCoalition, count: int) -> list[SignedRecord]:
-    return [world[SOUTH].owner_policy(n + 1) for n in range(count)]
+def create_policies(coalition: MemoryCoalition, count: int) -> list[SignedRecord]:
+    return [coalition[SOUTH].owner_policy(n + 1) for n in range(count)]
 
 
-def reports(world: MemoryCoalition, count: int) -> list[SignedRecord]:
+def create_observations(coalition: MemoryCoalition, count: int) -> list[SignedRecord]:
     return [
-        world[SOUTH].node.create_record(
+        coalition[SOUTH].node.create_record(
             "observation",
             Observation(salt=NO_SALT, claim="check", parameters={"n": n}),
             START,
@@ -91,7 +91,7 @@ def reports(world: MemoryCoalition, count: int) -> list[SignedRecord]:
     ]
 
 
-def encoded(records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
+def encode_records(records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
     return tuple(record.to_bytes() for record in records)
 
 
@@ -99,45 +99,45 @@ async def test_page_of_expensive_records_does_not_block_voting(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """A peer's page, offer, or ask with forty policies: another's ask has its vote after one or two of them."""
-    world = MemoryCoalition()
-    brought = encoded(policies(world, 40))
-    page = encode_frame(PageFrame(incarnation=b"i" * 16, position=40, records=brought))
-    ask = encode_frame(VoteRequestFrame(ask=brought[0], records=brought))
+    coalition = MemoryCoalition()
+    encoded_records = encode_records(create_policies(coalition, 40))
+    page = encode_frame(PageFrame(incarnation=b"i" * 16, position=40, records=encoded_records))
+    vote_request = encode_frame(VoteRequestFrame(ask=encoded_records[0], records=encoded_records))
 
-    async def pages(service: CoalitionService) -> None:
+    async def flood_with_pages(service: CoalitionService) -> None:
         opened = await service.call(lambda: service.core.decode_page_and_accept_epochs(page))
         await service.admit_in_batches(LIAR, opened.records)
         assert get_feed_cursor(service.core, LIAR) is None
         await service.call(lambda: advance_feed_cursor(service.core, LIAR, opened))
 
-    async def offers(service: CoalitionService) -> None:
-        await service.handle_request(LIAR, encode_frame(OfferFrame(records=brought)))
+    async def flood_with_offers(service: CoalitionService) -> None:
+        await service.handle_request(LIAR, encode_frame(OfferFrame(records=encoded_records)))
 
-    async def asks(service: CoalitionService) -> None:
-        await service.handle_request(LIAR, ask)
+    async def flood_with_vote_requests(service: CoalitionService) -> None:
+        await service.handle_request(LIAR, vote_request)
 
-    for flood in (pages, offers, asks):
-        core = Counted(world)
+    for flood in (flood_with_pages, flood_with_offers, flood_with_vote_requests):
+        core = CountingCore(coalition)
         service = CoalitionService(core, OneAtATime())
-        waited = 0.0
+        wait_s = 0.0
         async with trio.open_nursery() as nursery:
             nursery.start_soon(flood, service)
             with trio.move_on_after(5):
                 await trio.sleep_forever()
-            began = trio.current_time()
+            start_time = trio.current_time()
             await service.handle_request(HONEST, encode_frame(FeedFrame()))
-            waited = trio.current_time() - began
-        assert waited <= 3, flood.__name__
+            wait_s = trio.current_time() - start_time
+        assert wait_s <= 3, flood.__name__
         assert len(core.record_set.state.list_by_kind("owner_policy")) == 40
         assert max(core.calls) == 1, "a record with rules is the last of its portion"
 
 
 async def test_report_flood_is_flushed_once_per_batch(autojump_clock: trio.testing.MockClock) -> None:
-    world = MemoryCoalition()
-    core = Counted(world)
+    coalition = MemoryCoalition()
+    core = CountingCore(coalition)
     service = CoalitionService(core, OneAtATime())
     count = 4 * BATCH_RECORDS_MAX
-    await service.admit_in_batches(LIAR, encoded(reports(world, count)))
+    await service.admit_in_batches(LIAR, encode_records(create_observations(coalition, count)))
     assert core.calls == [BATCH_RECORDS_MAX] * 4
     assert core.store.flushes == 4
     assert len(core.record_set.state.list_by_kind("observation")) == count
@@ -146,48 +146,48 @@ async def test_report_flood_is_flushed_once_per_batch(autojump_clock: trio.testi
 async def test_revocations_in_one_page_share_one_acknowledgment(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    world = MemoryCoalition()
-    core = Counted(world)
-    south = world[SOUTH]
+    coalition = MemoryCoalition()
+    core = CountingCore(coalition)
+    south = coalition[SOUTH]
     issued = [south.credential(f"operator/{n}") for n in range(BATCH_RECORDS_MAX)]
-    revoked = [south.revoke(each.id) for each in issued]
-    await CoalitionService(core, OneAtATime()).admit_in_batches(HONEST, encoded((*issued, *revoked)))
-    (said,) = core.record_set.state.list_by_kind("acknowledgement")
-    assert set(said.header.subject) == {each.id for each in revoked}
+    revoked = [south.revoke(record.id) for record in issued]
+    await CoalitionService(core, OneAtATime()).admit_in_batches(HONEST, encode_records((*issued, *revoked)))
+    (acknowledgement,) = core.record_set.state.list_by_kind("acknowledgement")
+    assert set(acknowledgement.header.subject) == {record.id for record in revoked}
 
 
 async def test_corrupt_page_keeps_admitted_records_and_can_be_retried(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """What came before is kept, the position is not, and whoever waits for what came hears of it."""
-    world = MemoryCoalition()
-    core = Counted(world)
+    coalition = MemoryCoalition()
+    core = CountingCore(coalition)
     service = CoalitionService(core, OneAtATime())
-    told: list[int] = []
-    real = core.dispatch_requester_event
+    batch_sizes: list[int] = []
+    original_dispatch = core.dispatch_requester_event
 
-    def heard(event: Any) -> None:
-        told.append(len(core.calls))
-        real(event)
+    def record_event(event: Any) -> None:
+        batch_sizes.append(len(core.calls))
+        original_dispatch(event)
 
-    core.dispatch_requester_event = heard
-    whole = encoded(reports(world, 3 * BATCH_RECORDS_MAX))
+    core.dispatch_requester_event = record_event
+    encoded_records = encode_records(create_observations(coalition, 3 * BATCH_RECORDS_MAX))
     with pytest.raises(DecodeError):
-        await service.admit_in_batches(LIAR, (*whole[: 2 * BATCH_RECORDS_MAX], b"no record"))
+        await service.admit_in_batches(LIAR, (*encoded_records[: 2 * BATCH_RECORDS_MAX], b"no record"))
     assert len(core.record_set.state.list_by_kind("observation")) == 2 * BATCH_RECORDS_MAX
-    assert told == [2], "once for all"
-    page = PageFrame(incarnation=b"i" * 16, position=9, records=whole)
+    assert batch_sizes == [2], "once for all"
+    page = PageFrame(incarnation=b"i" * 16, position=9, records=encoded_records)
     await service.admit_in_batches(LIAR, page.records)
-    assert told == [2, 3], "the records that are held are not admitted again"
+    assert batch_sizes == [2, 3], "the records that are held are not admitted again"
     assert not advance_feed_cursor(core, LIAR, page)
     assert get_feed_cursor(core, LIAR) == FeedCursor(b"i" * 16, 9)
 
 
 def test_vote_request_with_known_records_is_answered_immediately() -> None:
-    world = MemoryCoalition()
-    core = Counted(world)
-    intent = world[NORTH].intent("plain/a")
-    tracked = world.decide(intent)
-    frame = VoteRequestFrame(ask=tracked.ask.record.to_bytes(), records=encoded(tracked.attached))
+    coalition = MemoryCoalition()
+    core = CountingCore(coalition)
+    intent = coalition[NORTH].intent("plain/a")
+    tracked = coalition.decide(intent)
+    frame = VoteRequestFrame(ask=tracked.ask.record.to_bytes(), records=encode_records(tracked.attached))
     assert isinstance(handle_peer_request(core, encode_frame(frame), HONEST), bytes)
     assert core.calls == []

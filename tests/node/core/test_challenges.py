@@ -17,13 +17,16 @@ from virtual_time_nodes import create_standalone_core
 
 
 def test_challenges_are_unique_and_not_stored_by_issuer() -> None:
-    world = MemoryCoalition()
-    north = create_standalone_core(world, NORTH)
-    institute = create_standalone_core(world, INSTITUTE)
-    answers = [handle_peer_request(north, encode_frame(ChallengeRequestFrame())) for _ in range(2)]
-    taken = [store_received_challenge(institute, NORTH, each) for each in answers]
-    assert taken[0].body.nonce != taken[1].body.nonce
-    assert (len(institute.store.get([each.id for each in taken])), north.store.get([taken[0].id])) == (2, [])
+    coalition = MemoryCoalition()
+    north = create_standalone_core(coalition, NORTH)
+    institute = create_standalone_core(coalition, INSTITUTE)
+    responses = [handle_peer_request(north, encode_frame(ChallengeRequestFrame())) for _ in range(2)]
+    challenges = [store_received_challenge(institute, NORTH, frame) for frame in responses]
+    assert challenges[0].body.nonce != challenges[1].body.nonce
+    assert (
+        len(institute.store.get([challenge.id for challenge in challenges])),
+        north.store.get([challenges[0].id]),
+    ) == (2, [])
     refused = decode_response(
         handle_peer_request(north, encode_frame(ChallengeRequestFrame(b"no certificate", b"\0\1\0\x0b")))
     )
@@ -31,14 +34,19 @@ def test_challenges_are_unique_and_not_stored_by_issuer() -> None:
 
 
 def test_rejects_challenge_with_wrong_author_time_or_format() -> None:
-    world = MemoryCoalition()
-    institute = create_standalone_core(world, INSTITUTE)
-    wrong = [
-        *sign_challenges(world, (SOUTH,)),
-        *sign_challenges(world, (NORTH,), START - RENEW_S - 1),
-        *sign_challenges(world, (NORTH,), START + RENEW_S + 1),
-        world[NORTH].certificate,
+    coalition = MemoryCoalition()
+    institute = create_standalone_core(coalition, INSTITUTE)
+    invalid_challenges = [
+        *sign_challenges(coalition, (SOUTH,)),
+        *sign_challenges(coalition, (NORTH,), START - RENEW_S - 1),
+        *sign_challenges(coalition, (NORTH,), START + RENEW_S + 1),
+        coalition[NORTH].certificate,
     ]
-    answers = [encode_frame(RecordsFrame((each.to_bytes(),))) for each in wrong]
-    for answer in (*answers, b"", encode_frame(RecordsFrame()), encode_frame(RecordsFrame((b"no record",)))):
-        assert store_received_challenge(institute, NORTH, answer) is None
+    responses = [encode_frame(RecordsFrame((challenge.to_bytes(),))) for challenge in invalid_challenges]
+    for response in (
+        *responses,
+        b"",
+        encode_frame(RecordsFrame()),
+        encode_frame(RecordsFrame((b"no record",))),
+    ):
+        assert store_received_challenge(institute, NORTH, response) is None

@@ -31,11 +31,13 @@ FULL_DISK_BYTES = 2**62
 def study(monkeypatch) -> Iterator[Study]:
     monkeypatch.setattr(evidence_fetching, "PULL_EVERY_S", 0.05)
     monkeypatch.setattr(evidence_fetching, "FREE_BYTES_WARN", 0)
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        here.create_coalition("study", [north, institute], STUDY_POLICY, build_asset_rule("pooled", REFUSED))
-        yield here, north, institute
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        harness.create_coalition(
+            "study", [north, institute], STUDY_POLICY, build_asset_rule("pooled", REFUSED)
+        )
+        yield harness, north, institute
 
 
 def has_partner_vote(north: StudyMember) -> bool:
@@ -48,8 +50,8 @@ def count_missing_evidence(north: StudyMember) -> int | None:
 
 def refuse_and_go_offline(north: StudyMember, institute: StudyMember, monkeypatch) -> None:
     """Leave `north` with a refusal that cites a vote that only the stopped `institute` has."""
-    with monkeypatch.context() as patched:
-        patched.setattr(evidence_fetching, "FREE_BYTES_WARN", FULL_DISK_BYTES)
+    with monkeypatch.context() as patch:
+        patch.setattr(evidence_fetching, "FREE_BYTES_WARN", FULL_DISK_BYTES)
         assert institute.step("pooled").outcome == "refuse"
         assert count_missing_evidence(north) == 1
         institute.stop()
@@ -61,23 +63,23 @@ def list_audit_warnings(result: dict) -> list[str]:
 
 
 def test_report_is_complete_after_refused_member_goes_away(study: Study) -> None:
-    here, north, institute = study
+    harness, north, institute = study
     assert institute.step("pooled").outcome == "refuse"
     wait_until_truthy(lambda: has_partner_vote(north))
     institute.stop()
-    assert north.comity("audit", "--out", here.place / "report")["rows_unproved"] == 0
+    assert north.comity("audit", "--out", harness.place / "report")["rows_unproved"] == 0
 
 
 def test_unexpected_error_does_not_stop_later_fetches(study: Study, monkeypatch) -> None:
-    here, north, institute = study
+    harness, north, institute = study
     failures = []
 
     def fail(*_arguments):
         failures.append(True)
         raise ValueError
 
-    with monkeypatch.context() as patched:
-        patched.setattr(evidence_fetching, "_list_incomplete_records", fail)
+    with monkeypatch.context() as patch:
+        patch.setattr(evidence_fetching, "_list_incomplete_records", fail)
         north.make("released")
         wait_until_truthy(lambda: failures)
     before = {vote.id for vote in north.list_records("study", "vote")}
@@ -86,11 +88,11 @@ def test_unexpected_error_does_not_stop_later_fetches(study: Study, monkeypatch)
     assert votes - before
     wait_until_truthy(lambda: votes <= {vote.id for vote in north.list_records("study", "vote")})
     # The harness fails a test that leaves errors in the log.
-    here.lines[:] = [line for line in here.lines if line["event"] != "peer_unbearable"]
+    harness.lines[:] = [line for line in harness.lines if line["event"] != "peer_unbearable"]
 
 
 def test_evidence_is_fetched_when_member_reconnects(study: Study, monkeypatch) -> None:
-    here, north, institute = study
+    harness, north, institute = study
     attempts = []
     fetch_for_rows = evidence_fetching._fetch_for_rows
 
@@ -101,51 +103,51 @@ def test_evidence_is_fetched_when_member_reconnects(study: Study, monkeypatch) -
     refuse_and_go_offline(north, institute, monkeypatch)
     north.stop()
     monkeypatch.setattr(evidence_fetching, "_fetch_for_rows", record_attempt)
-    here.start(north)
+    harness.start(north)
     wait_until_truthy(lambda: attempts)
-    here.start(institute)
+    harness.start(institute)
     wait_until_truthy(lambda: has_partner_vote(north))
 
 
 def test_proposed_departure_fetches_evidence_for_old_decisions(study: Study, monkeypatch) -> None:
-    here, north, institute = study
+    harness, north, institute = study
     refuse_and_go_offline(north, institute, monkeypatch)
     monkeypatch.setattr(evidence_fetching, "RECHECKED_ROWS_MAX", 0)
-    here.restart(north)
-    here.start(institute)
-    here.wait_until_connected(north, "")
-    institute.comity("coalition", "leave", "--out", here.place / "leave.toml")
+    harness.restart(north)
+    harness.start(institute)
+    harness.wait_until_connected(north, "")
+    institute.comity("coalition", "leave", "--out", harness.place / "leave.toml")
     assert not has_partner_vote(north)
-    institute.comity("coalition", "propose", here.place / "leave.toml")
+    institute.comity("coalition", "propose", harness.place / "leave.toml")
     wait_until_truthy(lambda: has_partner_vote(north))
 
 
 @pytest.mark.parametrize("is_online", [False, True])
 def test_dismissal_warns_only_if_evidence_cannot_be_fetched(study: Study, monkeypatch, is_online) -> None:
-    here, north, institute = study
+    harness, north, institute = study
     refuse_and_go_offline(north, institute, monkeypatch)
     monkeypatch.setattr(evidence_fetching, "PULL_EVERY_S", 3_600)
-    here.restart(north)
+    harness.restart(north)
     if is_online:
-        here.start(institute)
-        here.wait_until_connected(north, "")
-    result = north.comity("coalition", "dismiss", INSTITUTE, "--out", here.place / "dismiss.toml")
+        harness.start(institute)
+        harness.wait_until_connected(north, "")
+    result = north.comity("coalition", "dismiss", INSTITUTE, "--out", harness.place / "dismiss.toml")
     assert (has_partner_vote(north), not list_audit_warnings(result)) == (is_online, is_online)
 
 
 def test_unfinished_check_is_not_reported_as_complete(study: Study, monkeypatch) -> None:
-    here, north, _ = study
+    harness, north, _ = study
     monkeypatch.setattr(reader_routes, "EVIDENCE_TIMEOUT_S", 0)
     assert count_missing_evidence(north) is None
-    assert list_audit_warnings(north.comity("coalition", "leave", "--out", here.place / "leave.toml"))
+    assert list_audit_warnings(north.comity("coalition", "leave", "--out", harness.place / "leave.toml"))
 
 
 def test_pruned_records_do_not_count_as_missing_evidence(study: Study) -> None:
-    here, north, institute = study
+    harness, north, institute = study
     for _ in range(4):
         north.make("released")
     # These records are only seconds old, so a running partner's feed could deliver them again.
     institute.stop()
-    prune_decisions(here, north)
+    prune_decisions(harness, north)
     assert len(north.list_records("study", "intent")) < 4
     assert count_missing_evidence(north) == 0

@@ -78,80 +78,82 @@ def renew(home: NodeDirectory) -> None:
 
 
 @pytest.mark.slow
-async def test_nodes_reconnect_automatically_after_independent_renewals(place: Path) -> None:
-    homes = create_coalition(place, (NORTH, SOUTH))
-    for home in homes.values():
+async def test_nodes_reconnect_automatically_after_independent_renewals(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    for home in node_dirs.values():
         renew(home)
-    async with open_node_group() as here:
-        north, south = [await here.start(home, clock=LaterClock()) for home in homes.values()]
-        for house in (north, south):
-            said = await house.wait_for_status(lambda status: status["reachable"] == 2 and status["votes"])
-            assert [member["problem"] for member in said["members"]] == ["", ""]
+    async with open_node_group() as node_group:
+        north, south = [await node_group.start(home, clock=LaterClock()) for home in node_dirs.values()]
+        for node in (north, south):
+            status = await node.wait_for_status(lambda status: status["reachable"] == 2 and status["votes"])
+            assert [member["problem"] for member in status["members"]] == ["", ""]
 
 
 def test_peer_with_expired_certificate_gets_only_governance_records() -> None:
-    world = MemoryCoalition()
-    north = world[NORTH]
+    coalition = MemoryCoalition()
+    north = coalition[NORTH]
     identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
     core = CoalitionCore(
-        identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
+        identity, MemoryStore(), ManualClock(START), ENGINES, (coalition.genesis,), callbacks=DENY_ALL
     )
 
-    def answered(request: PeerRequest) -> PeerResponse:
+    def send_request(request: PeerRequest) -> PeerResponse:
         data = handle_peer_request(core, encode_frame(request), only_feed=True)
         assert isinstance(data, bytes)
         return decode_response(data)
 
-    assert isinstance(answered(FeedFrame()), PageFrame)
-    assert answered(FetchFrame(ids=(world.genesis.id,))) == ProblemFrame(code="certificate_ended")
+    assert isinstance(send_request(FeedFrame()), PageFrame)
+    assert send_request(FetchFrame(ids=(coalition.genesis.id,))) == ProblemFrame(code="certificate_ended")
 
 
-async def test_status_reports_expired_certificate_of_unreachable_member(place: Path) -> None:
-    homes = create_coalition(place, (NORTH, SOUTH))
-    renew(homes[NORTH])
-    async with open_node_group() as here:
-        north = await here.start(homes[NORTH], clock=LaterClock())
-        said = await north.wait_for_status(lambda status: status["reachable"] == 1)
-        (south,) = [member for member in said["members"] if member["member"] == SOUTH]
+async def test_status_reports_expired_certificate_of_unreachable_member(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH))
+    renew(node_dirs[NORTH])
+    async with open_node_group() as node_group:
+        north = await node_group.start(node_dirs[NORTH], clock=LaterClock())
+        status = await north.wait_for_status(lambda status: status["reachable"] == 1)
+        (south,) = [member for member in status["members"] if member["member"] == SOUTH]
         assert south["problem"].startswith(
             "the latest certificate that this node has for the member expired on "
         )
         assert south["cure"] == "comity renew"
 
 
-async def test_renewed_certificate_takes_effect_without_restart(place: Path, monkeypatch) -> None:
+async def test_renewed_certificate_takes_effect_without_restart(temp_dir: Path, monkeypatch) -> None:
     monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.SCRAPE_CACHE_S", 0)
-    home = create_coalition(place, (NORTH,))[NORTH]
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     clock = MovedClock()
     clock.ahead = 340 * DAY_S
-    async with open_node_group() as here:
-        house = await here.start(home, clock=clock)
+    async with open_node_group() as node_group:
+        node = await node_group.start(home, clock=clock)
 
-        async def told() -> tuple[str, float]:
-            said = await house.call_api(lambda client: client.get_status(), "reader")
-            return said["members"][0]["problem"], (await scrape_metrics(home))[EXPIRES, ()] - clock.now()
+        async def read_problem_and_expiry() -> tuple[str, float]:
+            status = await node.call_api(lambda client: client.get_status(), "reader")
+            return status["members"][0]["problem"], (await scrape_metrics(home))[EXPIRES, ()] - clock.now()
 
-        problem, left = await told()
+        problem, left = await read_problem_and_expiry()
         assert problem == ""
-        renewed = sign_coalition_file(read_coalition_file(home.coalition), home, clock.now())
-        record = max(renewed.get_records_by_kind("node_certificate"), key=lambda record: record.header.number)
-        await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
-        problem, later = await told()
+        renewed_file = sign_coalition_file(read_coalition_file(home.coalition), home, clock.now())
+        record = max(
+            renewed_file.get_records_by_kind("node_certificate"), key=lambda record: record.header.number
+        )
+        await node.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+        problem, later = await read_problem_and_expiry()
         assert problem == ""
         assert left < 30 * DAY_S < later
         clock.ahead += 30 * DAY_S
-        assert (await told())[0] == ""
+        assert (await read_problem_and_expiry())[0] == ""
 
 
-async def test_status_warns_when_newer_node_key_is_certified(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+async def test_status_warns_when_newer_node_key_is_certified(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     author = create_signing_context(home).load_organization_identity(
         None, read_coalition_file(home.coalition).coalition
     )
     card = replace(read_node_card(home), node_key=SigningKey.from_seed(bytes(32)).public_key)
-    async with open_node_group() as here:
-        house = await here.start(home)
+    async with open_node_group() as node_group:
+        node = await node_group.start(home)
         record = sign_node_certificate(author, card, int(time.time()), days=365, number=9)
-        await house.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
-        said = await house.call_api(lambda client: client.get_status(), "reader")
-        assert "has certified a newer key" in said["members"][0]["problem"]
+        await node.call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+        status = await node.call_api(lambda client: client.get_status(), "reader")
+        assert "has certified a newer key" in status["members"][0]["problem"]

@@ -34,12 +34,12 @@ class OneAtATime:
             return function()
 
 
-def echoed(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
-    del core, only
+def echo_request(core: object, payload: bytes, peer: str, **options: bool) -> bytes:
+    del core, options
     return payload + peer.encode()
 
 
-class Idle:
+class IdleCore:
     """A core that leaves nothing to be carried."""
 
     store = MemoryStore()
@@ -51,42 +51,42 @@ class Idle:
 async def test_flooding_peer_does_not_starve_other_peers(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr(service_module, "handle_peer_request", echoed)
-    core: Any = Idle()
+    monkeypatch.setattr(service_module, "handle_peer_request", echo_request)
+    core: Any = IdleCore()
     service = CoalitionService(core, OneAtATime())
-    answered: dict[str, list[float]] = {"liar": [], "honest": []}
+    response_times: dict[str, list[float]] = {"liar": [], "honest": []}
 
-    async def ask(peer: str) -> None:
+    async def send_request(peer: str) -> None:
         assert await service.handle_request(peer, b"?") == b"?" + peer.encode()
-        answered[peer].append(trio.current_time())
+        response_times[peer].append(trio.current_time())
 
-    began = trio.current_time()
+    start_time = trio.current_time()
     async with trio.open_nursery() as nursery:
         for _ in range(32):
-            nursery.start_soon(ask, "liar")
+            nursery.start_soon(send_request, "liar")
         await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(ask, "honest")
-    assert answered["honest"][0] - began <= 3
-    assert len(answered["liar"]) == 32
+        nursery.start_soon(send_request, "honest")
+    assert response_times["honest"][0] - start_time <= 3
+    assert len(response_times["liar"]) == 32
 
 
 async def test_full_worker_queue_applies_backpressure(monkeypatch: Any) -> None:
     monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 3)
     worker = WorkerThread("test")
     try:
-        most = 0
-        done: list[int] = []
+        max_pending = 0
+        completed_calls: list[int] = []
 
         def call(number: int) -> None:
-            nonlocal most
-            most = max(most, worker.pending_count)
-            done.append(number)
+            nonlocal max_pending
+            max_pending = max(max_pending, worker.pending_count)
+            completed_calls.append(number)
 
         async with trio.open_nursery() as nursery:
             for number in range(20):
                 nursery.start_soon(worker.run, lambda number=number: call(number))
-        assert sorted(done) == list(range(20))
-        assert most <= 3
+        assert sorted(completed_calls) == list(range(20))
+        assert max_pending <= 3
     finally:
         worker.close()
 
@@ -97,56 +97,56 @@ async def test_busy_coalition_and_local_clients_delay_others_by_one_call_each(
     monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 8)
     monkeypatch.setattr(worker_module, "LONG_CALL_S", math.inf)
     worker = WorkerThread("test")
-    go = threading.Event()
-    done = []
+    release_event = threading.Event()
+    completed_calls = []
 
-    def answered(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
-        del core, peer, only
-        go.wait()
-        done.append(payload)
+    def handle_request(core: object, payload: bytes, peer: str, **options: bool) -> bytes:
+        del core, peer, options
+        release_event.wait()
+        completed_calls.append(payload)
         return payload
 
-    monkeypatch.setattr(service_module, "handle_peer_request", answered)
-    core: Any = Idle()
-    busy = CoalitionService(core, worker)
-    quiet = CoalitionService(core, worker)
+    monkeypatch.setattr(service_module, "handle_peer_request", handle_request)
+    core: Any = IdleCore()
+    busy_service = CoalitionService(core, worker)
+    quiet_service = CoalitionService(core, worker)
     try:
         async with trio.open_nursery() as nursery:
             for number in range(12):
-                nursery.start_soon(busy.handle_request, f"peer {number}", b"busy")
-                nursery.start_soon(quiet.call, answered, core, b"local", "")
+                nursery.start_soon(busy_service.handle_request, f"peer {number}", b"busy")
+                nursery.start_soon(quiet_service.call, handle_request, core, b"local", "")
             await trio.testing.wait_all_tasks_blocked()
-            nursery.start_soon(quiet.handle_request, "peer 0", b"vote")
+            nursery.start_soon(quiet_service.handle_request, "peer 0", b"vote")
             await trio.testing.wait_all_tasks_blocked()
-            go.set()
+            release_event.set()
     finally:
         worker.close()
-    assert (len(done), done.index(b"vote")) == (25, 2)
+    assert (len(completed_calls), completed_calls.index(b"vote")) == (25, 2)
 
 
 async def test_long_call_yields_equal_time_to_short_calls_in_other_lane(monkeypatch: Any) -> None:
     """A voter admits the records of a large ask in many calls, one after the other."""
-    go = threading.Event()
-    done = []
-    long = 1.0
-    short = 1 / 32
-    monkeypatch.setattr(worker_module, "time", SimpleNamespace(perf_counter=lambda: sum(done)))
+    release_event = threading.Event()
+    completed_calls = []
+    long_s = 1.0
+    short_s = 1 / 32
+    monkeypatch.setattr(worker_module, "time", SimpleNamespace(perf_counter=lambda: sum(completed_calls)))
     monkeypatch.setattr(worker_module, "NEXT_CALL_WAIT_S", 5.0)
     worker = WorkerThread("test")
 
-    async def calls(lane: str, seconds: float, count: int) -> None:
+    async def make_calls(lane: str, seconds: float, count: int) -> None:
         worker_module.LANE.set(lane)
         for _ in range(count):
-            await worker.run(lambda: go.wait() and done.append(seconds))
+            await worker.run(lambda: release_event.wait() and completed_calls.append(seconds))
 
     try:
         async with trio.open_nursery() as nursery:
             for _ in range(2):
-                nursery.start_soon(calls, "busy", long, 1)
+                nursery.start_soon(make_calls, "busy", long_s, 1)
             await trio.testing.wait_all_tasks_blocked()
-            nursery.start_soon(calls, "quiet", short, 40)
+            nursery.start_soon(make_calls, "quiet", short_s, 40)
             await trio.testing.wait_all_tasks_blocked()
-            go.set()
+            release_event.set()
     finally:
         worker.close()
-    assert done == [long, *[short] * 32, long, *[short] * 8]
+    assert completed_calls == [long_s, *[short_s] * 32, long_s, *[short_s] * 8]

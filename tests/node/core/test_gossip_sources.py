@@ -28,21 +28,23 @@ AUTHOR = "spiffe://author.example/node/n1"
 @pytest.mark.slow
 @given(NAMES, st.binary(max_size=64), st.integers(0, 14), st.integers(0, 3), st.randoms())
 def test_fallback_sources_are_deterministic(
-    names: list[str], about: bytes, count: int, turn: int, random: Any
+    names: list[str], about: bytes, count: int, attempt: int, rng: Any
 ) -> None:
     names = names[:count]
-    asked = choose_fallback_nodes("own", about, names, turn)
-    assert len(asked) == min(FALLBACK_NODES_MAX, len(names))
-    assert set(asked) <= set(names)
-    random.shuffle(names)
-    assert choose_fallback_nodes("own", about, frozenset(names), turn) == asked
+    queried_nodes = choose_fallback_nodes("own", about, names, attempt)
+    assert len(queried_nodes) == min(FALLBACK_NODES_MAX, len(names))
+    assert set(queried_nodes) <= set(names)
+    rng.shuffle(names)
+    assert choose_fallback_nodes("own", about, frozenset(names), attempt) == queried_nodes
 
 
 @pytest.mark.slow
 @given(NAMES, st.binary(max_size=64))
 def test_each_attempt_picks_new_sources_while_any_remain(names: list[str], about: bytes) -> None:
-    asked = [name for turn in range(4) for name in choose_fallback_nodes("own", about, names, turn)]
-    assert len(set(asked)) == len(asked) == len(names)
+    queried_nodes = [
+        name for attempt in range(4) for name in choose_fallback_nodes("own", about, names, attempt)
+    ]
+    assert len(set(queried_nodes)) == len(queried_nodes) == len(names)
     assert (
         len(
             {
@@ -59,23 +61,23 @@ def test_each_attempt_picks_new_sources_while_any_remain(names: list[str], about
 @given(NAMES, st.integers())
 def test_fallback_requests_are_spread_evenly_across_nodes(names: list[str], seed: int) -> None:
     """By each of the others, for many things: so three of a dozen are all that is asked once in 220 times."""
-    asked: Counter[str] = Counter()
-    together: Counter[frozenset[str]] = Counter()
-    for own in names:
+    request_counts: Counter[str] = Counter()
+    group_counts: Counter[frozenset[str]] = Counter()
+    for own_name in names:
         for number in range(40):
-            chosen = choose_fallback_nodes(own, b"%d %d" % (seed, number), names)
-            asked.update(chosen)
-            together[frozenset(chosen)] += 1
+            chosen = choose_fallback_nodes(own_name, b"%d %d" % (seed, number), names)
+            request_counts.update(chosen)
+            group_counts[frozenset(chosen)] += 1
     share = len(names) * 40 * FALLBACK_NODES_MAX / len(names)
-    assert all(share / 2 < asked[name] < share * 2 for name in names)
-    assert max(together.values()) < share / 4
+    assert all(share / 2 < request_counts[name] < share * 2 for name in names)
+    assert max(group_counts.values()) < share / 4
 
 
-class Asking:
+class FakeService:
     """A node that is asked for nothing, and asks others in vain."""
 
-    def __init__(self, own: str, connected: frozenset[str]) -> None:
-        self.core = SimpleNamespace(identity=SimpleNamespace(node=own), coalition=bytes(32))
+    def __init__(self, own_name: str, connected: frozenset[str]) -> None:
+        self.core = SimpleNamespace(identity=SimpleNamespace(node=own_name), coalition=bytes(32))
         self.on_announcement: object = None
         self.asked: list[tuple[float, list[str]]] = []
         self._connected = connected
@@ -90,16 +92,18 @@ class Asking:
         return False
 
 
-class Deaf:
+class SilentGossip:
     def publish(self, payload: bytes) -> None: ...
 
     def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
         return trio.open_memory_channel[GossipMessage](0)[1]
 
 
-async def asked_by(own: str, record: bytes, connected: frozenset[str]) -> list[tuple[float, list[str]]]:
-    service = Asking(own, connected)
-    await GossipTask(cast("Any", service), Deaf())._fetch_records(AUTHOR, (record,))
+async def list_fetch_requests(
+    own_name: str, record: bytes, connected: frozenset[str]
+) -> list[tuple[float, list[str]]]:
+    service = FakeService(own_name, connected)
+    await GossipTask(cast("Any", service), SilentGossip())._fetch_records(AUTHOR, (record,))
     return service.asked
 
 
@@ -111,33 +115,37 @@ def connected() -> frozenset[str]:
 async def test_fallback_sources_differ_by_node_record_and_attempt(
     autojump_clock: trio.testing.MockClock, connected: frozenset[str]
 ) -> None:
-    whole = [await asked_by(own, sha256(record), connected) for own in ("a", "b") for record in (b"x", b"y")]
-    for asked in whole:
-        (first_at, first), (second_at, second) = asked
+    all_requests = [
+        await list_fetch_requests(own_name, sha256(record), connected)
+        for own_name in ("a", "b")
+        for record in (b"x", b"y")
+    ]
+    for requests in all_requests:
+        (first_at, first), (second_at, second) = requests
         assert second_at - first_at == pytest.approx(RETRY_DELAY_S)
         assert len({*first, *second}) == 2 * FALLBACK_NODES_MAX
-    assert len({tuple(asked[0][1]) for asked in whole}) == len(whole)
+    assert len({tuple(requests[0][1]) for requests in all_requests}) == len(all_requests)
 
 
 async def test_connected_author_is_only_source_and_is_queried_once(
     autojump_clock: trio.testing.MockClock, connected: frozenset[str]
 ) -> None:
-    ((_, nodes),) = await asked_by("a", sha256(b"x"), connected | {AUTHOR})
+    ((_, nodes),) = await list_fetch_requests("a", sha256(b"x"), connected | {AUTHOR})
     assert nodes == [AUTHOR]
 
 
-@pytest.mark.parametrize("helpful", [0, 2])
+@pytest.mark.parametrize("helpful_index", [0, 2])
 async def test_empty_response_does_not_stop_head_fetch_from_other_sources(
     monkeypatch: pytest.MonkeyPatch,
     autojump_clock: trio.testing.MockClock,
     connected: frozenset[str],
-    helpful: int,
+    helpful_index: int,
 ) -> None:
     head = ("author.example/made", "")
-    asked: list[str] = []
+    queried_nodes: list[str] = []
     chosen = choose_fallback_nodes("a", b"author.example/made ", connected)
 
-    class Heads(Asking):
+    class FakeHeadService(FakeService):
         async def call(self, work: Callable[[], object]) -> object:
             await trio.lowlevel.checkpoint()
             return work()
@@ -145,11 +153,13 @@ async def test_empty_response_does_not_stop_head_fetch_from_other_sources(
         async def fetch_head_from_nodes(self, asset: str, partition: str, nodes: list[str]) -> None:
             await trio.lowlevel.checkpoint()
             assert (asset, partition) == head
-            asked.extend(nodes)
+            queried_nodes.extend(nodes)
 
-    def lacks(*_: object) -> SimpleNamespace:
-        return SimpleNamespace(records=(), heads=() if chosen[helpful] in asked else (head,))
+    def get_missing(*_: object) -> SimpleNamespace:
+        return SimpleNamespace(records=(), heads=() if chosen[helpful_index] in queried_nodes else (head,))
 
-    monkeypatch.setattr(gossip_task, "find_missing_records", lacks)
-    await GossipTask(cast("Any", Heads("a", connected)), Deaf())._pull_announced_records(AUTHOR, b"")
-    assert asked == chosen[: helpful + 1]
+    monkeypatch.setattr(gossip_task, "find_missing_records", get_missing)
+    await GossipTask(cast("Any", FakeHeadService("a", connected)), SilentGossip())._pull_announced_records(
+        AUTHOR, b""
+    )
+    assert queried_nodes == chosen[: helpful_index + 1]

@@ -31,16 +31,16 @@ def no_pull(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def four() -> AsyncGenerator[tuple[MemoryCoalition, dict[str, VirtualTimeNode]]]:
-    world = MemoryCoalition()
-    async with run_virtual_nodes(world) as nodes:
+async def run_four_nodes() -> AsyncGenerator[tuple[MemoryCoalition, dict[str, VirtualTimeNode]]]:
+    coalition = MemoryCoalition()
+    async with run_virtual_nodes(coalition) as nodes:
         await advance_time_until(
             lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
         )
-        yield world, nodes
+        yield coalition, nodes
 
 
-async def apart(nodes: dict[str, VirtualTimeNode], left: str, *rights: str) -> None:
+async def disconnect(nodes: dict[str, VirtualTimeNode], left: str, *rights: str) -> None:
     """Take the connections of one node to some others."""
     network = nodes[left].network
     for right in rights:
@@ -48,39 +48,39 @@ async def apart(nodes: dict[str, VirtualTimeNode], left: str, *rights: str) -> N
     await advance_time_until(lambda: not nodes[left].service.get_connected_members() & set(rights))
 
 
-def tells(world: MemoryCoalition, nodes: dict[str, VirtualTimeNode], name: str) -> bytes:
+def revoke_credential(coalition: MemoryCoalition, nodes: dict[str, VirtualTimeNode], name: str) -> bytes:
     """A member takes back a credential of its own. Returns the revocation's id."""
-    revocation = world[name].revoke(world[name].credentials["automation/main"][1].id)
+    revocation = coalition[name].revoke(coalition[name].credentials["automation/main"][1].id)
     nodes[name].core.publish([revocation])
     return revocation.id
 
 
-async def news_reach_all(
-    world: MemoryCoalition, nodes: dict[str, VirtualTimeNode], within_s: float = 120.0
+async def assert_gossip_reaches_all(
+    coalition: MemoryCoalition, nodes: dict[str, VirtualTimeNode], within_s: float = 120.0
 ) -> None:
-    revocation = tells(world, nodes, NORTH)
+    revocation = revoke_credential(coalition, nodes, NORTH)
     await nodes[NORTH].service.call(lambda: None)
-    await advance_time_until(lambda: all(holds(node, revocation) for node in nodes.values()), within_s)
+    await advance_time_until(lambda: all(has_record(node, revocation) for node in nodes.values()), within_s)
 
 
-def holds(node: VirtualTimeNode, record: bytes) -> bool:
+def has_record(node: VirtualTimeNode, record: bytes) -> bool:
     return node.core.record_set.peek(record) is not None
 
 
 @pytest.mark.slow
 async def test_records_reach_node_without_connection_to_author(autojump_clock, no_pull: None) -> None:
-    async with four() as (world, nodes):
-        await apart(nodes, NORTH, SOUTH, INSTITUTE)
-        await news_reach_all(world, nodes, 5)
+    async with run_four_nodes() as (coalition, nodes):
+        await disconnect(nodes, NORTH, SOUTH, INSTITUTE)
+        await assert_gossip_reaches_all(coalition, nodes, 5)
 
 
 async def test_gossip_triggers_pull_of_records_that_were_not_offered(autojump_clock, no_pull: None) -> None:
-    async with four() as (world, nodes):
-        revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
+    async with run_four_nodes() as (coalition, nodes):
+        revocation = coalition[NORTH].revoke(coalition[NORTH].credentials["automation/main"][1].id)
         # As `publish` does it, without the offer: of a lost one nobody hears again.
         nodes[NORTH].core.admit_records([revocation], own=True)
         await nodes[NORTH].service.call(lambda: None)
-        await advance_time_until(lambda: all(holds(node, revocation.id) for node in nodes.values()), 5)
+        await advance_time_until(lambda: all(has_record(node, revocation.id) for node in nodes.values()), 5)
 
 
 @pytest.mark.slow
@@ -88,58 +88,58 @@ async def test_periodic_pull_delivers_records_without_gossip(
     autojump_clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("virtual_time_nodes.GOSSIP", False)
-    async with four() as (world, nodes):
-        await apart(nodes, NORTH, SOUTH, INSTITUTE)
-        await news_reach_all(world, nodes, 30)
+    async with run_four_nodes() as (coalition, nodes):
+        await disconnect(nodes, NORTH, SOUTH, INSTITUTE)
+        await assert_gossip_reaches_all(coalition, nodes, 30)
 
 
 @pytest.mark.slow
 async def test_consumer_learns_of_new_version_without_requesting_it(autojump_clock, no_pull: None) -> None:
-    async with four() as (world, nodes):
+    async with run_four_nodes() as (coalition, nodes):
         asset = "clinic-north.example/plain/a"
 
-        def generation(node: VirtualTimeNode) -> int:
+        def get_generation(node: VirtualTimeNode) -> int:
             heads = node.store.list_heads(asset, "", coalition=node.core.coalition)
             return heads[0].generation if heads else 0
 
         # Of an asset that it knows nothing of it pulls the first that it hears of; of one that it knows, each newer.
         for number in (1, 2):
-            answer = await submit_and_wait(
-                nodes[NORTH], world, build_step_request("plain/a", run=f"run-{number}")
+            response = await submit_and_wait(
+                nodes[NORTH], coalition, build_step_request("plain/a", run=f"run-{number}")
             )
-            await record_first_output(nodes[NORTH], answer, b"version %d" % number)
-            await advance_time_until(lambda number=number: generation(nodes[BOARD]) == number, 5)
+            await record_first_output(nodes[NORTH], response, b"version %d" % number)
+            await advance_time_until(lambda number=number: get_generation(nodes[BOARD]) == number, 5)
 
 
 @pytest.mark.slow
 async def test_only_missing_records_in_notice_are_requested(autojump_clock, no_pull: None) -> None:
-    async with four() as (world, nodes):
-        said = tells(world, nodes, NORTH)
+    async with run_four_nodes() as (coalition, nodes):
+        revocation = revoke_credential(coalition, nodes, NORTH)
         south = nodes[SOUTH]
-        south.core.admit_records([nodes[NORTH].core.record_set.peek(said).record])
-        notice = encode_notice(GossipNotice(south.core.coalition, (said,)))
+        south.core.admit_records([nodes[NORTH].core.record_set.peek(revocation).record])
+        notice = encode_notice(GossipNotice(south.core.coalition, (revocation,)))
         assert find_missing_records(south.core, NORTH, notice).records == ()
-        other = encode_notice(GossipNotice(south.core.coalition, (said, sha256(b"other"))))
+        other = encode_notice(GossipNotice(south.core.coalition, (revocation, sha256(b"other"))))
         assert find_missing_records(south.core, NORTH, other).records == (sha256(b"other"),)
 
 
 async def test_notice_from_other_coalition_or_nonmember_is_ignored(autojump_clock) -> None:
-    async with four() as (_, nodes):
+    async with run_four_nodes() as (_, nodes):
         core = nodes[SOUTH].core
         head = PartitionHead("clinic-north.example/patients", 0, sha256(b"it"))
         assert find_missing_records(
             core, NORTH, encode_notice(GossipNotice(core.coalition, heads=(head,)))
         ).heads
-        foreign = encode_notice(GossipNotice(sha256(b"other"), (sha256(b"it"),), (head,)))
-        assert find_missing_records(core, NORTH, foreign) == find_missing_records(
+        foreign_notice = encode_notice(GossipNotice(sha256(b"other"), (sha256(b"it"),), (head,)))
+        assert find_missing_records(core, NORTH, foreign_notice) == find_missing_records(
             core, NORTH, encode_notice(GossipNotice(core.coalition))
         )
-        stranger = encode_notice(GossipNotice(core.coalition, (sha256(b"it"),), (head,)))
-        assert find_missing_records(core, "stranger.example", stranger).records == ()
+        stranger_notice = encode_notice(GossipNotice(core.coalition, (sha256(b"it"),), (head,)))
+        assert find_missing_records(core, "stranger.example", stranger_notice).records == ()
 
 
 async def test_head_announcement_is_accepted_only_from_its_writer(autojump_clock) -> None:
-    async with four() as (_, nodes):
+    async with run_four_nodes() as (_, nodes):
         core = nodes[BOARD].core
         head = PartitionHead("clinic-north.example/patients", 7, sha256(b"it"))
         notice = encode_notice(GossipNotice(core.coalition, heads=(head,)))
@@ -152,22 +152,22 @@ async def test_head_announcement_is_accepted_only_from_its_writer(autojump_clock
 async def test_malformed_notice_is_rejected_without_disrupting_gossip(autojump_clock, data: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_notice(data)
-    async with four() as (world, nodes):
+    async with run_four_nodes() as (coalition, nodes):
         if len(data) <= NOTICE_BYTES_MAX:
             nodes[SOUTH].transport.gossip.publish(data)
-        await news_reach_all(world, nodes)
+        await assert_gossip_reaches_all(coalition, nodes)
 
 
 @pytest.mark.slow
 async def test_notice_with_nonexistent_record_ids_does_not_block_gossip(
     autojump_clock, no_pull: None
 ) -> None:
-    async with four() as (world, nodes):
-        invented = tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX))
+    async with run_four_nodes() as (coalition, nodes):
+        unknown_ids = tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX))
         nodes[SOUTH].transport.gossip.publish(
-            encode_notice(GossipNotice(nodes[SOUTH].core.coalition, invented))
+            encode_notice(GossipNotice(nodes[SOUTH].core.coalition, unknown_ids))
         )
-        await news_reach_all(world, nodes, 20)
+        await assert_gossip_reaches_all(coalition, nodes, 20)
 
 
 def test_queued_records_are_announced_in_fifo_order() -> None:
@@ -193,35 +193,35 @@ def test_notice_stays_within_size_limit_with_long_names() -> None:
     name = "north.example/" + "a" * 120 + "/" + "b" * 120
     heads = [PartitionHead(name, 0, sha256(bytes([i])), f"{i:0255}") for i in range(4 * NOTICE_HEADS_MAX)]
     pending.add(Announcement(tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX)), tuple(heads)))
-    told: list[PartitionHead] = []
+    announced_heads: list[PartitionHead] = []
     while pending:
         data = pending.pop_notice()
         assert len(data) <= NOTICE_BYTES_MAX
-        told += decode_notice(data).heads
-    assert told == heads
+        announced_heads += decode_notice(data).heads
+    assert announced_heads == heads
 
 
 def test_full_announcement_queue_drops_oldest_records() -> None:
     pending = AnnouncementQueue(sha256(b"genesis"))
     ids = tuple(sha256(i.to_bytes(2, "big")) for i in range(PENDING_MAX + 5))
     pending.add(Announcement(ids, ()))
-    told: list[bytes] = []
+    announced_ids: list[bytes] = []
     while pending:
-        told += decode_notice(pending.pop_notice()).records
-    assert tuple(told) == ids[5:]
+        announced_ids += decode_notice(pending.pop_notice()).records
+    assert tuple(announced_ids) == ids[5:]
 
 
 @pytest.mark.slow
 async def test_notices_are_rate_limited(autojump_clock, no_pull: None) -> None:
-    async with four() as (_, nodes):
+    async with run_four_nodes() as (_, nodes):
         times: list[float] = []
-        real = nodes[NORTH].transport.gossip.publish
+        original_publish = nodes[NORTH].transport.gossip.publish
 
-        def counted(payload: bytes) -> None:
+        def count_and_publish(payload: bytes) -> None:
             times.append(trio.current_time())
-            real(payload)
+            original_publish(payload)
 
-        nodes[NORTH].transport.gossip.publish = counted
+        nodes[NORTH].transport.gossip.publish = count_and_publish
         for index in range(5):
             with trio.move_on_after(0.001):
                 await trio.sleep_forever()

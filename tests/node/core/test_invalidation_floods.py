@@ -22,7 +22,7 @@ from memory_coalition import BOARD, FOUR_MEMBERS, NORTH, SOUTH, START, MemoryCoa
 from virtual_time_nodes import FrozenClock, create_standalone_core
 
 
-class Passing(FrozenClock):
+class TickingClock(FrozenClock):
     """A clock by which a second passes whenever somebody looks."""
 
     _seconds = itertools.count(START)
@@ -31,7 +31,7 @@ class Passing(FrozenClock):
         return next(self._seconds)
 
 
-def version(
+def create_version(
     writer: MemoryOrganization, partition: str, *inputs: bytes, owners: tuple[str, ...], **state: Any
 ) -> SignedRecord:
     """What a member says that it made, under a permit that nobody gave, and whose it says that it is."""
@@ -52,18 +52,20 @@ def version(
     return writer.node.create_record("actuation", body, START, outcome="promoted", governance=governed)
 
 
-def used(world: MemoryCoalition, count: int) -> tuple[CoalitionCore, SignedRecord, list[SignedRecord]]:
+def create_derived_versions(
+    coalition: MemoryCoalition, count: int
+) -> tuple[CoalitionCore, SignedRecord, list[SignedRecord]]:
     """Clinic North's node, a version of Clinic South's, and what was made from it, of which both own a part."""
-    south = world[SOUTH]
-    core = create_standalone_core(world, NORTH)
-    source = version(south, "", owners=(SOUTH,))
-    made = [version(south, str(n), source.id, owners=(NORTH, SOUTH)) for n in range(count)]
-    assert not core.admit_records([south.intent("plain/a"), source, *made]).rejected
-    settle(core)
-    return core, source, made
+    south = coalition[SOUTH]
+    core = create_standalone_core(coalition, NORTH)
+    source = create_version(south, "", owners=(SOUTH,))
+    derived_versions = [create_version(south, str(n), source.id, owners=(NORTH, SOUTH)) for n in range(count)]
+    assert not core.admit_records([south.intent("plain/a"), source, *derived_versions]).rejected
+    process_until_idle(core)
+    return core, source, derived_versions
 
 
-def settle(core: CoalitionCore) -> int:
+def process_until_idle(core: CoalitionCore) -> int:
     """Say all that follows. Returns in how many turns."""
     turns = 0
     while core.versions_to_recheck:
@@ -72,61 +74,65 @@ def settle(core: CoalitionCore) -> int:
     return turns
 
 
-def said_by(core: CoalitionCore, member: str) -> int:
-    held = core.record_set.state
-    return sum(r.member == member for kind in ("observation", "revocation") for r in held.list_by_kind(kind))
+def count_records_by(core: CoalitionCore, member: str) -> int:
+    state = core.record_set.state
+    return sum(r.member == member for kind in ("observation", "revocation") for r in state.list_by_kind(kind))
 
 
 def test_repeated_failure_and_revocation_cause_bounded_number_of_taints() -> None:
-    world = MemoryCoalition(FOUR_MEMBERS)
-    core, source, made = used(world, 2)
-    south = world[SOUTH]
-    core.clock = Passing()
-    for turn in range(TAINT_RECORDS_MAX + 4):
-        body = Observation(salt=NO_SALT, claim="check", weight=turn)
-        found = south.node.create_record("observation", body, START, subject=(source.id,), outcome="failed")
-        core.admit_records([found])
-        settle(core)
-        back = Revocation(salt=NO_SALT, reason=f"mistaken_{turn}")
-        core.admit_records([south.owner.create_record("revocation", back, START, subject=(found.id,))])
-        settle(core)
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    core, source, derived_versions = create_derived_versions(coalition, 2)
+    south = coalition[SOUTH]
+    core.clock = TickingClock()
+    for attempt in range(TAINT_RECORDS_MAX + 4):
+        body = Observation(salt=NO_SALT, claim="check", weight=attempt)
+        observation = south.node.create_record(
+            "observation", body, START, subject=(source.id,), outcome="failed"
+        )
+        core.admit_records([observation])
+        process_until_idle(core)
+        revocation = Revocation(salt=NO_SALT, reason=f"mistaken_{attempt}")
+        core.admit_records(
+            [south.owner.create_record("revocation", revocation, START, subject=(observation.id,))]
+        )
+        process_until_idle(core)
     # Each mark but the last was taken back.
-    assert said_by(core, NORTH) == len(made) * (2 * TAINT_RECORDS_MAX - 1)
+    assert count_records_by(core, NORTH) == len(derived_versions) * (2 * TAINT_RECORDS_MAX - 1)
 
 
 def test_report_from_non_owner_does_not_trigger_descendant_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
-    world = MemoryCoalition(FOUR_MEMBERS)
-    core, source, made = used(world, 9)
-    core.admit_records([world[BOARD].observe(source.id, "failed")])
-    assert settle(core) == 1
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    core, source, derived_versions = create_derived_versions(coalition, 9)
+    core.admit_records([coalition[BOARD].observe(source.id, "failed")])
+    assert process_until_idle(core) == 1
     # Who has one is heard, a few versions at a time.
-    core.admit_records([world[SOUTH].observe(source.id, "failed")])
-    assert settle(core) >= len(made) // 2
-    assert said_by(core, NORTH) == len(made)
+    core.admit_records([coalition[SOUTH].observe(source.id, "failed")])
+    assert process_until_idle(core) >= len(derived_versions) // 2
+    assert count_records_by(core, NORTH) == len(derived_versions)
 
 
 def test_invalidating_version_with_full_header_does_not_crash_node() -> None:
     """Owners of inputs say what restrictions stand in the header of what is made from them."""
-    world = MemoryCoalition(FOUR_MEMBERS)
-    north = world[NORTH]
-    core = create_standalone_core(world, NORTH)
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    north = coalition[NORTH]
+    core = create_standalone_core(coalition, NORTH)
 
-    def made(last: int) -> SignedRecord:
+    def create_restricted_version(last: int) -> SignedRecord:
         lengths = {f"o{n:02}": 245 for n in range(28)} | {"rest": last}
         restrictions = tuple(Obligation(code, {"x": "y" * length}) for code, length in lengths.items())
-        return version(north, "", owners=(NORTH, SOUTH), restrictions=restrictions)
+        return create_version(north, "", owners=(NORTH, SOUTH), restrictions=restrictions)
 
-    room = HEADER_BYTES_MAX - len(made(100).header_bytes)
-    full = made(100 + room)
+    spare_bytes = HEADER_BYTES_MAX - len(create_restricted_version(100).header_bytes)
+    full = create_restricted_version(100 + spare_bytes)
     assert len(full.header_bytes) == HEADER_BYTES_MAX
     assert not core.admit_records([north.intent("plain/a"), full]).rejected
-    core.admit_records([world[SOUTH].sign_verification(full.id, "row_count_wrong", outcome="failed")])
-    settle(core)
+    core.admit_records([coalition[SOUTH].sign_verification(full.id, "row_count_wrong", outcome="failed")])
+    process_until_idle(core)
     verified = core.record_set.get(full.id)
     assert verified is not None
-    found = get_version_findings(core.record_set, verified, core.clock.now())
-    assert found is not None
-    assert found.codes == {"verification_failed"}
+    findings = get_version_findings(core.record_set, verified, core.clock.now())
+    assert findings is not None
+    assert findings.codes == {"verification_failed"}

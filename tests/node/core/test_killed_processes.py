@@ -70,9 +70,9 @@ class Victim:
         with trio.fail_after(READY_S):
             await trio.lowlevel.wait_readable(self.program.stdout.fileno())
             line = self.program.stdout.readline()
-        said = json.loads(line)
-        assert word in said, said
-        return said[word]
+        event = json.loads(line)
+        assert word in event, event
+        return event[word]
 
     async def start(self) -> InProcessNode:
         assert self.program.stdin is not None
@@ -82,16 +82,16 @@ class Victim:
         ready = NodeReadyInfo("", "", "", 0, (), self.home.socket)
         return InProcessNode(self.home, ready, trio.Event(), trio.Event())
 
-    def dies(self, boundary: str) -> None:
+    def set_crash_point(self, boundary: str) -> None:
         crashing_node.get_crash_point_path(self.home.path).write_text(boundary)
 
-    async def dead(self) -> None:
+    async def wait_for_crash(self) -> None:
         """Wait until the boundary was reached."""
         assert await self.heard("ended") == -signal.SIGKILL
 
     async def kill(self) -> None:
         os.kill(self.pid, signal.SIGKILL)
-        await self.dead()
+        await self.wait_for_crash()
 
 
 @dataclass
@@ -113,26 +113,26 @@ def start_program() -> subprocess.Popen[bytes]:
 
 
 @asynccontextmanager
-async def site(member: str, *others: str) -> AsyncGenerator[Site]:
+async def run_site(member: str, *others: str) -> AsyncGenerator[Site]:
     """Others' nodes over libp2p in this process, and a program in which the victim's runs."""
-    with create_short_temp_dir() as place:
-        homes = {
-            name: create_member(place, name, listen=f"127.0.0.1:{port}")
+    with create_short_temp_dir() as directory:
+        node_dirs = {
+            name: create_member(directory, name, listen=f"127.0.0.1:{port}")
             for name, port in zip(FOUR_MEMBERS, find_free_ports(len(FOUR_MEMBERS)), strict=True)
         }
-        file = draft_test_coalition(list(homes.values()))
-        for home in homes.values():
+        file = draft_test_coalition(list(node_dirs.values()))
+        for home in node_dirs.values():
             file = sign_coalition_file(file, home)
-        for home in homes.values():
+        for home in node_dirs.values():
             join_coalition(file, home)
         program = start_program()
         try:
             async with trio.open_nursery() as nursery:
                 nodes: dict[str, InProcessNode] = {}
                 for name in others:
-                    nodes[name] = await beside(nursery, homes[name])
-                victim = Victim(homes[member], program)
-                yield Site(homes, victim, nodes)
+                    nodes[name] = await run_local_node(nursery, node_dirs[name])
+                victim = Victim(node_dirs[member], program)
+                yield Site(node_dirs, victim, nodes)
                 await victim.kill()
                 for node in nodes.values():
                     await node.shut_down()
@@ -142,13 +142,13 @@ async def site(member: str, *others: str) -> AsyncGenerator[Site]:
             for pipe in (program.stdin, program.stdout):
                 if pipe is not None:
                     pipe.close()
-        check({name: homes[name] for name in (member, *others)}, member)
+        assert_consistent({name: node_dirs[name] for name in (member, *others)}, member)
 
 
-async def beside(nursery: trio.Nursery, home: NodeDirectory) -> InProcessNode:
+async def run_local_node(nursery: trio.Nursery, home: NodeDirectory) -> InProcessNode:
     """A node of this process."""
     stop = trio.Event()
-    ended = trio.Event()
+    stopped_event = trio.Event()
 
     async def run(*, task_status: trio.TaskStatus[NodeReadyInfo]) -> None:
         try:
@@ -156,67 +156,67 @@ async def beside(nursery: trio.Nursery, home: NodeDirectory) -> InProcessNode:
                 read_node_directory(home), ready=task_status.started, clock=BackdatedStartClock(), stop=stop
             )
         finally:
-            ended.set()
+            stopped_event.set()
 
-    return InProcessNode(home, await nursery.start(run), stop, ended)
+    return InProcessNode(home, await nursery.start(run), stop, stopped_event)
 
 
-async def made(house: InProcessNode, run: str) -> bool:
+async def try_materialize(node: InProcessNode, run: str) -> bool:
     """Run a step as an orchestrator does. Returns whether it is made; not where the node dies on the way."""
     try:
-        answer = await house.call_api(
+        response = await node.call_api(
             lambda client: client.submit_step(build_step_request("plain/a", run=run, wait_s=15.0))
         )
-        if answer.outcome != "execute":
+        if response.outcome != "execute":
             return False
-        (output,) = answer.outputs
-        started = await house.call_api(
-            lambda client: client.start_output(StartRequest(answer.intent, output.asset))
+        (output,) = response.outputs
+        started = await node.call_api(
+            lambda client: client.start_output(StartRequest(response.intent, output.asset))
         )
         content = sha256(f"{run} {started.start}".encode()).hex()
-        form = MaterializationRequest(answer.intent, started.start, output.asset, content, 1, "text/csv")
-        await house.call_api(lambda client: client.record_materialization(form))
+        request = MaterializationRequest(response.intent, started.start, output.asset, content, 1, "text/csv")
+        await node.call_api(lambda client: client.record_materialization(request))
     except NodeError as exc:
         # Recorded before the kill.
         return exc.code in ("permit_used", "slot_taken")
     return True
 
 
-async def until_made(house: InProcessNode, run: str) -> None:
+async def materialize_with_retry(node: InProcessNode, run: str) -> None:
     wait = PollTimer(DECIDED_S)
-    while not await made(house, run):
+    while not await try_materialize(node, run):
         await wait.pause_async()
 
 
-def check(homes: dict[str, NodeDirectory], victim: str) -> None:
+def assert_consistent(node_dirs: dict[str, NodeDirectory], victim: str) -> None:
     """No author says two things, and what reached others is in the victim's own store."""
-    said: dict[tuple[Any, ...], bytes] = {}
+    record_ids: dict[tuple[Any, ...], bytes] = {}
     stores = {
         name: Store(read_node_directory(home).config.get_store_path(home.path))
-        for name, home in homes.items()
+        for name, home in node_dirs.items()
     }
-    reached: set[bytes] = set()
+    received_ids: set[bytes] = set()
     try:
         for name, store in stores.items():
-            for kind, place in PLACES.items():
+            for kind, get_slot in SLOT_GETTERS.items():
                 for record in store.find_by_kind(kind):
-                    key = (kind, record.header.key, *place(decode_body(record)))
-                    assert said.setdefault(key, record.id) == record.id, f"two of one {kind}: {key}"
+                    key = (kind, record.header.key, *get_slot(decode_body(record)))
+                    assert record_ids.setdefault(key, record.id) == record.id, f"two of one {kind}: {key}"
                     if record.header.member == victim and name != victim:
-                        reached.add(record.id)
+                        received_ids.add(record.id)
             assert store.find_by_kind("misbehaviour") == []
         for run in {row.run for row in stores[victim].list_intents()}:
             # It goes on under its id. Only where the work was recorded and nobody heard of it, the run makes it anew.
             intents = len(stores[victim].list_intents(run=run))
             assert intents == 1 + (run == "after the commit of actuation"), f"{intents} intents of {run}"
-        assert reached
-        assert reached == stores[victim].find_existing_ids(reached), "it holds not all that it sent"
+        assert received_ids
+        assert received_ids == stores[victim].find_existing_ids(received_ids), "it holds not all that it sent"
     finally:
         for store in stores.values():
             store.close()
 
 
-PLACES: dict[str, Callable[[Any], tuple[Any, ...]]] = {
+SLOT_GETTERS: dict[str, Callable[[Any], tuple[Any, ...]]] = {
     "vote": lambda body: (body.intent, body.t),
     "ask": lambda body: (body.intent, body.t),
     "start": lambda body: (body.permit, body.asset, body.partition, body.attempt),
@@ -225,36 +225,36 @@ PLACES: dict[str, Callable[[Any], tuple[Any, ...]]] = {
 
 
 async def test_requester_recovers_from_sigkill_at_each_boundary(*, thorough: bool) -> None:
-    async with site(NORTH, SOUTH, INSTITUTE, BOARD) as here:
-        house = await here.victim.start()
-        await publish_automation_credential(house)
+    async with run_site(NORTH, SOUTH, INSTITUTE, BOARD) as site:
+        node = await site.victim.start()
+        await publish_automation_credential(node)
         for boundary in COMMITS + MESSAGES if thorough else CHOSEN:
-            await house.wait_for_status(lambda status: status["reachable"] == 4)
-            here.victim.dies(boundary)
-            assert not await made(house, boundary), f"it lives on {boundary}"
-            await here.victim.dead()
-            house = await here.victim.start()
+            await node.wait_for_status(lambda status: status["reachable"] == 4)
+            site.victim.set_crash_point(boundary)
+            assert not await try_materialize(node, boundary), f"it lives on {boundary}"
+            await site.victim.wait_for_crash()
+            node = await site.victim.start()
             # The same run is gone on with.
-            await until_made(house, boundary)
-        heads = await house.call_api(lambda client: client.get_lineage("plain/a"), "reader")
+            await materialize_with_retry(node, boundary)
+        heads = await node.call_api(lambda client: client.get_lineage("plain/a"), "reader")
         assert heads["actuations"]
 
 
 async def test_voter_recovers_from_sigkill_at_each_boundary() -> None:
     """With one member down nothing is decided without it."""
-    async with site(SOUTH, NORTH, INSTITUTE) as here:
-        house = await here.victim.start()
-        north = here.nodes[NORTH]
+    async with run_site(SOUTH, NORTH, INSTITUTE) as site:
+        node = await site.victim.start()
+        north = site.nodes[NORTH]
         await publish_automation_credential(north)
         for boundary in (*VOTES, "after the answer"):
-            await house.wait_for_status(lambda status: status["reachable"] == 3)
+            await node.wait_for_status(lambda status: status["reachable"] == 3)
             if boundary in VOTES:
-                here.victim.dies(boundary)
+                site.victim.set_crash_point(boundary)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(until_made, north, boundary)
-                    await here.victim.dead()
-                    house = await here.victim.start()
+                    nursery.start_soon(materialize_with_retry, north, boundary)
+                    await site.victim.wait_for_crash()
+                    node = await site.victim.start()
             else:
-                await until_made(north, boundary)
-                await here.victim.kill()
-                await here.victim.start()
+                await materialize_with_retry(north, boundary)
+                await site.victim.kill()
+                await site.victim.start()

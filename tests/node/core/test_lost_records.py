@@ -53,7 +53,7 @@ PEER = f"spiffe://{NORTH}/node/n1"
 DECISIONS = ("permit", "refusal")
 
 
-def backup_of(store: MemoryStore) -> MemoryStore:
+def create_backup(store: MemoryStore) -> MemoryStore:
     """A copy of all records, as another store."""
     copy = MemoryStore(sha256(b"a copy")[:16])
     for kind in KINDS:
@@ -61,17 +61,17 @@ def backup_of(store: MemoryStore) -> MemoryStore:
     return copy
 
 
-def decisions(store: Any) -> set[bytes]:
+def collect_decision_ids(store: Any) -> set[bytes]:
     return {record.id for kind in DECISIONS for record in store.find_by_kind(kind, member=NORTH)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept", [True, False], ids=["backup", "no-backup"])
+@pytest.mark.parametrize("has_backup", [True, False], ids=["backup", "no-backup"])
 async def test_restored_node_recovers_its_own_decisions(
-    autojump_clock: trio.testing.MockClock, *, kept: bool
+    autojump_clock: trio.testing.MockClock, *, has_backup: bool
 ) -> None:
-    world = MemoryCoalition()
-    async with run_virtual_nodes(world) as nodes, trio.open_nursery() as nursery:
+    coalition = MemoryCoalition()
+    async with run_virtual_nodes(coalition) as nodes, trio.open_nursery() as nursery:
         await advance_time_until(
             lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values())
         )
@@ -79,61 +79,66 @@ async def test_restored_node_recovers_its_own_decisions(
         south = nodes[SOUTH]
         institute = nodes[INSTITUTE]
         await record_first_output(
-            north, await submit_and_wait(north, world, build_step_request("plain/a")), b"before the backup"
+            north,
+            await submit_and_wait(north, coalition, build_step_request("plain/a")),
+            b"before the backup",
         )
         autojump_clock.jump(3_600)
-        backup = backup_of(north.store) if kept else MemoryStore(sha256(b"a new store")[:16])
+        backup = create_backup(north.store) if has_backup else MemoryStore(sha256(b"a new store")[:16])
         autojump_clock.jump(3_600)
-        made = await submit_and_wait(north, world, build_step_request("plain/b", run="run-2"))
-        await record_first_output(north, made, b"after it")
-        refused = await submit_and_wait(north, world, build_step_request("forbidden/a", run="run-3"))
-        waits = await submit_and_wait(north, world, build_step_request("pooled", run="run-4"))
+        executed_step = await submit_and_wait(north, coalition, build_step_request("plain/b", run="run-2"))
+        await record_first_output(north, executed_step, b"after it")
+        refused = await submit_and_wait(north, coalition, build_step_request("forbidden/a", run="run-3"))
+        waiting_step = await submit_and_wait(north, coalition, build_step_request("pooled", run="run-4"))
         await south.service.fetch_head(f"{NORTH}/plain/b", "")
-        await advance_time_until(lambda: len(decisions(north.store)) == 3)
-        wanted = decisions(north.store)
-        await advance_time_until(lambda: wanted - decisions(backup) <= decisions(south.store))
+        await advance_time_until(lambda: len(collect_decision_ids(north.store)) == 3)
+        expected = collect_decision_ids(north.store)
+        await advance_time_until(
+            lambda: expected - collect_decision_ids(backup) <= collect_decision_ids(south.store)
+        )
         await north.stop()
 
         # A node says so when it finds its store empty, or restored.
         backup.mark_as_copy(north.core.clock.now())
         north.store = backup
-        again = north.create_restarted_node()
-        again.transport.set_peers([south.peer, institute.peer])
-        await nursery.start(again.run)
-        await advance_time_until(lambda: decisions(again.store) == wanted)
-        (head,) = again.store.list_heads(f"{NORTH}/plain/b")
+        restored_node = north.create_restarted_node()
+        restored_node.transport.set_peers([south.peer, institute.peer])
+        await nursery.start(restored_node.run)
+        await advance_time_until(lambda: collect_decision_ids(restored_node.store) == expected)
+        (head,) = restored_node.store.list_heads(f"{NORTH}/plain/b")
         assert south.store.list_heads(f"{NORTH}/plain/b") == [head]
         # They are history: nobody asks, starts or waits for them again.
-        for answer in (made, refused, waits):
-            record = again.core.record_set.get(bytes.fromhex(answer.intent))
-            assert get_intent_status(again.core, record) is not None
-            assert again.core.requester.get_tracked_intent(record.id) is None
+        for response in (executed_step, refused, waiting_step):
+            record = restored_node.core.record_set.get(bytes.fromhex(response.intent))
+            assert get_intent_status(restored_node.core, record) is not None
+            assert restored_node.core.requester.get_tracked_intent(record.id) is None
         await advance_time_until(
             lambda: all(
-                build_lost_records_request(again.core, node.peer.name) is None for node in (south, institute)
+                build_lost_records_request(restored_node.core, node.peer.name) is None
+                for node in (south, institute)
             )
         )
         nursery.cancel_scope.cancel()
 
 
-def regained(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
+def fetch_feed_records(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
     """Everything that north's node gets from south's."""
-    found = list[bytes]()
+    records = list[bytes]()
     north.node_versions["peer"] = "1"
     while (lost := build_lost_records_request(north, "peer")) is not None:
-        answer = decode_response(handle_peer_request(south, encode_frame(FeedFrame(lost=lost)), PEER))
-        assert isinstance(answer, RecordsFrame)
-        found += answer.records
-        save_recovery_progress(north, "peer", lost, answer.records)
-    return found
+        response = decode_response(handle_peer_request(south, encode_frame(FeedFrame(lost=lost)), PEER))
+        assert isinstance(response, RecordsFrame)
+        records += response.records
+        save_recovery_progress(north, "peer", lost, response.records)
+    return records
 
 
 def test_recovery_window_is_minimal_for_new_store_and_full_for_replacement() -> None:
     new = create_standalone_core(MemoryCoalition(), NORTH)
-    replacing = create_standalone_core(MemoryCoalition(), NORTH)
-    replacing.store.mark_as_copy(START)
+    replacement_core = create_standalone_core(MemoryCoalition(), NORTH)
+    replacement_core.store.mark_as_copy(START)
     assert determine_loss_start_time(new) == START - MARGIN_S
-    assert determine_loss_start_time(replacing) == START - YEAR - MARGIN_S
+    assert determine_loss_start_time(replacement_core) == START - YEAR - MARGIN_S
 
 
 async def test_recovery_window_is_fixed_at_node_startup(
@@ -180,36 +185,36 @@ async def test_pulls_continue_during_record_recovery(
 
 
 def test_paginated_recovery_returns_only_lost_records() -> None:
-    world = MemoryCoalition()
-    north = create_standalone_core(world, NORTH)
-    south = create_standalone_core(world, SOUTH)
+    coalition = MemoryCoalition()
+    north = create_standalone_core(coalition, NORTH)
+    south = create_standalone_core(coalition, SOUTH)
     # A hundred share each second, and between the two times lie several windows.
     times = [START - 300_000 + number % 2 * 299_000 for number in range(200)]
-    own = [world[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
-    old = world[NORTH].intent("plain/old", at=START - 300_001)
-    south.admit_records([*own, old, world[INSTITUTE].intent("plain/of-others")])
+    own_intents = [coalition[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
+    old = coalition[NORTH].intent("plain/old", at=START - 300_001)
+    south.admit_records([*own_intents, old, coalition[INSTITUTE].intent("plain/of-others")])
     north.store.save(RecordLossRow(north.coalition, north.store.incarnation, START - 300_000))
-    assert sorted(regained(north, south)) == sorted(record.to_bytes() for record in own)
-    assert regained(north, south) == []
+    assert sorted(fetch_feed_records(north, south)) == sorted(record.to_bytes() for record in own_intents)
+    assert fetch_feed_records(north, south) == []
 
 
 def test_recovery_response_covers_one_day() -> None:
     """The store has no index by member, so it looks at all records of that time."""
-    world = MemoryCoalition()
-    south = create_standalone_core(world, SOUTH)
-    record = world[NORTH].intent("plain/a", at=START)
+    coalition = MemoryCoalition()
+    south = create_standalone_core(coalition, SOUTH)
+    record = coalition[NORTH].intent("plain/a", at=START)
     south.admit_records([record])
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []
 
 
 def test_recovery_moves_to_earlier_window_when_peer_repeats_records() -> None:
-    world = MemoryCoalition()
-    north = create_standalone_core(world, NORTH)
+    coalition = MemoryCoalition()
+    north = create_standalone_core(coalition, NORTH)
     north.node_versions["peer"] = "1"
     since = RecordLossRow(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
     north.store.save(since)
-    same = [world[NORTH].intent("plain/a").to_bytes()]
+    same = [coalition[NORTH].intent("plain/a").to_bytes()]
     times = list[int]()
     while (lost := build_lost_records_request(north, "peer")) is not None:
         times.append(lost.at)
@@ -219,23 +224,25 @@ def test_recovery_moves_to_earlier_window_when_peer_repeats_records() -> None:
 
 def test_lost_records_are_not_requested_from_older_releases() -> None:
     """They say no version."""
-    world = MemoryCoalition()
-    north = create_standalone_core(world, NORTH)
-    south = create_standalone_core(world, SOUTH)
+    coalition = MemoryCoalition()
+    north = create_standalone_core(coalition, NORTH)
+    south = create_standalone_core(coalition, SOUTH)
     assert isinstance(decode_response(handle_peer_request(south, encode_frame(FeedFrame()), PEER)), PageFrame)
     assert build_lost_records_request(south, PEER) is None
     handle_peer_request(south, build_feed_request(north, "south"), PEER)
     handle_peer_request(south, encode_frame(FeedFrame(lost=HistoryCursor(at=1))), PEER)
     assert build_lost_records_request(south, PEER) is not None
-    (shown,) = (
-        each for each in build_node_status(south, frozenset(), (), {})["members"] if each["member"] == NORTH
+    (member_status,) = (
+        member
+        for member in build_node_status(south, frozenset(), (), {})["members"]
+        if member["member"] == NORTH
     )
-    assert shown["versions"] == [__version__]
+    assert member_status["versions"] == [__version__]
 
 
 def test_peer_with_expired_certificate_cannot_fetch_lost_records() -> None:
     request = encode_frame(FeedFrame(lost=HistoryCursor(at=1)))
-    answer = decode_response(
+    response = decode_response(
         handle_peer_request(create_standalone_core(MemoryCoalition(), SOUTH), request, PEER, only_feed=True)
     )
-    assert answer == ProblemFrame(code="certificate_ended")
+    assert response == ProblemFrame(code="certificate_ended")

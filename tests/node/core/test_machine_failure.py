@@ -39,55 +39,62 @@ def test_machine_failure_causes_no_lost_or_conflicting_records(*, thorough: bool
     if not Path("/dev/loop-control").exists():
         pytest.skip("a volume that loses unsynced writes needs loop devices, which most containers lack")
     require_tool("mkfs.ext4", "e2fsprogs")
-    deaths = THOROUGH_DEATHS if thorough else DEATHS
+    crash_count = THOROUGH_DEATHS if thorough else DEATHS
     program = [
         require_tool("unshare", "util-linux"),
         "--mount",
         sys.executable,
         ROOT / "tests/support/machine_failure_trial.py",
     ]
-    with create_short_temp_dir() as place:
-        words = [*program, place, os.environ.get("COMITY_SEED", "1"), str(deaths)]
-        with subprocess.Popen(words, env=build_clean_environment(), start_new_session=True) as process:
+    with create_short_temp_dir() as directory:
+        arguments = [*program, directory, os.environ.get("COMITY_SEED", "1"), str(crash_count)]
+        with subprocess.Popen(arguments, env=build_clean_environment(), start_new_session=True) as process:
             try:
                 assert process.wait() == 0
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-        counts = json.loads((place / "counts.json").read_text())
-    assert min(counts["ask"], counts["address"]) >= deaths, counts
+        counts = json.loads((directory / "counts.json").read_text())
+    assert min(counts["ask"], counts["address"]) >= crash_count, counts
     assert min(counts["vote"], counts["interrupted"]) > 0, counts
 
 
-def service_on(world: MemoryCoalition, store: CrashableMemoryStore) -> CoalitionService:
+def create_service(coalition: MemoryCoalition, store: CrashableMemoryStore) -> CoalitionService:
     """A node whose clock is behind: by that clock, it started before it was asked."""
-    identity = NodeIdentity(SOUTH, f"spiffe://{SOUTH}/node/n1", world[SOUTH].node)
+    identity = NodeIdentity(SOUTH, f"spiffe://{SOUTH}/node/n1", coalition[SOUTH].node)
     core = CoalitionCore(
-        identity, store, SimulatedClock([START], START - 60), ENGINES, (world.genesis,), callbacks=DENY_ALL
+        identity,
+        store,
+        SimulatedClock([START], START - 60),
+        ENGINES,
+        (coalition.genesis,),
+        callbacks=DENY_ALL,
     )
-    core.admit_records(world.common)
+    core.admit_records(coalition.common)
     return CoalitionService(core, InlineRunner())
 
 
 async def test_restarted_node_with_slow_clock_does_not_vote_twice() -> None:
-    world = MemoryCoalition()
+    coalition = MemoryCoalition()
     store = CrashableMemoryStore(lambda: None)
-    effects = world[NORTH].requester.handle(START, IntentFiled(world[NORTH].intent("plain/a"), ()))
-    (asked,) = (
-        VoteRequestArrived(each.ask, each.attached) for each in effects if isinstance(each, SendVoteRequest)
+    effects = coalition[NORTH].requester.handle(START, IntentFiled(coalition[NORTH].intent("plain/a"), ()))
+    (vote_request,) = (
+        VoteRequestArrived(effect.ask, effect.attached)
+        for effect in effects
+        if isinstance(effect, SendVoteRequest)
     )
-    old = service_on(world, store)
-    assert isinstance(await old.call(old.core.evaluate_vote_request, asked), SignedRecord)
-    new = service_on(world, store.recover_after_crash("power"))
-    new.core.admit_records([world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)])
-    assert await new.call(new.core.evaluate_vote_request, asked) == DeclineFrame(code="voted_before")
+    old = create_service(coalition, store)
+    assert isinstance(await old.call(old.core.evaluate_vote_request, vote_request), SignedRecord)
+    new = create_service(coalition, store.recover_after_crash("power"))
+    new.core.admit_records([coalition[NORTH].revoke(coalition[NORTH].credentials["automation/main"][1].id)])
+    assert await new.call(new.core.evaluate_vote_request, vote_request) == DeclineFrame(code="voted_before")
 
 
 async def test_record_is_synced_even_if_request_fails() -> None:
-    world = MemoryCoalition()
+    coalition = MemoryCoalition()
     store = CrashableMemoryStore(lambda: None)
-    service = service_on(world, store)
-    record = world[SOUTH].intent("plain/a")
+    service = create_service(coalition, store)
+    record = coalition[SOUTH].intent("plain/a")
 
     def refuse() -> None:
         store.put([record], own=True)

@@ -9,7 +9,7 @@ import trio
 
 from comity.attestation.authority.verification import verify_record
 from comity.attestation.policy.rules import compile_rules
-from comity.attestation.state_machines import record_set as holdings_module
+from comity.attestation.state_machines import record_set as record_set_module
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH, START, MemoryCoalition
@@ -33,27 +33,27 @@ async def test_record_that_crashes_its_reader_does_not_stop_node(
     South's feed has a record that breaks whoever examines it, between two that are sound: the others take those,
     and go on deciding.
     """
-    world = MemoryCoalition()
-    south = world[SOUTH]
+    coalition = MemoryCoalition()
+    south = coalition[SOUTH]
     before, after = (south.credential(f"operator/{name}", kind="person") for name in ("before", "after"))
-    breaking = south.owner_policy(7)
-    real = holdings_module.validate_policy_rules
+    poison_record = south.owner_policy(7)
+    original_validate = record_set_module.validate_policy_rules
 
-    def broken(record: Any) -> None:
-        if record.id == breaking.id:
+    def validate_or_crash(record: Any) -> None:
+        if record.id == poison_record.id:
             raise RuntimeError("a defect that nobody has found yet")
-        real(record)
+        original_validate(record)
 
-    monkeypatch.setattr(holdings_module, "validate_policy_rules", broken)
-    async with run_virtual_nodes(world) as nodes:
+    monkeypatch.setattr(record_set_module, "validate_policy_rules", validate_or_crash)
+    async with run_virtual_nodes(coalition) as nodes:
         await advance_time_until(lambda: len(nodes[NORTH].service.get_connected_members()) == 3)
-        _hold_unseen(nodes[SOUTH], [before, breaking, after])
+        _store_unchecked(nodes[SOUTH], [before, poison_record, after])
         others = [nodes[name] for name in (NORTH, INSTITUTE, BOARD)]
         await advance_time_until(
             lambda: all(n.core.record_set.peek(r.id) for n in others for r in (before, after))
         )
-        assert not any(node.core.record_set.peek(breaking.id) for node in others)
-        intent = world[NORTH].intent("plain/a", at=START)
+        assert not any(node.core.record_set.peek(poison_record.id) for node in others)
+        intent = coalition[NORTH].intent("plain/a", at=START)
         changed = nodes[NORTH].service.get_intent_change_event(intent.id)
         await nodes[NORTH].service.call(lambda: nodes[NORTH].core.submit_intent(intent, ()))
         await changed.wait()
@@ -62,7 +62,7 @@ async def test_record_that_crashes_its_reader_does_not_stop_node(
         assert tracked.status == "permitted"
 
 
-def _hold_unseen(node: Any, records: list[SignedRecord]) -> None:
+def _store_unchecked(node: Any, records: list[SignedRecord]) -> None:
     """The liar's own software does not look at what it publishes."""
     for record in records:
         node.core.record_set._index_record(verify_record(record, node.core.record_set.directory))
@@ -73,13 +73,13 @@ async def test_store_error_during_admission_is_not_swallowed(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store that fails while records are admitted ends the node: it is not taken for a record's fault."""
-    world = MemoryCoalition()
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition()
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH].core
 
-        def fails(*_: Any, **__: Any) -> Any:
+        def raise_store_error(*_: Any, **__: Any) -> Any:
             raise StoreError("the disk failed")
 
-        monkeypatch.setattr(north.record_set, "admit", fails)
+        monkeypatch.setattr(north.record_set, "admit", raise_store_error)
         with pytest.raises(StoreError):
-            north.admit_records([world[SOUTH].credential("operator/x")])
+            north.admit_records([coalition[SOUTH].credential("operator/x")])

@@ -11,32 +11,34 @@ from comity.protocol.serialization.identifiers import sha256
 from memory_coalition import NORTH, SOUTH, START, MemoryCoalition
 from virtual_time_nodes import create_standalone_core
 
-HELD = 8
+CACHED_RECORDS = 8
 LONG = 400
 """Each record here has more bytes."""
 
 
 def test_evicted_records_are_reloaded_from_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent_records, "RECENT_BYTES_MAX", HELD * LONG)
-    world = MemoryCoalition()
-    core = create_standalone_core(world, NORTH)
-    south = world[SOUTH]
+    monkeypatch.setattr(recent_records, "RECENT_BYTES_MAX", CACHED_RECORDS * LONG)
+    coalition = MemoryCoalition()
+    core = create_standalone_core(coalition, NORTH)
+    south = coalition[SOUTH]
     permit = sha256(b"permit")
-    early, late = (south.observe(permit, "passed", claim) for claim in ("early", "late"))
-    others = [south.observe(sha256(b"%d" % number), "passed") for number in range(5 * HELD)]
-    core.admit_records([early])
-    assert [record.id for record in core.record_set.list_permit_records(permit)] == [early.id]
-    core.admit_records([*others, late])
-    assert len(core.record_set._ids_by_subject) <= HELD
-    found = {record.id for record in core.record_set.list_permit_records(permit)}
-    assert found == {early.id, late.id}
+    early_record, late_record = (south.observe(permit, "passed", claim) for claim in ("early", "late"))
+    others = [south.observe(sha256(b"%d" % number), "passed") for number in range(5 * CACHED_RECORDS)]
+    core.admit_records([early_record])
+    assert [record.id for record in core.record_set.list_permit_records(permit)] == [early_record.id]
+    core.admit_records([*others, late_record])
+    assert len(core.record_set._ids_by_subject) <= CACHED_RECORDS
+    record_ids = {record.id for record in core.record_set.list_permit_records(permit)}
+    assert record_ids == {early_record.id, late_record.id}
 
 
 def test_listed_records_are_sorted_and_stay_in_memory() -> None:
-    world = MemoryCoalition()
-    core = create_standalone_core(world, NORTH)
+    coalition = MemoryCoalition()
+    core = create_standalone_core(coalition, NORTH)
     permit = sha256(b"permit")
-    records = [world[SOUTH].observe(permit, "passed", f"check{number}") for number in range(HELD)]
+    records = [
+        coalition[SOUTH].observe(permit, "passed", f"check{number}") for number in range(CACHED_RECORDS)
+    ]
     core.admit_records(records)
     for _ in range(2):
         listed = core.record_set.list_permit_records(permit)
@@ -46,11 +48,11 @@ def test_listed_records_are_sorted_and_stay_in_memory() -> None:
 
 
 def test_materializations_are_listed_by_asset_before_and_after_eviction() -> None:
-    world = MemoryCoalition()
-    core = create_standalone_core(world, NORTH)
-    south = world[SOUTH]
-    permit = world.decide(south.intent("plain/a")).current_permit
-    template = south.holdings.get(south.record_materialization(permit.record).id, MaterializationRecord)
+    coalition = MemoryCoalition()
+    core = create_standalone_core(coalition, NORTH)
+    south = coalition[SOUTH]
+    permit = coalition.decide(south.intent("plain/a")).current_permit
+    template = south.record_set.get(south.record_materialization(permit.record).id, MaterializationRecord)
     assert template is not None
     assets = [f"{SOUTH}/table_{number}" for number in range(3)]
     records = [

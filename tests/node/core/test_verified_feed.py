@@ -21,113 +21,115 @@ from memory_store import MemoryStore
 from virtual_time_nodes import create_standalone_core
 
 
-class Starts:
+class NodeStarter:
     """Starts of one node over one store. Each returns how many signatures it verified, without those of the genesis."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.world = MemoryCoalition()
+        self.memory_coalition = MemoryCoalition()
         self.store = MemoryStore(bytes(16))
         self.verified = 0
-        verify = verification.verify_signature
+        original_verify = verification.verify_signature
 
-        def counted(key: PublicKey, message: bytes, signature: bytes) -> bool:
+        def count_and_verify(key: PublicKey, message: bytes, signature: bytes) -> bool:
             self.verified += 1
-            return verify(key, message, signature)
+            return original_verify(key, message, signature)
 
-        self.core = create_standalone_core(self.world, NORTH, self.store)
-        monkeypatch.setattr(verification, "verify_signature", counted)
+        self.core = create_standalone_core(self.memory_coalition, NORTH, self.store)
+        monkeypatch.setattr(verification, "verify_signature", count_and_verify)
 
     def start(self) -> int:
         self.verified = 0
-        self.core = create_standalone_core(self.world, NORTH, self.store)
-        verified = self.verified - len(self.world.genesis.signatures)
+        self.core = create_standalone_core(self.memory_coalition, NORTH, self.store)
+        verified = self.verified - len(self.memory_coalition.genesis.signatures)
         self.core.run_maintenance()
         return verified
 
 
 @pytest.fixture
-def starts(monkeypatch: pytest.MonkeyPatch) -> Starts:
+def starter(monkeypatch: pytest.MonkeyPatch) -> NodeStarter:
     monkeypatch.setattr(verified_feed, "WATERMARK_INTERVAL", 1)
-    return Starts(monkeypatch)
+    return NodeStarter(monkeypatch)
 
 
-def test_record_is_verified_at_only_one_startup(starts: Starts) -> None:
-    records = len(starts.world.common)
-    assert starts.start() == records
-    assert starts.start() == 0
-    assert len(starts.core.record_set.state) == records
-    starts.core.admit_records([starts.world[SOUTH].credential("operator/new")])
-    assert starts.start() == 1
-    assert starts.start() == 0
+def test_record_is_verified_at_only_one_startup(starter: NodeStarter) -> None:
+    records = len(starter.memory_coalition.common)
+    assert starter.start() == records
+    assert starter.start() == 0
+    assert len(starter.core.record_set.state) == records
+    starter.core.admit_records([starter.memory_coalition[SOUTH].credential("operator/new")])
+    assert starter.start() == 1
+    assert starter.start() == 0
 
 
-def test_tampered_signature_in_store_triggers_reverification(starts: Starts) -> None:
-    starts.start()
-    changed = starts.world[SOUTH].certificate
+def test_tampered_signature_in_store_triggers_reverification(starter: NodeStarter) -> None:
+    starter.start()
+    changed = starter.memory_coalition[SOUTH].certificate
     signature = replace(changed.signatures[0], value=bytes(64))
-    starts.store._records[changed.id] = replace(changed, signatures=(signature,))
-    assert starts.start() >= len(starts.world.common)
-    assert starts.core.record_set.get(changed.id) is not None, "the world tells of it again"
+    starter.store._records[changed.id] = replace(changed, signatures=(signature,))
+    assert starter.start() >= len(starter.memory_coalition.common)
+    assert starter.core.record_set.get(changed.id) is not None, "the world tells of it again"
     # The wrong copy stays in the store, so nothing from there on counts as verified.
-    assert starts.start() > 0
+    assert starter.start() > 0
 
 
-def test_new_node_key_triggers_full_reverification(starts: Starts) -> None:
-    starts.start()
-    north = starts.world[NORTH]
+def test_new_node_key_triggers_full_reverification(starter: NodeStarter) -> None:
+    starter.start()
+    north = starter.memory_coalition[NORTH]
     north.node = replace(north.node, salt_key=sha256(b"another"))
-    assert starts.start() == len(starts.world.common)
+    assert starter.start() == len(starter.memory_coalition.common)
 
 
 def test_verified_watermark_advances_only_after_enough_new_records(
-    starts: Starts, monkeypatch: pytest.MonkeyPatch
+    starter: NodeStarter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    starts.start()
+    starter.start()
     monkeypatch.setattr(verified_feed, "WATERMARK_INTERVAL", 3)
-    starts.core.admit_records([starts.world[SOUTH].credential(f"operator/{number}") for number in range(2)])
-    assert [starts.start(), starts.start()] == [2, 2]
-    starts.core.admit_records([starts.world[SOUTH].credential("operator/last")])
-    assert [starts.start(), starts.start()] == [3, 0]
+    starter.core.admit_records(
+        [starter.memory_coalition[SOUTH].credential(f"operator/{number}") for number in range(2)]
+    )
+    assert [starter.start(), starter.start()] == [2, 2]
+    starter.core.admit_records([starter.memory_coalition[SOUTH].credential("operator/last")])
+    assert [starter.start(), starter.start()] == [3, 0]
 
 
-def vote_for_south(starts: Starts) -> OutcomeKind:
+def vote_for_south(starter: NodeStarter) -> OutcomeKind:
     """This node's vote on work of South, which is under South's credential for automation."""
-    world = starts.world
-    south = starts.world[SOUTH]
+    coalition = starter.memory_coalition
+    south = starter.memory_coalition[SOUTH]
     intent = south.intent("plain/a")
     credential = south.credentials["automation/main"][1]
-    epochs = (ScopeEpoch(scope=world.genesis.id, epoch=world.genesis.id),)
+    epochs = (ScopeEpoch(scope=coalition.genesis.id, epoch=coalition.genesis.id),)
     body = VoteRequest(salt=NO_SALT, t=START, intent=intent.id, epochs=epochs, relied=(credential.id,))
-    said = starts.core.evaluate_vote_request(
+    vote = starter.core.evaluate_vote_request(
         VoteRequestArrived(south.node.create_record("ask", body, START), (intent,))
     )
-    assert isinstance(said, SignedRecord), said
-    (judged,) = decode_body(said).judgements
-    return judged.outcome.mode
+    assert isinstance(vote, SignedRecord), vote
+    (evaluation,) = decode_body(vote).judgements
+    return evaluation.outcome.mode
 
 
 @pytest.mark.parametrize(("revoked", "mode"), [(False, OutcomeKind.EXECUTE), (True, OutcomeKind.REFUSE)])
 def test_revocation_skipped_at_startup_still_applies_to_first_vote(
-    starts: Starts, mode: OutcomeKind, *, revoked: bool
+    starter: NodeStarter, mode: OutcomeKind, *, revoked: bool
 ) -> None:
-    south = starts.world[SOUTH]
+    south = starter.memory_coalition[SOUTH]
     revocation = south.revoke(south.credentials["automation/main"][1].id)
-    starts.core.admit_records([revocation] if revoked else [])
-    starts.core.drain_outbox()
-    starts.start()
-    starts.core.drain_outbox()
-    starts.core.run_maintenance()
-    assert starts.start() == 0
-    assert (revocation.id in starts.core.record_set.state.unread) is revoked
-    assert vote_for_south(starts) is mode
+    starter.core.admit_records([revocation] if revoked else [])
+    starter.core.drain_outbox()
+    starter.start()
+    starter.core.drain_outbox()
+    starter.core.run_maintenance()
+    assert starter.start() == 0
+    assert (revocation.id in starter.core.record_set.state.unread) is revoked
+    assert vote_for_south(starter) is mode
 
 
-def test_revocation_is_not_acknowledged_again_after_restart(starts: Starts) -> None:
-    south = starts.world[SOUTH]
-    starts.core.admit_records([south.revoke(south.credentials["automation/main"][1].id)])
-    starts.core.drain_outbox()
+def test_revocation_is_not_acknowledged_again_after_restart(starter: NodeStarter) -> None:
+    south = starter.memory_coalition[SOUTH]
+    starter.core.admit_records([south.revoke(south.credentials["automation/main"][1].id)])
+    starter.core.drain_outbox()
     for _ in range(3):
-        starts.start()
-        starts.core.drain_outbox()
-        starts.core.run_maintenance()
-    assert starts.core.record_set.state.count("acknowledgement") == 1
+        starter.start()
+        starter.core.drain_outbox()
+        starter.core.run_maintenance()
+    assert starter.core.record_set.state.count("acknowledgement") == 1

@@ -14,7 +14,7 @@ from memory_store import MemoryStore
 from virtual_time_nodes import InlineRunner, TrioClock
 
 
-class Sleeper:
+class WakeupCountingCore:
     """A core that only counts when it was woken."""
 
     def __init__(self) -> None:
@@ -36,9 +36,9 @@ class Sleeper:
 async def test_all_wakeups_fire_in_time_order(
     autojump_clock: trio.testing.MockClock, after: tuple[float, ...]
 ) -> None:
-    core: Any = Sleeper()
+    core: Any = WakeupCountingCore()
     service = CoalitionService(core, InlineRunner())
-    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + each) for each in after]
+    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + delay) for delay in after]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service._run_timer_loop)
         await service.call(lambda: None)
@@ -51,16 +51,16 @@ async def test_all_wakeups_fire_in_time_order(
 async def test_wakeup_fires_soon_after_clock_jumps_forward(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    core: Any = Sleeper()
+    core: Any = WakeupCountingCore()
     service = CoalitionService(core, InlineRunner())
-    month = 30 * 24 * 3_600.0
-    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + month)]
+    month_s = 30 * 24 * 3_600.0
+    core.outbox = [ScheduledWakeup(core.clock.get_precise_time() + month_s)]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service._run_timer_loop)
         await service.call(lambda: None)
         with trio.move_on_after(1):
             await trio.sleep_forever()
-        core.clock.zero -= month
+        core.clock.zero -= month_s
         with trio.move_on_after(CLOCK_READ_EVERY_S):
             await trio.sleep_forever()
         nursery.cancel_scope.cancel()

@@ -40,7 +40,7 @@ PROOFS = "SELECT count(*) FROM records WHERE kind = 'misbehaviour'"
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(witnessing, "POLL_INTERVAL_S", 0.03)
 
 
@@ -59,10 +59,10 @@ class FastClock(BackdatedStartClock):
         return super().monotonic() + self.ahead
 
 
-def noting(here: NodeGroup, events: list[Any], *, is_heard: bool = True) -> Any:
+def build_recording_transport(node_group: NodeGroup, events: list[Any], *, is_heard: bool = True) -> Any:
     """Makes a transport that notes its requests for cosignatures."""
 
-    class Noting(LocalTransport):
+    class RecordingTransport(LocalTransport):
         async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
             if isinstance(frame := decode_request(payload), CosignFrame):
                 events.append(frame)
@@ -70,56 +70,60 @@ def noting(here: NodeGroup, events: list[Any], *, is_heard: bool = True) -> Any:
                     await trio.sleep_forever()
             return await super().request(peer, payload, timeout_s=timeout_s)
 
-    return lambda house, handler: Noting(
-        here.network, SigningKey.from_seed(house.transport_seed).public_key.value, handler
+    return lambda node, handler: RecordingTransport(
+        node_group.network, SigningKey.from_seed(node.transport_seed).public_key.value, handler
     )
 
 
-async def checkpointed(house: InProcessNode) -> dict[str, str]:
-    await house.wait_for_members(2)
-    return (await house.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader"))[
+async def request_cosignatures(node: InProcessNode) -> dict[str, str]:
+    await node.wait_for_members(2)
+    return (await node.call_api(lambda client: AuditClient(client).request_cosignatures(), "reader"))[
         "problems"
     ]
 
 
 @pytest.mark.parametrize("more", [0, 1])
-async def test_cloned_node_directory_yields_fork_proof_at_all_members(place: Path, more: int) -> None:
+async def test_cloned_node_directory_yields_fork_proof_at_all_members(temp_dir: Path, more: int) -> None:
     """With logs of one size the witnesses find it. Otherwise the longer copy has to meet the other's witness."""
-    homes = create_coalition(place, (A, B, C))
+    node_dirs = create_coalition(temp_dir, (A, B, C))
     clock = FastClock()
-    copy = NodeDirectory(Path(shutil.copytree(homes[A].path, place / "copy")))
-    for home, witness in ((homes[A], B), (copy, C)):
-        async with open_node_group() as here:
-            house = await here.start(home, clock=clock)
-            await here.start(homes[witness], clock=clock)
+    copy = NodeDirectory(Path(shutil.copytree(node_dirs[A].path, temp_dir / "copy")))
+    for home, witness in ((node_dirs[A], B), (copy, C)):
+        async with open_node_group() as node_group:
+            node = await node_group.start(home, clock=clock)
+            await node_group.start(node_dirs[witness], clock=clock)
             for _ in range(1 + more * (home is copy)):
-                await publish_automation_credential(house)
+                await publish_automation_credential(node)
                 clock.ahead += 1
-            assert len(await checkpointed(house)) == 1
-    async with open_node_group() as here:
-        for home in (copy if more else homes[A], homes[B], homes[C]):
-            await here.start(home, clock=clock)
-        stores = (copy.store if more else homes[A].store, homes[B].store, homes[C].store)
+            assert len(await request_cosignatures(node)) == 1
+    async with open_node_group() as node_group:
+        for home in (copy if more else node_dirs[A], node_dirs[B], node_dirs[C]):
+            await node_group.start(home, clock=clock)
+        stores = (copy.store if more else node_dirs[A].store, node_dirs[B].store, node_dirs[C].store)
         await advance_time_until(lambda: all(execute_sql(store, PROOFS) != [(0,)] for store in stores), 20)
 
 
-async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(place: Path) -> None:
-    homes = create_coalition(place, (A, B))
+async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (A, B))
     events = list[Any]()
 
-    def traced(path: Path) -> Store:
+    def open_traced_store(path: Path) -> Store:
         store = Store(path)
         store._writer.set_trace_callback(events.append)
         return store
 
-    async with open_node_group() as here:
-        house = await here.start(homes[A], make_store=traced, make_transport=noting(here, events))
-        other = await here.start(homes[B])
-        await publish_automation_credential(house)
-        assert [await checkpointed(each) for each in (house, other)] == [{}, {}]
+    async with open_node_group() as node_group:
+        node = await node_group.start(
+            node_dirs[A],
+            make_store=open_traced_store,
+            make_transport=build_recording_transport(node_group, events),
+        )
+        other = await node_group.start(node_dirs[B])
+        await publish_automation_credential(node)
+        assert [await request_cosignatures(member_node) for member_node in (node, other)] == [{}, {}]
     level = "FULL"
     written = list[tuple[str, int]]()
-    synced = set[tuple[str, int]]()
+    synced_writes = set[tuple[str, int]]()
     sent = set[int]()
     for event in events:
         if isinstance(event, CosignFrame):
@@ -129,57 +133,59 @@ async def test_checkpoint_is_synced_before_it_is_sent_or_cosigned(place: Path) -
                         parse_note(parse_add_checkpoint_request(event.request).note)
                     ).size
                 )
-                assert ("checkpoints", size) in synced
+                assert ("checkpoints", size) in synced_writes
         elif event.startswith("PRAGMA synchronous="):
             level = event.partition("=")[2]
         elif row := re.search(r"INTO (checkpoints|cosigned)\b.*?', (\d+),", event):
             written.append((row[1], int(row[2])))
             assert row[1] == "checkpoints" or level == "FULL"
         elif event == "COMMIT":
-            synced = synced.union(written if level == "FULL" else ())
+            synced_writes = synced_writes.union(written if level == "FULL" else ())
             written = []
-    assert sent == {size for table, size in synced if table == "checkpoints"} != set()
-    assert "cosigned" in dict(synced)
+    assert sent == {size for table, size in synced_writes if table == "checkpoints"} != set()
+    assert "cosigned" in dict(synced_writes)
 
 
-async def test_idle_nodes_write_nothing(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_nodes_write_nothing(temp_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "PULL_EVERY_S", 0.03)
-    homes = create_coalition(place, (A, B))
+    node_dirs = create_coalition(temp_dir, (A, B))
     clock = FastClock()
     frames = list[CosignFrame]()
 
-    async def let_pass(minutes: int) -> None:
+    async def advance_clock(minutes: int) -> None:
         for _ in range(minutes):
             frames.clear()
             clock.ahead += 61
             await advance_time_until(lambda: len(frames) >= 2, 20)
 
-    def stored() -> list[Any]:
-        files = [Path(f"{home.store}-wal").read_bytes() for home in homes.values()]
+    def read_store_state() -> list[Any]:
+        files = [Path(f"{home.store}-wal").read_bytes() for home in node_dirs.values()]
         return [*files, reader.execute("PRAGMA data_version").fetchone()]
 
-    async with open_node_group() as here:
-        start = {"clock": clock, "make_transport": noting(here, frames)}
-        houses = [await here.start(home, **start) for home in homes.values()]
-        await publish_automation_credential(houses[0])
-        assert [await checkpointed(each) for each in houses] == [{}, {}]
-        await let_pass(3)
-        with closing(sqlite3.connect(homes[A].store)) as reader:
-            before = stored()
-            await let_pass(5)
-            assert stored() == before
+    async with open_node_group() as node_group:
+        start = {"clock": clock, "make_transport": build_recording_transport(node_group, frames)}
+        nodes = [await node_group.start(home, **start) for home in node_dirs.values()]
+        await publish_automation_credential(nodes[0])
+        assert [await request_cosignatures(member_node) for member_node in nodes] == [{}, {}]
+        await advance_clock(3)
+        with closing(sqlite3.connect(node_dirs[A].store)) as reader:
+            before = read_store_state()
+            await advance_clock(5)
+            assert read_store_state() == before
 
 
 async def test_unresponsive_witness_only_briefly_delays_checkpoint_and_shutdown(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(witnessing, "RESPONSE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(witnessing, "SHUTDOWN_TIMEOUT_S", 0.1)
-    homes = create_coalition(place, (A, B))
-    async with open_node_group() as here:
-        house = await here.start(homes[A], make_transport=noting(here, [], is_heard=False))
-        await here.start(homes[B])
+    node_dirs = create_coalition(temp_dir, (A, B))
+    async with open_node_group() as node_group:
+        node = await node_group.start(
+            node_dirs[A], make_transport=build_recording_transport(node_group, [], is_heard=False)
+        )
+        await node_group.start(node_dirs[B])
         with trio.fail_after(8):
-            assert await checkpointed(house) == {f"{B}/node/n1": "the witness is not responding"}
-            await house.shut_down()
-    assert execute_sql(homes[A].store, "SELECT witnesses FROM checkpoints") == [(0,)]
+            assert await request_cosignatures(node) == {f"{B}/node/n1": "the witness is not responding"}
+            await node.shut_down()
+    assert execute_sql(node_dirs[A].store, "SELECT witnesses FROM checkpoints") == [(0,)]

@@ -73,32 +73,34 @@ defs = dg.Definitions(
 """
 
 
-class Dev:
+class DevProcess:
     """One `comity dev --json`, in a process of its own, with its temporary files below `place`.
 
     Args:
         anew: it and its nodes are programs that import everything, as on a laptop. Otherwise they are forked.
     """
 
-    def __init__(self, place: Path, *words: object, anew: bool = False) -> None:
-        self.errors = place / "errors.log"
-        self.temporary = place / "t"
+    def __init__(self, directory: Path, *arguments: object, fresh_process: bool = False) -> None:
+        self.errors = directory / "errors.log"
+        self.temporary = directory / "t"
         self.temporary.mkdir(exist_ok=True)
-        given = ["dev", "--json", *map(str, words)]
-        told = build_clean_environment(TMPDIR=str(self.temporary))
+        command = ["dev", "--json", *map(str, arguments)]
+        environment = build_clean_environment(TMPDIR=str(self.temporary))
         self.process: subprocess.Popen[str] | ComityProcess
         with self.errors.open("ab") as errors:
-            if anew:
+            if fresh_process:
                 self.process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "comity.node.cli", *given],
+                    [sys.executable, "-P", "-m", "comity.node.cli", *command],
                     stdout=subprocess.PIPE,
                     stderr=errors,
                     text=True,
-                    env=told,
+                    env=environment,
                     start_new_session=True,
                 )
             else:
-                self.process = ComityProcess(given, told, stdout=PIPE, stderr=errors.fileno(), alone=True)
+                self.process = ComityProcess(
+                    command, environment, stdout=PIPE, stderr=errors.fileno(), alone=True
+                )
 
     def line(self) -> Any:
         assert self.process.stdout is not None
@@ -119,32 +121,36 @@ class Dev:
             self.process.stdout.close()
 
 
-def until_gone(pids: list[int]) -> None:
+def wait_until_exited(pids: list[int]) -> None:
     """Wait until no such process is left; a zombie whose new parent has not looked yet is gone, too."""
     wait = PollTimer(END_S)
-    while pids := list(filter(alive, pids)):
+    while pids := list(filter(is_alive, pids)):
         wait.pause(pids)
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True, check=False)
     return bool(state.stdout.strip()) and not state.stdout.startswith("Z")
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_three_nodes_vote_stop_with_command_and_resume_from_kept_folder(place: Path) -> None:
-    folder = place / "d"
-    with closing(Dev(place, "--keep", folder, anew=True)) as first:
+def test_three_nodes_vote_stop_with_command_and_resume_from_kept_folder(temp_dir: Path) -> None:
+    folder = temp_dir / "d"
+    with closing(DevProcess(temp_dir, "--keep", folder, fresh_process=True)) as first:
         ready = first.line()
         assert "error" not in ready, ready["error"]
         assert (ready["ready"], ready["realm"], ready["kept"]) == (True, "preview/dev", True)
-        assert [each["member"] for each in ready["members"]] == MEMBERS
+        assert [member["member"] for member in ready["members"]] == MEMBERS
         assert ready["first"]["outcome"] == "execute"
         for member in ready["members"]:
             home = Path(member["home"])
-            said = run_comity("node", "status", "--home", home, "--json").json
-            assert (said["votes"], said["reachable"], said["coalition"]) == (True, 3, ready["coalition"])
+            node_status = run_comity("node", "status", "--home", home, "--json").json
+            assert (node_status["votes"], node_status["reachable"], node_status["coalition"]) == (
+                True,
+                3,
+                ready["coalition"],
+            )
             assert home.stat().st_mode & 0o777 == 0o700
             assert Path(member["socket"]).is_socket()
         home = ready["members"][0]["home"]
@@ -153,43 +159,43 @@ def test_three_nodes_vote_stop_with_command_and_resume_from_kept_folder(place: P
             len(run_comity("decision", "show", decision["decision"], "--home", home, "--json").json["votes"])
             == 3
         )
-        (made,) = run_comity("lineage", "show", "hello", "--home", home, "--json").json["actuations"]
-        assert made["asset"] == "first.dev.test/hello"
+        (version,) = run_comity("lineage", "show", "hello", "--home", home, "--json").json["actuations"]
+        assert version["asset"] == "first.dev.test/hello"
         # Nobody can clear away behind a process that is killed; nothing of it runs on all the same.
-        pids = [each["pid"] for each in ready["members"]]
-        assert all(map(alive, pids))
+        pids = [member["pid"] for member in ready["members"]]
+        assert all(map(is_alive, pids))
         first.process.kill()
-        until_gone(pids)
+        wait_until_exited(pids)
 
-    with closing(Dev(place, "--keep", folder)) as second:
-        again = second.line()
-        assert again["coalition"] == ready["coalition"]
+    with closing(DevProcess(temp_dir, "--keep", folder)) as second:
+        second_ready = second.line()
+        assert second_ready["coalition"] == ready["coalition"]
         # A second one on the same folder is told so, and takes nothing from the first.
-        wrong = run_comity("dev", "--keep", folder, "--json", status=2).json["error"]["message"]
-        assert "running" in wrong
+        message = run_comity("dev", "--keep", folder, "--json", status=2).json["error"]["message"]
+        assert "running" in message
         assert second.end(signal.SIGINT) == 0
         end = second.line()
         assert (end["ended"], end["reason"], end["kept"]) == (True, "interrupted", True)
-        until_gone([each["pid"] for each in again["members"]])
-    assert not Path(again["members"][0]["socket"]).exists()
+        wait_until_exited([member["pid"] for member in second_ready["members"]])
+    assert not Path(second_ready["members"][0]["socket"]).exists()
     assert (folder / "site" / "policy.cedar").exists()
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_dagster_project_is_governed_without_editing_its_files(place: Path) -> None:
+def test_dagster_project_is_governed_without_editing_its_files(temp_dir: Path) -> None:
     pytest.importorskip("dagster")
-    project = place / "project" / "definitions.py"
+    project = temp_dir / "project" / "definitions.py"
     project.parent.mkdir()
     project.write_text(PROJECT)
-    with closing(Dev(place, "--dagster", project.parent, "--materialize", "*")) as run:
+    with closing(DevProcess(temp_dir, "--dagster", project.parent, "--materialize", "*")) as run:
         ready = run.line()
         assert ready["ready"] is True
         end = run.line()
         assert run.process.wait(END_S) == 1, "the function of one asset fails, so the run has failed"
-        until_gone([each["pid"] for each in ready["members"]])
-    outcomes = {name: each for each in end["run"]["outcomes"] for name in each["assets"]}
-    assert {name: each["outcome"] for name, each in outcomes.items()} == {
+        wait_until_exited([member["pid"] for member in ready["members"]])
+    outcomes = {name: outcome for outcome in end["run"]["outcomes"] for name in outcome["assets"]}
+    assert {name: outcome["outcome"] for name, outcome in outcomes.items()} == {
         "patients": "execute",
         "counted": "execute",
         "written": "execute",
@@ -211,19 +217,19 @@ def test_dagster_project_is_governed_without_editing_its_files(place: Path) -> N
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_prompts_on_terminal_before_overwriting_real_data(place: Path) -> None:
+def test_prompts_on_terminal_before_overwriting_real_data(temp_dir: Path) -> None:
     pytest.importorskip("dagster")
-    real = place / "real"
-    (place / "definitions.py").write_text(
+    real_dir = temp_dir / "real"
+    (temp_dir / "definitions.py").write_text(
         "import pathlib\nimport dagster as dg\n\n@dg.asset\ndef sold() -> None:\n"
-        f"    pathlib.Path({str(real)!r}).touch()\n"
+        f"    pathlib.Path({str(real_dir)!r}).touch()\n"
     )
     person, terminal = os.openpty()
     try:
         os.write(person, b"n\n")
-        words = ["dev", "--dagster", str(place), "--materialize", "*"]
+        arguments = ["dev", "--dagster", str(temp_dir), "--materialize", "*"]
         process = ComityProcess(
-            words, build_clean_environment(TMPDIR=str(place)), stdin=terminal, stdout=PIPE, stderr=PIPE
+            arguments, build_clean_environment(TMPDIR=str(temp_dir)), stdin=terminal, stdout=PIPE, stderr=PIPE
         )
         output, errors = process.communicate(timeout=READY_S)
     finally:
@@ -231,24 +237,26 @@ def test_prompts_on_terminal_before_overwriting_real_data(place: Path) -> None:
         os.close(terminal)
     assert "sold: stored by its function" in output, errors
     assert (process.returncode, "Continue?" in output) == (1, True)
-    assert not real.exists()
-    assert list(place.glob("comity-dev-*")) == []
+    assert not real_dir.exists()
+    assert list(temp_dir.glob("comity-dev-*")) == []
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_interrupted_run_exits_with_status_130(place: Path) -> None:
+def test_interrupted_run_exits_with_status_130(temp_dir: Path) -> None:
     pytest.importorskip("dagster")
-    project = place / "definitions.py"
-    begun = place / "begun"
+    project = temp_dir / "definitions.py"
+    started_marker = temp_dir / "begun"
     project.write_text(
         "import pathlib, time\nimport dagster as dg\n\n@dg.asset\ndef slow():\n"
-        f"    pathlib.Path({str(begun)!r}).touch()\n    time.sleep({READY_S})\n"
+        f"    pathlib.Path({str(started_marker)!r}).touch()\n    time.sleep({READY_S})\n"
     )
-    with closing(Dev(place, "--dagster", project, "--materialize", "*", "--unbound", "allow")) as run:
+    with closing(
+        DevProcess(temp_dir, "--dagster", project, "--materialize", "*", "--unbound", "allow")
+    ) as run:
         assert run.line()["ready"] is True
         wait = PollTimer(READY_S)
-        while not begun.exists():
+        while not started_marker.exists():
             wait.pause(run.errors.read_text())
         assert run.end(signal.SIGINT) == 130
         assert run.line()["reason"] == "interrupted"
@@ -256,138 +264,146 @@ def test_interrupted_run_exits_with_status_130(place: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_interrupt_during_startup_leaves_no_processes_or_files(place: Path) -> None:
-    folder = place / "d"
+def test_interrupt_during_startup_leaves_no_processes_or_files(temp_dir: Path) -> None:
+    folder = temp_dir / "d"
     folder.mkdir()
-    with closing(Dev(place, "--keep", folder)) as run:
+    with closing(DevProcess(temp_dir, "--keep", folder)) as run:
         deadline = time.monotonic() + READY_S
-        while not (started := children_of(run.process.pid)):
+        while not (started := list_child_pids(run.process.pid)):
             assert time.monotonic() < deadline, run.errors.read_text()
             select.select([], [], [], 0.05)
         assert run.end(signal.SIGTERM) == 130
         assert run.line()["reason"] == "interrupted"
-        until_gone(started)
+        wait_until_exited(started)
     assert list(folder.iterdir()) == []
 
 
-def children_of(parent: int) -> list[int]:
+def list_child_pids(parent: int) -> list[int]:
     """Before it is ready `comity dev` has started nodes alone."""
     listed = subprocess.run(["ps", "-eo", "pid=,ppid="], capture_output=True, text=True, check=True)
-    return [int(pid) for pid, of in map(str.split, listed.stdout.splitlines()) if int(of) == parent]
+    return [
+        int(pid)
+        for pid, parent_pid in map(str.split, listed.stdout.splitlines())
+        if int(parent_pid) == parent
+    ]
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_project_load_error_shows_failing_line(place: Path) -> None:
+def test_project_load_error_shows_failing_line(temp_dir: Path) -> None:
     pytest.importorskip("dagster")
-    broken = place / "broken.py"
-    broken.write_text("import json\n\ndef read():\n    return json.loads('{')\n\ndefs = read()\n")
-    folder = place / "d"
-    with closing(Dev(place, "--dagster", broken, "--materialize", "*", "--keep", folder)) as run:
+    broken_file = temp_dir / "broken.py"
+    broken_file.write_text("import json\n\ndef read():\n    return json.loads('{')\n\ndefs = read()\n")
+    folder = temp_dir / "d"
+    with closing(
+        DevProcess(temp_dir, "--dagster", broken_file, "--materialize", "*", "--keep", folder)
+    ) as run:
         error = run.line()["error"]
         assert run.process.wait(END_S) == 2
     lines = error["message"].splitlines()
     assert "JSONDecodeError" in lines[0]
-    assert any(f'File "{broken}", line 4' in line for line in lines)
+    assert any(f'File "{broken_file}", line 4' in line for line in lines)
     assert "importlib" not in error["message"]
     assert not folder.exists()
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_webserver_serves_governed_project_and_stops_with_command(place: Path) -> None:
-    (place / "project.py").write_text(PROJECT)
+def test_webserver_serves_governed_project_and_stops_with_command(temp_dir: Path) -> None:
+    (temp_dir / "project.py").write_text(PROJECT)
     (port,) = find_free_ports(1)
-    with closing(Dev(place, "--dagster", place / "project.py", "--port", port)) as run:
+    with closing(DevProcess(temp_dir, "--dagster", temp_dir / "project.py", "--port", port)) as run:
         ready = run.line()
-        assert {each["asset"] for each in ready["project"]["assets"] if each["unbound"]} == {"written"}
+        assert {asset["asset"] for asset in ready["project"]["assets"] if asset["unbound"]} == {"written"}
         query = json.dumps({"query": "{ assetNodes { assetKey { path } } }"}).encode()
         request = urllib.request.Request(  # noqa: S310  our own loopback
             f"{ready['webserver']}/graphql", query, {"content-type": "application/json"}
         )
-        with urllib.request.urlopen(request, timeout=30) as answer:  # noqa: S310
-            nodes = json.loads(answer.read())["data"]["assetNodes"]
-        assert {each["assetKey"]["path"][0] for each in nodes} >= {"patients", "counted", "written", "late"}
+        with urllib.request.urlopen(request, timeout=30) as response:  # noqa: S310
+            nodes = json.loads(response.read())["data"]["assetNodes"]
+        assert {node["assetKey"]["path"][0] for node in nodes} >= {"patients", "counted", "written", "late"}
         assert run.end(signal.SIGTERM) == 0
-    with socket.socket() as tried:
-        assert tried.connect_ex(("127.0.0.1", port)) != 0
+    with socket.socket() as probe:
+        assert probe.connect_ex(("127.0.0.1", port)) != 0
 
 
 # What is given wrong
 
 
-def wrong(*words: object) -> str:
-    message = run_comity("dev", *words, "--json", status=2).json["error"]["message"]
+def get_error_message(*arguments: object) -> str:
+    message = run_comity("dev", *arguments, "--json", status=2).json["error"]["message"]
     assert isinstance(message, str)
     return message
 
 
-def test_rejects_invalid_dagster_project_path(place: Path) -> None:
-    assert "is not an existing file or directory" in wrong("--dagster", place / "nowhere")
-    assert "is not an existing file or directory" in wrong("--dagster", place / "nowhere.py")
-    (place / "notes.txt").write_text("")
-    assert "not a Python file" in wrong("--dagster", place / "notes.txt")
-    assert "no definitions.py" in wrong("--dagster", place)
-    (place / "pyproject.toml").write_text("[tool.dagster]\nmodule_name = 'no module'\n")
-    said = "pyproject.toml:2: tool.dagster.module_name: 'no module' is not a valid module name"
-    assert said in wrong("--dagster", place)
+def test_rejects_invalid_dagster_project_path(temp_dir: Path) -> None:
+    assert "is not an existing file or directory" in get_error_message("--dagster", temp_dir / "nowhere")
+    assert "is not an existing file or directory" in get_error_message("--dagster", temp_dir / "nowhere.py")
+    (temp_dir / "notes.txt").write_text("")
+    assert "not a Python file" in get_error_message("--dagster", temp_dir / "notes.txt")
+    assert "no definitions.py" in get_error_message("--dagster", temp_dir)
+    (temp_dir / "pyproject.toml").write_text("[tool.dagster]\nmodule_name = 'no module'\n")
+    message = "pyproject.toml:2: tool.dagster.module_name: 'no module' is not a valid module name"
+    assert message in get_error_message("--dagster", temp_dir)
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("arguments", "message"),
     [
         (("--once", "nightly"), "Specify one with --dagster"),
         (("--dagster", "a_module", "--once", "nightly", "--materialize", "*"), "cannot be used together"),
         (("--dagster", "a_module", "--partition", "2026-01-01"), "--partition requires"),
     ],
 )
-def test_rejects_incompatible_options(words: tuple[str, ...], said: str) -> None:
-    assert said in wrong(*words)
+def test_rejects_incompatible_options(arguments: tuple[str, ...], message: str) -> None:
+    assert message in get_error_message(*arguments)
 
 
-def test_rejects_unusable_keep_directory(place: Path) -> None:
-    (place / "letter.txt").write_text("dear")
-    assert "not empty" in wrong("--keep", place)
-    assert "is not a directory" in wrong("--keep", place / "letter.txt")
-    assert [each.name for each in place.iterdir()] == ["letter.txt"]
-    assert "too long" in wrong("--keep", place / ("x" * SOCKET_BYTES_MAX))
+def test_rejects_unusable_keep_directory(temp_dir: Path) -> None:
+    (temp_dir / "letter.txt").write_text("dear")
+    assert "not empty" in get_error_message("--keep", temp_dir)
+    assert "is not a directory" in get_error_message("--keep", temp_dir / "letter.txt")
+    assert [path.name for path in temp_dir.iterdir()] == ["letter.txt"]
+    assert "too long" in get_error_message("--keep", temp_dir / ("x" * SOCKET_BYTES_MAX))
 
 
 def test_rejects_port_that_is_in_use() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        message = wrong("--dagster", "a_module", "--port", port)
+    with socket.create_server(("127.0.0.1", 0)) as occupied_socket:
+        port = occupied_socket.getsockname()[1]
+        message = get_error_message("--dagster", "a_module", "--port", port)
     assert str(port) in message
     assert "--port" in message
 
 
 def test_error_names_missing_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
-    def without(*missing: str) -> None:
+    def hide_modules(*missing: str) -> None:
         find = importlib.util.find_spec
         monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name in missing else find(name))
 
-    without("dagster_webserver")
+    hide_modules("dagster_webserver")
     (port,) = find_free_ports(1)
-    assert "dagster-webserver" in wrong("--dagster", "a_module", "--port", port)
-    without("dagster")
-    assert "comity[dagster]" in wrong("--dagster", "a_module", "--materialize", "*")
+    assert "dagster-webserver" in get_error_message("--dagster", "a_module", "--port", port)
+    hide_modules("dagster")
+    assert "comity[dagster]" in get_error_message("--dagster", "a_module", "--materialize", "*")
 
 
 def test_warns_about_selected_assets_that_write_to_real_stores(capsys: pytest.CaptureFixture[str]) -> None:
-    kept = {"asset": "kept", "stored_by": ""}
-    warn_about_real_stores(Console(), {"assets": [kept]})
+    local_asset = {"asset": "kept", "stored_by": ""}
+    warn_about_real_stores(Console(), {"assets": [local_asset]})
     assert capsys.readouterr().out == ""
-    sold = {"asset": "sold", "stored_by": "the resource warehouse"}
-    assert not warn_about_real_stores(Console(), {"assets": [kept, sold], "selected": ["kept"]})
-    assert warn_about_real_stores(Console(), {"assets": [kept, sold], "selected": ["sold"]})
-    said = capsys.readouterr().out
-    assert "  sold: stored by the resource warehouse\n" in said
-    assert "kept" not in said
+    warehouse_asset = {"asset": "sold", "stored_by": "the resource warehouse"}
+    assert not warn_about_real_stores(
+        Console(), {"assets": [local_asset, warehouse_asset], "selected": ["kept"]}
+    )
+    assert warn_about_real_stores(Console(), {"assets": [local_asset, warehouse_asset], "selected": ["sold"]})
+    output = capsys.readouterr().out
+    assert "  sold: stored by the resource warehouse\n" in output
+    assert "kept" not in output
 
 
 def test_help_explains_limitations_and_next_steps() -> None:
-    said = " ".join(run_comity("dev", "--help").output.replace("│", " ").split())
-    for words in (
+    help_text = " ".join(run_comity("dev", "--help").output.replace("│", " ").split())
+    for phrase in (
         "disposable",
         "preview/dev",
         "not protected from each other",
@@ -395,24 +411,24 @@ def test_help_explains_limitations_and_next_steps() -> None:
         "comity node init",
         "govern(defs)",
     ):
-        assert words in said, words
+        assert phrase in help_text, phrase
 
 
-def test_lifeline_stops_child_when_stdin_closes(place: Path) -> None:
+def test_lifeline_stops_child_when_stdin_closes(temp_dir: Path) -> None:
     """Without a home it ends at once, so the rope is looked at by itself: a program that waits for ever."""
-    words = [sys.executable, "-P", "-m", "comity.node.dev.lifeline", sys.executable, "-c"]
+    arguments = [sys.executable, "-P", "-m", "comity.node.dev.lifeline", sys.executable, "-c"]
     # A shell starts background jobs with SIGINT ignored.
-    waits = (
+    waiting_script = (
         "import os, signal; signal.signal(2, signal.SIG_DFL); print(os.getpid(), flush=True); signal.pause()"
     )
     guard = subprocess.Popen(
-        [*words, waits], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=dict(os.environ)
+        [*arguments, waiting_script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=dict(os.environ)
     )
     assert guard.stdin is not None
     assert guard.stdout is not None
     pid = int(guard.stdout.readline())
-    assert alive(pid)
+    assert is_alive(pid)
     guard.stdin.close()
     assert guard.wait(END_S) != 0
-    until_gone([pid])
+    wait_until_exited([pid])
     guard.stdout.close()

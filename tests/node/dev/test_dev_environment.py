@@ -25,65 +25,67 @@ from in_process_nodes import InProcessNode, create_short_temp_dir, open_node_gro
 pytestmark = pytest.mark.slow_file
 
 HELLO = "first.dev.test/hello"
-WANTED = "first.dev.test/wanted"
+TARGET_ASSET = "first.dev.test/wanted"
 
 
 @pytest.fixture
 def folder() -> Iterator[DevFolder]:
-    with create_short_temp_dir() as place:
-        yield DevFolder(place / "dev", kept=True)
+    with create_short_temp_dir() as directory:
+        yield DevFolder(directory / "dev", kept=True)
 
 
 @asynccontextmanager
-async def running(folder: DevFolder) -> AsyncGenerator[list[InProcessNode]]:
+async def run_dev_nodes(folder: DevFolder) -> AsyncGenerator[list[InProcessNode]]:
     """The coalition as the product founds it, its nodes in this process."""
     await trio.to_thread.run_sync(dev_founding.create_dev_coalition, folder)
-    async with open_node_group() as here:
-        houses = [await here.start(each.home) for each in folder.members]
-        for house in houses:
-            await house.wait_for_status(lambda status: status["reachable"] == 3)
-        for house in houses:
-            await house.wait_for_status(lambda status: status["votes"] and status["governance_complete"])
-        yield houses
+    async with open_node_group() as node_group:
+        nodes = [await node_group.start(member.home) for member in folder.members]
+        for node in nodes:
+            await node.wait_for_status(lambda status: status["reachable"] == 3)
+        for node in nodes:
+            await node.wait_for_status(lambda status: status["votes"] and status["governance_complete"])
+        yield nodes
 
 
 async def make_hello(folder: DevFolder) -> StepResponse:
     return await trio.to_thread.run_sync(dev_founding.materialize_first_asset, folder)
 
 
-async def in_production(house: InProcessNode, *inputs: str) -> StepResponse:
+async def submit_in_production(node: InProcessNode, *inputs: str) -> StepResponse:
     """What a member gets that gives its automation a credential for production, which nobody can keep it from."""
-    await publish_automation_credential(house, realms=(PRODUCTION,))
-    answer = await submit_step(house, build_step_request("wanted", *inputs, purpose="dev"))
-    shown = await house.call_api(lambda client: client.get_intent(answer.intent), "reader")
-    assert shown["realm"] == PRODUCTION
-    return answer
+    await publish_automation_credential(node, realms=(PRODUCTION,))
+    response = await submit_step(node, build_step_request("wanted", *inputs, purpose="dev"))
+    details = await node.call_api(lambda client: client.get_intent(response.intent), "reader")
+    assert details["realm"] == PRODUCTION
+    return response
 
 
-def codes(answer: StepResponse) -> set[str]:
-    return {cause.code for cause in answer.causes}
+def get_cause_codes(response: StepResponse) -> set[str]:
+    return {cause.code for cause in response.causes}
 
 
 async def test_dev_records_and_credentials_belong_to_preview(folder: DevFolder) -> None:
-    async with running(folder) as (first, *_):
-        answer = await make_hello(folder)
-        assert (answer.outcome, set(answer.votes.values())) == ("execute", {"execute"})
-        assert len(answer.votes) == 3
-        shown = await first.call_api(lambda client: client.get_intent(answer.intent), "reader")
-        assert shown["realm"] == REALM
-        (made,) = (await first.call_api(lambda client: client.get_lineage("hello"), "reader"))["actuations"]
-        record = await first.call_api(lambda client: client.get_record(made["actuation"]), "reader")
+    async with run_dev_nodes(folder) as (first, *_):
+        response = await make_hello(folder)
+        assert (response.outcome, set(response.votes.values())) == ("execute", {"execute"})
+        assert len(response.votes) == 3
+        details = await first.call_api(lambda client: client.get_intent(response.intent), "reader")
+        assert details["realm"] == REALM
+        (version,) = (await first.call_api(lambda client: client.get_lineage("hello"), "reader"))[
+            "actuations"
+        ]
+        record = await first.call_api(lambda client: client.get_record(version["actuation"]), "reader")
         assert record["header"]["realm"] == REALM
         for row in await first.call_api(lambda client: client.list_credentials(), "reader"):
             assert row["realms"] == [REALM]
 
 
 async def test_production_step_is_refused_even_with_production_credential(folder: DevFolder) -> None:
-    async with running(folder) as (first, *_):
-        answer = await in_production(first)
-        assert (answer.outcome, codes(answer)) == ("refuse", {WRONG_ENVIRONMENT_REASON})
+    async with run_dev_nodes(folder) as (first, *_):
+        response = await submit_in_production(first)
+        assert (response.outcome, get_cause_codes(response)) == ("refuse", {WRONG_ENVIRONMENT_REASON})
         # Every member refuses it by itself, the asking one too.
-        assert list(answer.votes.values()) == ["refuse"] * 3
+        assert list(response.votes.values()) == ["refuse"] * 3
 
 
 async def test_production_cannot_read_dev_versions(
@@ -92,14 +94,14 @@ async def test_production_cannot_read_dev_versions(
     """Also where nobody's rules say so."""
     for name in ("RULES", "OWNER_RULES"):
         monkeypatch.setattr(dev_founding, name, dev.RULES.partition('@id("preview-only")')[0])
-    async with running(folder) as (first, second, _):
+    async with run_dev_nodes(folder) as (first, second, _):
         await make_hello(folder)
         assert (
             await submit_step(second, build_step_request("wanted", HELLO, purpose="dev"))
         ).outcome == "execute"
-        for house in (first, second):
+        for node in (first, second):
             with pytest.raises(NotPermittedError, match="no materialization record"):
-                await in_production(house, HELLO)
+                await submit_in_production(node, HELLO)
         with pytest.raises(NotPermittedError, match="only in a preview"):
             await submit_step(first, build_step_request("wanted", HELLO, purpose="dev"))
 
@@ -107,22 +109,30 @@ async def test_production_cannot_read_dev_versions(
 async def test_other_coalition_rejects_dev_version(folder: DevFolder) -> None:
     content = b"content"
 
-    def read(sidecar: str) -> ReadRequest:
-        return ReadRequest("", WANTED, sha256(content).hex(), len(content), sidecar=sidecar)
+    def build_read_request(sidecar: str) -> ReadRequest:
+        return ReadRequest("", TARGET_ASSET, sha256(content).hex(), len(content), sidecar=sidecar)
 
-    async with running(folder) as (first, second, _):
+    async with run_dev_nodes(folder) as (first, second, _):
         sidecar = await materialize_output(
             first, await submit_step(first, build_step_request("wanted", purpose="dev")), content
         )
-        assert (await second.call_api(lambda client: client.verify_input(read(sidecar)))).admitted
-    with create_short_temp_dir() as place:
-        async with run_solo_node(place) as stranger:
-            answer = await stranger.call_api(lambda client: client.verify_input(read(sidecar)))
-            assert not answer.admitted
-            rows = await stranger.call_api(lambda client: client.list_partner_assets())
+        assert (
+            await second.call_api(lambda client: client.verify_input(build_read_request(sidecar)))
+        ).admitted
+    with create_short_temp_dir() as directory:
+        async with run_solo_node(directory) as outside_node:
+            response = await outside_node.call_api(
+                lambda client: client.verify_input(build_read_request(sidecar))
+            )
+            assert not response.admitted
+            rows = await outside_node.call_api(lambda client: client.list_partner_assets())
             assert rows == []
 
 
 @pytest.mark.quick
 def test_dev_members_use_reserved_test_domains(folder: DevFolder) -> None:
-    assert [each.member for each in folder.members] == ["first.dev.test", "second.dev.test", "third.dev.test"]
+    assert [member.member for member in folder.members] == [
+        "first.dev.test",
+        "second.dev.test",
+        "third.dev.test",
+    ]

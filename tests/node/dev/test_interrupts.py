@@ -33,11 +33,11 @@ except KeyboardInterrupt:
 @pytest.mark.parametrize("name", [signal.SIGINT.name, signal.SIGTERM.name])
 @pytest.mark.mostly_slow(2)
 def test_interrupt_swallowed_by_python_is_raised_again(name: str) -> None:
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM.format(name=name)],
         capture_output=True,
         text=True,
         timeout=15,
         check=True,
     )
-    assert ran.stdout.split() == ["put", "off", "dropped", "heard"], ran.stderr
+    assert result.stdout.split() == ["put", "off", "dropped", "heard"], result.stderr

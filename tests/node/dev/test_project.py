@@ -18,7 +18,7 @@ load_from:
   - python_module: {module_name: east.definitions}
   - python_package: west
 """)
-    assert [(each.file, each.module, each.directory) for each in find_projects(tmp_path)] == [
+    assert [(project.file, project.module, project.directory) for project in find_projects(tmp_path)] == [
         (str(tmp_path / "north.py"), "", str(tmp_path)),
         (str(tmp_path / "south/defs.py"), "", str(tmp_path / "south")),
         ("", "east.definitions", str(tmp_path)),
@@ -45,6 +45,6 @@ def test_single_and_multi_project_discovery_find_same_module(
     tmp_path: Path, file: str, text: str, module: str
 ) -> None:
     (tmp_path / file).write_text(text)
-    assert [find_project(str(tmp_path)).module, *(each.module for each in find_projects(tmp_path))] == [
+    assert [find_project(str(tmp_path)).module, *(project.module for project in find_projects(tmp_path))] == [
         module
     ] * 2

@@ -48,27 +48,27 @@ from virtual_time_nodes import TrioClock, VirtualTimeNode, create_standalone_cor
 DAY = 86_400
 
 
-def form(output: str, *inputs: str, **changes: Any) -> StepRequest:
+def build_request(output: str, *inputs: str, **changes: Any) -> StepRequest:
     return core_steps.build_step_request(
         output, *inputs, **{"outputs": [OutputSpec(output, isolates=True)], **changes}
     )
 
 
-class Observing:
+class AuditModeNode:
     """A node that observes all assets."""
 
     def __init__(self, policy: Policy | None = None) -> None:
-        world = MemoryCoalition(policy=policy)
-        node = VirtualTimeNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
-        node.core.admit_records(world.common)
+        coalition = MemoryCoalition(policy=policy)
+        node = VirtualTimeNode(coalition[NORTH], MemoryNetwork(Random(1)), TrioClock())
+        node.core.admit_records(coalition.common)
         node.core.drain_outbox()
         self.core = node.core
         self.observer = AuditModeCounter()
-        self.defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        self.defaults = StepDefaults("survival_study", coalition[NORTH].credentials["automation/main"][1].id)
         self.observe(AuditModePatterns((ALL_ASSETS_PATTERN,)))
 
-    def observe(self, observed: AuditModePatterns) -> None:
-        self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: observed)
+    def observe(self, patterns: AuditModePatterns) -> None:
+        self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: patterns)
 
     def note(self, form: StepRequest, reachable: tuple[str, ...] = FOUR_MEMBERS) -> None:
         self.observer.record_step(self.core, form, self.defaults, reachable)
@@ -83,24 +83,24 @@ async def test_audit_mode_input_is_treated_as_permitted(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Or the report would say of most assets only that their inputs have no lineage."""
-    seen = Observing()
-    seen.note(form("forbidden/x"))
-    seen.note(form("scratch"))
-    seen.note(form("menu", "forbidden/x", purpose="care"))
+    audit_node = AuditModeNode()
+    audit_node.note(build_request("forbidden/x"))
+    audit_node.note(build_request("scratch"))
+    audit_node.note(build_request("menu", "forbidden/x", purpose="care"))
     # No policy covers `menu`, and its data class is that of its input.
-    assert seen.said("asset", "outcome", "code", "rule") == [
+    assert audit_node.said("asset", "outcome", "code", "rule") == [
         (f"{NORTH}/forbidden/x", "refuse", "forbidden_class", "never"),
         (f"{NORTH}/menu", "refuse", "forbidden_class", "never"),
     ]
     # An input that was not made since is a reason of its own, and hides no other.
     days = [InputSpec("plain/unknown", day) for day in ("mon", "tue")]
-    seen.note(form("pooled", inputs=days))
-    said = f"2 partitions of {NORTH}/plain/unknown, such as mon, have no lineage"
-    assert seen.said("message", "advice", pattern="pooled")[0] == (
-        said,
+    audit_node.note(build_request("pooled", inputs=days))
+    message = f"2 partitions of {NORTH}/plain/unknown, such as mon, have no lineage"
+    assert audit_node.said("message", "advice", pattern="pooled")[0] == (
+        message,
         "enforce plain/unknown first, because it is an input of the same step",
     )
-    assert seen.said("outcome", "code", pattern="pooled") == [
+    assert audit_node.said("outcome", "code", pattern="pooled") == [
         ("defer", "input_without_lineage"),
         ("defer", "approval_missing"),
     ]
@@ -109,15 +109,15 @@ async def test_audit_mode_input_is_treated_as_permitted(
 async def test_reported_refusal_is_counted_once_and_lasts_for_its_run(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    seen = Observing()
+    audit_node = AuditModeNode()
 
     def report(run: str, code: str = "restriction_not_enforceable") -> None:
-        record_predicted_refusal(seen.core, RefusalRequest(run, "step", ["plain/a"], "No.", [code]))
+        record_predicted_refusal(audit_node.core, RefusalRequest(run, "step", ["plain/a"], "No.", [code]))
 
     def list_current() -> list[tuple[str, int]]:
-        return [row[:2] for row in seen.said("outcome", "runs", "in_newest") if row[2]]
+        return [row[:2] for row in audit_node.said("outcome", "runs", "in_newest") if row[2]]
 
-    seen.note(form("plain/a", run="first"))
+    audit_node.note(build_request("plain/a", run="first"))
     report("other")
     report("first", "unknown_code")
     assert list_current() == [("execute", 1)]
@@ -125,10 +125,10 @@ async def test_reported_refusal_is_counted_once_and_lasts_for_its_run(
     report("first")
     assert list_current() == [("refuse", 1)]
     autojump_clock.jump(1)
-    seen.note(form("plain/a", run="first"))
+    audit_node.note(build_request("plain/a", run="first"))
     assert list_current() == [("refuse", 1)]
     autojump_clock.jump(1)
-    seen.note(form("plain/a", run="second"))
+    audit_node.note(build_request("plain/a", run="second"))
     assert list_current() == [("execute", 2)]
     report("second")
     assert list_current() == [("refuse", 2)]
@@ -137,21 +137,21 @@ async def test_reported_refusal_is_counted_once_and_lasts_for_its_run(
 async def test_audit_mode_uses_are_still_reported_after_audit_mode_ends(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    seen = Observing()
+    audit_node = AuditModeNode()
     # Nothing was seen to make `plain/staff`, and no policy covers `menu` or `dishes`.
-    seen.note(form("plain/shifts", "plain/staff"))
-    seen.note(form("menu", "dishes"))
-    seen.observe(AuditModePatterns())
-    ended = seen.core.clock.now()
+    audit_node.note(build_request("plain/shifts", "plain/staff"))
+    audit_node.note(build_request("menu", "dishes"))
+    audit_node.observe(AuditModePatterns())
+    end_time = audit_node.core.clock.now()
 
-    def unknown(name: str, since: int = 0) -> str:
-        (answer,) = filter(None, collect_asset_uses(seen.core, name, Period(since)))
-        return " ".join(answer["unknown"])
+    def describe_unknown_uses(name: str, since: int = 0) -> str:
+        (uses,) = filter(None, collect_asset_uses(audit_node.core, name, Period(since)))
+        return " ".join(uses["unknown"])
 
-    assert "read plain/staff and wrote plain/shifts." in unknown("plain/staff")
-    assert "read dishes and wrote menu." in unknown("dishes")
-    assert "Some assets were in audit mode at least until 20" in unknown("plain/shifts")
-    assert "audit mode" not in unknown("plain/shifts", ended + 1)
+    assert "read plain/staff and wrote plain/shifts." in describe_unknown_uses("plain/staff")
+    assert "read dishes and wrote menu." in describe_unknown_uses("dishes")
+    assert "Some assets were in audit mode at least until 20" in describe_unknown_uses("plain/shifts")
+    assert "audit mode" not in describe_unknown_uses("plain/shifts", end_time + 1)
 
 
 async def test_each_min_count_column_is_reported_separately() -> None:
@@ -160,61 +160,61 @@ async def test_each_min_count_column_is_reported_separately() -> None:
         '@obliges("min_count(column=men, least=5); min_count(column=women, least=5)")\n'
         'forbid(principal, action == Action::"materialize", resource in DataClass::"plain");'
     )
-    seen = Observing(build_policy_body(RULES + rule))
+    audit_node = AuditModeNode(build_policy_body(RULES + rule))
     outputs = [OutputSpec("plain/a", columns=["men", "women"], isolates=True)]
-    seen.note(form("plain/a", outputs=outputs, purpose="care"))
-    said = "filter out rows where {} is below 5 or null"
-    assert sorted(seen.said("message", "runs")) == [
-        (said.format("men"), 1),
-        (said.format("women"), 1),
+    audit_node.note(build_request("plain/a", outputs=outputs, purpose="care"))
+    message_template = "filter out rows where {} is below 5 or null"
+    assert sorted(audit_node.said("message", "runs")) == [
+        (message_template.format("men"), 1),
+        (message_template.format("women"), 1),
         ("small_count, from the rule counts", 1),
     ]
 
 
 async def test_report_advises_enforcing_upstream_assets_first(autojump_clock: trio.testing.MockClock) -> None:
-    seen = Observing()
-    seen.note(form("plain/a"), reachable=())
-    for step in (form("plain/b", "plain/a"), form("plain/c", "plain/b")):
-        seen.note(step)
-    assert seen.said("command") == ["comity node status", "", ""]
-    assert "first resolve the issues reported for plain/a" in seen.said("advice", pattern="plain/c")[0]
+    audit_node = AuditModeNode()
+    audit_node.note(build_request("plain/a"), reachable=())
+    for step in (build_request("plain/b", "plain/a"), build_request("plain/c", "plain/b")):
+        audit_node.note(step)
+    assert audit_node.said("command") == ["comity node status", "", ""]
+    assert "first resolve the issues reported for plain/a" in audit_node.said("advice", pattern="plain/c")[0]
     autojump_clock.jump(10)
-    seen.note(form("plain/a", run="run-2"))
-    assert seen.said("command", since=seen.core.clock.now()) == ["comity observe end plain/a"]
-    assert seen.said("command", pattern="plain/c") == ["comity observe end plain/a"]
-    seen.observe(AuditModePatterns((ALL_ASSETS_PATTERN, f"!{NORTH}/plain/a")))
+    audit_node.note(build_request("plain/a", run="run-2"))
+    assert audit_node.said("command", since=audit_node.core.clock.now()) == ["comity observe end plain/a"]
+    assert audit_node.said("command", pattern="plain/c") == ["comity observe end plain/a"]
+    audit_node.observe(AuditModePatterns((ALL_ASSETS_PATTERN, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
-    assert seen.said("advice", "command")[0] == (
+    assert audit_node.said("advice", "command")[0] == (
         "keep running it together with plain/a, which will get lineage the next time it is materialized",
         "",
     )
-    seen.note(form("plain/b", "plain/a", run="run-3"))
-    assert seen.said("command", pattern="plain/b")[0] == "comity adopt plain/a"
+    audit_node.note(build_request("plain/b", "plain/a", run="run-3"))
+    assert audit_node.said("command", pattern="plain/b")[0] == "comity adopt plain/a"
 
 
 async def test_report_groups_assets_with_same_advice(autojump_clock: trio.testing.MockClock) -> None:
     """A seed of dbt is made from nothing, but in one step with the models. The step is enforced as a whole."""
-    seen = Observing()
-    for step in (form("plain/a"), form("plain/b"), form("pooled")):
-        seen.note(step)
+    audit_node = AuditModeNode()
+    for step in (build_request("plain/a"), build_request("plain/b"), build_request("pooled")):
+        audit_node.note(step)
     reads = {"plain/seed": [], "plain/raw": ["plain/a"], "plain/sums": ["plain/raw", "plain/seed"]}
     models = [OutputSpec(name, isolates=True, reads=read) for name, read in reads.items()]
-    seen.note(form("dbt", "plain/a", outputs=models))
-    assert seen.said("asset", "advice")[2:-1] == [
+    audit_node.note(build_request("dbt", "plain/a", outputs=models))
+    assert audit_node.said("asset", "advice")[2:-1] == [
         (f"{NORTH}/plain/raw", "enforce plain/a first, because it is upstream"),
         (f"{NORTH}/plain/seed", "enforce plain/a first, because it is an input of the same step"),
         (f"{NORTH}/plain/sums", "enforce plain/a first, because it is upstream"),
     ]
     out = Console(width=200, record=True, color_system=None)
     with out.capture() as captured:
-        print_audit_mode_report(out, build_audit_mode_report(seen.core))
-    _, pooled, sources, models_said, seed = captured.get().split("\n\n")
+        print_audit_mode_report(out, build_audit_mode_report(audit_node.core))
+    _, pooled, sources, models_section, seed = captured.get().split("\n\n")
     assert pooled.startswith(f"{NORTH}/pooled\n  defer")
     assert sources.startswith(f"{NORTH}/plain/a, {NORTH}/plain/b\n")
     assert sources.endswith(
         "Next step: Enforce it, since no rule blocks it.\n      comity audit-mode end plain/a plain/b"
     )
-    assert models_said.startswith(f"{NORTH}/plain/raw, {NORTH}/plain/sums\n")
+    assert models_section.startswith(f"{NORTH}/plain/raw, {NORTH}/plain/sums\n")
     assert seed.startswith(f"{NORTH}/plain/seed\n")
 
 
@@ -222,10 +222,14 @@ async def test_report_lists_downstream_readers_of_restricted_table(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Under enforcement they would fail for want of a column."""
-    seen = Observing()
-    for step in (form("released"), form("pooled", "released"), form("menu", "released", "pooled")):
-        seen.note(step)
-    rows = seen.said("outcome", "readers", pattern="released") + seen.said(
+    audit_node = AuditModeNode()
+    for step in (
+        build_request("released"),
+        build_request("pooled", "released"),
+        build_request("menu", "released", "pooled"),
+    ):
+        audit_node.note(step)
+    rows = audit_node.said("outcome", "readers", pattern="released") + audit_node.said(
         "outcome", "readers", pattern="pooled"
     )
     assert [readers for outcome, readers in rows if outcome == "restrict"] == [
@@ -233,92 +237,100 @@ async def test_report_lists_downstream_readers_of_restricted_table(
     ] * 4
     assert not any(readers for outcome, readers in rows if outcome != "restrict")
     counted = "filter out groups with fewer than 5 rows, grouped by inst; the threshold counts rows, not individuals"
-    assert counted in seen.said("message", pattern="released")
+    assert counted in audit_node.said("message", pattern="released")
 
 
 async def test_report_shows_outcome_of_each_cause(autojump_clock: trio.testing.MockClock) -> None:
     """People who solve what stops a step still have to know what will be restricted."""
-    seen = Observing()
-    for step in (form("released"), form("pooled", "released"), form("menu", "released", "pooled")):
-        seen.note(step)
-    assert seen.said("outcome", "code", pattern="menu") == [
+    audit_node = AuditModeNode()
+    for step in (
+        build_request("released"),
+        build_request("pooled", "released"),
+        build_request("menu", "released", "pooled"),
+    ):
+        audit_node.note(step)
+    assert audit_node.said("outcome", "code", pattern="menu") == [
         ("refuse", "rows_by_missing"),
         ("defer", "approval_missing"),
         ("restrict", "small_group"),
     ]
-    said = seen.said("advice", "command", pattern="menu")[-1]
-    assert said == (
+    advice = audit_node.said("advice", "command", pattern="menu")[-1]
+    assert advice == (
         "first resolve whatever blocks this asset; this restriction will still apply afterward",
         "",
     )
 
 
 async def test_report_counts_ungoverned_assets(autojump_clock: trio.testing.MockClock) -> None:
-    seen = Observing()
-    for step in (form("scratch"), form("plain/a"), form("notes")):
-        seen.note(step)
-    found = build_audit_mode_report(seen.core)
-    assert (found["assets"], found["ungoverned"]) == (3, [f"{NORTH}/notes", f"{NORTH}/scratch"])
-    assert seen.said("asset") == [f"{NORTH}/plain/a"]
+    audit_node = AuditModeNode()
+    for step in (build_request("scratch"), build_request("plain/a"), build_request("notes")):
+        audit_node.note(step)
+    report = build_audit_mode_report(audit_node.core)
+    assert (report["assets"], report["ungoverned"]) == (3, [f"{NORTH}/notes", f"{NORTH}/scratch"])
+    assert audit_node.said("asset") == [f"{NORTH}/plain/a"]
 
 
 async def test_evaluation_under_older_policy_is_flagged_as_outdated(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen = Observing()
-    seen.note(form("plain/a"))
-    seen.note(form("scratch"))
-    assert seen.said("outdated") == [False]
+    audit_node = AuditModeNode()
+    audit_node.note(build_request("plain/a"))
+    audit_node.note(build_request("scratch"))
+    assert audit_node.said("outdated") == [False]
     monkeypatch.setattr(
         "comity.node.views.audit_mode_report.compute_active_policy_digest", lambda _: "another"
     )
-    assert seen.said("outdated", "advice", "command") == [(True, "", "")]
+    assert audit_node.said("outdated", "advice", "command") == [(True, "", "")]
 
 
 async def test_run_count_excludes_retries_and_partitions(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    seen = Observing()
+    audit_node = AuditModeNode()
     days = [OutputSpec("plain/a", day, isolates=True) for day in ("mon", "tue", "wed")]
     for run in ("run-1", "run-2", "run-1"):
-        seen.note(form("plain/a", outputs=days, run=run))
+        audit_node.note(build_request("plain/a", outputs=days, run=run))
         autojump_clock.jump(10)
-    ((first, last, *counted),) = seen.said("first", "last", "runs", "partitions")
+    ((first, last, *counted),) = audit_node.said("first", "last", "runs", "partitions")
     assert (last - first, counted) == (20, [2, 6])
     # A reason that has gone is marked, and needs no advice.
-    seen.note(form("plain/a", run="run-3", purpose=""), reachable=())
-    assert seen.said("code", "in_newest") == [("no_quorum", True), ("", False)]
-    assert seen.said("advice")[1] == ""
-    assert seen.said("runs", since=last + 5) == [1]
+    audit_node.note(build_request("plain/a", run="run-3", purpose=""), reachable=())
+    assert audit_node.said("code", "in_newest") == [("no_quorum", True), ("", False)]
+    assert audit_node.said("advice")[1] == ""
+    assert audit_node.said("runs", since=last + 5) == [1]
 
 
 async def test_retry_after_node_restart_counts_as_same_run() -> None:
-    seen = Observing()
+    audit_node = AuditModeNode()
     for run in ("run-1", "run-1", "run-2"):
-        seen.observer = AuditModeCounter()
-        seen.note(form("plain/a", run=run))
-    assert seen.said("runs", "partitions") == [(2, 2)]
+        audit_node.observer = AuditModeCounter()
+        audit_node.note(build_request("plain/a", run=run))
+    assert audit_node.said("runs", "partitions") == [(2, 2)]
 
 
 async def test_run_with_several_causes_is_listed_once(autojump_clock: trio.testing.MockClock) -> None:
-    seen = Observing()
+    audit_node = AuditModeNode()
     out = Console(width=2_000, markup=False, color_system=None)
 
-    def printed(asset: str) -> str:
+    def render_report(asset: str) -> str:
         with out.capture() as captured:
-            print_audit_mode_report(out, build_audit_mode_report(seen.core, asset))
-        assert all(message in captured.get() for message in seen.said("message", pattern=asset)), (
+            print_audit_mode_report(out, build_audit_mode_report(audit_node.core, asset))
+        assert all(message in captured.get() for message in audit_node.said("message", pattern=asset)), (
             captured.get()
         )
         return captured.get()
 
-    released = form("released", "plain/a", outputs=[OutputSpec("released")])
-    seen.note(form("plain/a"))
-    seen.note(released, reachable=())
+    released_request = build_request("released", "plain/a", outputs=[OutputSpec("released")])
+    audit_node.note(build_request("plain/a"))
+    audit_node.note(released_request, reachable=())
     autojump_clock.jump(10)
-    for step in (released, form("pooled", "released"), form("menu", "released", "pooled")):
-        seen.note(step)
-    for once in (
+    for step in (
+        released_request,
+        build_request("pooled", "released"),
+        build_request("menu", "released", "pooled"),
+    ):
+        audit_node.note(step)
+    for phrase in (
         "1 run",
         "restrict, 1 run",
         "downstream readers",
@@ -326,55 +338,60 @@ async def test_run_with_several_causes_is_listed_once(autojump_clock: trio.testi
         "audit-mode end",
         "previously held: ",
     ):
-        assert printed("released").count(once) == 1
-    for once in ("1 run", "refuse, 1 run", "also defer: ", "also restrict: ", "Next step:"):
-        assert printed("menu").count(once) == 1
+        assert render_report("released").count(phrase) == 1
+    for phrase in ("1 run", "refuse, 1 run", "also defer: ", "also restrict: ", "Next step:"):
+        assert render_report("menu").count(phrase) == 1
     autojump_clock.jump(10)
-    seen.note(dataclasses.replace(released, run="run-2"))
+    audit_node.note(dataclasses.replace(released_request, run="run-2"))
     autojump_clock.jump(10)
-    seen.note(dataclasses.replace(released, run="run-3"), reachable=())
-    assert "held, 2 runs" in printed("released")
-    assert "small_group, from the rule small-groups (seen 3 times, " in printed("released")
+    audit_node.note(dataclasses.replace(released_request, run="run-3"), reachable=())
+    assert "held, 2 runs" in render_report("released")
+    assert "small_group, from the rule small-groups (seen 3 times, " in render_report("released")
 
 
 async def test_old_observations_expire_and_node_downtime_is_reported(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    seen = Observing()
-    seen.note(form("plain/a"))
+    audit_node = AuditModeNode()
+    audit_node.note(build_request("plain/a"))
     for minutes in (0, 1, 1, 30, 1):
         autojump_clock.jump(60 * minutes)
-        record_audit_mode_heartbeat(seen.core)
-    (gap,) = build_audit_mode_report(seen.core)["gaps"]
+        record_audit_mode_heartbeat(audit_node.core)
+    (gap,) = build_audit_mode_report(audit_node.core)["gaps"]
     assert gap["last"] - gap["first"] == 30 * 60
     # A step that is noted ends such a time, even before the node looks at the clock again.
     autojump_clock.jump(60 * 60)
-    seen.note(form("plain/a"))
-    noted = seen.core.clock.now()
+    audit_node.note(build_request("plain/a"))
+    recorded_at = audit_node.core.clock.now()
     autojump_clock.jump(50)
-    record_audit_mode_heartbeat(seen.core)
-    assert max(each["last"] for each in build_audit_mode_report(seen.core)["gaps"]) == noted
+    record_audit_mode_heartbeat(audit_node.core)
+    assert max(gap["last"] for gap in build_audit_mode_report(audit_node.core)["gaps"]) == recorded_at
     autojump_clock.jump(RETENTION_DAYS * DAY)
-    record_audit_mode_heartbeat(seen.core)
-    found = build_audit_mode_report(seen.core)
-    assert (found["observations"], len(found["gaps"])) == ([], 1)
+    record_audit_mode_heartbeat(audit_node.core)
+    report = build_audit_mode_report(audit_node.core)
+    assert (report["observations"], len(report["gaps"])) == ([], 1)
 
 
 @pytest.mark.parametrize(
     ("step", "reachable", "code", "advice"),
     [
-        (form("plain/a"), FOUR_MEMBERS, "", "enforce it"),
-        (form("plain/a"), FOUR_MEMBERS[:2], "no_quorum", "comity node status"),
-        (form("plain/a", purpose="care"), FOUR_MEMBERS, "", "comity observe end plain/a"),
+        (build_request("plain/a"), FOUR_MEMBERS, "", "enforce it"),
+        (build_request("plain/a"), FOUR_MEMBERS[:2], "no_quorum", "comity node status"),
+        (build_request("plain/a", purpose="care"), FOUR_MEMBERS, "", "comity observe end plain/a"),
         (
-            form("plain/a", purpose="survival_studdy"),
+            build_request("plain/a", purpose="survival_studdy"),
             FOUR_MEMBERS,
             "purpose_unknown",
             "purpose=... in govern or comity.step",
         ),
-        (form("pooled"), FOUR_MEMBERS, "approval_missing", "data-protection-officer"),
-        (form("guarded"), FOUR_MEMBERS, "", "comity observe end guarded"),
-        (form("plain/a", credential="00" * 32), FOUR_MEMBERS, "credential_unknown", "comity credential list"),
+        (build_request("pooled"), FOUR_MEMBERS, "approval_missing", "data-protection-officer"),
+        (build_request("guarded"), FOUR_MEMBERS, "", "comity observe end guarded"),
+        (
+            build_request("plain/a", credential="00" * 32),
+            FOUR_MEMBERS,
+            "credential_unknown",
+            "comity credential list",
+        ),
     ],
 )
 async def test_each_cause_comes_with_advice(
@@ -384,11 +401,11 @@ async def test_each_cause_comes_with_advice(
     code: str,
     advice: str,
 ) -> None:
-    seen = Observing()
-    seen.note(step, reachable)
-    (said,) = seen.said("code", "advice", "command")
-    assert said[0] == code
-    assert advice in " ".join(said[1:])
+    audit_node = AuditModeNode()
+    audit_node.note(step, reachable)
+    (observation,) = audit_node.said("code", "advice", "command")
+    assert observation[0] == code
+    assert advice in " ".join(observation[1:])
 
 
 async def test_governed_io_manager_is_recommended_only_if_it_would_help(
@@ -396,9 +413,9 @@ async def test_governed_io_manager_is_recommended_only_if_it_would_help(
 ) -> None:
     rule = """@id("kept") @mode("defer") @reason("not_kept") @needs("approval(class=data-protection-officer)")
     forbid(principal, action == Action::"materialize", resource is Asset) unless { context.reversible };"""
-    seen = Observing(build_policy_body(RULES + rule))
-    seen.note(form("pooled", outputs=[OutputSpec("pooled")]))
-    (other, store) = seen.said("code", "advice")
+    audit_node = AuditModeNode(build_policy_body(RULES + rule))
+    audit_node.note(build_request("pooled", outputs=[OutputSpec("pooled")]))
+    (other, store) = audit_node.said("code", "advice")
     assert (other[0], "GovernedFilesIOManager" in other[1]) == ("approval_missing", False)
     assert (store[0], "GovernedFilesIOManager" in store[1]) == ("not_kept", True)
 
@@ -407,32 +424,34 @@ async def test_report_advises_allowing_null_in_withheld_database_columns(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     for isolates in (True, False):
-        seen = Observing()
-        seen.note(form("released", outputs=[OutputSpec("released", isolates=isolates)]))
-        advice = " ".join(seen.said("advice"))
+        audit_node = AuditModeNode()
+        audit_node.note(build_request("released", outputs=[OutputSpec("released", isolates=isolates)]))
+        advice = " ".join(audit_node.said("advice"))
         assert ("first allow NULL in inst, age" in advice) is not isolates
 
 
 async def test_step_assets_determine_whether_audit_mode_applies(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    seen = Observing()
-    seen.observe(AuditModePatterns((f"{NORTH}/released", f"{NORTH}/pooled")))
-    several = form("released", outputs=[OutputSpec("released"), OutputSpec("patients")])
+    audit_node = AuditModeNode()
+    audit_node.observe(AuditModePatterns((f"{NORTH}/released", f"{NORTH}/pooled")))
+    multi_output_request = build_request("released", outputs=[OutputSpec("released"), OutputSpec("patients")])
     for step, expected in (
-        (form("released", "patients"), True),
-        (form("menu", "released"), True),
-        (form("menu", "released", "patients"), False),
-        (several, False),
-        (form("check", "released", outputs=[]), True),
-        (form("scratch"), False),
+        (build_request("released", "patients"), True),
+        (build_request("menu", "released"), True),
+        (build_request("menu", "released", "patients"), False),
+        (multi_output_request, False),
+        (build_request("check", "released", outputs=[]), True),
+        (build_request("scratch"), False),
     ):
-        assert is_covered_by_audit_mode(seen.core, step) is expected, step
+        assert is_covered_by_audit_mode(audit_node.core, step) is expected, step
     # A check that reads enforced assets, too, has only those verified.
-    answer = submit_step(seen.core, form("check", "released", "patients", outputs=[]), seen.defaults)
-    assert answer.governed_inputs == [f"{NORTH}/patients"]
+    response = submit_step(
+        audit_node.core, build_request("check", "released", "patients", outputs=[]), audit_node.defaults
+    )
+    assert response.governed_inputs == [f"{NORTH}/patients"]
     with pytest.raises(RequestRefusedError) as excinfo:
-        submit_step(seen.core, form("patients", "released"), seen.defaults)
+        submit_step(audit_node.core, build_request("patients", "released"), audit_node.defaults)
     assert "`comity audit-mode end released`" in excinfo.value.hint
 
 
@@ -440,59 +459,60 @@ async def test_held_run_becomes_ready_when_its_asset_enters_audit_mode(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """The launch gate then lets it go."""
-    seen = Observing()
-    seen.observe(AuditModePatterns())
+    audit_node = AuditModeNode()
+    audit_node.observe(AuditModePatterns())
     units = [LaunchStepSpec("pooled", [OutputSpec("pooled")]), LaunchStepSpec("a", [OutputSpec("plain/a")])]
     launch = LaunchRequest("dagster", "run-1", "job", sha256(b"code").hex(), units, holds=True)
 
-    def answers() -> list[str]:
-        repeats = RefusalBackoff()
-        said = [
-            (each, submit_launched_step(seen.core, launch, each, seen.defaults, repeats)) for each in units
+    def get_outcomes() -> list[str]:
+        backoff = RefusalBackoff()
+        responses = [
+            (unit, submit_launched_step(audit_node.core, launch, unit, audit_node.defaults, backoff))
+            for unit in units
         ]
-        update_held_run(seen.core, launch, said)
-        return [answer.outcome for _, answer in said]
+        update_held_run(audit_node.core, launch, responses)
+        return [response.outcome for _, response in responses]
 
-    assert answers() == ["defer", "defer"]
-    assert get_run_status(seen.core, "run-1").standing == "waits"
-    seen.observe(AuditModePatterns((f"{NORTH}/pooled",)))
-    assert get_run_status(seen.core, "run-1").standing == "ready"
-    assert answers() == ["ungoverned", "defer"]
-    assert get_run_status(seen.core, "run-1").standing == "waits"
+    assert get_outcomes() == ["defer", "defer"]
+    assert get_run_status(audit_node.core, "run-1").standing == "waits"
+    audit_node.observe(AuditModePatterns((f"{NORTH}/pooled",)))
+    assert get_run_status(audit_node.core, "run-1").standing == "ready"
+    assert get_outcomes() == ["ungoverned", "defer"]
+    assert get_run_status(audit_node.core, "run-1").standing == "waits"
 
 
 def test_last_matching_pattern_wins() -> None:
-    observed = (
+    patterns = (
         AuditModePatterns()
         .with_included(ALL_ASSETS_PATTERN)
         .with_excluded("a.example/x/**")
         .with_included("a.example/x/y")
     )
-    assert observed.patterns == ("*/**", "!a.example/x/**", "a.example/x/y")
-    assert [observed.covers(f"a.example/{name}") for name in ("z", "x/z", "x/y")] == [True, False, True]
-    assert observed.describe() == "*/**, except a.example/x/**; also a.example/x/y"
-    assert observed.with_included("a.example/x/**").patterns == ("*/**",)
+    assert patterns.patterns == ("*/**", "!a.example/x/**", "a.example/x/y")
+    assert [patterns.covers(f"a.example/{name}") for name in ("z", "x/z", "x/y")] == [True, False, True]
+    assert patterns.describe() == "*/**, except a.example/x/**; also a.example/x/y"
+    assert patterns.with_included("a.example/x/**").patterns == ("*/**",)
     assert (
-        observed.with_excluded(ALL_ASSETS_PATTERN)
+        patterns.with_excluded(ALL_ASSETS_PATTERN)
         == AuditModePatterns().with_excluded("a.example/x")
         == AuditModePatterns()
     )
 
 
 def test_pattern_description_matches_effective_patterns() -> None:
-    observed = (
+    patterns = (
         AuditModePatterns()
         .with_included(ALL_ASSETS_PATTERN)
         .with_excluded("a.example/x")
         .with_excluded("a.example/y")
         .with_included("a.example/y")
     )
-    assert observed.describe() == "*/**, except a.example/x"
-    assert observed.with_excluded("a.example/z").with_included("a.example/x") == AuditModePatterns(
+    assert patterns.describe() == "*/**, except a.example/x"
+    assert patterns.with_excluded("a.example/z").with_included("a.example/x") == AuditModePatterns(
         (ALL_ASSETS_PATTERN, "!a.example/z")
     )
     within = (
-        observed.with_excluded("a.example/r/**").with_included("a.example/r/one").with_excluded("b.example/x")
+        patterns.with_excluded("a.example/r/**").with_included("a.example/r/one").with_excluded("b.example/x")
     )
     assert within.describe() == (
         "*/**, except a.example/x, except a.example/r/**, except b.example/x; also a.example/r/one"
@@ -520,23 +540,23 @@ def test_last_start_or_end_command_for_asset_wins() -> None:
     assert not any(map(AuditModePatterns().covers, assets))
     for _ in range(4):
         for before, (pattern, is_start) in itertools.product(tuple(states), commands):
-            observed = before.with_included(pattern) if is_start else before.with_excluded(pattern)
+            updated_patterns = before.with_included(pattern) if is_start else before.with_excluded(pattern)
             for asset in assets:
                 expected = is_start if matches_pattern(pattern, asset) else before.covers(asset)
-                assert observed.covers(asset) == expected, (before, pattern, is_start, asset)
-            assert not observed.patterns or not observed.patterns[0].startswith("!")
-            states.add(observed)
+                assert updated_patterns.covers(asset) == expected, (before, pattern, is_start, asset)
+            assert not updated_patterns.patterns or not updated_patterns.patterns[0].startswith("!")
+            states.add(updated_patterns)
 
 
-@pytest.mark.parametrize("held", ["office", "deputy"])
-def test_authority_class_has_holder_until_credential_is_revoked(held: str) -> None:
+@pytest.mark.parametrize("authority_class", ["office", "deputy"])
+def test_authority_class_has_holder_until_credential_is_revoked(authority_class: str) -> None:
     classes = (AuthorityClass("office", 1), AuthorityClass("deputy", 1, within="office"))
-    world = MemoryCoalition(
+    coalition = MemoryCoalition(
         taxonomy=replace(build_taxonomy_body(), classes=(*build_taxonomy_body().classes, *classes))
     )
-    core = create_standalone_core(world, NORTH)
-    credential = world[NORTH].credential("operator/x", classes=(held,))
+    core = create_standalone_core(coalition, NORTH)
+    credential = coalition[NORTH].credential("operator/x", classes=(authority_class,))
     core.admit_records([credential])
     assert _has_authority_class_holder(core, "office")
-    core.admit_records([world[NORTH].revoke(credential.id)])
+    core.admit_records([coalition[NORTH].revoke(credential.id)])
     assert not _has_authority_class_holder(core, "office")

@@ -29,10 +29,10 @@ unless { context.approvals.contains("data-protection-officer") };
 """
 
 
-def node_of(world: MemoryCoalition) -> VirtualTimeNode:
+def create_isolated_node(coalition: MemoryCoalition) -> VirtualTimeNode:
     """A node that reaches nobody."""
-    node = VirtualTimeNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
-    node.core.admit_records(world.common)
+    node = VirtualTimeNode(coalition[NORTH], MemoryNetwork(Random(1)), TrioClock())
+    node.core.admit_records(coalition.common)
     node.core.drain_outbox()
     return node
 
@@ -41,23 +41,28 @@ async def test_dry_run_intent_differs_from_real_intent_and_is_not_stored(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or its ask, signed and thrown away, would contradict the real ask of the same second."""
-    world = MemoryCoalition()
-    node = node_of(world)
+    coalition = MemoryCoalition()
+    node = create_isolated_node(coalition)
     cases: list[EvaluationContext] = []
 
-    def kept(case: EvaluationContext) -> DeferralExplanation:
+    def build_deferral_explanation(case: EvaluationContext) -> DeferralExplanation:
         cases.append(case)
         return explain_deferral(case)
 
-    monkeypatch.setattr(explanations, "explain_deferral", kept)
+    monkeypatch.setattr(explanations, "explain_deferral", build_deferral_explanation)
     explain_step(
-        node.core, build_step_request("plain/a"), build_step_defaults(world, NORTH), frozenset(FOUR_MEMBERS)
+        node.core,
+        build_step_request("plain/a"),
+        build_step_defaults(coalition, NORTH),
+        frozenset(FOUR_MEMBERS),
     )
     (case,) = cases
     assert case.intent.body.run.orchestrator == ORCHESTRATOR
     assert (
         case.intent.id
-        != draft_intent(node.core, build_step_request("plain/a"), build_step_defaults(world, NORTH)).intent.id
+        != draft_intent(
+            node.core, build_step_request("plain/a"), build_step_defaults(coalition, NORTH)
+        ).intent.id
     )
     for record in (case.intent, case.vote_request):
         assert node.core.record_set.peek(record.id) is None
@@ -68,14 +73,17 @@ async def test_dry_run_intent_differs_from_real_intent_and_is_not_stored(
 async def test_dry_run_reports_evaluation_fault_as_deferral(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = MemoryCoalition()
-    node = node_of(world)
+    coalition = MemoryCoalition()
+    node = create_isolated_node(coalition)
     fault = DeferralExplanation(EvaluationFault("policy_fault", "policy_engine_failed"))
     monkeypatch.setattr(explanations, "explain_deferral", lambda case: fault)
-    answer = explain_step(
-        node.core, build_step_request("plain/a"), build_step_defaults(world, NORTH), frozenset(FOUR_MEMBERS)
+    response = explain_step(
+        node.core,
+        build_step_request("plain/a"),
+        build_step_defaults(coalition, NORTH),
+        frozenset(FOUR_MEMBERS),
     )
-    assert (answer.outcome, answer.causes[0].code, answer.outputs) == ("defer", "policy_fault", [])
+    assert (response.outcome, response.causes[0].code, response.outputs) == ("defer", "policy_fault", [])
 
 
 @pytest.mark.slow
@@ -92,45 +100,45 @@ async def test_dry_run_reports_evaluation_fault_as_deferral(
 async def test_dry_run_predicts_outcome(
     autojump_clock: object, output: str, reachable: tuple[str, ...], outcome: str
 ) -> None:
-    world = MemoryCoalition()
-    node = node_of(world)
-    answer = explain_step(
-        node.core, build_step_request(output), build_step_defaults(world, NORTH), frozenset(reachable)
+    coalition = MemoryCoalition()
+    node = create_isolated_node(coalition)
+    response = explain_step(
+        node.core, build_step_request(output), build_step_defaults(coalition, NORTH), frozenset(reachable)
     )
-    assert answer.outcome == outcome
+    assert response.outcome == outcome
 
 
 async def test_former_members_data_stays_governed(autojump_clock: object) -> None:
     """Its domain is no part of an own name, or else patterns such as `*/patients` would not match any more."""
-    world = MemoryCoalition()
-    node = node_of(world)
+    coalition = MemoryCoalition()
+    node = create_isolated_node(coalition)
     reads = replace(build_step_request("notes"), inputs=[InputSpec(f"{BOARD}/patients")])
     assert is_governed(node.core, reads)
-    node.core.accept_epoch(build_next_epoch(world, START - 1, without=(BOARD,)))
+    node.core.accept_epoch(build_next_epoch(coalition, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.record_set.epoch.members
     assert is_governed(node.core, reads)
     with pytest.raises(
         RequestRefusedError, match=f"no materialization record for {BOARD}/patients"
     ) as refused:
-        draft_intent(node.core, reads, build_step_defaults(world, NORTH))
+        draft_intent(node.core, reads, build_step_defaults(coalition, NORTH))
     assert "writes this asset has left the coalition" in refused.value.hint
 
 
 def test_dry_run_shows_restrictions_that_would_apply_after_approval() -> None:
-    world = MemoryCoalition(policy=build_policy_body(RULES + APPROVED))
-    core = create_standalone_core(world, NORTH)
+    coalition = MemoryCoalition(policy=build_policy_body(RULES + APPROVED))
+    core = create_standalone_core(coalition, NORTH)
     output = OutputSpec("released", columns=["inst", "time", "age"], isolates=True)
-    asked = replace(build_step_request("released"), outputs=[output], purpose="survival_study")
-    answer = explain_step(core, asked, build_step_defaults(world, NORTH), frozenset(FOUR_MEMBERS))
-    assert (answer.outcome, answer.outputs) == ("defer", [])
-    ((permitted,),) = answer.lifted
+    request = replace(build_step_request("released"), outputs=[output], purpose="survival_study")
+    response = explain_step(core, request, build_step_defaults(coalition, NORTH), frozenset(FOUR_MEMBERS))
+    assert (response.outcome, response.outputs) == ("defer", [])
+    ((permitted,),) = response.lifted
     assert permitted.columns
     assert set(permitted.columns) < set(output.columns)
     out = Console(width=200)
-    with out.capture() as said:
-        print_dry_run_result(out, answer)
-    kept = ", ".join(permitted.columns)
+    with out.capture() as capture:
+        print_dry_run_result(out, response)
+    kept_columns = ", ".join(permitted.columns)
     assert (
-        f"once these requirements are met, the step would run\n    restrict {NORTH}/released: columns {kept}\n"
-        in said.get()
+        f"once these requirements are met, the step would run\n    restrict {NORTH}/released: columns {kept_columns}\n"
+        in capture.get()
     )

@@ -25,46 +25,48 @@ LATE = 253_402_300_799
 """The last second that a record can name."""
 
 
-def refusal(author: MemoryOrganization, text: str, at: int = START) -> SignedRecord:
+def create_refusal(author: MemoryOrganization, text: str, at: int = START) -> SignedRecord:
     digest = sha256(text.encode())
     body = Refusal(NO_SALT, digest, digest, START, digest, digest, (digest,))
     return author.node.create_record("refusal", body, at)
 
 
-def revocation(author: MemoryOrganization, text: str, at: int = START) -> SignedRecord:
+def create_revocation(author: MemoryOrganization, text: str, at: int = START) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason="mistaken")
     return author.owner.create_record("revocation", body, at, subject=(sha256(text.encode()),))
 
 
-def flooded() -> tuple[MemoryCoalition, CoalitionCore, list[SignedRecord]]:
+def create_flooded_core() -> tuple[MemoryCoalition, CoalitionCore, list[SignedRecord]]:
     """Clinic North's node, which holds much of Clinic South, and three records of each kind of its own."""
-    world = MemoryCoalition(FOUR_MEMBERS)
-    core = create_standalone_core(world, NORTH)
-    own = [write(world[NORTH], f"own {n}") for n in range(3) for write in (refusal, revocation)]
-    much = [
-        write(world[SOUTH], str(n), LATE)
-        for n in range(paging.LISTED_MAX + 9)
-        for write in (refusal, revocation)
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    core = create_standalone_core(coalition, NORTH)
+    own_records = [
+        write(coalition[NORTH], f"own {n}") for n in range(3) for write in (create_refusal, create_revocation)
     ]
-    assert not core.admit_records([*own, *much]).rejected
-    return world, core, own
+    flood_records = [
+        write(coalition[SOUTH], str(n), LATE)
+        for n in range(paging.LISTED_MAX + 9)
+        for write in (create_refusal, create_revocation)
+    ]
+    assert not core.admit_records([*own_records, *flood_records]).rejected
+    return coalition, core, own_records
 
 
 def test_flood_of_decisions_and_revocations_does_not_hide_other_members() -> None:
-    world, core, own = flooded()
+    coalition, core, own_records = create_flooded_core()
     decided = {row["decision"] for row in intents_and_decisions.list_recent_decisions(core)}
-    shown: Any = page_views.build_decided_view(core)["rows"]
-    taken_back = {row["record"] for row in api_listings.list_revocations(core, ListFilter()).rows}
-    assert len(shown) == page_views.DECIDED_MAX
-    for record in own:
+    rows: Any = page_views.build_decided_view(core)["rows"]
+    revocation_ids = {row["record"] for row in api_listings.list_revocations(core, ListFilter()).rows}
+    assert len(rows) == page_views.DECIDED_MAX
+    for record in own_records:
         if record.header.kind == "refusal":
             assert record.id.hex() in decided
-            assert record.id.hex() in {row["decision"] for row in shown}
+            assert record.id.hex() in {row["decision"] for row in rows}
         else:
-            assert record.id.hex() in taken_back
+            assert record.id.hex() in revocation_ids
 
     # A new record is seen behind those of a year that has not come.
     before = compute_state_digest(core)
     assert compute_state_digest(core) == before
-    core.admit_records([refusal(world[NORTH], f"new {RECORDS_PER_KIND}", START + 1)])
+    core.admit_records([create_refusal(coalition[NORTH], f"new {RECORDS_PER_KIND}", START + 1)])
     assert compute_state_digest(core) != before

@@ -27,10 +27,10 @@ def test_draft_finds_previous_version_of_each_partition_in_few_queries(tmp_path:
     names = [f"{number:03}" for number in range(500)]
     queries = list[str]()
     outputs = [OutputSpec("plain/a", name, reversible=name != "007") for name in reversed(names)]
-    world = MemoryCoalition()
+    coalition = MemoryCoalition()
     with closing(Store(tmp_path / "store.sqlite3")) as store:
-        core = create_standalone_core(world, INSTITUTE, cast("Any", store))
-        given = build_step_defaults(world, INSTITUTE)
+        core = create_standalone_core(coalition, INSTITUTE, cast("Any", store))
+        defaults = build_step_defaults(coalition, INSTITUTE)
         asset = resolve_asset_id(core, "plain/a")
         with store.open_batch():
             for name in names[2:]:
@@ -40,14 +40,14 @@ def test_draft_finds_previous_version_of_each_partition_in_few_queries(tmp_path:
             )
         store._reader.set_trace_callback(queries.append)
         intent = decode_body(
-            draft_intent(core, build_step_request("plain/a", outputs=outputs), given).intent, Intent
+            draft_intent(core, build_step_request("plain/a", outputs=outputs), defaults).intent, Intent
         )
         assert 0 < len(queries) < 50
         with pytest.raises(RequestRefusedError, match="partition 'xxx"):
             draft_intent(
                 core,
                 build_step_request("plain/a", outputs=[*outputs, OutputSpec("plain/a", "x" * 256)]),
-                given,
+                defaults,
             )
     items = [OutputPartition(generation=1, partition="000"), OutputPartition(generation=9, partition="001")]
     items += [

@@ -37,11 +37,11 @@ from virtual_time_nodes import TrioClock, VirtualTimeNode
 RELEASED = f"{NORTH}/released"
 
 
-def reads(**output: Any) -> StepRequest:
-    made = [OutputSpec("plain/summary", **output)]
+def build_read_step(**output: Any) -> StepRequest:
+    outputs = [OutputSpec("plain/summary", **output)]
     read = [InputSpec(RELEASED)]
     return StepRequest(
-        "dagster", "run-2", "summary", "job", sha256(b"code").hex(), made, read, purpose="care"
+        "dagster", "run-2", "summary", "job", sha256(b"code").hex(), outputs, read, purpose="care"
     )
 
 
@@ -49,18 +49,20 @@ class Reader:
     """The node of a member that holds the lineage of a table which Clinic North has released."""
 
     def __init__(self, member: str) -> None:
-        self.world = MemoryCoalition()
-        materialize_released_asset(self.world, NORTH)
-        copy_execution_records(self.world, NORTH, INSTITUTE)
-        self.node = VirtualTimeNode(self.world[member], MemoryNetwork(Random(1)), TrioClock())
+        self.memory_coalition = MemoryCoalition()
+        materialize_released_asset(self.memory_coalition, NORTH)
+        copy_execution_records(self.memory_coalition, NORTH, INSTITUTE)
+        self.node = VirtualTimeNode(self.memory_coalition[member], MemoryNetwork(Random(1)), TrioClock())
         self.core = self.node.core
-        self.defaults = StepDefaults("care", self.world[member].credentials["automation/main"][1].id)
-        self.learn()
+        self.defaults = StepDefaults(
+            "care", self.memory_coalition[member].credentials["automation/main"][1].id
+        )
+        self.admit_lineage()
 
-    def learn(self) -> None:
-        holdings = self.world[NORTH].holdings
+    def admit_lineage(self) -> None:
+        record_set = self.memory_coalition[NORTH].record_set
         self.core.admit_records(
-            [*self.world.common, *(holdings.get(i).record for i in tuple(holdings._execution))]
+            [*self.memory_coalition.common, *(record_set.get(i).record for i in tuple(record_set._execution))]
         )
         self.core.drain_outbox()
 
@@ -72,22 +74,22 @@ class Reader:
                 rule.pattern,
                 rule.data_class,
                 columns=tuple(
-                    ColumnClass(each.name, "quasi_identifier") if each.name in columns else each
-                    for each in rule.columns
+                    ColumnClass(column.name, "quasi_identifier") if column.name in columns else column
+                    for column in rule.columns
                 ),
                 rows_by=rule.rows_by,
             )
             for rule in body.assets
         ]
         policy = build_policy_body(assets=tuple(rules))
-        author: SigningIdentity = self.world[NORTH].owner
+        author: SigningIdentity = self.memory_coalition[NORTH].owner
         record = sign_with_own_salt(author, "policy", policy)
         self.core.admit_records([record])
-        epoch = build_next_epoch(self.world, START - 1, policies=(hash_body(policy),))
+        epoch = build_next_epoch(self.memory_coalition, START - 1, policies=(hash_body(policy),))
         self.core.accept_epoch(epoch)
-        for organization in self.world.members.values():
-            organization.holdings.admit([record])
-            organization.holdings.adopt_epoch(epoch)
+        for organization in self.memory_coalition.members.values():
+            organization.record_set.admit([record])
+            organization.record_set.adopt_epoch(epoch)
 
     def ask(self, form: StepRequest) -> Any:
         return draft_intent(self.core, form, self.defaults).intent
@@ -98,26 +100,26 @@ async def test_input_with_newly_withheld_column_is_blocked_until_rematerialized(
     autojump_clock: object, member: str
 ) -> None:
     reader = Reader(member)
-    assert reader.ask(reads())
+    assert reader.ask(build_read_step())
     reader.withhold("sex", "time")
     with pytest.raises(
         RequestRefusedError, match=f"until {NORTH} materializes it again. Affected columns: time, sex"
     ) as refused:
-        reader.ask(reads())
+        reader.ask(build_read_step())
     assert refused.value.code == "input_without_lineage"
     assert (f"Ask {NORTH}" in refused.value.hint) == (member != NORTH)
-    said = explain_step(reader.core, reads(), reader.defaults, frozenset(FOUR_MEMBERS))
-    assert (said.outcome, said.causes[0].code) == ("defer", "input_without_lineage")
+    explanation = explain_step(reader.core, build_read_step(), reader.defaults, frozenset(FOUR_MEMBERS))
+    assert (explanation.outcome, explanation.causes[0].code) == ("defer", "input_without_lineage")
     (mark,) = build_why_response(reader.core, RELEASED)["marks"]
     assert (mark["kind"], mark["message"]) == ("epoch", refused.value.message)
     assert find_missing_inputs(reader.core, [(RELEASED, "")]) == [(RELEASED, "")]
     # The writer makes it again, without the columns.
-    clinic = reader.world[NORTH]
-    known = [clinic.holdings.get(each) for each in clinic.holdings._execution]
+    clinic = reader.memory_coalition[NORTH]
+    known = [clinic.record_set.get(record_id) for record_id in clinic.record_set._execution]
     patients = next(
         r.id for r in known if r.header.outcome == "promoted" and r.body.asset.endswith("/patients")
     )
-    again = PartitionGroup(
+    second_group = PartitionGroup(
         asset=RELEASED,
         items=(OutputPartition(generation=2),),
         columns=COLUMNS,
@@ -125,27 +127,31 @@ async def test_input_with_newly_withheld_column_is_blocked_until_rematerialized(
         reversible=True,
     )
     clinic.record_materialization(
-        obtain_permit(reader.world, clinic.intent(groups=(again,), purpose="survival_study", run="run-3"))
+        obtain_permit(
+            reader.memory_coalition,
+            clinic.intent(groups=(second_group,), purpose="survival_study", run="run-3"),
+        )
     )
-    reader.learn()
-    assert reader.ask(reads())
+    reader.admit_lineage()
+    assert reader.ask(build_read_step())
 
 
 async def test_step_proceeds_if_outputs_omit_withheld_columns(autojump_clock: object) -> None:
     reader = Reader(INSTITUTE)
     reader.withhold("sex")
-    assert reader.ask(reads(columns=["status", "ph_ecog"]))
+    assert reader.ask(build_read_step(columns=["status", "ph_ecog"]))
     with pytest.raises(RequestRefusedError, match="Affected columns: sex"):
-        reader.ask(reads(columns=["status", "sex"]))
-    both = replace(
-        reads(columns=["status"]), outputs=[OutputSpec("plain/a", columns=["status"]), OutputSpec("plain/b")]
+        reader.ask(build_read_step(columns=["status", "sex"]))
+    multi_output_request = replace(
+        build_read_step(columns=["status"]),
+        outputs=[OutputSpec("plain/a", columns=["status"]), OutputSpec("plain/b")],
     )
-    assert collect_output_columns(reader.core, both.outputs) is None
+    assert collect_output_columns(reader.core, multi_output_request.outputs) is None
     with pytest.raises(RequestRefusedError, match="Affected columns: sex"):
-        reader.ask(both)
+        reader.ask(multi_output_request)
 
 
 async def test_stricter_policy_does_not_block_version_without_withheld_column(autojump_clock: object) -> None:
     reader = Reader(INSTITUTE)
     reader.withhold("inst")  # the version never had it
-    assert reader.ask(reads())
+    assert reader.ask(build_read_step())

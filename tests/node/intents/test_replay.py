@@ -52,61 +52,63 @@ from node_barrier import UNTIL_SETTLED_S
 
 pytestmark = pytest.mark.slow_file
 
-TWO = (NORTH, SOUTH)
+PAIR = (NORTH, SOUTH)
 ASSET = f"{NORTH}/plain/a"
 
 
 @asynccontextmanager
-async def two(place: Path) -> AsyncGenerator[tuple[InProcessNode, InProcessNode]]:
+async def run_two_nodes(directory: Path) -> AsyncGenerator[tuple[InProcessNode, InProcessNode]]:
     """A writer and a partner."""
-    async with run_connected_nodes(create_coalition(place, TWO)) as houses:
-        for house in houses.values():
-            await publish_automation_credential(house)
-        yield houses[NORTH], houses[SOUTH]
+    async with run_connected_nodes(create_coalition(directory, PAIR)) as nodes:
+        for node in nodes.values():
+            await publish_automation_credential(node)
+        yield nodes[NORTH], nodes[SOUTH]
 
 
-def in_partition(form: StepRequest, partition: str) -> StepRequest:
-    (output,) = form.outputs
-    return dataclasses.replace(form, outputs=[OutputSpec(output.asset, partition, media_type="text/csv")])
+def with_partition(request: StepRequest, partition: str) -> StepRequest:
+    (output,) = request.outputs
+    return dataclasses.replace(request, outputs=[OutputSpec(output.asset, partition, media_type="text/csv")])
 
 
-async def make_partition(house: InProcessNode, partition: str, content: bytes) -> str:
-    answer = await submit_step(
-        house, in_partition(build_step_request("plain/a", run=f"run-{partition}"), partition)
+async def make_partition(node: InProcessNode, partition: str, content: bytes) -> str:
+    response = await submit_step(
+        node, with_partition(build_step_request("plain/a", run=f"run-{partition}"), partition)
     )
-    started = await house.call_api(
-        lambda client: client.start_output(StartRequest(answer.intent, ASSET, partition))
+    started = await node.call_api(
+        lambda client: client.start_output(StartRequest(response.intent, ASSET, partition))
     )
-    form = actuation(answer.intent, started.start, content, partition)
-    return (await house.call_api(lambda client: client.record_materialization(form))).sidecar
+    request = build_materialization_request(response.intent, started.start, content, partition)
+    return (await node.call_api(lambda client: client.record_materialization(request))).sidecar
 
 
-def actuation(intent: str, start: str, content: bytes, partition: str = "") -> MaterializationRequest:
+def build_materialization_request(
+    intent: str, start: str, content: bytes, partition: str = ""
+) -> MaterializationRequest:
     digest = sha256(content).hex()
     return MaterializationRequest(intent, start, ASSET, digest, len(content), "text/csv", partition=partition)
 
 
-def reading(content: bytes, sidecar: str, partition: str = "") -> ReadRequest:
+def build_read_request(content: bytes, sidecar: str, partition: str = "") -> ReadRequest:
     return ReadRequest("", ASSET, sha256(content).hex(), len(content), sidecar=sidecar, partition=partition)
 
 
-async def read(house: InProcessNode, form: ReadRequest) -> ReadResponse:
-    return await house.call_api(lambda client: client.verify_input(form))
+async def verify_input(node: InProcessNode, request: ReadRequest) -> ReadResponse:
+    return await node.call_api(lambda client: client.verify_input(request))
 
 
-async def refused_start(house: InProcessNode, intent: str) -> str:
+async def get_start_error_code(node: InProcessNode, intent: str) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.call_api(lambda client: client.start_output(StartRequest(intent, ASSET)))
+        await node.call_api(lambda client: client.start_output(StartRequest(intent, ASSET)))
     return caught.value.code
 
 
-async def refused_actuation(house: InProcessNode, form: MaterializationRequest) -> str:
+async def get_materialization_error_code(node: InProcessNode, request: MaterializationRequest) -> str:
     with pytest.raises(NodeError) as caught:
-        await house.call_api(lambda client: client.record_materialization(form))
+        await node.call_api(lambda client: client.record_materialization(request))
     return caught.value.code
 
 
-async def made_twice(north: InProcessNode) -> tuple[str, str]:
+async def materialize_twice(north: InProcessNode) -> tuple[str, str]:
     """Two generations of one asset, by two runs. Answers with the sidecars."""
     first = await materialize_output(
         north, await submit_step(north, build_step_request("plain/a", run="run-1")), b"first"
@@ -120,104 +122,112 @@ async def made_twice(north: InProcessNode) -> tuple[str, str]:
 # Permits, starts and attempts
 
 
-async def test_used_permit_cannot_be_reused_by_second_run(place: Path) -> None:
-    async with two(place) as (north, _):
+async def test_used_permit_cannot_be_reused_by_second_run(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         await materialize_output(north, first, b"first")
-        assert await refused_start(north, first.intent) == "permit_used"
+        assert await get_start_error_code(north, first.intent) == "permit_used"
         # The second run is given an intent of its own, for the next generation.
         second = await submit_step(north, build_step_request("plain/a", run="run-2"))
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
 
 
-async def test_start_record_cannot_be_reused_for_second_materialization(place: Path) -> None:
-    async with two(place) as (north, _):
-        answer = await submit_step(north, build_step_request("plain/a"))
-        started = await north.call_api(lambda client: client.start_output(StartRequest(answer.intent, ASSET)))
-        await north.call_api(
-            lambda client: client.record_materialization(actuation(answer.intent, started.start, b"one"))
+async def test_start_record_cannot_be_reused_for_second_materialization(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
+        response = await submit_step(north, build_step_request("plain/a"))
+        started = await north.call_api(
+            lambda client: client.start_output(StartRequest(response.intent, ASSET))
         )
-        again = actuation(answer.intent, started.start, b"other")
-        assert await refused_actuation(north, again) == "permit_used"
+        await north.call_api(
+            lambda client: client.record_materialization(
+                build_materialization_request(response.intent, started.start, b"one")
+            )
+        )
+        second_request = build_materialization_request(response.intent, started.start, b"other")
+        assert await get_materialization_error_code(north, second_request) == "permit_used"
 
 
 @pytest.mark.quick
-async def test_resuming_run_is_evaluated_under_its_own_credential_and_purpose(place: Path) -> None:
+async def test_resuming_run_is_evaluated_under_its_own_credential_and_purpose(temp_dir: Path) -> None:
     """As a graph does that somebody else executes again from where it failed."""
-    async with two(place) as (north, _):
-        wide, narrow = [
+    async with run_two_nodes(temp_dir) as (north, _):
+        wide_credential, narrow_credential = [
             await publish_automation_credential(north, subject=f"node/{name}", assets=(f"*/plain/{name}",))
             for name in ("a", "b")
         ]
-        begun = build_step_request("plain/a", run="run-1", credential=wide.id.hex())
-        first = await submit_step(north, begun)
+        first_request = build_step_request("plain/a", run="run-1", credential=wide_credential.id.hex())
+        first = await submit_step(north, first_request)
         await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
         )
-        again = dataclasses.replace(begun, run="run-2", resumes=["run-1"], goes_on=["run-1"])
-        assert (await submit_step(north, again)).intent == first.intent
-        other = await submit_step(north, dataclasses.replace(again, credential=narrow.id.hex()))
+        second_request = dataclasses.replace(first_request, run="run-2", resumes=["run-1"], goes_on=["run-1"])
+        assert (await submit_step(north, second_request)).intent == first.intent
+        other = await submit_step(
+            north, dataclasses.replace(second_request, credential=narrow_credential.id.hex())
+        )
         assert (other.outcome, other.intent != first.intent) == ("refuse", True)
-        other = await submit_step(north, dataclasses.replace(again, purpose="survival_study"))
+        other = await submit_step(north, dataclasses.replace(second_request, purpose="survival_study"))
         assert other.intent != first.intent
 
 
-async def test_attempt_numbers_are_unique_and_limited(place: Path) -> None:
-    async with two(place) as (north, _):
-        answer = await submit_step(north, build_step_request("plain/a"))
-        shown = await north.call_api(lambda client: client.get_intent(answer.intent), "reader")
-        form = StartRequest(answer.intent, ASSET)
+async def test_attempt_numbers_are_unique_and_limited(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
+        response = await submit_step(north, build_step_request("plain/a"))
+        details = await north.call_api(lambda client: client.get_intent(response.intent), "reader")
+        request = StartRequest(response.intent, ASSET)
         attempts = [
-            (await north.call_api(lambda client: client.start_output(form))).attempt
-            for _ in range(shown["body"]["attempts_max"])
+            (await north.call_api(lambda client: client.start_output(request))).attempt
+            for _ in range(details["body"]["attempts_max"])
         ]
-        assert attempts == list(range(1, shown["body"]["attempts_max"] + 1))
-        assert await refused_start(north, answer.intent) == "attempts_used"
+        assert attempts == list(range(1, details["body"]["attempts_max"] + 1))
+        assert await get_start_error_code(north, response.intent) == "attempts_used"
 
 
-async def test_rejects_start_record_of_other_node_or_run(place: Path) -> None:
-    async with two(place) as (north, south):
-        theirs = await submit_step(south, build_step_request("plain/a"))
-        foreign = await south.call_api(
-            lambda client: client.start_output(StartRequest(theirs.intent, f"{SOUTH}/plain/a"))
+async def test_rejects_start_record_of_other_node_or_run(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, south):
+        partner_response = await submit_step(south, build_step_request("plain/a"))
+        partner_start = await south.call_api(
+            lambda client: client.start_output(StartRequest(partner_response.intent, f"{SOUTH}/plain/a"))
         )
         # Of the same output: another run with other code.
         other = await submit_step(
             north, build_step_request("plain/a", run="run-b", code=sha256(b"other").hex())
         )
-        of_other = await north.call_api(lambda client: client.start_output(StartRequest(other.intent, ASSET)))
-        answer = await submit_step(north, build_step_request("plain/a"))
-        for start in (foreign.start, of_other.start):
-            form = actuation(answer.intent, start, b"a")
-            assert await refused_actuation(north, form) == "start_unknown"
+        other_start = await north.call_api(
+            lambda client: client.start_output(StartRequest(other.intent, ASSET))
+        )
+        response = await submit_step(north, build_step_request("plain/a"))
+        for start in (partner_start.start, other_start.start):
+            request = build_materialization_request(response.intent, start, b"a")
+            assert await get_materialization_error_code(north, request) == "start_unknown"
 
 
 # Files and lineage
 
 
-async def test_rejects_superseded_version_of_partner_asset(place: Path) -> None:
+async def test_rejects_superseded_version_of_partner_asset(temp_dir: Path) -> None:
     """The writer is asked for what is newest: without a run, and in one, whose decision says which version is read."""
-    async with two(place) as (north, south):
-        first, second = await made_twice(north)
-        old = reading(b"first", first)
-        new = reading(b"second", second)
-        said = await read(south, old)
-        assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
-        assert "generation 1" in said.causes[0].message
-        assert "the step expected generation 2" in said.causes[0].message
-        assert (await read(south, new)).admitted
-        answer = await submit_step(south, build_step_request("plain/from", ASSET))
-        said = await read(south, dataclasses.replace(old, intent=answer.intent))
-        assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
-        assert (await read(south, dataclasses.replace(new, intent=answer.intent))).admitted
+    async with run_two_nodes(temp_dir) as (north, south):
+        first, second = await materialize_twice(north)
+        old = build_read_request(b"first", first)
+        new = build_read_request(b"second", second)
+        read_response = await verify_input(south, old)
+        assert (read_response.admitted, read_response.causes[0].code) == (False, "lineage_of_another")
+        assert "generation 1" in read_response.causes[0].message
+        assert "the step expected generation 2" in read_response.causes[0].message
+        assert (await verify_input(south, new)).admitted
+        response = await submit_step(south, build_step_request("plain/from", ASSET))
+        read_response = await verify_input(south, dataclasses.replace(old, intent=response.intent))
+        assert (read_response.admitted, read_response.causes[0].code) == (False, "lineage_of_another")
+        assert (await verify_input(south, dataclasses.replace(new, intent=response.intent))).admitted
 
 
 @pytest.mark.quick
-async def test_error_for_superseded_own_file_names_run_that_wrote_newer_version(place: Path) -> None:
+async def test_error_for_superseded_own_file_names_run_that_wrote_newer_version(temp_dir: Path) -> None:
     """Two programs make one asset in two folders, and somebody reads the older one."""
-    async with two(place) as (north, _):
-        first, _ = await made_twice(north)
-        (cause,) = (await read(north, reading(b"first", first))).causes
+    async with run_two_nodes(temp_dir) as (north, _):
+        first, _ = await materialize_twice(north)
+        (cause,) = (await verify_input(north, build_read_request(b"first", first))).causes
         assert (cause.code, cause.parameters["found"]) == ("lineage_of_another", 1)
         assert (cause.parameters["generation"], cause.parameters["run"]) == (2, "run-2")
         older, _, newer = cause.message.partition(", but the step expected ")
@@ -226,14 +236,14 @@ async def test_error_for_superseded_own_file_names_run_that_wrote_newer_version(
         assert "by dagster run run-2, step plain/a), which is stored wherever that run writes" in newer
 
 
-async def test_old_version_of_offline_writer_is_readable_until_newer_one_is_seen(place: Path) -> None:
+async def test_old_version_of_offline_writer_is_readable_until_newer_one_is_seen(temp_dir: Path) -> None:
     """Who has seen the newer one refuses the older. Who has not cannot know: it reads what is genuine."""
-    homes = create_coalition(place, TWO)
-    async with open_node_group() as here:
-        north, south = [await here.start(homes[member]) for member in TWO]
-        for house in (north, south):
-            await house.wait_for_members(len(TWO))
-            await publish_automation_credential(house)
+    node_dirs = create_coalition(temp_dir, PAIR)
+    async with open_node_group() as node_group:
+        north, south = [await node_group.start(node_dirs[member]) for member in PAIR]
+        for node in (north, south):
+            await node.wait_for_members(len(PAIR))
+            await publish_automation_credential(node)
         first = await materialize_output(
             north, await submit_step(north, build_step_request("plain/a", run="run-1")), b"first"
         )
@@ -242,100 +252,109 @@ async def test_old_version_of_offline_writer_is_readable_until_newer_one_is_seen
         await south.shut_down()
         second = await materialize_output(north, permitted, b"second")
         await north.shut_down()
-        south = await here.start(homes[SOUTH])
-        old = reading(b"first", first)
-        new = reading(b"second", second)
-        assert (await read(south, old)).admitted
-        assert (await read(south, new)).admitted
-        said = await read(south, old)
-        assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
+        south = await node_group.start(node_dirs[SOUTH])
+        old = build_read_request(b"first", first)
+        new = build_read_request(b"second", second)
+        assert (await verify_input(south, old)).admitted
+        assert (await verify_input(south, new)).admitted
+        read_response = await verify_input(south, old)
+        assert (read_response.admitted, read_response.causes[0].code) == (False, "lineage_of_another")
 
 
-async def test_rejects_genuine_file_from_other_partition(place: Path) -> None:
-    async with two(place) as (north, south):
+async def test_rejects_genuine_file_from_other_partition(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, south):
         sidecars = {name: await make_partition(north, name, name.encode()) for name in ("monday", "tuesday")}
-        right = reading(b"monday", sidecars["monday"], partition="monday")
-        assert (await read(south, right)).admitted
-        said = await read(south, reading(b"tuesday", sidecars["tuesday"], partition="monday"))
-        assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
-        assert said.causes[0].parameters["made_partition"] == "tuesday"
+        right = build_read_request(b"monday", sidecars["monday"], partition="monday")
+        assert (await verify_input(south, right)).admitted
+        read_response = await verify_input(
+            south, build_read_request(b"tuesday", sidecars["tuesday"], partition="monday")
+        )
+        assert (read_response.admitted, read_response.causes[0].code) == (False, "lineage_of_another")
+        assert read_response.causes[0].parameters["made_partition"] == "tuesday"
 
 
-async def test_sidecar_cannot_vouch_for_other_asset_or_content(place: Path) -> None:
+async def test_sidecar_cannot_vouch_for_other_asset_or_content(temp_dir: Path) -> None:
     """A sidecar of another asset or another run's version vouches for the bytes that it was made for alone."""
-    async with two(place) as (north, south):
-        mine = await materialize_output(
+    async with run_two_nodes(temp_dir) as (north, south):
+        own_sidecar = await materialize_output(
             north, await submit_step(north, build_step_request("plain/a")), b"mine"
         )
         other = await materialize_output(
             north, await submit_step(north, build_step_request("plain/b", run="run-b")), b"other"
         )
         # Bytes of a, with what vouches for b; and bytes of b under the name of a, with what vouches for b.
-        assert (await read(south, reading(b"mine", other))).admitted  # a's own head vouches for it
-        said = await read(south, reading(b"other", other))
-        assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
-        said = await read(south, reading(b"other", mine))
-        assert (said.admitted, said.causes[0].code) == (False, "content_changed")
+        assert (
+            await verify_input(south, build_read_request(b"mine", other))
+        ).admitted  # a's own head vouches for it
+        read_response = await verify_input(south, build_read_request(b"other", other))
+        assert (read_response.admitted, read_response.causes[0].code) == (False, "lineage_of_another")
+        read_response = await verify_input(south, build_read_request(b"other", own_sidecar))
+        assert (read_response.admitted, read_response.causes[0].code) == (False, "content_changed")
 
 
 # What people sign
 
 
-async def with_person(north: InProcessNode, wish: CredentialOptions) -> SigningIdentity:
-    path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
+async def with_person(north: InProcessNode, options: CredentialOptions) -> SigningIdentity:
+    path = north.home.path / f"{options.subject.rpartition('/')[2]}.pem"
     create_key(path)
     credential, _ = sign_credential(
-        create_signing_context(north.home), dataclasses.replace(wish, public=get_public_key_path(path))
+        create_signing_context(north.home), dataclasses.replace(options, public=get_public_key_path(path))
     )
     await submit_record(north, credential)
     return create_signing_context(north.home).load_holder_identity(path, credential)
 
 
-async def test_ticket_bound_to_run_is_refused_for_other_run(place: Path) -> None:
-    async with two(place) as (north, _):
-        wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
-        holder = await with_person(north, wish)
+async def test_ticket_bound_to_run_is_refused_for_other_run(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
+        options = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
+        holder = await with_person(north, options)
 
-        def signed(for_run: str, assets: str) -> str:
-            words = TicketOptions(run=for_run, job="study", assets=(assets,))
-            return base64.b64encode(sign_launch_ticket(holder, words).to_bytes()).decode()
+        def sign_ticket(for_run: str, assets: str) -> str:
+            ticket_options = TicketOptions(run=for_run, job="study", assets=(assets,))
+            return base64.b64encode(sign_launch_ticket(holder, ticket_options).to_bytes()).decode()
 
-        async def run(name: str, output: str, ticket: str = signed("run-1", "plain/**")) -> StepResponse:
+        async def submit_run(
+            name: str, output: str, ticket: str = sign_ticket("run-1", "plain/**")
+        ) -> StepResponse:
             return await submit_step(north, build_step_request(output, run=name, ticket=ticket))
 
-        first = await run("run-1", "plain/a")
+        first = await submit_run("run-1", "plain/a")
         assert first.outcome == "execute"
         # What the first one has been permitted and not begun is not for the second, either.
-        for name, ticket in (("run-2", signed("run-1", "plain/**")), ("run-4", signed("run-4", "plain/b"))):
-            same = await run(name, "plain/a", ticket)
+        for name, ticket in (
+            ("run-2", sign_ticket("run-1", "plain/**")),
+            ("run-4", sign_ticket("run-4", "plain/b")),
+        ):
+            same = await submit_run(name, "plain/a", ticket)
             assert (same.outcome, same.intent != first.intent) == ("refuse", True)
         # Who has a ticket of its own for it may as well have that.
-        assert (await run("run-3", "plain/a", signed("run-3", "plain/*"))).intent == first.intent
-        second = await run("run-2", "plain/b")
+        assert (await submit_run("run-3", "plain/a", sign_ticket("run-3", "plain/*"))).intent == first.intent
+        second = await submit_run("run-2", "plain/b")
         assert second.outcome == "refuse"
         assert [(c.code, c.parameters["bound"]) for c in second.causes] == [("ticket_bound", "run")]
 
 
-async def test_ticket_without_run_id_is_valid_only_for_first_run(place: Path) -> None:
+async def test_ticket_without_run_id_is_valid_only_for_first_run(temp_dir: Path) -> None:
     """One that names no run is for the first that comes with it, whatever its id."""
-    async with two(place) as (north, _):
-        wish = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
-        holder = await with_person(north, wish)
+    async with run_two_nodes(temp_dir) as (north, _):
+        options = CredentialOptions("operator/ana", "person", ("data-steward",), assets=("**",))
+        holder = await with_person(north, options)
         ticket = sign_launch_ticket(holder, TicketOptions(run="", job="study", assets=("plain/**",)))
         text = base64.b64encode(ticket.to_bytes()).decode()
 
-        async def run(name: str, output: str) -> StepResponse:
+        async def submit_run(name: str, output: str) -> StepResponse:
             return await submit_step(north, build_step_request(output, run=name, ticket=text))
 
-        first = await run("run-1", "plain/a")
-        assert (first.outcome, (await run("run-1", "plain/b")).outcome) == ("execute", "execute")
+        first = await submit_run("run-1", "plain/a")
+        assert (first.outcome, (await submit_run("run-1", "plain/b")).outcome) == ("execute", "execute")
         with pytest.raises(NotPermittedError) as caught:
-            await run("run-2", "plain/c")
+            await submit_run("run-2", "plain/c")
         assert caught.value.code == "ticket_used"
 
 
-async def test_permit_started_by_one_run_is_refused_for_another(place: Path) -> None:
-    async with two(place) as (north, _):
+async def test_permit_started_by_one_run_is_refused_for_another(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         started = await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
@@ -349,8 +368,8 @@ async def test_permit_started_by_one_run_is_refused_for_another(place: Path) -> 
         # Another run is given an intent of its own, and the same run goes on with its next attempt.
         second = await submit_step(north, build_step_request("plain/a", run="run-2"))
         assert (second.outcome, second.intent != first.intent) == ("execute", True)
-        again = await submit_step(north, build_step_request("plain/a", run="run-1"))
-        assert again.intent == first.intent
+        second_response = await submit_step(north, build_step_request("plain/a", run="run-1"))
+        assert second_response.intent == first.intent
         started = await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
         )
@@ -358,15 +377,15 @@ async def test_permit_started_by_one_run_is_refused_for_another(place: Path) -> 
 
 
 @pytest.mark.quick
-async def test_run_cannot_start_under_permit_it_never_requested(place: Path) -> None:
-    async with two(place) as (north, _):
+async def test_run_cannot_start_under_permit_it_never_requested(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         # Something else that the other run asked for is no claim, and neither is saying that it resumes the first.
         await submit_step(north, build_step_request("plain/b", run="run-2"))
         for resumes in ([], ["run-1"]):
-            taking = StartRequest(first.intent, ASSET, run="run-2", resumes=resumes)
+            start_request = StartRequest(first.intent, ASSET, run="run-2", resumes=resumes)
             with pytest.raises(NotPermittedError) as caught:
-                await north.call_api(partial(NodeClient.start_output, form=taking))
+                await north.call_api(partial(NodeClient.start_output, form=start_request))
             assert caught.value.code == "permit_of_another_run"
         started = await north.call_api(
             lambda client: client.start_output(StartRequest(first.intent, ASSET, run="run-1"))
@@ -374,8 +393,8 @@ async def test_run_cannot_start_under_permit_it_never_requested(place: Path) -> 
         assert started.attempt == 1
 
 
-async def test_unstarted_permit_can_be_taken_over_by_identical_run(place: Path) -> None:
-    async with two(place) as (north, _):
+async def test_unstarted_permit_can_be_taken_over_by_identical_run(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         second = await submit_step(north, build_step_request("plain/a", run="run-2"))
         assert second.intent == first.intent
@@ -390,14 +409,16 @@ async def test_unstarted_permit_can_be_taken_over_by_identical_run(place: Path) 
 
 
 @pytest.mark.quick
-async def test_permit_with_legacy_code_digest_is_reused_for_same_code(place: Path) -> None:
+async def test_permit_with_legacy_code_digest_is_reused_for_same_code(temp_dir: Path) -> None:
     """They named all files of the evidence, with those that nothing uses."""
-    whole = sha256(b"all files").hex()
+    code_digest = sha256(b"all files").hex()
     used = sha256(b"files that may run").hex()
-    evidence = StepMeasurement("CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, whole, 3)
-    async with two(place) as (north, _):
+    evidence = StepMeasurement(
+        "CPython 3.11.7", "linux-x86_64", sha256(b"installed").hex(), 1, code_digest, 3
+    )
+    async with run_two_nodes(temp_dir) as (north, _):
         first = await submit_step(
-            north, build_step_request("plain/a", run="run-1", code=whole, context=evidence)
+            north, build_step_request("plain/a", run="run-1", code=code_digest, context=evidence)
         )
         second = await submit_step(
             north, build_step_request("plain/a", run="run-2", code=used, context=evidence)
@@ -407,73 +428,81 @@ async def test_permit_with_legacy_code_digest_is_reused_for_same_code(place: Pat
 
 
 @pytest.mark.quick
-async def test_permit_is_not_reused_for_different_configuration(place: Path) -> None:
-    async with two(place) as (north, _):
+async def test_permit_is_not_reused_for_different_configuration(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
 
-        async def asked(run: str, configuration: bytes) -> str:
-            form = build_step_request("plain/a", run=run, configuration=configuration.hex())
-            return (await submit_step(north, form)).intent
+        async def submit_with_configuration(submit_run: str, configuration: bytes) -> str:
+            request = build_step_request("plain/a", run=submit_run, configuration=configuration.hex())
+            return (await submit_step(north, request)).intent
 
-        first = await asked("run-1", sha256(b"a.csv"))
-        assert await asked("run-2", sha256(b"b.csv")) != first
-        assert await asked("run-3", sha256(b"a.csv")) == first
+        first = await submit_with_configuration("run-1", sha256(b"a.csv"))
+        assert await submit_with_configuration("run-2", sha256(b"b.csv")) != first
+        assert await submit_with_configuration("run-3", sha256(b"a.csv")) == first
 
 
-async def test_only_designated_continuation_run_can_continue_run(place: Path) -> None:
-    async with two(place) as (north, _):
+async def test_only_designated_continuation_run_can_continue_run(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, _):
         first = await submit_step(north, build_step_request("plain/a", run="run-1"))
         child = compute_continuation_id("run-1")
-        form = dataclasses.replace(build_step_request("plain/a", run=child), continues="run-1")
-        assert (await submit_step(north, form)).intent == first.intent
+        request = dataclasses.replace(build_step_request("plain/a", run=child), continues="run-1")
+        assert (await submit_step(north, request)).intent == first.intent
         other = dataclasses.replace(build_step_request("plain/b", run=child), continues="run-1")
-        made = await submit_step(north, other)
-        body = (await north.call_api(lambda client: client.get_intent(made.intent), "reader"))["body"]
+        child_response = await submit_step(north, other)
+        body = (await north.call_api(lambda client: client.get_intent(child_response.intent), "reader"))[
+            "body"
+        ]
         assert body["run"]["run"] == "run-1"
-        for run in ("run-2", "run-1"):
+        for submit_run in ("run-2", "run-1"):
             with pytest.raises(NodeError) as caught:
-                await submit_step(north, dataclasses.replace(form, run=run))
+                await submit_step(north, dataclasses.replace(request, run=submit_run))
             assert caught.value.code == "form_invalid"
 
 
-async def test_approval_does_not_apply_to_other_intent(place: Path) -> None:
-    async with two(place) as (north, south):
+async def test_approval_does_not_apply_to_other_intent(temp_dir: Path) -> None:
+    async with run_two_nodes(temp_dir) as (north, south):
         await materialize_released_asset(north)
-        wish = CredentialOptions(
+        options = CredentialOptions(
             "operator/dpo",
             "person",
             ("data-protection-officer",),
             actions=("approve",),
             assets=("*/pooled",),
         )
-        officer = await with_person(south, wish)
+        officer = await with_person(south, options)
 
-        async def waits(run: str) -> StepResponse:
-            form = build_step_request(
-                "pooled", f"{NORTH}/released", run=run, purpose="survival_study", wait_s=UNTIL_SETTLED_S
+        async def submit_deferred(submit_run: str) -> StepResponse:
+            request = build_step_request(
+                "pooled",
+                f"{NORTH}/released",
+                run=submit_run,
+                purpose="survival_study",
+                wait_s=UNTIL_SETTLED_S,
             )
-            return await submit_step(north, dataclasses.replace(form, code=sha256(run.encode()).hex()))
+            return await submit_step(
+                north, dataclasses.replace(request, code=sha256(submit_run.encode()).hex())
+            )
 
-        shown = await waits("run-1")
-        other = await waits("run-2")
-        assert (shown.outcome, other.outcome) == ("defer", "defer")
+        shown_response = await submit_deferred("run-1")
+        other = await submit_deferred("run-2")
+        assert (shown_response.outcome, other.outcome) == ("defer", "defer")
         digest = bytes.fromhex(
-            (await north.call_api(lambda client: client.get_record(shown.intent), "reader"))["header"][
-                "body"
-            ]["digest"]
+            (await north.call_api(lambda client: client.get_record(shown_response.intent), "reader"))[
+                "header"
+            ]["body"]["digest"]
         )
         # It names the other intent, and was shown the first one.
         body = Observation(salt=NO_SALT, claim="approval", shown=digest)
-        replayed = officer.create_record(
+        replayed_record = officer.create_record(
             "observation", body, now(), subject=(bytes.fromhex(other.intent),), outcome="approved"
         )
-        await submit_record(north, replayed)
-        said = await north.call_api(lambda client: client.get_step(other.intent, 2.0))
-        assert said.outcome == "defer"
-        genuine = officer.create_record(
-            "observation", body, now(), subject=(bytes.fromhex(shown.intent),), outcome="approved"
+        await submit_record(north, replayed_record)
+        step_response = await north.call_api(lambda client: client.get_step(other.intent, 2.0))
+        assert step_response.outcome == "defer"
+        genuine_record = officer.create_record(
+            "observation", body, now(), subject=(bytes.fromhex(shown_response.intent),), outcome="approved"
         )
-        await submit_record(north, genuine)
-        decided = await north.call_api(lambda client: client.get_step(shown.intent, 10.0))
+        await submit_record(north, genuine_record)
+        decided = await north.call_api(lambda client: client.get_step(shown_response.intent, 10.0))
         assert decided.outcome == "execute"
-        said = await north.call_api(lambda client: client.get_step(other.intent, 1.0))
-        assert said.outcome == "defer"
+        step_response = await north.call_api(lambda client: client.get_step(other.intent, 1.0))
+        assert step_response.outcome == "defer"

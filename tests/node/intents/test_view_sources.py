@@ -10,9 +10,9 @@ from study_coalitions import NORTH, build_policy_toml, run_study_harness
 
 @pytest.fixture
 def north():
-    with run_study_harness() as here:
-        member = here.member(NORTH)
-        here.create_coalition("home", [member], build_policy_toml({"*/**": "internal"}))
+    with run_study_harness() as harness:
+        member = harness.member(NORTH)
+        harness.create_coalition("home", [member], build_policy_toml({"*/**": "internal"}))
         yield member
 
 

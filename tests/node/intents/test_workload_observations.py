@@ -46,7 +46,7 @@ RELEASED = f"{NORTH}/released"
 
 
 @pytest.fixture
-def here():
+def harness():
     with run_study_harness() as harness:
         yield harness
 
@@ -112,8 +112,8 @@ def write_report(member):
     return folder
 
 
-def test_writer_and_partner_show_workloads_in_why_verify_and_reports(here):
-    north, institute = create_clinic_and_institute(here)
+def test_writer_and_partner_show_workloads_in_why_verify_and_reports(harness):
+    north, institute = create_clinic_and_institute(harness)
     with commit_as(POD):
         north.make("released")
     with commit_as(JOB):
@@ -135,12 +135,12 @@ def test_writer_and_partner_show_workloads_in_why_verify_and_reports(here):
     assert "The node did not check its image." in verified
     for text in (verified, institute.run_for_output("why", RELEASED), rows[NORTH]["text"]):
         assert all(part in text for part in ("According to the writer's node", *POD))
-    institute.comity("lineage", "export", "pooled", "--format", "prov", "--out", here.place / "prov.json")
+    institute.comity("lineage", "export", "pooled", "--format", "prov", "--out", harness.place / "prov.json")
     assert institute.comity("verification", "list", "pooled")["said"] == []
 
 
-def test_partner_gets_workload_of_older_version_that_it_fetches_by_id(here):
-    north, institute = create_clinic_and_institute(here)
+def test_partner_gets_workload_of_older_version_that_it_fetches_by_id(harness):
+    north, institute = create_clinic_and_institute(harness)
     with override(peer_requests, "collect_head_records", lambda *_: []), commit_as(POD):
         first = north.make("released")
         assert not list_observations(institute)
@@ -148,8 +148,10 @@ def test_partner_gets_workload_of_older_version_that_it_fetches_by_id(here):
     assert parse_workload(row) == POD
 
 
-def test_approval_row_has_no_workload(here):
-    north, _ = create_clinic_and_institute(here, study_rules=build_asset_rule("released", DEFERRED, APPROVED))
+def test_approval_row_has_no_workload(harness):
+    north, _ = create_clinic_and_institute(
+        harness, study_rules=build_asset_rule("released", DEFERRED, APPROVED)
+    )
     create_approver(north, "study")(north.step("released", run="run", wait_s=UNTIL_SETTLED_S).intent)
     wait_until_truthy(lambda: north.step("released", run="run").outcome == "execute")
     with commit_as(POD):
@@ -158,8 +160,8 @@ def test_approval_row_has_no_workload(here):
     assert {row["outcome"]: row["workloads"] for row in rows} == {"approved": [], "execute": ["prod"]}
 
 
-def test_partitions_share_observations_and_keep_their_own_pod(here):
-    north, _ = create_clinic_and_institute(here)
+def test_partitions_share_observations_and_keep_their_own_pod(harness):
+    north, _ = create_clinic_and_institute(harness)
     first, *batch, second_last, last = start_partitions(north, [f"{day:03}" for day in range(72)])
     with commit_as(POD):
         response = north.bridge.record_materialization(replace(first, also=batch))
@@ -172,8 +174,8 @@ def test_partitions_share_observations_and_keep_their_own_pod(here):
         north.bridge.record_materialization(second_last)
     north.bridge.record_materialization(last)
     for coalition in ("home", "study"):
-        shown = [explain_workload(north, f"released@{key}", coalition) for key in ("069", "070", "071")]
-        assert shown == [POD, OTHER_POD, None]
+        workloads = [explain_workload(north, f"released@{key}", coalition) for key in ("069", "070", "071")]
+        assert workloads == [POD, OTHER_POD, None]
     (row,) = read_decision_rows(write_report(north))
     assert row["images"] == [POD.image, OTHER_POD.image]
     assert '"run-1") committed 70 versions' in row["text"]
@@ -181,21 +183,21 @@ def test_partitions_share_observations_and_keep_their_own_pod(here):
 
 
 @pytest.mark.parametrize("original", [POD, None])
-def test_repeated_request_from_another_pod_changes_nothing(here, original):
-    north = here.member(NORTH)
-    here.create_coalition("study", [north], STUDY_POLICY)
+def test_repeated_request_from_another_pod_changes_nothing(harness, original):
+    north = harness.member(NORTH)
+    harness.create_coalition("study", [north], STUDY_POLICY)
     (request,) = start_partitions(north)
     with commit_as(original):
         response = north.bridge.record_materialization(request)
-    here.restart(north)
+    harness.restart(north)
     with commit_as(OTHER_POD, is_retry=True):
         assert north.bridge.record_materialization(request).sidecar == response.sidecar
     assert explain_workload(north) == original
 
 
 @pytest.mark.parametrize(("original", "completed_by"), [(POD, "repair"), (POD, "retry"), (None, "retry")])
-def test_commit_interrupted_between_coalitions_keeps_original_caller(here, original, completed_by):
-    north, _ = create_clinic_and_institute(here)
+def test_commit_interrupted_between_coalitions_keeps_original_caller(harness, original, completed_by):
+    north, _ = create_clinic_and_institute(harness)
     (request,) = start_partitions(north)
     record = materializations._record_in_coalition
 
@@ -212,36 +214,36 @@ def test_commit_interrupted_between_coalitions_keeps_original_caller(here, origi
         north.bridge.record_materialization(request)
     assert not north.list_records("home", "actuation")
     if completed_by == "repair":
-        here.restart(north)
+        harness.restart(north)
     else:
         with commit_as(OTHER_POD, is_retry=True):
             north.bridge.record_materialization(request)
     assert explain_workload(north) == explain_workload(north, coalition="home") == original
 
 
-def test_workload_survives_pruning_and_restore(here):
-    north, institute = create_clinic_and_institute(here)
+def test_workload_survives_pruning_and_restore(harness):
+    north, institute = create_clinic_and_institute(harness)
     with commit_as(POD):
         for _ in range(4):
             north.make("released")
     north.make("pooled")
     # A running partner could send the pruned records back, because they are so recent.
     institute.stop()
-    prune_decisions(here, north)
+    prune_decisions(harness, north)
     assert (explain_workload(north), len(list_observations(north))) == (POD, 2)
     backup = back_up_node(north)
-    here.start(institute)
-    here.wait_until_connected(north, "study")
+    harness.start(institute)
+    harness.wait_until_connected(north, "study")
     with commit_as(OTHER_POD):
         lost = north.make("released").actuation
     institute.make("pooled", RELEASED)
-    restore_node(here, north, backup)
+    restore_node(harness, north, backup)
     wait_until_truthy(lambda: any(bytes.fromhex(lost) in r.header.subject for r in list_observations(north)))
     assert explain_workload(north, lost) == OTHER_POD
 
 
-def test_long_or_unprintable_claims_are_shortened_and_escaped(here):
-    north, _ = create_clinic_and_institute(here)
+def test_long_or_unprintable_claims_are_shortened_and_escaped(harness):
+    north, _ = create_clinic_and_institute(harness)
     with commit_as(Workload("ci", "https://" + "é" * 5000, "<script>\x1b[2J\nLevel: forged\u202e\ud800")):
         north.make("released")
     workload = explain_workload(north)
@@ -254,11 +256,11 @@ def test_long_or_unprintable_claims_are_shortened_and_escaped(here):
     assert "<script>" not in page
 
 
-def test_workload_comes_from_the_verified_token_which_is_never_recorded(here):
-    north = create_query_member(here, NORTH, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
-    here.create_coalition("study", [north], STUDY_POLICY)
+def test_workload_comes_from_the_verified_token_which_is_never_recorded(harness):
+    north = create_query_member(harness, NORTH, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+    harness.create_coalition("study", [north], STUDY_POLICY)
     person = CredentialHolder.create(north, "person").issue_credential("--asset", "pooled")
-    ticket = here.place / "ticket"
+    ticket = harness.place / "ticket"
     signer = ("--key", person.key, "--credential", person.credential)
     north.comity("ticket", *signer, "--job", "job", "--asset", "pooled", "--run", "ticketed", "--out", ticket)
     with run_workload_issuer() as issuer:

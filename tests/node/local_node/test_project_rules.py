@@ -37,14 +37,14 @@ name = "survival_study"
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalNode]:
     """The local node of a project whose rules name its organization. Nothing of it is there yet."""
-    with create_short_temp_dir() as place:
-        monkeypatch.setenv("XDG_STATE_HOME", str(place))
-        found = LocalNode(place / "project", ruled=True)
-        found.rules_dir.mkdir(parents=True)
-        found.state_dir.mkdir(parents=True)
-        (found.rules_dir / "policy.toml").write_text(POLICY)
-        (found.rules_dir / "policy.cedar").write_text('@id("all") permit(principal, action, resource);')
-        yield found
+    with create_short_temp_dir() as directory:
+        monkeypatch.setenv("XDG_STATE_HOME", str(directory))
+        local_node = LocalNode(directory / "project", ruled=True)
+        local_node.rules_dir.mkdir(parents=True)
+        local_node.state_dir.mkdir(parents=True)
+        (local_node.rules_dir / "policy.toml").write_text(POLICY)
+        (local_node.rules_dir / "policy.cedar").write_text('@id("all") permit(principal, action, resource);')
+        yield local_node
 
 
 def test_project_rules_set_organization_and_cover_only_its_assets(node: LocalNode) -> None:
@@ -74,11 +74,11 @@ def test_rule_with_an_unknown_parameter_is_not_applied(node: LocalNode) -> None:
 
 def test_edited_rules_create_new_epoch_and_invalid_rules_change_nothing(node: LocalNode) -> None:
     apply_project_policy(node)
-    held = NodeDirectory(node.home).coalition.read_bytes()
+    coalition_bytes = NodeDirectory(node.home).coalition.read_bytes()
     (node.rules_dir / "policy.toml").write_text(POLICY.replace("data_class", "data_clas", 1))
     with pytest.raises(ConfigError, match=r"policy\.toml:4: .*did you mean data_class"):
         apply_project_policy(node)
-    assert NodeDirectory(node.home).coalition.read_bytes() == held
+    assert NodeDirectory(node.home).coalition.read_bytes() == coalition_bytes
     assert node.read_active_digest() != node.compute_rules_digest()
     (node.rules_dir / "policy.toml").write_text(POLICY.replace("health", "private"))
     apply_project_policy(node)
@@ -95,17 +95,17 @@ def test_edited_rules_create_new_epoch_and_invalid_rules_change_nothing(node: Lo
 async def test_local_node_exits_when_idle(node: LocalNode) -> None:
     apply_project_policy(node)
     contents = read_node_directory(NodeDirectory(node.home))
-    asked = trio.Event()
+    request_event = trio.Event()
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
         await run_node(
             contents,
             ready=lambda _: task_status.started(),
-            make_transport=lambda _house, _handler: NullTransport(),
+            make_transport=lambda _node_contents, _handler: NullTransport(),
             stop=trio.Event(),
             idle_s=IDLE_S,
         )
-        asked.set()
+        request_event.set()
 
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
@@ -114,10 +114,10 @@ async def test_local_node_exits_when_idle(node: LocalNode) -> None:
                 NodeDirectory(node.home).socket,
                 NodeDirectory(node.home).get_token_path("reader").read_text().strip(),
             )
-            began = trio.current_time()
+            start_time = trio.current_time()
             wait = PollTimer(20)
-            while trio.current_time() < began + 2 * IDLE_S:
+            while trio.current_time() < start_time + 2 * IDLE_S:
                 await wait.pause_async()
                 await trio.to_thread.run_sync(client.get_status)
-            assert not asked.is_set()
-            await asked.wait()
+            assert not request_event.is_set()
+            await request_event.wait()

@@ -32,46 +32,46 @@ from older_stores import execute_sql
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[tuple[NodeDirectory, Path]]:
+def home_and_backup() -> Iterator[tuple[NodeDirectory, Path]]:
     """A home, and a backup of it."""
-    with create_short_temp_dir() as place:
-        home = create_coalition(place, (NORTH, SOUTH))[NORTH]
+    with create_short_temp_dir() as directory:
+        home = create_coalition(directory, (NORTH, SOUTH))[NORTH]
         Store(home.store).close()
         run_comity("observe", "start", "released", "--home", home.path)
-        run_comity("node", "backup", place / "b.backup", "--home", home.path)
-        yield home, place / "b.backup"
+        run_comity("node", "backup", directory / "b.backup", "--home", home.path)
+        yield home, directory / "b.backup"
 
 
-def restored(file: Path, place: Path, home: NodeDirectory, status: int = 0) -> Any:
+def run_restore(file: Path, directory: Path, home: NodeDirectory, status: int = 0) -> Any:
     key = home.get_key_path("organization")
     return run_comity(
-        "node", "restore", file, place / "new", "--organization-key", key, "--json", status=status
+        "node", "restore", file, directory / "new", "--organization-key", key, "--json", status=status
     ).json
 
 
 @pytest.mark.slow
 def test_restore_creates_valid_node_directory_with_new_node_key(
-    made: tuple[NodeDirectory, Path], place: Path
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
 ) -> None:
-    home, file = made
+    home, file = home_and_backup
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    restored(file, place, home)
-    run_comity("config", "check", "--home", place / "new")
+    run_restore(file, temp_dir, home)
+    run_comity("config", "check", "--home", temp_dir / "new")
     assert (
-        NodeDirectory(place / "new").get_key_path("node").read_bytes()
+        NodeDirectory(temp_dir / "new").get_key_path("node").read_bytes()
         != home.get_key_path("node").read_bytes()
     )
     assert (
-        NodeDirectory(place / "new").get_key_path("transport").read_bytes()
+        NodeDirectory(temp_dir / "new").get_key_path("transport").read_bytes()
         == home.get_key_path("transport").read_bytes()
     )
-    assert not NodeDirectory(place / "new").get_key_path("organization").exists()
-    assert NodeDirectory(place / "new").audit_mode_file.read_bytes() == home.audit_mode_file.read_bytes()
-    assert [path.name for path in place.iterdir()] == ["new"]
+    assert not NodeDirectory(temp_dir / "new").get_key_path("organization").exists()
+    assert NodeDirectory(temp_dir / "new").audit_mode_file.read_bytes() == home.audit_mode_file.read_bytes()
+    assert [path.name for path in temp_dir.iterdir()] == ["new"]
 
 
-def test_backup_contains_no_signing_keys_or_tokens(made: tuple[NodeDirectory, Path]) -> None:
-    home, file = made
+def test_backup_contains_no_signing_keys_or_tokens(home_and_backup: tuple[NodeDirectory, Path]) -> None:
+    home, file = home_and_backup
     data = file.read_bytes()
     secrets = [home.get_key_path("node"), home.get_key_path("organization"), *home.tokens.iterdir()]
     for secret in secrets:
@@ -89,13 +89,13 @@ class Entry:
     pax: dict[str, str] = field(default_factory=dict[str, str])
 
 
-def entries_of(file: Path) -> list[Entry]:
+def read_entries(file: Path) -> list[Entry]:
     with tarfile.open(file) as archive:
-        held = ((member.name, archive.extractfile(member)) for member in archive)
-        return [Entry(name, data.read()) for name, data in held if data is not None]
+        members = ((member.name, archive.extractfile(member)) for member in archive)
+        return [Entry(name, data.read()) for name, data in members if data is not None]
 
 
-def write(file: Path, entries: list[Entry]) -> None:
+def write_archive(file: Path, entries: list[Entry]) -> None:
     with tarfile.open(file, "w") as archive:
         for entry in entries:
             header = tarfile.TarInfo(entry.name)
@@ -104,7 +104,7 @@ def write(file: Path, entries: list[Entry]) -> None:
             archive.addfile(header, io.BytesIO(entry.data))
 
 
-def said_also(entries: list[Entry], name: str, data: bytes) -> list[Entry]:
+def add_manifest_entry(entries: list[Entry], name: str, data: bytes) -> list[Entry]:
     """The backup with one more file, which its manifest names."""
     manifest = json.loads(entries[0].data)
     digest = hashlib.sha256(data).hexdigest()
@@ -117,10 +117,10 @@ HOSTILE: dict[str, Callable[[list[Entry]], list[Entry]]] = {
     "one more": lambda e: [*e, Entry("more", b"x")],
     "one less": lambda e: e[:-1],
     "no manifest": lambda e: e[1:],
-    "upwards": lambda e: said_also(e, "../../escaped", b"x"),
-    "absolute": lambda e: said_also(e, "/escaped", b"x"),
-    "a key that signs": lambda e: said_also(e, "keys/node.pem", b"x"),
-    "a token": lambda e: said_also(e, "tokens/operator", b"x" * 40),
+    "upwards": lambda e: add_manifest_entry(e, "../../escaped", b"x"),
+    "absolute": lambda e: add_manifest_entry(e, "/escaped", b"x"),
+    "a key that signs": lambda e: add_manifest_entry(e, "keys/node.pem", b"x"),
+    "a token": lambda e: add_manifest_entry(e, "tokens/operator", b"x" * 40),
     "a link": lambda e: [*e[:1], Entry(e[1].name, kind=tarfile.SYMTYPE, link="/etc/passwd"), *e[2:]],
     "twice": lambda e: [*e, e[-1]],
     "a later form": lambda e: [
@@ -132,190 +132,200 @@ HOSTILE: dict[str, Callable[[list[Entry]], list[Entry]]] = {
 }
 
 
-@pytest.mark.parametrize("how", HOSTILE)
+@pytest.mark.parametrize("attack", HOSTILE)
 def test_malicious_archive_is_rejected_and_leaves_no_files(
-    made: tuple[NodeDirectory, Path], place: Path, how: str
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path, attack: str
 ) -> None:
-    home, file = made
-    write(place / "hostile", HOSTILE[how](entries_of(file)))
-    said = restored(place / "hostile", place, home, status=2)
-    assert str(place / "hostile") in said["error"]["message"]
-    assert [path.name for path in place.iterdir()] == ["hostile"]
+    home, file = home_and_backup
+    write_archive(temp_dir / "hostile", HOSTILE[attack](read_entries(file)))
+    result = run_restore(temp_dir / "hostile", temp_dir, home, status=2)
+    assert str(temp_dir / "hostile") in result["error"]["message"]
+    assert [path.name for path in temp_dir.iterdir()] == ["hostile"]
 
 
 @pytest.mark.parametrize("where", ["{}/elsewhere", "../elsewhere", "tokens/operator", "keys/node.next.pem"])
 def test_backup_settings_cannot_write_files_to_arbitrary_paths(
-    made: tuple[NodeDirectory, Path], place: Path, where: str
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path, where: str
 ) -> None:
     """A key or a token that somebody knows already would be certified, or let in."""
-    home, file = made
-    known = create_key(place / "known.pem").public_key
-    settings = replace(read_config(home.config), notify_secret_file=where.format(place))
-    data = (place / "known.pem").read_bytes()
-    entries = [e for e in entries_of(file) if e.name != "node.toml"]
-    entries = said_also(
-        said_also(entries, "node.toml", format_config(settings).encode()), "notify-secret", data
+    home, file = home_and_backup
+    known = create_key(temp_dir / "known.pem").public_key
+    settings = replace(read_config(home.config), notify_secret_file=where.format(temp_dir))
+    data = (temp_dir / "known.pem").read_bytes()
+    entries = [e for e in read_entries(file) if e.name != "node.toml"]
+    entries = add_manifest_entry(
+        add_manifest_entry(entries, "node.toml", format_config(settings).encode()), "notify-secret", data
     )
-    write(place / "hostile", entries)
-    restored(place / "hostile", place, home)
-    new = NodeDirectory(place / "new")
-    assert {path.name for path in place.iterdir()} == {"hostile", "known.pem", "known.pub.json", "new"}
+    write_archive(temp_dir / "hostile", entries)
+    run_restore(temp_dir / "hostile", temp_dir, home)
+    new = NodeDirectory(temp_dir / "new")
+    assert {path.name for path in temp_dir.iterdir()} == {"hostile", "known.pem", "known.pub.json", "new"}
     assert load_key(new.get_key_path("node")).public_key != known
     assert new.get_token_path("operator").read_bytes() != data
     assert (new.path / read_config(new.config).notify_secret_file).read_bytes() == data
 
 
-def test_external_store_is_restored_into_node_directory(place: Path) -> None:
-    home = create_coalition(place, (NORTH, SOUTH))[NORTH]
-    kept = replace(read_config(home.config), store=place / "disk/store")
-    write_config(home.config, kept, replace=True)
-    Store(kept.store).close()
-    backups.write_backup(home, place / "b")
+def test_external_store_is_restored_into_node_directory(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH, SOUTH))[NORTH]
+    config = replace(read_config(home.config), store=temp_dir / "disk/store")
+    write_config(home.config, config, replace=True)
+    Store(config.store).close()
+    backups.write_backup(home, temp_dir / "b")
     # The first call lacks the key, and must not stand in the way of the second.
-    run_comity("node", "restore", place / "b", place / "new", status=2)
-    restored(place / "b", place, home)
-    assert copied_at(NodeDirectory(place / "new"))
+    run_comity("node", "restore", temp_dir / "b", temp_dir / "new", status=2)
+    run_restore(temp_dir / "b", temp_dir, home)
+    assert read_copy_time(NodeDirectory(temp_dir / "new"))
 
 
 @pytest.mark.slow
 def test_backup_includes_subject_indexes_and_fails_if_not_restorable(
-    made: tuple[NodeDirectory, Path], place: Path, monkeypatch: pytest.MonkeyPatch
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
+    home = NodeDirectory(shutil.copytree(home_and_backup[0].path, temp_dir / "home"))
     index = home.get_subject_index_path(bytes(32))
     data = bytes(backups.FILE_BYTES_MAX + 1)
     index.parent.mkdir()
     for path in (index.with_suffix(".part"), index.with_stem("a copy")):
         path.touch()
     index.write_bytes(data)
-    backups.write_backup(home, place / "b")
-    restored(place / "b", place, home)
-    assert [path.read_bytes() == data for path in (place / "new/subjects").iterdir()] == [True]
+    backups.write_backup(home, temp_dir / "b")
+    run_restore(temp_dir / "b", temp_dir, home)
+    assert [path.read_bytes() == data for path in (temp_dir / "new/subjects").iterdir()] == [True]
     monkeypatch.setattr(backups, "MANIFEST_BYTES_MAX", 100)
     with pytest.raises(ConfigError, match="Too many"):
-        backups.write_backup(home, place / "b", force=True)
+        backups.write_backup(home, temp_dir / "b", force=True)
 
 
-def test_truncated_backup_is_rejected_at_any_length(made: tuple[NodeDirectory, Path], place: Path) -> None:
-    home, file = made
+def test_truncated_backup_is_rejected_at_any_length(
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
+) -> None:
+    home, file = home_and_backup
     data = file.read_bytes()
     for size in (0, 100, 512, 4_096, len(data) // 2, len(data) - 12_000):
-        (place / "cut").write_bytes(data[:size])
-        restored(place / "cut", place, home, status=2)
-        assert not (place / "new").exists(), size
+        (temp_dir / "cut").write_bytes(data[:size])
+        run_restore(temp_dir / "cut", temp_dir, home, status=2)
+        assert not (temp_dir / "new").exists(), size
 
 
-def test_backup_of_corrupt_store_fails(made: tuple[NodeDirectory, Path], place: Path) -> None:
-    home, _ = made
-    copy = NodeDirectory(place / "copy")
+def test_backup_of_corrupt_store_fails(home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path) -> None:
+    home, _ = home_and_backup
+    copy = NodeDirectory(temp_dir / "copy")
     shutil.copytree(home.path, copy.path, copy_function=shutil.copy2)
     data = bytearray(copy.store.read_bytes())
     data[4_096:12_288] = b"\xff" * 8_192
     copy.store.write_bytes(data)
     with pytest.raises(StoreError):
-        backups.write_backup(copy, place / "b")
-    assert [path.name for path in place.iterdir()] == ["copy"]
+        backups.write_backup(copy, temp_dir / "b")
+    assert [path.name for path in temp_dir.iterdir()] == ["copy"]
 
 
 def test_backup_and_restore_do_not_overwrite_existing_files(
-    made: tuple[NodeDirectory, Path], place: Path
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
 ) -> None:
-    home, file = made
+    home, file = home_and_backup
     with pytest.raises(ConfigError, match="--force"):
         backups.write_backup(home, file)
-    (place / "new").mkdir()
-    (place / "new/mine").touch()
-    assert "not empty" in restored(file, place, home, status=2)["error"]["message"]
-    (place / "new/mine").unlink()
-    restored(file, place, home)
+    (temp_dir / "new").mkdir()
+    (temp_dir / "new/mine").touch()
+    assert "not empty" in run_restore(file, temp_dir, home, status=2)["error"]["message"]
+    (temp_dir / "new/mine").unlink()
+    run_restore(file, temp_dir, home)
 
 
 def test_restore_into_empty_directory_does_not_write_to_parent(
-    made: tuple[NodeDirectory, Path], place: Path
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
 ) -> None:
     """The user of the service owns /var/lib/comity, and cannot write in /var/lib."""
-    home, file = made
-    (place / "new").mkdir(0o755)
-    (place / "cut").write_bytes(file.read_bytes()[:4_096])
-    os.utime(place, (0, 0))
-    restored(place / "cut", place, home, status=2)
-    assert list((place / "new").iterdir()) == []
-    restored(file, place, home)
-    assert place.stat().st_mtime == 0
-    assert [path.name for path in (place / "new").glob(".*")] == [".gitignore"]
-    run_comity("config", "check", "--home", place / "new")
+    home, file = home_and_backup
+    (temp_dir / "new").mkdir(0o755)
+    (temp_dir / "cut").write_bytes(file.read_bytes()[:4_096])
+    os.utime(temp_dir, (0, 0))
+    run_restore(temp_dir / "cut", temp_dir, home, status=2)
+    assert list((temp_dir / "new").iterdir()) == []
+    run_restore(file, temp_dir, home)
+    assert temp_dir.stat().st_mtime == 0
+    assert [path.name for path in (temp_dir / "new").glob(".*")] == [".gitignore"]
+    run_comity("config", "check", "--home", temp_dir / "new")
 
 
-def copied_at(home: NodeDirectory) -> int:
+def read_copy_time(home: NodeDirectory) -> int:
     with closing(Store(home.store)) as store:
         return store.copied_at
 
 
 @pytest.mark.slow
-def test_restored_store_is_flagged_as_copy(made: tuple[NodeDirectory, Path], place: Path) -> None:
-    home, file = made
+def test_restored_store_is_flagged_as_copy(
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
+) -> None:
+    home, file = home_and_backup
     before = int(time.time())
-    restored(file, place, home)
+    run_restore(file, temp_dir, home)
     # It stays one, and remembers since when.
     assert (
         before
-        <= copied_at(NodeDirectory(place / "new"))
-        == copied_at(NodeDirectory(place / "new"))
+        <= read_copy_time(NodeDirectory(temp_dir / "new"))
+        == read_copy_time(NodeDirectory(temp_dir / "new"))
         <= time.time()
     )
-    assert copied_at(home) == 0
+    assert read_copy_time(home) == 0
 
 
-def test_backup_is_consistent_during_concurrent_write(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_backup_is_consistent_during_concurrent_write(
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
+) -> None:
     """A snapshot is of one moment, and holds up nobody: a writer is in the middle of something."""
-    home, _ = made
+    home, _ = home_and_backup
     writer = sqlite3.connect(home.store, isolation_level=None)
     writer.execute("BEGIN IMMEDIATE")
     writer.execute("INSERT INTO facts VALUES ('half', 'done')")
     try:
-        backups.write_backup(home, place / "b")
+        backups.write_backup(home, temp_dir / "b")
     finally:
         writer.execute("ROLLBACK")
         writer.close()
-    backups.unpack_backup(place / "b", prepared(place / "new"))
-    assert execute_sql(place / "new/store.sqlite3", "SELECT count(*) FROM facts WHERE name = 'half'") == [
+    backups.unpack_backup(temp_dir / "b", prepare_home(temp_dir / "new"))
+    assert execute_sql(temp_dir / "new/store.sqlite3", "SELECT count(*) FROM facts WHERE name = 'half'") == [
         (0,)
     ]
 
 
-def prepared(path: Path) -> NodeDirectory:
+def prepare_home(path: Path) -> NodeDirectory:
     home = NodeDirectory(path)
     home.create()
     return home
 
 
-def test_backup_refuses_to_replace_fifo(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_backup_refuses_to_replace_fifo(home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path) -> None:
     """As `/dev/stdout` is, where somebody sends it to another machine."""
-    pipe = place / "pipe"
+    pipe = temp_dir / "pipe"
     os.mkfifo(pipe)
     with pytest.raises(ConfigError, match="pipe, or socket, not a regular file"):
-        backups.write_backup(made[0], pipe, force=True)
+        backups.write_backup(home_and_backup[0], pipe, force=True)
     assert pipe.is_fifo()
 
 
-def test_error_names_unreadable_or_unwritable_file(made: tuple[NodeDirectory, Path], place: Path) -> None:
+def test_error_names_unreadable_or_unwritable_file(
+    home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path
+) -> None:
     """Not the backup, if a file of the home cannot be read, or a file of the new home cannot be written."""
-    home = NodeDirectory(place / "home")
-    shutil.copytree(made[0].path, home.path)
+    home = NodeDirectory(temp_dir / "home")
+    shutil.copytree(home_and_backup[0].path, home.path)
     write_config(home.config, replace(read_config(home.config), notify_secret_file="gone"), replace=True)
-    said = run_comity("node", "backup", place / "b", "--home", home.path, status=2).errors
-    assert f"{home.path / 'gone'} could not be read: No such file" in said
-    assert not (place / "b").exists()
-    new = prepared(place / "new")
+    error_output = run_comity("node", "backup", temp_dir / "b", "--home", home.path, status=2).errors
+    assert f"{home.path / 'gone'} could not be read: No such file" in error_output
+    assert not (temp_dir / "b").exists()
+    new = prepare_home(temp_dir / "new")
     new.card.mkdir()
     with pytest.raises(ConfigError, match=r"card\.toml could not be written"):
-        backups.unpack_backup(made[1], new)
+        backups.unpack_backup(home_and_backup[1], new)
 
 
 @pytest.mark.slow
-def test_backup_includes_agent_requests(made: tuple[NodeDirectory, Path], place: Path) -> None:
-    home = NodeDirectory(shutil.copytree(made[0].path, place / "home"))
+def test_backup_includes_agent_requests(home_and_backup: tuple[NodeDirectory, Path], temp_dir: Path) -> None:
+    home = NodeDirectory(shutil.copytree(home_and_backup[0].path, temp_dir / "home"))
     execute_sql(home.agent_requests, "CREATE TABLE requests AS SELECT 'asked'")
-    backups.write_backup(home, place / "b")
-    restored(place / "b", place, home)
-    assert execute_sql(NodeDirectory(place / "new").agent_requests, "SELECT * FROM requests") == [("asked",)]
+    backups.write_backup(home, temp_dir / "b")
+    run_restore(temp_dir / "b", temp_dir, home)
+    assert execute_sql(NodeDirectory(temp_dir / "new").agent_requests, "SELECT * FROM requests") == [
+        ("asked",)
+    ]

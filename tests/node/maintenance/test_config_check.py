@@ -20,43 +20,43 @@ NODE = f"spiffe://{SOUTH}/node/n1"
 
 
 @pytest.fixture(scope="module")
-def founded() -> Iterator[Path]:
+def template_dir() -> Iterator[Path]:
     """Two members' homes and the site's files; nothing runs."""
-    with create_short_temp_dir() as place:
-        homes = {name: place / name for name in ("north", "south")}
-        for port, (name, home) in enumerate(homes.items(), start=4101):
+    with create_short_temp_dir() as directory:
+        node_dirs = {name: directory / name for name in ("north", "south")}
+        for port, (name, home) in enumerate(node_dirs.items(), start=4101):
             run_comity(
                 "node", "init", "--member", f"clinic-{name}.example", "--listen", f"127.0.0.1:{port}", home
             )
-        run_comity("policy", "template", place / "site")
-        draft(place, place / "coalition.toml")
-        run_comity("coalition", "sign", place / "coalition.toml", "--home", homes["south"])
-        run_comity("coalition", "join", place / "coalition.toml", "--home", homes["north"])
-        yield place
+        run_comity("policy", "template", directory / "site")
+        draft_coalition(directory, directory / "coalition.toml")
+        run_comity("coalition", "sign", directory / "coalition.toml", "--home", node_dirs["south"])
+        run_comity("coalition", "join", directory / "coalition.toml", "--home", node_dirs["north"])
+        yield directory
 
 
 @pytest.fixture
-def place(founded: Path) -> Iterator[Path]:
+def temp_dir(template_dir: Path) -> Iterator[Path]:
     """A copy of it to spoil."""
     with create_short_temp_dir() as folder:
-        yield shutil.copytree(founded, folder / "x")
+        yield shutil.copytree(template_dir, folder / "x")
 
 
-def draft(place: Path, out: Path, *more: str, status: int = 0) -> CommandResult:
-    site = place / "site"
-    cards = [word for name in ("north", "south") for word in ("--card", place / name / "card.toml")]
+def draft_coalition(directory: Path, out: Path, *more: str, status: int = 0) -> CommandResult:
+    site = directory / "site"
+    cards = [word for name in ("north", "south") for word in ("--card", directory / name / "card.toml")]
     return run_comity(
-        *("coalition", "new", "--home", place / "north", "--name", "study", *cards, "--out", out),
+        *("coalition", "new", "--home", directory / "north", "--name", "study", *cards, "--out", out),
         *("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", *more),
         status=status,
     )
 
 
-def check(place: Path, status: int = 2) -> CommandResult:
-    return run_comity("config", "check", "--home", place / "north", status=status)
+def check_config(directory: Path, status: int = 2) -> CommandResult:
+    return run_comity("config", "check", "--home", directory / "north", status=status)
 
 
-def spoil(file: Path, old: str, new: str) -> int:
+def replace_text(file: Path, old: str, new: str) -> int:
     """Put one text in the place of another, and return the line of it."""
     text = file.read_text()
     assert old in text, (file, old)
@@ -133,12 +133,12 @@ COALITION = [
     + [pytest.param("coalition.toml", *case, marks=pytest.mark.slow) for case in COALITION],
 )
 def test_error_reports_file_line_key_and_problem(
-    place: Path, name: str, old: str, new: str, key: str, problem: str
+    temp_dir: Path, name: str, old: str, new: str, key: str, problem: str
 ) -> None:
-    file = place / "north" / name
-    line = spoil(file, old, new)
+    file = temp_dir / "north" / name
+    line = replace_text(file, old, new)
     with pytest.raises(ConfigError) as caught:
-        check_node_directory(NodeDirectory(place / "north"))
+        check_node_directory(NodeDirectory(temp_dir / "north"))
     assert str(caught.value).startswith(f"{file}:{line}: {key}: ")
     assert problem in str(caught.value)
 
@@ -154,16 +154,16 @@ def test_error_reports_file_line_key_and_problem(
         ),
     ],
 )
-def test_rejects_member_that_does_not_match_epoch(place: Path, old: str, new: str, problem: str) -> None:
-    file = place / "north/coalition.toml"
-    spoil(file, old, new)
+def test_rejects_member_that_does_not_match_epoch(temp_dir: Path, old: str, new: str, problem: str) -> None:
+    file = temp_dir / "north/coalition.toml"
+    replace_text(file, old, new)
     line = file.read_text().split("[[members]]", 2)[:2]
-    said = check(place).errors
-    assert said.startswith(f"comity: {file}:{'[[members]]'.join(line).count(chr(10)) + 1}: members[1]: ")
-    assert problem in said
+    output = check_config(temp_dir).errors
+    assert output.startswith(f"comity: {file}:{'[[members]]'.join(line).count(chr(10)) + 1}: members[1]: ")
+    assert problem in output
 
 
-def _remove(name: str) -> Callable[[Path], None]:
+def _build_remover(name: str) -> Callable[[Path], None]:
     return lambda home: (home / name).unlink()
 
 
@@ -171,15 +171,15 @@ def _remove(name: str) -> Callable[[Path], None]:
     ("change", "problem"),
     [
         (
-            _remove("node.toml"),
+            _build_remover("node.toml"),
             "node.toml does not exist. To create a node directory, run `comity node init`",
         ),
         (
-            _remove("keys/node.pem"),
+            _build_remover("keys/node.pem"),
             "keys/node.pem does not exist. To generate a new key for the node, run `comity key lost node`",
         ),
         (
-            _remove("tokens/bridge"),
+            _build_remover("tokens/bridge"),
             "tokens/bridge does not exist. The node creates this file at startup",
         ),
         (lambda home: home.chmod(0o755), "chmod 700"),
@@ -199,16 +199,16 @@ def _remove(name: str) -> Callable[[Path], None]:
     ],
 )
 def test_reports_missing_or_mismatched_file(
-    place: Path, change: Callable[[Path], None], problem: str
+    temp_dir: Path, change: Callable[[Path], None], problem: str
 ) -> None:
-    change(place / "north")
-    assert problem in check(place).errors
+    change(temp_dir / "north")
+    assert problem in check_config(temp_dir).errors
 
 
-def test_node_directory_is_valid_without_card(place: Path) -> None:
-    assert "are valid" in check(place, 0).output
-    (place / "north/card.toml").unlink()
-    assert "warning" not in check(place, 0).output
+def test_node_directory_is_valid_without_card(temp_dir: Path) -> None:
+    assert "are valid" in check_config(temp_dir, 0).output
+    (temp_dir / "north/card.toml").unlink()
+    assert "warning" not in check_config(temp_dir, 0).output
 
 
 @pytest.mark.parametrize(
@@ -224,15 +224,15 @@ def test_node_directory_is_valid_without_card(place: Path) -> None:
     ],
 )
 def test_warns_about_setting_that_refers_to_unknown_name(
-    place: Path, old: str, new: str, key: str, problem: str
+    temp_dir: Path, old: str, new: str, key: str, problem: str
 ) -> None:
     # The node starts all the same: a later epoch may name the purpose, a record certify the node.
-    file = place / "north/node.toml"
-    line = spoil(file, old, new)
-    said = check(place, 0).output
-    assert said.startswith(f"warning: {file}:{line}: {key}: ")
-    assert problem in said
-    (warning,) = run_comity("config", "check", "--home", place / "north", "--json").json["warnings"]
+    file = temp_dir / "north/node.toml"
+    line = replace_text(file, old, new)
+    output = check_config(temp_dir, 0).output
+    assert output.startswith(f"warning: {file}:{line}: {key}: ")
+    assert problem in output
+    (warning,) = run_comity("config", "check", "--home", temp_dir / "north", "--json").json["warnings"]
     assert problem in warning
 
 
@@ -255,39 +255,43 @@ DRAFTED = [
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("name", "old", "new", "key", "problem"), [*LINTED, *DRAFTED])
 def test_warns_about_undefined_name_in_policy_or_taxonomy(
-    place: Path, name: str, old: str, new: str, key: str, problem: str
+    temp_dir: Path, name: str, old: str, new: str, key: str, problem: str
 ) -> None:
-    file = place / "site" / name
-    line = spoil(file, old, new)
-    wanted = f"{file}:{line}:1: warning: {key}: "
-    said = draft(place, place / "next.toml").output
-    assert (wanted in said, problem in said) == (True, True), said
-    policy = place / "site/policy.toml"
-    taxonomy = place / "site/taxonomy.toml"
-    linted = run_comity("policy", "lint", policy, "--taxonomy", taxonomy, "--strict", status=None)
-    assert (wanted in linted.output, linted.status) == ((name, old, new, key, problem) in LINTED,) * 2
+    file = temp_dir / "site" / name
+    line = replace_text(file, old, new)
+    expected = f"{file}:{line}:1: warning: {key}: "
+    output = draft_coalition(temp_dir, temp_dir / "next.toml").output
+    assert (expected in output, problem in output) == (True, True), output
+    policy = temp_dir / "site/policy.toml"
+    taxonomy = temp_dir / "site/taxonomy.toml"
+    lint_result = run_comity("policy", "lint", policy, "--taxonomy", taxonomy, "--strict", status=None)
+    assert (expected in lint_result.output, lint_result.status) == (
+        (name, old, new, key, problem) in LINTED,
+    ) * 2
 
 
-def test_rejects_publisher_option_with_unknown_member(place: Path) -> None:
-    said = draft(place, place / "next.toml", "--publisher", "clinic-soth.example", status=2)
+def test_rejects_publisher_option_with_unknown_member(temp_dir: Path) -> None:
+    result = draft_coalition(temp_dir, temp_dir / "next.toml", "--publisher", "clinic-soth.example", status=2)
     assert (
         f"--publisher: clinic-soth.example is not a member of the coalition; did you mean {SOUTH}?"
-        in said.errors
+        in result.errors
     )
 
 
-def test_rejects_class_with_unknown_parent(place: Path) -> None:
-    file = place / "site/taxonomy.toml"
-    line = spoil(file, '# within = "data-steward"', 'within = "data-stewart"')
-    said = draft(place, place / "next.toml", status=2).errors
-    assert f"{file}:{line}: classes[2].within: unknown class data-stewart; did you mean data-steward?" in said
+def test_rejects_class_with_unknown_parent(temp_dir: Path) -> None:
+    file = temp_dir / "site/taxonomy.toml"
+    line = replace_text(file, '# within = "data-steward"', 'within = "data-stewart"')
+    output = draft_coalition(temp_dir, temp_dir / "next.toml", status=2).errors
+    assert (
+        f"{file}:{line}: classes[2].within: unknown class data-stewart; did you mean data-steward?" in output
+    )
 
 
 @pytest.mark.slow
-def test_warns_about_two_nodes_with_same_address(place: Path) -> None:
-    spoil(place / "south/card.toml", "/tcp/4102", "/tcp/4101")
-    said = draft(place, place / "next.toml").output
+def test_warns_about_two_nodes_with_same_address(temp_dir: Path) -> None:
+    replace_text(temp_dir / "south/card.toml", "/tcp/4102", "/tcp/4101")
+    output = draft_coalition(temp_dir, temp_dir / "next.toml").output
     assert (
         f"card of {SOUTH}: warning: /ip4/127.0.0.1/tcp/4101 is also the address of spiffe://{NORTH}/node/n1"
-        in said
+        in output
     )

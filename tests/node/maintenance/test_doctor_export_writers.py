@@ -40,7 +40,9 @@ def list_findings(node):
 
 def list_writers(node, kind="tokens"):
     findings = list_findings(node)
-    return {name.removeprefix(f"{NORTH}/"): each[kind] for each in findings for name in each["exports"]}
+    return {
+        name.removeprefix(f"{NORTH}/"): finding[kind] for finding in findings for name in finding["exports"]
+    }
 
 
 def test_lists_only_current_production_workers_whose_scope_covers_export(start_node):
@@ -77,7 +79,7 @@ def test_hundred_exports_are_grouped_by_writers_and_complete_in_json(start_node)
     entries = {f"*/exports/t{number:02}": "outgoing" for number in range(100)}
     node = start_node(entries, exporter="exports/**", stray="exports/t77")
 
-    most, odd = list_findings(node)
-    assert (len(most["exports"]), most["tokens"]) == (99, ["exporter"])
-    assert most["sentence"].endswith("exports/t04, and 94 more (pass --json to list all)")
-    assert odd["sentence"] == "exporter (token), stray (token) can write: exports/t77"
+    main_finding, stray_finding = list_findings(node)
+    assert (len(main_finding["exports"]), main_finding["tokens"]) == (99, ["exporter"])
+    assert main_finding["sentence"].endswith("exports/t04, and 94 more (pass --json to list all)")
+    assert stray_finding["sentence"] == "exporter (token), stray (token) can write: exports/t77"

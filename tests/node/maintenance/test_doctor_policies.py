@@ -18,20 +18,20 @@ from in_process_nodes import create_coalition
 from memory_coalition import NORTH, SOUTH
 
 
-def test_outdated_assets_are_reported_with_fix(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = DecisionTrialResponse(
+def test_outdated_assets_are_reported_with_fix(temp_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    response = DecisionTrialResponse(
         0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")]
     )
-    node = SimpleNamespace(reevaluate_decisions=lambda _: answer, with_coalition=lambda _: node)
+    node = SimpleNamespace(reevaluate_decisions=lambda _: response, with_coalition=lambda _: node)
     monkeypatch.setattr(NodeClient, "from_directory", lambda *_: node)
-    home = create_coalition(place, SOLO)[NORTH]
-    told = DoctorContext(
+    home = create_coalition(temp_dir, SOLO)[NORTH]
+    context = DoctorContext(
         home, SystemClock(), {}, file=read_coalition_file(home.coalition), responses={"status": {}}
     )
     assert doctor_node.check_assets_under_old_policy in doctor_node.CHECKS
-    made, copied = doctor_node.check_assets_under_old_policy(told)
-    assert "contains columns that the active policy withholds: name" in made.sentence
-    assert made.command == "dagster asset materialize -f definitions.py --select visits"
-    assert copied.sentence.startswith(
+    materialized_finding, copied_finding = doctor_node.check_assets_under_old_policy(context)
+    assert "contains columns that the active policy withholds: name" in materialized_finding.sentence
+    assert materialized_finding.command == "dagster asset materialize -f definitions.py --select visits"
+    assert copied_finding.sentence.startswith(
         f"{SOUTH} can read a copy of this asset, which the active policy doesn't allow"
     )

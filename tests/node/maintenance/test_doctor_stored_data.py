@@ -14,17 +14,19 @@ from command_line import run_comity
 
 
 @pytest.mark.slow
-async def test_doctor_warns_about_failed_inspections_and_gaps_but_not_about_missing_inspections(place):
+async def test_doctor_warns_about_failed_inspections_and_gaps_but_not_about_missing_inspections(temp_dir):
     async def list_warnings():
         findings = await trio.to_thread.run_sync(run_doctor, node.home, SystemClock(), {})
-        relevant = [finding for finding in findings if finding.check in ("inspection", "stored_data")]
-        assert {finding.check for finding in relevant} == {"inspection", "stored_data"}
-        return [(finding.check, finding.command) for finding in relevant if finding.verdict != "ok"]
+        relevant_findings = [
+            finding for finding in findings if finding.check in ("inspection", "stored_data")
+        ]
+        assert {finding.check for finding in relevant_findings} == {"inspection", "stored_data"}
+        return [(finding.check, finding.command) for finding in relevant_findings if finding.verdict != "ok"]
 
     async def set_audit_mode(action):
         await trio.to_thread.run_sync(run_comity, "audit-mode", action, "plain/a", "--home", node.home.path)
 
-    async with run_solo_node(place) as node:
+    async with run_solo_node(temp_dir) as node:
         await materialize_output(node, await submit_step(node, build_step_request("plain/a")), b"a")
         await set_audit_mode("start")
         assert await list_warnings() == []

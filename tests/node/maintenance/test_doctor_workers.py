@@ -38,23 +38,23 @@ DAY_S = 86_400
 
 
 @pytest.fixture
-def home(place: Path) -> NodeDirectory:
-    home = create_coalition(place, SOLO)[NORTH]
-    settle(home, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}", workers_names=("localhost",))
+def home(temp_dir: Path) -> NodeDirectory:
+    home = create_coalition(temp_dir, SOLO)[NORTH]
+    update_config(home, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}", workers_names=("localhost",))
     return home
 
 
-def settle(home: NodeDirectory, **settings: Any) -> None:
+def update_config(home: NodeDirectory, **settings: Any) -> None:
     write_config(home.config, replace(read_config(home.config), **settings), replace=True)
 
 
-def looked(home: NodeDirectory) -> dict[str, DoctorFinding]:
-    examined = DoctorContext(home, SystemClock(), {}, is_home_readable=True, config=read_config(home.config))
-    return {finding.about: finding for finding in check_workers(examined)}
+def collect_findings(home: NodeDirectory) -> dict[str, DoctorFinding]:
+    context = DoctorContext(home, SystemClock(), {}, is_home_readable=True, config=read_config(home.config))
+    return {finding.about: finding for finding in check_workers(context)}
 
 
 def test_reports_expiring_tokens_and_certificate_and_unusable_port(home: NodeDirectory) -> None:
-    assert looked(home)[""].verdict == "ok"
+    assert collect_findings(home)[""].verdict == "ok"
     now = int(time.time())
     issue_worker_token(home, "soon", ("*/**",), "production", now - 30 * DAY_S, now + DAY_S)
     issue_worker_token(home, "errand", ("*/**",), "production", now - 2 * DAY_S, now - DAY_S)
@@ -66,24 +66,27 @@ def test_reports_expiring_tokens_and_certificate_and_unusable_port(home: NodeDir
     assert findings["soon"].command.startswith("comity renew ")
     # A certificate that the node had made long ago, and a port that somebody else has.
     ensure_server_certificate_files(home, read_config(home.config), now - 80 * DAY_S)
-    assert "The node renews it automatically" in looked(home)["certificate"].sentence
+    assert "The node renews it automatically" in collect_findings(home)["certificate"].sentence
     ensure_server_certificate_files(home, read_config(home.config), now)
-    assert "certificate" not in looked(home)
-    settle(home, workers_listen="192.0.2.1:8411")
-    assert looked(home)["port"].verdict == "wrong"
+    assert "certificate" not in collect_findings(home)
+    update_config(home, workers_listen="192.0.2.1:8411")
+    assert collect_findings(home)["port"].verdict == "wrong"
 
 
 def test_validates_organization_supplied_certificate(home: NodeDirectory) -> None:
     certificate, key = ensure_server_certificate_files(home, read_config(home.config), int(time.time()))
-    own = {"workers_certificate_file": str(certificate), "workers_key_file": str(key)}
+    certificate_settings = {"workers_certificate_file": str(certificate), "workers_key_file": str(key)}
     with pytest.raises(ConfigError, match="must be set together"):
-        settle(home, **own)
-    settle(
-        home, **own, workers_ca_file=str(home.worker_authority), workers_names=("node.example", "localhost")
+        update_config(home, **certificate_settings)
+    update_config(
+        home,
+        **certificate_settings,
+        workers_ca_file=str(home.worker_authority),
+        workers_names=("node.example", "localhost"),
     )
     assert "is not valid for node.example" in check_node_directory(home).warnings[0]
-    assert looked(home)["certificate"].verdict == "wrong"
-    settle(home, workers_key_file=str(home.config))
+    assert collect_findings(home)["certificate"].verdict == "wrong"
+    update_config(home, workers_key_file=str(home.config))
     with pytest.raises(ConfigError, match="as a PEM certificate and its private key"):
         check_node_directory(home)
 
@@ -91,8 +94,8 @@ def test_validates_organization_supplied_certificate(home: NodeDirectory) -> Non
 @pytest.fixture
 def dagster() -> Iterator[int]:
     """A process whose command line is that of Dagster."""
-    words = [sys.executable, "-c", "print(flush=True); input()", "dagster-daemon"]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    arguments = [sys.executable, "-c", "print(flush=True); input()", "dagster-daemon"]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
         yield process.pid
@@ -111,12 +114,12 @@ def test_warns_when_dagster_runs_as_node_user(
 
 
 def test_worker_issue_warns_when_node_is_not_listening(home: NodeDirectory) -> None:
-    said = run_comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
-    names = [line.split("=")[0] for line in said.splitlines()]
+    output = run_comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
+    names = [line.split("=")[0] for line in output.splitlines()]
     assert names[1:-1] == ["COMITY_NODE", "COMITY_TOKEN", "COMITY_CA"]
     assert names[-1].startswith("# The node is not listening on 127.0.0.1:")
-    said = run_comity("worker", "issue", "typo", "--asset", "relased", "--home", home.path)
-    assert "asset relased was not found in any active policy; did you mean released?" in said.errors
+    output = run_comity("worker", "issue", "typo", "--asset", "relased", "--home", home.path)
+    assert "asset relased was not found in any active policy; did you mean released?" in output.errors
     with socket.create_server(split_host_port(read_config(home.config).workers_listen)):
         assert (
             "not listening"

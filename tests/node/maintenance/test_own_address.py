@@ -19,17 +19,17 @@ from ports import find_free_ports
 
 @pytest.fixture
 def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeDirectory]:
-    with create_short_temp_dir() as place:
-        monkeypatch.chdir(place)
-        yield NodeDirectory(place / "h")
+    with create_short_temp_dir() as directory:
+        monkeypatch.chdir(directory)
+        yield NodeDirectory(directory / "h")
 
 
-def kept(home: NodeDirectory) -> tuple[str, tuple[str, ...]]:
+def read_addresses(home: NodeDirectory) -> tuple[str, tuple[str, ...]]:
     return read_config(home.config).listen, read_card(home.card).addresses
 
 
 @pytest.mark.parametrize(
-    ("given", "listen"),
+    ("options", "listen"),
     [
         (["node.example:4001"], "/ip4/0.0.0.0/tcp/4001"),
         (["[2001:db8::1]:4001"], "/ip6/::/tcp/4001"),
@@ -38,18 +38,18 @@ def kept(home: NodeDirectory) -> tuple[str, tuple[str, ...]]:
         (["none"], ""),
     ],
 )
-def test_listen_address_is_derived_from_public_address(given: list[str], listen: str) -> None:
-    assert derive_listen_address(given) == listen
+def test_listen_address_is_derived_from_public_address(options: list[str], listen: str) -> None:
+    assert derive_listen_address(options) == listen
 
 
 def test_init_saves_address_to_card_and_config(home: NodeDirectory) -> None:
     run_comity("init", NORTH, "--home", home.path, "--address", "node.example:4001")
-    assert kept(home) == ("/ip4/0.0.0.0/tcp/4001", ("/dns/node.example/tcp/4001",))
+    assert read_addresses(home) == ("/ip4/0.0.0.0/tcp/4001", ("/dns/node.example/tcp/4001",))
 
 
 def test_outbound_only_node_opens_no_port(home: NodeDirectory) -> None:
     run_comity("node", "init", "--member", NORTH, "--address", "none", home.path)
-    assert kept(home) == ("", ())
+    assert read_addresses(home) == ("", ())
     assert "opens no port" in run_comity("node", "doctor", "--home", home.path, status=1).output
 
 
@@ -64,20 +64,20 @@ def test_changing_address_preserves_comments(home: NodeDirectory) -> None:
     assert home.config.read_text() == settings.replace(old, f'"/ip4/127.0.0.1/tcp/{port}"')
     assert home.card.read_text().endswith('# [old]\naddresses = ["/dns/node.example/tcp/443"]\n')
     set_address(home, ["none"], None)
-    assert kept(home) == ("", ())
+    assert read_addresses(home) == ("", ())
 
 
 def test_invalid_address_options_leave_settings_unchanged(home: NodeDirectory) -> None:
     run_comity("node", "init", "--member", NORTH, home.path)
-    before = kept(home)
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        for words, message in (
+    before = read_addresses(home)
+    with socket.create_server(("127.0.0.1", 0)) as occupied_socket:
+        for arguments, message in (
             (("--address", "node.example"), "is not a valid address"),
             (("--address", "0.0.0.0:4001"), "partners can't connect"),
             (("--address", "none", "--address", "node.example:1"), "pass `none` on its own"),
             (("--address", "node.example:1", "--listen", "node.example:1"), "instead of a hostname"),
-            (("--address", f"127.0.0.1:{taken.getsockname()[1]}"), "can't listen"),
+            (("--address", f"127.0.0.1:{occupied_socket.getsockname()[1]}"), "can't listen"),
             (("--listen", "127.0.0.1:1"), "Specify the new address with --address"),
         ):
-            assert message in run_comity("node", "start", "--home", home.path, *words, status=2).errors
-            assert kept(home) == before
+            assert message in run_comity("node", "start", "--home", home.path, *arguments, status=2).errors
+            assert read_addresses(home) == before

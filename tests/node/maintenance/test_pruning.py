@@ -33,23 +33,23 @@ ALL = START + 60
 """After everything that is made here."""
 
 
-class Past:
+class NodeHistory:
     """A node that made an asset from its version before, and another one from nothing, some times each."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
-        self.world = MemoryCoalition()
+        self.memory_coalition = MemoryCoalition()
         self.signed: list[Mapping[str, int]] = []
-        self.chained = self._made("plain/chained", reads=True)
-        self.fresh = self._made("plain/fresh", reads=False)
+        self.chained = self._materialize_versions("plain/chained", reads=True)
+        self.fresh = self._materialize_versions("plain/fresh", reads=False)
         with closing(Store(file)) as store:
-            core = create_standalone_core(self.world, NORTH, store)
-            held = self.world[NORTH].holdings
-            core.admit_records([record.record for record in held._execution.values()], own=True)
+            core = create_standalone_core(self.memory_coalition, NORTH, store)
+            record_set = self.memory_coalition[NORTH].record_set
+            core.admit_records([record.record for record in record_set._execution.values()], own=True)
             self.before = self.bundles(core)
 
-    def _made(self, asset: str, *, reads: bool) -> list[SignedRecord]:
-        north = self.world[NORTH]
+    def _materialize_versions(self, asset: str, *, reads: bool) -> list[SignedRecord]:
+        north = self.memory_coalition[NORTH]
         versions: list[SignedRecord] = []
         for generation in range(1, VERSIONS + 1):
             before = versions[-1].id if versions else None
@@ -60,13 +60,13 @@ class Past:
                 reversible=True,
             )
             intent = north.intent(groups=(group,), run=f"{asset}-{generation}")
-            versions.append(north.record_materialization(obtain_permit(self.world, intent)))
+            versions.append(north.record_materialization(obtain_permit(self.memory_coalition, intent)))
         return versions
 
     def bundles(self, core: CoalitionCore) -> list[bytes]:
         """The proofs of what has to stay: the newest version of each asset, and the version before."""
-        kept = (*self.chained, *self.fresh[-2:])
-        return [export_bundle((made.id,), core.record_set).to_bytes() for made in kept]
+        kept_versions = (*self.chained, *self.fresh[-2:])
+        return [export_bundle((version.id,), core.record_set).to_bytes() for version in kept_versions]
 
     def plan(self, before: int = ALL) -> PruningPlan:
         with open_store(self.file) as store:
@@ -80,13 +80,13 @@ class Past:
 
 
 @pytest.fixture
-def past(tmp_path: Path) -> Past:
-    return Past(tmp_path / "store.sqlite3")
+def history(tmp_path: Path) -> NodeHistory:
+    return NodeHistory(tmp_path / "store.sqlite3")
 
 
-def test_pruning_preserves_history_of_uses_and_copies(past: Past) -> None:
-    north = past.world[NORTH]
-    source = past.fresh[0]
+def test_pruning_preserves_history_of_uses_and_copies(history: NodeHistory) -> None:
+    north = history.memory_coalition[NORTH]
+    source = history.fresh[0]
     versions = list[SignedRecord]()
     for generation in range(1, VERSIONS + 1):
         before = versions[-1].id if versions else None
@@ -95,106 +95,113 @@ def test_pruning_preserves_history_of_uses_and_copies(past: Past) -> None:
             asset=f"{NORTH}/plain/reader", items=items, inputs=(source.id,), reversible=True
         )
         intent = north.intent(groups=(group,), run=f"reader-{generation}")
-        versions.append(north.record_materialization(obtain_permit(past.world, intent)))
-    with closing(Store(past.file)) as store:
-        core = create_standalone_core(past.world, NORTH, store)
-        old = core.record_set.get(past.fresh[1].id)
+        versions.append(north.record_materialization(obtain_permit(history.memory_coalition, intent)))
+    with closing(Store(history.file)) as store:
+        core = create_standalone_core(history.memory_coalition, NORTH, store)
+        old = core.record_set.get(history.fresh[1].id)
         assert old is not None
         core.admit_records([sign_copy_record(north.node, old, SOUTH, START)], own=True)
-        core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
-    assert past.prune().decisions
+        core.admit_records([record.record for record in north.record_set._execution.values()], own=True)
+    assert history.prune().decisions
     for table in ("outputs", "versions", "inputs"):
         assert (
-            execute_sql(past.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)") == []
+            execute_sql(history.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)")
+            == []
         )
-    with closing(Store(past.file)) as store:
-        answer = next(
+    with closing(Store(history.file)) as store:
+        uses = next(
             filter(
                 None,
-                collect_asset_uses(create_standalone_core(past.world, NORTH, store), "plain/fresh", Period()),
+                collect_asset_uses(
+                    create_standalone_core(history.memory_coalition, NORTH, store), "plain/fresh", Period()
+                ),
             )
         )
-    (use,) = answer["uses"]
-    (copy,) = answer["copies"]
-    removed, _ = answer["unknown"]
+    (use,) = uses["uses"]
+    (copy,) = uses["copies"]
+    removed, _ = uses["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
     assert (copy["to"], copy["generation"]) == (SOUTH, 2)
     assert "steps from that period that wrote no output are not listed" in removed
 
 
-def kinds(past: Past) -> dict[str, int]:
-    with closing(Store(past.file)) as store:
+def count_records_by_kind(history: NodeHistory) -> dict[str, int]:
+    with closing(Store(history.file)) as store:
         return {
             kind: len(store.find_by_kind(kind)) for kind in ("intent", "ask", "vote", "permit", "actuation")
         }
 
 
-def test_pruning_keeps_proofs_of_current_versions_and_removes_the_rest(past: Past) -> None:
-    size = past.file.stat().st_size
-    planned = past.prune()
-    gone = VERSIONS - 2
-    assert planned.decisions == gone
+def test_pruning_keeps_proofs_of_current_versions_and_removes_the_rest(history: NodeHistory) -> None:
+    size = history.file.stat().st_size
+    planned = history.prune()
+    pruned_count = VERSIONS - 2
+    assert planned.decisions == pruned_count
     assert planned.versions == {f"{NORTH}/plain/chained": VERSIONS, f"{NORTH}/plain/fresh": 2}
-    made = 2 * VERSIONS
-    assert kinds(past) == {
-        "intent": made - gone,
-        "ask": made - gone,
-        "vote": 3 * (made - gone),
-        "permit": made - gone,
-        "actuation": made,
+    total_count = 2 * VERSIONS
+    assert count_records_by_kind(history) == {
+        "intent": total_count - pruned_count,
+        "ask": total_count - pruned_count,
+        "vote": 3 * (total_count - pruned_count),
+        "permit": total_count - pruned_count,
+        "actuation": total_count,
     }
-    check_store_integrity(past.file)
-    assert past.file.stat().st_size < size
-    with closing(Store(past.file)) as store:
-        core = create_standalone_core(past.world, NORTH, store)
-        assert past.bundles(core) == past.before
-        genesis = past.world.genesis.id
-        for data in past.before:
+    check_store_integrity(history.file)
+    assert history.file.stat().st_size < size
+    with closing(Store(history.file)) as store:
+        core = create_standalone_core(history.memory_coalition, NORTH, store)
+        assert history.bundles(core) == history.before
+        genesis = history.memory_coalition.genesis.id
+        for data in history.before:
             assert (
                 verify_bundle(data, Roots(genesis, 0, genesis, "test", START), ENGINES).level == "re-judged"
             )
         # A slot is filled only once, also where nothing else is left of the version in it.
-        first = past.fresh[0]
+        first = history.fresh[0]
         assert core.record_set.get_committed_version_ids((NORTH, f"{NORTH}/plain/fresh", "", 1)) == {first.id}
-    assert past.plan().records == 0
+    assert history.plan().records == 0
 
 
-def test_pruning_keeps_records_that_newer_records_depend_on(past: Past) -> None:
-    assert past.plan(START).records == 0
+def test_pruning_keeps_records_that_newer_records_depend_on(history: NodeHistory) -> None:
+    assert history.plan(START).records == 0
 
 
-def test_pruning_preserves_log_sequence_numbers(past: Past) -> None:
-    with closing(Store(past.file)) as store:
-        size = store.get_own_log_size(past.world.genesis.id, "execution")
-    past.prune()
-    with closing(Store(past.file)) as store:
-        assert store.get_own_log_size(past.world.genesis.id, "execution") == size
+def test_pruning_preserves_log_sequence_numbers(history: NodeHistory) -> None:
+    with closing(Store(history.file)) as store:
+        size = store.get_own_log_size(history.memory_coalition.genesis.id, "execution")
+    history.prune()
+    with closing(Store(history.file)) as store:
+        assert store.get_own_log_size(history.memory_coalition.genesis.id, "execution") == size
 
 
 @pytest.mark.parametrize("removed", [1, 7])
-def test_interrupted_prune_is_completed_by_next_prune(past: Past, removed: int) -> None:
-    with open_store(past.file) as store:
+def test_interrupted_prune_is_completed_by_next_prune(history: NodeHistory, removed: int) -> None:
+    with open_store(history.file) as store:
         planned = plan_pruning(store, ALL)
         store.remove(planned.rows[:removed])
-    with closing(Store(past.file)) as store:
-        assert past.bundles(create_standalone_core(past.world, NORTH, store)) == past.before
-    assert past.prune().records == planned.records - removed
-    with closing(Store(past.file)) as store:
-        assert past.bundles(create_standalone_core(past.world, NORTH, store)) == past.before
+    with closing(Store(history.file)) as store:
+        assert (
+            history.bundles(create_standalone_core(history.memory_coalition, NORTH, store)) == history.before
+        )
+    assert history.prune().records == planned.records - removed
+    with closing(Store(history.file)) as store:
+        assert (
+            history.bundles(create_standalone_core(history.memory_coalition, NORTH, store)) == history.before
+        )
 
 
 @pytest.mark.quick
-def test_prune_command_only_previews_without_yes(place: Path) -> None:
-    home = create_coalition(place, (NORTH, SOUTH))[NORTH].path
-    words = ("node", "prune", "--older-than", 365, "--home", home)
-    assert "doesn't exist yet" in run_comity(*words, status=2).errors
+def test_prune_command_only_previews_without_yes(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH, SOUTH))[NORTH].path
+    arguments = ("node", "prune", "--older-than", 365, "--home", home)
+    assert "doesn't exist yet" in run_comity(*arguments, status=2).errors
     file = home / "store.sqlite3"
     with closing(Store(file)):
-        assert "0 decisions from before" in run_comity(*words).output
-        assert "Stop the node" in run_comity(*words, "--yes", status=2).errors
-    said = run_comity(*words).output
-    assert "0 decisions from before" in said
-    assert "There is nothing to remove." in said
-    assert run_comity(*words, "--json").json["removed"] is False
-    assert run_comity(*words, "--json", "--yes").json["removed"] is True
+        assert "0 decisions from before" in run_comity(*arguments).output
+        assert "Stop the node" in run_comity(*arguments, "--yes", status=2).errors
+    output = run_comity(*arguments).output
+    assert "0 decisions from before" in output
+    assert "There is nothing to remove." in output
+    assert run_comity(*arguments, "--json").json["removed"] is False
+    assert run_comity(*arguments, "--json", "--yes").json["removed"] is True
     assert run_comity("node", "prune", "--older-than", 7, "--home", home, status=2)

@@ -44,23 +44,23 @@ from waiting import PollTimer
 
 
 @pytest.fixture
-def homes(place: Path) -> dict[str, NodeDirectory]:
-    return create_coalition(place, (NORTH, SOUTH))
+def node_dirs(temp_dir: Path) -> dict[str, NodeDirectory]:
+    return create_coalition(temp_dir, (NORTH, SOUTH))
 
 
 @pytest.fixture
-def north(homes: dict[str, NodeDirectory]) -> NodeDirectory:
-    return homes[NORTH]
+def north(node_dirs: dict[str, NodeDirectory]) -> NodeDirectory:
+    return node_dirs[NORTH]
 
 
-def keep(home: NodeDirectory, records: Iterable[SignedRecord]) -> None:
+def store_records(home: NodeDirectory, records: Iterable[SignedRecord]) -> None:
     with closing(Store(home.store)) as store:
         store.put(records)
 
 
-def credential(home: NodeDirectory, subject: str, key: PublicKey, *assets: str) -> SignedRecord:
+def issue_credential(home: NodeDirectory, subject: str, key: PublicKey, *assets: str) -> SignedRecord:
     """What the organization's key of a home issues; the node has it in its store."""
-    hand = create_signing_context(home)
+    signing_context = create_signing_context(home)
     body = Credential(
         salt=NO_SALT,
         subject=f"spiffe://{NORTH}/{subject}",
@@ -73,231 +73,247 @@ def credential(home: NodeDirectory, subject: str, key: PublicKey, *assets: str) 
         not_before=now() - DAY_S,
         not_after=now() + DAY_S,
     )
-    author = hand.load_organization_identity(None, hand.read_coalition_id())
+    author = signing_context.load_organization_identity(None, signing_context.read_coalition_id())
     record = author.create_record("credential", body, now(), name=body.subject, number=1)
-    keep(home, [record])
+    store_records(home, [record])
     return record
 
 
-def rekeyed(homes: dict[str, NodeDirectory], *joining: str) -> Path:
+def replace_organization_key(node_dirs: dict[str, NodeDirectory], *joining_members: str) -> Path:
     """Give up the organization's key, as the page for a stolen one says; the file of the new one.
 
     Args:
-        joining: the members that join with the epoch's file. All do if none is given.
+        joining_members: the members that join with the epoch's file. All do if none is given.
     """
-    north = homes[NORTH]
-    place = homes[NORTH].path.parent
-    run_comity("key", "new", place / "second.pem")
+    north = node_dirs[NORTH]
+    directory = node_dirs[NORTH].path.parent
+    run_comity("key", "new", directory / "second.pem")
     run_comity(
-        *("coalition", "rekey", "--home", north.path, "--add", place / "second.pem"),
-        *("--drop", north.keys / "organization.pub.json", "--out", place / "next.toml"),
+        *("coalition", "rekey", "--home", north.path, "--add", directory / "second.pem"),
+        *("--drop", north.keys / "organization.pub.json", "--out", directory / "next.toml"),
     )
-    run_comity("coalition", "sign", place / "next.toml", "--yes", "--home", homes[SOUTH].path)
-    for member in joining or homes:
-        run_comity("coalition", "join", place / "next.toml", "--home", homes[member].path)
-    return place / "second.pem"
+    run_comity("coalition", "sign", directory / "next.toml", "--yes", "--home", node_dirs[SOUTH].path)
+    for member in joining_members or node_dirs:
+        run_comity("coalition", "join", directory / "next.toml", "--home", node_dirs[member].path)
+    return directory / "second.pem"
 
 
-def renewed(home: NodeDirectory, key: Path, *words: object, status: int = 0) -> Any:
-    command = ("key", "renew", "--home", home.path, "--organization-key", key, *words, "--json")
+def run_renew(home: NodeDirectory, key: Path, *arguments: object, status: int = 0) -> Any:
+    command = ("key", "renew", "--home", home.path, "--organization-key", key, *arguments, "--json")
     return run_comity(*command, status=status).json
 
 
-def key_of(letter: bytes) -> PublicKey:
+def derive_public_key(letter: bytes) -> PublicKey:
     return SigningKey.from_seed(letter * 32).public_key
 
 
 @pytest.mark.slow
-def test_records_of_stolen_organization_key_are_reissued_only_on_request(north, homes) -> None:
+def test_records_of_stolen_organization_key_are_reissued_only_on_request(north, node_dirs) -> None:
     """Nothing in a record shows who had the key: whoever renews names what was meant."""
-    genuine = credential(north, "agent/a1", key_of(b"a"))
-    thiefs = credential(north, "agent/a2", key_of(b"t"), f"{NORTH}/**")
-    key = rekeyed(homes)
-    done = renewed(north, key)
-    assert done["again"] == []
-    assert {each["record"] for each in done["void"]} == {genuine.id.hex(), thiefs.id.hex()}
-    renewed(north, key, "--again", "ffffff", status=2)
-    done = renewed(north, key, "--again", genuine.id.hex()[:16])
-    assert [each["kind"] for each in done["again"]] == ["credential"]
-    assert [each["record"] for each in done["void"]] == [thiefs.id.hex()]
+    genuine_credential = issue_credential(north, "agent/a1", derive_public_key(b"a"))
+    thief_credential = issue_credential(north, "agent/a2", derive_public_key(b"t"), f"{NORTH}/**")
+    key = replace_organization_key(node_dirs)
+    result = run_renew(north, key)
+    assert result["again"] == []
+    assert {entry["record"] for entry in result["void"]} == {
+        genuine_credential.id.hex(),
+        thief_credential.id.hex(),
+    }
+    run_renew(north, key, "--again", "ffffff", status=2)
+    result = run_renew(north, key, "--again", genuine_credential.id.hex()[:16])
+    assert [entry["kind"] for entry in result["again"]] == ["credential"]
+    assert [entry["record"] for entry in result["void"]] == [thief_credential.id.hex()]
 
 
-def test_node_certified_with_stolen_key_is_dropped_after_renewal(north, homes) -> None:
+def test_node_certified_with_stolen_key_is_dropped_after_renewal(north, node_dirs) -> None:
     """It would be connected with, be read what members tell each other, and keep revocations from being effective."""
-    hand = create_signing_context(north)
+    signing_context = create_signing_context(north)
     card = read_card(north.card)
-    thief = hand.load_organization_identity(None, hand.read_coalition_id())
-    stolen = replace(
-        card, node=f"spiffe://{NORTH}/node/n9", node_key=key_of(b"t"), transport_key=key_of(b"u").value
+    thief = signing_context.load_organization_identity(None, signing_context.read_coalition_id())
+    stolen_card = replace(
+        card,
+        node=f"spiffe://{NORTH}/node/n9",
+        node_key=derive_public_key(b"t"),
+        transport_key=derive_public_key(b"u").value,
     )
-    thiefs = sign_node_certificate(thief, stolen, now(), days=3_650, number=1)
-    key = rekeyed(homes)
+    thief_certificate = sign_node_certificate(thief, stolen_card, now(), days=3_650, number=1)
+    key = replace_organization_key(node_dirs)
 
-    def nodes() -> set[str]:
+    def list_known_nodes() -> set[str]:
         """As whoever has the file of the home knows them."""
-        file = hand.read_coalition_file()
-        holdings = RecordSet(ENGINES)
+        file = signing_context.read_coalition_file()
+        record_set = RecordSet(ENGINES)
         for epoch in file.epochs:
-            holdings.adopt_epoch(epoch)
-        holdings.admit([*(each for each in file.records if each.header.kind != "epoch"), thiefs])
-        return set(get_node_certificates_by_member(holdings, now())[NORTH])
+            record_set.adopt_epoch(epoch)
+        record_set.admit(
+            [*(record for record in file.records if record.header.kind != "epoch"), thief_certificate]
+        )
+        return set(get_node_certificates_by_member(record_set, now())[NORTH])
 
     # Until the organization has certified its node anew, nobody could be told of that otherwise.
-    assert nodes() == {card.node, stolen.node}
-    renewed(north, key)
-    assert nodes() == {card.node}
+    assert list_known_nodes() == {card.node, stolen_card.node}
+    run_renew(north, key)
+    assert list_known_nodes() == {card.node}
 
 
-def finding(home: NodeDirectory, check: str) -> Any:
-    said = run_comity("node", "doctor", "--home", home.path, "--json", status=None).json
-    return next(each for each in said["checks"] if each["check"] == check)
+def get_finding(home: NodeDirectory, check: str) -> Any:
+    report = run_comity("node", "doctor", "--home", home.path, "--json", status=None).json
+    return next(finding for finding in report["checks"] if finding["check"] == check)
 
 
 @pytest.mark.slow
-async def test_node_certified_by_retired_key_is_told_to_renew_and_restart(north, homes) -> None:
+async def test_node_certified_by_retired_key_is_told_to_renew_and_restart(north, node_dirs) -> None:
     """Its node hears of the epoch from the others, so nobody types `coalition join` in its home."""
-    async with run_connected_nodes(homes) as houses:
-        key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
-        await houses[NORTH].wait_for_status(lambda status: status["epoch"] == 1)
+    async with run_connected_nodes(node_dirs) as nodes:
+        key = await trio.to_thread.run_sync(replace_organization_key, node_dirs, SOUTH)
+        await nodes[NORTH].wait_for_status(lambda status: status["epoch"] == 1)
         wait = PollTimer(DEADLINE_S)
         while read_card(north.card).organization_key != load_key(key).public_key:
             await wait.pause_async()
-        assert (await trio.to_thread.run_sync(finding, north, "membership"))["verdict"] == "ok"
-        found = await trio.to_thread.run_sync(finding, north, "certificate")
-        assert (found["verdict"], found["command"][:16]) == ("wrong", "comity key renew")
-        assert "votes are ignored. Renew the certificate" in await own_problem(houses[NORTH])
-        await trio.to_thread.run_sync(renewed, north, key)
-        assert (await trio.to_thread.run_sync(finding, north, "certificate"))["verdict"] == "ok"
-        assert "votes are ignored. Restart the node" in await own_problem(houses[NORTH])
+        assert (await trio.to_thread.run_sync(get_finding, north, "membership"))["verdict"] == "ok"
+        finding = await trio.to_thread.run_sync(get_finding, north, "certificate")
+        assert (finding["verdict"], finding["command"][:16]) == ("wrong", "comity key renew")
+        assert "votes are ignored. Renew the certificate" in await get_own_problem(nodes[NORTH])
+        await trio.to_thread.run_sync(run_renew, north, key)
+        assert (await trio.to_thread.run_sync(get_finding, north, "certificate"))["verdict"] == "ok"
+        assert "votes are ignored. Restart the node" in await get_own_problem(nodes[NORTH])
 
 
-async def own_problem(house: InProcessNode) -> str:
-    said = await house.call_api(lambda client: client.get_status(), "reader")
-    return next(str(member["problem"]) for member in said["members"] if member["self"])
+async def get_own_problem(node: InProcessNode) -> str:
+    status = await node.call_api(lambda client: client.get_status(), "reader")
+    return next(str(member["problem"]) for member in status["members"] if member["self"])
 
 
 def test_coalition_sign_recertifies_node_after_organization_key_change(
-    homes: dict[str, NodeDirectory],
+    node_dirs: dict[str, NodeDirectory],
 ) -> None:
-    north = homes[NORTH]
-    key = rekeyed(homes)
+    north = node_dirs[NORTH]
+    key = replace_organization_key(node_dirs)
     for changed in (True, False):
-        words = ("coalition", "sign", north.coalition, "--organization-key", key, "--yes", "--json")
-        assert run_comity(*words, "--home", north.path).json["changed"] is changed
-    assert finding(north, "certificate")["verdict"] == "ok"
+        arguments = ("coalition", "sign", north.coalition, "--organization-key", key, "--yes", "--json")
+        assert run_comity(*arguments, "--home", north.path).json["changed"] is changed
+    assert get_finding(north, "certificate")["verdict"] == "ok"
 
 
-def test_renewal_updates_stale_card_after_organization_key_change(north, homes) -> None:
+def test_renewal_updates_stale_card_after_organization_key_change(north, node_dirs) -> None:
     """As in a home whose card came from a backup."""
     before = read_card(north.card)
-    key = rekeyed(homes)
+    key = replace_organization_key(node_dirs)
     write_card(north.card, before)
-    found = finding(north, "membership")
-    assert found["verdict"] == "wrong"
-    assert found["command"].startswith("comity key renew ")
-    renewed(north, key)
-    assert finding(north, "membership")["verdict"] == "ok"
+    finding = get_finding(north, "membership")
+    assert finding["verdict"] == "wrong"
+    assert finding["command"].startswith("comity key renew ")
+    run_renew(north, key)
+    assert get_finding(north, "membership")["verdict"] == "ok"
 
 
-def test_reissuing_credential_keeps_key_of_certified_node(north, homes) -> None:
-    held = credential(north, "agent/a1", key_of(b"a"))
-    key = rekeyed(homes)
-    assert renewed(north, key)["new_key"]
+def test_reissuing_credential_keeps_key_of_certified_node(north, node_dirs) -> None:
+    old_credential = issue_credential(north, "agent/a1", derive_public_key(b"a"))
+    key = replace_organization_key(node_dirs)
+    assert run_renew(north, key)["new_key"]
     before = read_card(north.card)
-    kept = north.list_ballot_key_paths()
-    done = renewed(north, key, "--again", held.id.hex())
-    assert (len(done["again"]), done["new_key"]) == (1, False)
-    assert (read_card(north.card), north.list_ballot_key_paths()) == (before, kept)
+    ballot_keys = north.list_ballot_key_paths()
+    result = run_renew(north, key, "--again", old_credential.id.hex())
+    assert (len(result["again"]), result["new_key"]) == (1, False)
+    assert (read_card(north.card), north.list_ballot_key_paths()) == (before, ballot_keys)
     assert load_public_key(north.keys / "node.pub.json") == before.node_key
 
 
 @pytest.mark.slow
-def test_credential_is_reissued_only_once(north, homes) -> None:
-    credential(north, "agent/a1", key_of(b"a"))
-    key = rekeyed(homes)
+def test_credential_is_reissued_only_once(north, node_dirs) -> None:
+    issue_credential(north, "agent/a1", derive_public_key(b"a"))
+    key = replace_organization_key(node_dirs)
     for times in (1, 0):
-        done = renewed(north, key, "--again", "all")
-        assert len(done["again"]) == times
+        result = run_renew(north, key, "--again", "all")
+        assert len(result["again"]) == times
         # A node does this when it starts.
-        keep(north, create_signing_context(north).read_coalition_file().records)
+        store_records(north, create_signing_context(north).read_coalition_file().records)
 
 
 @pytest.mark.slow
-def test_reissued_node_credential_uses_newest_node_key(north, homes) -> None:
-    held = credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
-    key = rekeyed(homes)
-    renewed(north, key)
-    renewed(north, key, "--again", held.id.hex())
-    (again,) = create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
-    assert decode_credential_body(again).key == load_public_key(north.keys / "node.pub.json")
+def test_reissued_node_credential_uses_newest_node_key(north, node_dirs) -> None:
+    old_credential = issue_credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
+    key = replace_organization_key(node_dirs)
+    run_renew(north, key)
+    run_renew(north, key, "--again", old_credential.id.hex())
+    (reissued_credential,) = (
+        create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
+    )
+    assert decode_credential_body(reissued_credential).key == load_public_key(north.keys / "node.pub.json")
 
 
 def test_node_keeps_credential_when_renewed_twice_before_starting(north) -> None:
-    credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
-    renewed(north, north.get_key_path("organization"))
-    (again,) = renewed(north, north.get_key_path("organization"))["again"]
-    found = {
-        each.id.hex(): each
-        for each in create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
+    issue_credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
+    run_renew(north, north.get_key_path("organization"))
+    (reissued_credential,) = run_renew(north, north.get_key_path("organization"))["again"]
+    credentials_by_id = {
+        record.id.hex(): record
+        for record in create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
     }
-    assert decode_credential_body(found[again["record"]]).key == load_public_key(north.keys / "node.pub.json")
+    assert decode_credential_body(credentials_by_id[reissued_credential["record"]]).key == load_public_key(
+        north.keys / "node.pub.json"
+    )
 
 
 def test_key_left_by_interrupted_renewal_is_used_without_public_key_file(north) -> None:
     left = create_key(north.get_key_path("node.next")).public_key
     (north.keys / "node.next.pub.json").unlink()
-    renewed(north, north.get_key_path("organization"))
+    run_renew(north, north.get_key_path("organization"))
     assert load_public_key(north.keys / "node.pub.json") == left
     assert not list(north.keys.glob("*next*"))
 
 
 def test_forged_record_in_store_is_not_reissued(north) -> None:
     """Whoever writes into a store, or into a backup, has the organization sign nothing."""
-    genuine = credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
-    header = msgspec.structs.replace(genuine.header, at=genuine.header.at + 1)
-    forged = assemble_record(encode(header), genuine.body_bytes, genuine.signatures)
-    keep(north, [forged])
-    (again,) = renewed(north, north.get_key_path("organization"))["again"]
+    genuine_credential = issue_credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
+    header = msgspec.structs.replace(genuine_credential.header, at=genuine_credential.header.at + 1)
+    forged_record = assemble_record(
+        encode(header), genuine_credential.body_bytes, genuine_credential.signatures
+    )
+    store_records(north, [forged_record])
+    (reissued_credential,) = run_renew(north, north.get_key_path("organization"))["again"]
     (record,) = create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
-    assert record.id.hex() == again["record"]
-    assert decode_credential_body(record).previous == genuine.id
+    assert record.id.hex() == reissued_credential["record"]
+    assert decode_credential_body(record).previous == genuine_credential.id
 
 
 def test_replacing_key_revokes_its_credentials_under_all_subject_names(north) -> None:
     """An agent's key under a second name would work on for whoever stole it."""
-    both = [credential(north, name, key_of(b"a")) for name in ("agent/a1", "operator/7f3a")]
-    credential(north, "agent/a2", key_of(b"b"))
+    credentials = [
+        issue_credential(north, name, derive_public_key(b"a")) for name in ("agent/a1", "operator/7f3a")
+    ]
+    issue_credential(north, "agent/a2", derive_public_key(b"b"))
     replaced = replace_key(create_signing_context(north), "agent/a1", None, None, reason="key_stolen")
-    assert {was.id for was, _ in replaced.revoked} == {each.id for each in both}
+    assert {record.id for record, _ in replaced.revoked} == {record.id for record in credentials}
 
 
 @pytest.mark.slow
-def test_replacement_key_inherits_no_credential_of_retired_organization_key(north, homes) -> None:
-    credential(north, "agent/a1", key_of(b"a"))
-    key = rekeyed(homes)
+def test_replacement_key_inherits_no_credential_of_retired_organization_key(north, node_dirs) -> None:
+    issue_credential(north, "agent/a1", derive_public_key(b"a"))
+    key = replace_organization_key(node_dirs)
     with pytest.raises(ConfigError, match="No active credential"):
         replace_key(create_signing_context(north), "agent/a1", None, key, reason="key_lost")
 
 
 @pytest.mark.slow
 def test_ballot_key_in_draft_survives_repeated_renewals() -> None:
-    with create_short_temp_dir() as place:
-        homes = create_coalition(place, FOUR_MEMBERS)
-        north = homes[NORTH]
-        file = place / "ballots.toml"
+    with create_short_temp_dir() as directory:
+        node_dirs = create_coalition(directory, FOUR_MEMBERS)
+        north = node_dirs[NORTH]
+        file = directory / "ballots.toml"
         run_comity("coalition", "upgrade", "--ballots", "--home", north.path, "--out", file)
-        named = load_public_key(north.keys / "node.pub.json")
+        node_key = load_public_key(north.keys / "node.pub.json")
         for _ in range(2):
             run_comity("key", "renew", "--home", north.path)
         for name in FOUR_MEMBERS:
-            run_comity("coalition", "sign", file, "--yes", "--home", homes[name].path)
+            run_comity("coalition", "sign", file, "--yes", "--home", node_dirs[name].path)
         run_comity("coalition", "join", file, "--home", north.path)
         signers = {SigningKey.from_seed(seed).public_key for seed in read_node_directory(north).ballot_seeds}
-        assert named in signers
+        assert node_key in signers
         assert len(signers) == 2
 
-        assert finding(north, "membership")["verdict"] == "ok"
-        for kept in north.list_ballot_key_paths():
-            kept.unlink()
+        assert get_finding(north, "membership")["verdict"] == "ok"
+        for path in north.list_ballot_key_paths():
+            path.unlink()
         # The organization has certified the present key since the draft.
-        assert finding(north, "membership")["verdict"] == "ok"
+        assert get_finding(north, "membership")["verdict"] == "ok"

@@ -51,7 +51,7 @@ RULES = build_asset_rule(
 ) + build_asset_rule(
     "groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=name, rows=2)")'
 )
-OF_A_PROCESS = ("-wal", "-shm", ".lock", ".sock")
+RUNTIME_FILE_SUFFIXES = ("-wal", "-shm", ".lock", ".sock")
 
 
 @dataclass
@@ -67,8 +67,12 @@ class Contents:
             (database, table): set(connection.execute(f"SELECT * FROM {table}"))
             for database, table, connection in iter_node_tables(home)
         }
-        kept = {name: path for name, path in list_node_files(home).items() if not name.endswith(OF_A_PROCESS)}
-        return cls({name: path.read_bytes() for name, path in kept.items()}, rows)
+        paths = {
+            name: path
+            for name, path in list_node_files(home).items()
+            if not name.endswith(RUNTIME_FILE_SUFFIXES)
+        }
+        return cls({name: path.read_bytes() for name, path in paths.items()}, rows)
 
     def changed(self, later: Contents) -> tuple[set[str], set[str]]:
         """The files that differ later, and the tables that have lost or changed a row."""
@@ -91,7 +95,7 @@ class Contents:
 
 
 @dataclass
-class Used:
+class UsedNode:
     """A stopped node with two coalitions, before and after a withdrawal."""
 
     home: Path
@@ -99,9 +103,9 @@ class Used:
     after: Contents
     holders: tuple[set[str], set[str]]
 
-    def copy(self, place: Path) -> Path:
+    def copy(self, directory: Path) -> Path:
         """A home whose stores take their files for their own."""
-        home = Path(shutil.copytree(self.home, place / "home", ignore=shutil.ignore_patterns("*.sock")))
+        home = Path(shutil.copytree(self.home, directory / "home", ignore=shutil.ignore_patterns("*.sock")))
         for store in home.glob("store*.sqlite3"):
             execute_sql(
                 store, "UPDATE facts SET value = ? WHERE name = 'opened'", f"{store.stat().st_ino} closed"
@@ -109,7 +113,7 @@ class Used:
         return home
 
 
-def holding(home: Path) -> set[str]:
+def find_files_with_person(home: Path) -> set[str]:
     """The files in which a stranger finds the person."""
     paths = {name: path for name, path in list_node_files(home).items() if path.is_file()}
     return {
@@ -121,36 +125,38 @@ def holding(home: Path) -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def used() -> Iterator[Used]:
-    with run_study_harness() as here, pytest.MonkeyPatch.context() as patched:
-        patched.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
-        north = create_query_member(here, NORTH)
-        institute = here.member(INSTITUTE)
-        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULES)
-        here.create_coalition("study", [north, institute], STUDY_POLICY)
-        store = comity.Files(north.home / "data", exchange=here.place / "shared", publish=["*"])
-        ours = {"home": north.home, "store": store}
-        own = ours | {"store": comity.Files(north.home / "data")}
+def used_node() -> Iterator[UsedNode]:
+    with run_study_harness() as harness, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
+        north = create_query_member(harness, NORTH)
+        institute = harness.member(INSTITUTE)
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULES)
+        harness.create_coalition("study", [north, institute], STUDY_POLICY)
+        store = comity.Files(north.home / "data", exchange=harness.place / "shared", publish=["*"])
+        step_options = {"home": north.home, "store": store}
+        own_store_options = step_options | {"store": comity.Files(north.home / "data")}
 
         def withdraw(*names: str) -> None:
             run_source_step(
-                comity.Asset("people", subject="name"), pd.DataFrame({"name": ["nobody", *names]}), **own
+                comity.Asset("people", subject="name"),
+                pd.DataFrame({"name": ["nobody", *names]}),
+                **own_store_options,
             )
 
         back_up_node(north)
-        north.comity("key", "share", "study", "--coalition", "study", "--out", here.place / "study.key")
+        north.comity("key", "share", "study", "--coalition", "study", "--out", harness.place / "study.key")
         north.comity("observe", "start", "watched")
         north.bridge.list_partner_assets()
         withdraw()
-        run_source_step("cohort", pd.DataFrame({"name": ["Ada", "Ada", PERSON]}), **own)
-        run_copy_step("cohort", "groups", **own)
+        run_source_step("cohort", pd.DataFrame({"name": ["Ada", "Ada", PERSON]}), **own_store_options)
+        run_copy_step("cohort", "groups", **own_store_options)
         for _ in range(4):
-            run_source_step("released", pd.DataFrame({"count": [1]}), **ours)
+            run_source_step("released", pd.DataFrame({"count": [1]}), **step_options)
         assert (PERSON,) in create_agent(north, "--read", "**", "--coalition", "home").query_rows(
             "SELECT name FROM cohort"
         )
         before = Contents.of(north.home)
-        holders = holding(north.home)
+        holders = find_files_with_person(north.home)
 
         withdraw(PERSON)
         wait_until_truthy(lambda: len(north.bridge.list_out_of_date_versions("store")) == 2)
@@ -159,14 +165,14 @@ def used() -> Iterator[Used]:
             lambda: PERSON not in north.run_for_output("withheld", "groups", "--coalition", "home")
         )
         after = Contents.of(north.home)
-        left = holding(north.home)
+        left = find_files_with_person(north.home)
         north.stop()
         institute.stop()
-        yield Used(north.home, before, after, (holders, left))
+        yield UsedNode(north.home, before, after, (holders, left))
 
 
-def test_every_table_and_file_has_exactly_one_retention_rule(used: Used, place: Path) -> None:
-    assert {table for _, table, _ in iter_node_tables(used.home)} == TABLES.keys()
+def test_every_table_and_file_has_exactly_one_retention_rule(used_node: UsedNode, temp_dir: Path) -> None:
+    assert {table for _, table, _ in iter_node_tables(used_node.home)} == TABLES.keys()
     folders = (
         "coalitions_dir",
         "keys",
@@ -180,51 +186,63 @@ def test_every_table_and_file_has_exactly_one_retention_rule(used: Used, place: 
         "logs",
         "proposals",
     )
-    named = [
+    declared_names = [
         name
         for name, value in vars(NodeDirectory).items()
         if isinstance(value, SubPath) and name not in folders
     ]
     names = {
         getattr(home, name).as_posix()
-        for name in named
+        for name in declared_names
         for home in (NodeDirectory(Path()), NodeDirectory(Path(), "0" * 32))
     }
-    for name in names | list_node_files(used.home).keys():
-        fates = [file for file in FILES if any(re.fullmatch(pattern, name) for pattern in file.path_patterns)]
-        assert (name, len(fates)) == (name, 1)
+    for name in names | list_node_files(used_node.home).keys():
+        matching_rules = [
+            file for file in FILES if any(re.fullmatch(pattern, name) for pattern in file.path_patterns)
+        ]
+        assert (name, len(matching_rules)) == (name, 1)
 
-    home = used.copy(place)
+    home = used_node.copy(temp_dir)
     (home / "keys/notes.json").touch()
     execute_sql(home / "agents.sqlite3", "CREATE TABLE answers (text)")
     assert find_items_without_retention_rule(home) == ["answers in agents.sqlite3", "keys/notes.json"]
 
 
-def test_withdrawal_erases_all_of_the_persons_data(used: Used) -> None:
-    holders, left = used.holders
+def test_withdrawal_erases_all_of_the_persons_data(used_node: UsedNode) -> None:
+    holders, left = used_node.holders
     assert ({name.partition("/")[0].partition(".")[0] for name in holders}, left) == (
         {"store", "extracts"},
         set(),
     )
-    files, tables = used.before.changed(used.after)
+    files, tables = used_node.before.changed(used_node.after)
     # The new version of the list has an index.
-    gone = {name for name in files if name in used.before.files}
-    assert {find_file_retention_rule(name).withdrawal for name in gone} == {"changes", "erased"}
+    changed_files = {name for name in files if name in used_node.before.files}
+    assert {find_file_retention_rule(name).withdrawal for name in changed_files} == {"changes", "erased"}
     # A running node goes on with its logs, and reads its partner's feed.
-    running = {"facts", "checkpoints", "witnessed", "cosigned", "cursors", "verified_marks", "observations"}
-    assert tables - running == {name for name, table in TABLES.items() if table.withdrawal != "stays"}
+    runtime_tables = {
+        "facts",
+        "checkpoints",
+        "witnessed",
+        "cosigned",
+        "cursors",
+        "verified_marks",
+        "observations",
+    }
+    assert tables - runtime_tables == {name for name, table in TABLES.items() if table.withdrawal != "stays"}
 
 
-def test_backup_and_restore_follow_retention_rules(used: Used, place: Path) -> None:
-    home = used.copy(place)
-    file = place / "backup"
-    restored = place / "restored"
+def test_backup_and_restore_follow_retention_rules(used_node: UsedNode, temp_dir: Path) -> None:
+    home = used_node.copy(temp_dir)
+    file = temp_dir / "backup"
+    restored = temp_dir / "restored"
     command_line.run_comity("node", "backup", file, "--home", home)
     before = Contents.of(home)
     with tarfile.open(file) as archive:
-        held = set(archive.getnames()) - {"backup.json"}
-    assert held == {name for name in before.files if find_file_retention_rule(name).backup != "left out"}
-    assert {"given-away", "subjects", "agents.sqlite3"} < {name.partition("/")[0] for name in held}
+        archived_names = set(archive.getnames()) - {"backup.json"}
+    assert archived_names == {
+        name for name in before.files if find_file_retention_rule(name).backup != "left out"
+    }
+    assert {"given-away", "subjects", "agents.sqlite3"} < {name.partition("/")[0] for name in archived_names}
 
     command_line.run_comity(
         "node", "restore", file, restored, "--organization-key", home / "keys/organization.pem"
@@ -232,19 +250,19 @@ def test_backup_and_restore_follow_retention_rules(used: Used, place: Path) -> N
     after = Contents.of(restored)
     files, tables = before.changed(after)
     for name in before.files:
-        fate = find_file_retention_rule(name)
-        if fate.restore == "returns" and fate.backup != "database":
+        rule = find_file_retention_rule(name)
+        if rule.restore == "returns" and rule.backup != "database":
             assert name not in files
-        if fate.restore in ("lost", "changes"):
-            assert (name, name in after.files) == (name, fate.restore == "changes")
+        if rule.restore in ("lost", "changes"):
+            assert (name, name in after.files) == (name, rule.restore == "changes")
     assert not any(after.files.get(name) == data for name, data in before.files.items() if "tokens/r" in name)
     assert [name for name in tables if TABLES[name].restore == "returns"] == []
     with closing(Store(NodeDirectory(restored).store)) as store:
         assert store.copied_at
 
 
-def test_pruning_follows_retention_rules(used: Used, place: Path) -> None:
-    home = used.copy(place)
+def test_pruning_follows_retention_rules(used_node: UsedNode, temp_dir: Path) -> None:
+    home = used_node.copy(temp_dir)
     before = Contents.of(home)
     for coalition in NodeDirectory(home).list_coalitions():
         with open_store(coalition.store) as store:
@@ -253,8 +271,8 @@ def test_pruning_follows_retention_rules(used: Used, place: Path) -> None:
     assert {"records", "subjects", "once", "outputs", "intents"} < changed
 
 
-def test_key_renewal_follows_retention_rules(used: Used, place: Path) -> None:
-    home = used.copy(place)
+def test_key_renewal_follows_retention_rules(used_node: UsedNode, temp_dir: Path) -> None:
+    home = used_node.copy(temp_dir)
     before = Contents.of(home)
     command_line.run_comity("key", "renew", "--home", home)
     with open_stopped_node(NodeDirectory(home)):
@@ -263,19 +281,19 @@ def test_key_renewal_follows_retention_rules(used: Used, place: Path) -> None:
     assert {"keys/node.pem", "card.toml", "coalition.toml"} < changed
 
 
-def test_backup_fails_if_coalition_file_is_missing(used: Used, place: Path) -> None:
-    home = used.copy(place)
+def test_backup_fails_if_coalition_file_is_missing(used_node: UsedNode, temp_dir: Path) -> None:
+    home = used_node.copy(temp_dir)
     NodeDirectory(home).list_coalitions()[1].coalition.unlink()
-    refused = command_line.run_comity("node", "backup", place / "backup", "--home", home, status=2)
-    assert ("would lose that coalition's rules" in refused.errors, (place / "backup").exists()) == (
+    refused = command_line.run_comity("node", "backup", temp_dir / "backup", "--home", home, status=2)
+    assert ("would lose that coalition's rules" in refused.errors, (temp_dir / "backup").exists()) == (
         True,
         False,
     )
 
 
-def test_corrupt_coalition_file_does_not_overwrite_earlier_backup(used, place: Path) -> None:
-    home = used.copy(place)
-    earlier = place / "backup"
+def test_corrupt_coalition_file_does_not_overwrite_earlier_backup(used_node, temp_dir: Path) -> None:
+    home = used_node.copy(temp_dir)
+    earlier = temp_dir / "backup"
     earlier.write_text("sound")
     NodeDirectory(home).coalition.write_text("[")
     refused = command_line.run_comity("node", "backup", earlier, "--force", "--home", home, status=2)
@@ -287,9 +305,9 @@ def test_corrupt_coalition_file_does_not_overwrite_earlier_backup(used, place: P
 def test_database_tables_written_after_backup_are_unreadable_after_restore(dialect: str) -> None:
     """A table that is as in the backup is read on. One of the lost time has no record, until it is written again."""
     engine = create_warehouse(dialect)
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
 
         def write(name: str, query: str, *sources: str) -> None:
             *inputs, output = (comity.Asset(asset, table=engine.table(asset)) for asset in (*sources, name))
@@ -301,7 +319,7 @@ def test_database_tables_written_after_backup_are_unreadable_after_restore(diale
         file = back_up_node(north)
         write("replaced", "select 3 as n")
         write("added", "select 4 as n")
-        restore_node(here, north, file)
+        restore_node(harness, north, file)
 
         write("result", "select n from {s}.kept", "kept")
         for name in ("replaced", "added"):

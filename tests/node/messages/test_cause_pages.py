@@ -36,7 +36,7 @@ from manual.reference.causes import (
 DIALECT = re.compile(r"\b(promoted|actuation|extent|bound|realm)s?\b(?!`)")
 
 
-def every_page() -> list[CatalogEntry]:
+def list_pages() -> list[CatalogEntry]:
     return [page for listed in load_catalog().values() for page in listed]
 
 
@@ -56,28 +56,30 @@ def test_regeneration_restores_edited_table_rows() -> None:
 
 def test_every_code_has_anchor_and_spec_prose_mentions_untabulated_codes() -> None:
     """Messages and pages of earlier releases link to the anchors."""
-    met = [code for codes in COMMON_CODES.values() for code in codes]
+    common_codes = [code for codes in COMMON_CODES.values() for code in codes]
     written = causes.page()
-    assert re.findall(r"^### `(.+)`$", written, re.MULTILINE) == met + sorted({*load_catalog()} - {*met})
+    assert re.findall(r"^### `(.+)`$", written, re.MULTILINE) == common_codes + sorted(
+        {*load_catalog()} - {*common_codes}
+    )
     prose = re.sub(r"^\|.*$", "", SPEC.read_text(encoding="utf-8"), flags=re.MULTILINE)
     assert [code for code in CODES_OUTSIDE_TABLES - {"input"} if f"`{code}" not in prose] == []
 
 
 def test_codes_are_unique_within_each_family() -> None:
-    counted = Counter((page.code, page.family) for page in every_page())
-    assert [each for each, count in counted.items() if count > 1] == []
+    counted = Counter((page.code, page.family) for page in list_pages())
+    assert [code for code, count in counted.items() if count > 1] == []
     written = json.loads(Path(cause_pages.__file__).with_name("causes.json").read_text(encoding="utf-8"))
     assert len(written) == len(counted)
 
 
 def test_only_causes_affect_outcome() -> None:
-    assert {page.family for page in every_page() if page.effect} == {"cause"}
-    assert [page.code for page in every_page() if page.family == "cause" and not page.effect] == []
-    assert [page.code for page in every_page() if page.effect == "explains"] == ["approval_not_counted"]
+    assert {page.family for page in list_pages() if page.effect} == {"cause"}
+    assert [page.code for page in list_pages() if page.family == "cause" and not page.effect] == []
+    assert [page.code for page in list_pages() if page.effect == "explains"] == ["approval_not_counted"]
 
 
 def test_examples_fill_all_message_placeholders() -> None:
-    for page in every_page():
+    for page in list_pages():
         lines = format_example_lines(page)
         assert bool(lines) == (page.family in ("cause", "need"))
         for line in lines:
@@ -92,13 +94,13 @@ def test_examples_fill_all_message_placeholders() -> None:
 
 def test_related_codes_exist_and_are_not_self_references() -> None:
     assert {
-        (page.code, other) for page in every_page() for other in page.related if other not in load_catalog()
+        (page.code, other) for page in list_pages() for other in page.related if other not in load_catalog()
     } == set()
-    assert [page.code for page in every_page() if page.code in page.related] == []
+    assert [page.code for page in list_pages() if page.code in page.related] == []
 
 
 def test_explanations_follow_length_and_punctuation_rules() -> None:
-    for page in every_page():
+    for page in list_pages():
         assert len(page.meaning) >= 20, page.code
         assert page.meaning.endswith("."), page.code
         assert page.how.endswith("."), page.code
@@ -110,7 +112,7 @@ def test_explanations_follow_length_and_punctuation_rules() -> None:
 
 def test_explanations_avoid_internal_terms() -> None:
     """The texts use internal terms only as identifiers in backticks."""
-    for page in every_page():
+    for page in list_pages():
         assert not DIALECT.search(f"{page.meaning} {page.how}"), page.code
 
 
@@ -118,7 +120,7 @@ def test_explanations_avoid_internal_terms() -> None:
 
 
 @pytest.mark.mostly_slow(16)
-@pytest.mark.parametrize("line", sorted({command for page in every_page() for command in page.commands}))
+@pytest.mark.parametrize("line", sorted({command for page in list_pages() for command in page.commands}))
 def test_every_suggested_command_is_valid(line: str) -> None:
     assert find_usage_error(line) == ""
 
@@ -140,10 +142,10 @@ def test_command_checker_detects_invalid_command(line: str) -> None:
 
 @pytest.mark.slow
 def test_commands_mentioned_in_explanations_exist() -> None:
-    sentences = [f"{page.meaning} {page.how}" for page in every_page()]
-    named = {each for text in sentences for each in re.findall(r"`(comity [a-z -]+)`", text)}
+    sentences = [f"{page.meaning} {page.how}" for page in list_pages()]
+    commands = {command for text in sentences for command in re.findall(r"`(comity [a-z -]+)`", text)}
     root: Any = typer.main.get_command(app)
-    for mention in named:
+    for mention in commands:
         command = root
         for word in mention.split()[1:]:
             assert word in command.commands, mention
@@ -154,25 +156,25 @@ def test_commands_mentioned_in_explanations_exist() -> None:
 
 
 def test_cause_command_works_without_node() -> None:
-    shown = run_comity("cause", "owner_silent")
-    assert "has not voted" in shown.output
-    assert "comity node status" in shown.output
-    told = run_comity("cause", "owner_silent", "--json").json
-    assert told["code"] == "owner_silent"
-    assert [each["family"] for each in told["families"]] == ["cause", "node"]
+    result = run_comity("cause", "owner_silent")
+    assert "has not voted" in result.output
+    assert "comity node status" in result.output
+    page_json = run_comity("cause", "owner_silent", "--json").json
+    assert page_json["code"] == "owner_silent"
+    assert [family["family"] for family in page_json["families"]] == ["cause", "node"]
 
 
 def test_unknown_code_suggests_closest_match() -> None:
-    shown = run_comity("cause", "owner_silant", status=1)
-    assert "owner_silent" in shown.errors
+    result = run_comity("cause", "owner_silant", status=1)
+    assert "owner_silent" in result.errors
     assert suggest_similar_codes("silent")[0] == "owner_silent"
-    wrong = run_comity("cause", "owner_silant", "--json", status=1).json
-    assert wrong["error"]["code"] == "not_found"
+    error_json = run_comity("cause", "owner_silant", "--json", status=1).json
+    assert error_json["error"]["code"] == "not_found"
 
 
 def test_cause_command_lists_all_codes() -> None:
     listed = run_comity("cause", "--json").json
-    assert {each["code"] for each in listed} == set(load_catalog())
+    assert {entry["code"] for entry in listed} == set(load_catalog())
     assert "owner_silent" in run_comity("cause").output
 
 

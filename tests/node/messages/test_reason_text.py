@@ -28,7 +28,7 @@ from comity.protocol.bodies.outcome import Cause
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def findings() -> Iterator[tuple[str, str, set[str]]]:
+def iter_findings() -> Iterator[tuple[str, str, set[str]]]:
     """Code, `refuse` or `defer`, and parameter names of every finding that a source of the judgement writes."""
     for path in sorted((ROOT / "attestation").rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -38,33 +38,37 @@ def findings() -> Iterator[tuple[str, str, set[str]]]:
                 continue
             code = node.args[0]
             if isinstance(code, ast.Constant) and isinstance(code.value, str):
-                spread = "".join(ast.unparse(k.value) for k in node.keywords if not k.arg)
-                of_version = {"asset", "generation"} if "build_version_parameters" in spread else set()
-                yield code.value, node.func.id, {k.arg for k in node.keywords if k.arg} | of_version
+                unpacked_arguments = "".join(ast.unparse(k.value) for k in node.keywords if not k.arg)
+                version_parameters = (
+                    {"asset", "generation"} if "build_version_parameters" in unpacked_arguments else set()
+                )
+                yield code.value, node.func.id, {k.arg for k in node.keywords if k.arg} | version_parameters
 
 
-def fields(sentence: str) -> set[str]:
+def get_placeholders(sentence: str) -> set[str]:
     return {name for _, name, _, _ in string.Formatter().parse(sentence) if name}
 
 
 @pytest.mark.slow
 def test_every_finding_has_message_template_matching_its_parameters() -> None:
-    found = list(findings())
-    assert len(found) > 40
-    for code, _, given in found:
+    findings = list(iter_findings())
+    assert len(findings) > 40
+    for code, _, parameters in findings:
         page = find_catalog_entry(code, "cause")
         assert page is not None, code
         assert page.sentence, code
-        assert fields(page.sentence) <= given, code
+        assert get_placeholders(page.sentence) <= parameters, code
 
 
 @pytest.mark.slow
 def test_causes_documented_as_deferring_match_evaluation() -> None:
-    deferring = {code for code, called, _ in findings() if called == "defer"}
-    assert deferring
-    said = {page.code for listed in load_catalog().values() for page in listed if page.effect == "defers"}
+    deferring_codes = {code for code, action, _ in iter_findings() if action == "defer"}
+    assert deferring_codes
+    documented_codes = {
+        page.code for listed in load_catalog().values() for page in listed if page.effect == "defers"
+    }
     # The requester gives these causes, for votes and vouchers that are missing or do not count.
-    assert said - deferring == {
+    assert documented_codes - deferring_codes == {
         "crossing_lost",
         "no_quorum",
         "owner_departed",
@@ -73,16 +77,16 @@ def test_causes_documented_as_deferring_match_evaluation() -> None:
         "voucher_held",
         "voucher_votes_missing",
     }
-    assert deferring <= said
+    assert deferring_codes <= documented_codes
 
 
 def test_unenforceable_rule_uses_builtin_message_instead_of_custom_text() -> None:
     sentences = {"small": "Small groups are left out."}
-    said = [
+    reasons = [
         convert_cause_to_reason(Cause(code=code, rule="small"), sentences)
         for code in ("few", "rows_by_missing")
     ]
-    assert [each.message for each in said] == [
+    assert [reason.message for reason in reasons] == [
         "Small groups are left out.",
         "the policy does not specify a column to group rows by",
     ]
@@ -98,14 +102,14 @@ def test_message_is_empty_for_missing_parameter_or_unknown_code() -> None:
 
 
 def test_message_identifies_version_and_check() -> None:
-    said: dict[str, int | str] = {
+    parameters: dict[str, int | str] = {
         "member": "a.example",
         "asset": "a.example/x",
         "generation": 3,
         "partition": "mon",
         "check": "rows",
     }
-    assert format_cause("observation_failed", said) == (
+    assert format_cause("observation_failed", parameters) == (
         "a.example reported a failed check (a.example/x@mon, generation 3, check rows)"
     )
     assert format_cause("observation_failed", {"member": "a.example"}) == "a.example reported a failed check"
@@ -114,15 +118,17 @@ def test_message_identifies_version_and_check() -> None:
 
 
 def test_suggested_commands_are_filled_and_quoted_or_omitted() -> None:
-    shown = ["comity lineage show ASSET", "comity why ASSET@PARTITION", "comity intent show INTENT"]
+    commands = ["comity lineage show ASSET", "comity why ASSET@PARTITION", "comity intent show INTENT"]
     about = {"asset": "a.example/x", "partition": "two words"}
-    assert fill_command_placeholders(shown, about) == [
+    assert fill_command_placeholders(commands, about) == [
         "comity lineage show a.example/x --partition 'two words'",
         "comity why 'a.example/x@two words'",
     ]
     ticket = "comity ticket --key KEY --run RUN --job JOB --asset ASSET --out FILE"
-    asked = {"intent": "ab", "run": "r 1", "job": "j", "assets": [{"asset": "a.example/made"}]}
-    assert fill_command_placeholders([ticket, *shown, shown[0]], {"asset": "a.example/x"}, asked) == [
+    intent_row = {"intent": "ab", "run": "r 1", "job": "j", "assets": [{"asset": "a.example/made"}]}
+    assert fill_command_placeholders(
+        [ticket, *commands, commands[0]], {"asset": "a.example/x"}, intent_row
+    ) == [
         "comity ticket --key KEY --run 'r 1' --job j --asset a.example/made --out FILE",
         "comity lineage show a.example/x",
         "comity why a.example/x",
@@ -131,8 +137,8 @@ def test_suggested_commands_are_filled_and_quoted_or_omitted() -> None:
 
 
 def test_parameter_is_never_interpreted_as_format_string() -> None:
-    said = format_need("approval", {"class": "{id.__class__}"})
-    assert said == "approval from someone with the {id.__class__} authority class"
+    message = format_need("approval", {"class": "{id.__class__}"})
+    assert message == "approval from someone with the {id.__class__} authority class"
 
 
 def test_every_actionable_need_has_remedy() -> None:
@@ -140,8 +146,8 @@ def test_every_actionable_need_has_remedy() -> None:
     assert [page.code for page in needs if not page.deed] == ["input"]
     # What begins like a command is shown as one.
     assert [page.code for page in needs if page.deed.startswith("{")] == []
-    deed = format_remedy(CodedReason("approval", {"class": "x"}), "ab" * 32)
-    assert deed == f"comity approve {'ab' * 32} --key KEY --credential CREDENTIAL"
+    remedy = format_remedy(CodedReason("approval", {"class": "x"}), "ab" * 32)
+    assert remedy == f"comity approve {'ab' * 32} --key KEY --credential CREDENTIAL"
 
 
 def test_withheld_column_is_listed_even_if_substring_of_message() -> None:
@@ -177,11 +183,11 @@ def test_formatted_reason_includes_its_rule() -> None:
 def test_voter_supplied_parameters_are_shell_quoted_in_commands() -> None:
     """Whoever votes chooses the parameters of a need, and people copy what they are shown."""
     need = CodedReason("transition", {"member": "comity node doctor; reboot #", "type": "$(reboot)\x1b[2K"})
-    deed = format_remedy(need, "")
-    assert shlex.split(deed)[1] == "comity node doctor; reboot #"
-    assert r"'$(reboot)\x1b[2K'" in deed
+    remedy = format_remedy(need, "")
+    assert shlex.split(remedy)[1] == "comity node doctor; reboot #"
+    assert r"'$(reboot)\x1b[2K'" in remedy
 
 
 def test_obligation_message_shows_unescaped_column_name() -> None:
-    said = format_obligation("min_count", {"column": "F_x00E4_lle", "least": 5})
-    assert said == "filter out rows where Fälle is below 5 or null"
+    message = format_obligation("min_count", {"column": "F_x00E4_lle", "least": 5})
+    assert message == "filter out rows where Fälle is below 5 or null"

@@ -46,13 +46,13 @@ IGNORABLE = (
 BLANK = ("2800", "13441-13442", "16FE4", "1D159")
 
 
-def points(*spans: str) -> list[str]:
+def expand_code_points(*spans: str) -> list[str]:
     """The characters of spans of code points."""
-    ends = [[int(each, 16) for each in span.split("-")] for span in spans]
+    ends = [[int(bound, 16) for bound in span.split("-")] for span in spans]
     return [chr(point) for first, *last in ends for point in range(first, (*last, first)[0] + 1)]
 
 
-UNSEEN = points(*IGNORABLE, *BLANK)
+UNSEEN = expand_code_points(*IGNORABLE, *BLANK)
 SEEN = st.characters(exclude_categories=("C", "Z"), exclude_characters=UNSEEN)
 ANY = st.text(st.one_of(st.characters(), st.sampled_from(UNSEEN)))
 
@@ -60,7 +60,7 @@ ANY = st.text(st.one_of(st.characters(), st.sampled_from(UNSEEN)))
 @pytest.mark.parametrize("span", [*IGNORABLE, *BLANK])
 def test_invisible_characters_are_escaped(span: str) -> None:
     """Two names that look alike would otherwise be two, and a blank one a name."""
-    for character in points(span):
+    for character in expand_code_points(span):
         assert not is_visible(character)
         assert escape_invisible(character) == character.encode("unicode_escape").decode()
         assert character not in escape_inline(f"clinic{character}-north")
@@ -72,7 +72,7 @@ def test_invisible_characters_are_escaped(span: str) -> None:
 
 
 def test_visible_letters_of_same_scripts_are_not_escaped() -> None:
-    for character in points(
+    for character in expand_code_points(
         "AC00-D7A3", "1100-115E", "1161-11FF", "1780-17B3", "1820-1878", "2801-28FF", "3131-3163"
     ):
         assert escape_invisible(character) == character
@@ -81,10 +81,10 @@ def test_visible_letters_of_same_scripts_are_not_escaped() -> None:
 @pytest.mark.slow
 @given(ANY)
 def test_escaped_text_contains_no_invisible_characters(text: str) -> None:
-    shown = escape_invisible(text)
-    assert shown.isprintable()
-    assert not set(shown) & set(UNSEEN)
-    assert escape_invisible(shown) == shown
+    escaped_text = escape_invisible(text)
+    assert escaped_text.isprintable()
+    assert not set(escaped_text) & set(UNSEEN)
+    assert escape_invisible(escaped_text) == escaped_text
     assert escape_inline(text).isprintable()
     assert "  " not in escape_inline(text)
     assert quote_if_needed(text).isprintable()
@@ -103,7 +103,7 @@ def test_json_output_is_printable_and_round_trips(texts: list[str]) -> None:
     assert line.isprintable()
     assert json.loads(line) == texts
     assert json.loads(format_safe_json(texts, indent=2)) == texts
-    assert all(each.isprintable() for each in format_safe_json(texts, indent=2).split("\n"))
+    assert all(line.isprintable() for line in format_safe_json(texts, indent=2).split("\n"))
 
 
 def test_free_text_is_quoted_when_ambiguous() -> None:
@@ -121,12 +121,14 @@ def test_untrusted_text_cannot_forge_output_line(capsys: pytest.CaptureFixture[s
     print_warnings([EVIL], strict=False)
     with pytest.raises(typer.Exit):
         exit_with_error(ConfigError(f"wrong: {EVIL}"), as_json=True)
-    said = capsys.readouterr()
-    for text in (said.out, said.err):
+    captured_output = capsys.readouterr()
+    for text in (captured_output.out, captured_output.err):
         assert text
-        assert all(each.isprintable() for each in text.split("\n")), text
-    assert not [line for line in (said.out + said.err).split("\n") if line.startswith("Level")]
-    assert r"\x1b[2K" in said.out
+        assert all(line.isprintable() for line in text.split("\n")), text
+    assert not [
+        line for line in (captured_output.out + captured_output.err).split("\n") if line.startswith("Level")
+    ]
+    assert r"\x1b[2K" in captured_output.out
 
 
 def test_message_parameters_are_escaped() -> None:

@@ -25,7 +25,7 @@ from virtual_time_nodes import create_standalone_core
 STEP: dict[str, Any] = {"orchestrator": "d", "run": "r", "step": "s", "job": "j", "code": "c", "outputs": []}
 
 
-class Form(msgspec.Struct, forbid_unknown_fields=True):
+class SampleRequest(msgspec.Struct, forbid_unknown_fields=True):
     mode: Literal["live", "standing"] = "live"
     days: Annotated[int, msgspec.Meta(ge=1, le=9)] = 1
     names: Annotated[
@@ -35,7 +35,7 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @pytest.mark.parametrize(
-    ("form", "value", "said"),
+    ("body", "value", "expected"),
     [
         (
             StepRequest,
@@ -45,20 +45,20 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         (StepRequest, STEP | {"outputs": [{}]}, "entry 1 of outputs: missing required field asset"),
         (StepRequest, STEP | {"outputs": 3}, "outputs: expected a list, but got an integer"),
         (StepRequest, [], "expected an object, but got a list"),
-        (Form, {"mode": "alive"}, "mode: alive is not an allowed value"),
-        (Form, {"days": 0}, "days: must be at least 1"),
-        (Form, {"days": 10}, "days: must be at most 9"),
-        (Form, {"names": ["a", ""]}, "entry 2 of names: must not be empty"),
-        (Form, {"names": ["A"]}, "entry 1 of names: contains invalid characters"),
-        (Form, {"names": ["a", "b", "c"]}, "names: must have at most 2 entries"),
-        (Form, {"sizes": {"a": "b"}}, "an entry of sizes: expected a number, but got a string"),
-        (Form, {"day": 1}, "unknown field day"),
+        (SampleRequest, {"mode": "alive"}, "mode: alive is not an allowed value"),
+        (SampleRequest, {"days": 0}, "days: must be at least 1"),
+        (SampleRequest, {"days": 10}, "days: must be at most 9"),
+        (SampleRequest, {"names": ["a", ""]}, "entry 2 of names: must not be empty"),
+        (SampleRequest, {"names": ["A"]}, "entry 1 of names: contains invalid characters"),
+        (SampleRequest, {"names": ["a", "b", "c"]}, "names: must have at most 2 entries"),
+        (SampleRequest, {"sizes": {"a": "b"}}, "an entry of sizes: expected a number, but got a string"),
+        (SampleRequest, {"day": 1}, "unknown field day"),
     ],
 )
-def test_message_names_invalid_field_and_reason(form: Any, value: Any, said: str) -> None:
+def test_message_names_invalid_field_and_reason(body: Any, value: Any, expected: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
-        msgspec.json.decode(json.dumps(value), type=form)
-    assert describe_validation_error(caught.value, value) == said
+        msgspec.json.decode(json.dumps(value), type=body)
+    assert describe_validation_error(caught.value, value) == expected
 
 
 def test_record_decode_error_is_rephrased_without_json_path() -> None:
@@ -70,10 +70,10 @@ def test_record_decode_error_is_rephrased_without_json_path() -> None:
 
 
 async def test_invalid_request_gets_plain_language_error() -> None:
-    async def body() -> bytes:
+    async def build_body() -> bytes:
         return json.dumps(STEP | {"outputs": [{"asset": "released", "columns": 3}]}).encode()
 
-    request = SimpleNamespace(headers={"content-type": "application/json"}, body=body)
+    request = SimpleNamespace(headers={"content-type": "application/json"}, body=build_body)
     with pytest.raises(
         RequestRefusedError, match=r"^columns in entry 1 of outputs \(released\): expected a list"
     ):
@@ -81,17 +81,17 @@ async def test_invalid_request_gets_plain_language_error() -> None:
 
 
 def test_invalid_intent_gets_plain_language_error() -> None:
-    world = MemoryCoalition((NORTH,))
-    core = create_standalone_core(world, NORTH)
-    credential = world[NORTH].credentials["automation/main"][1].id
-    form = StepRequest("d", "r", "s", "j", "0" * 64, outputs=[OutputSpec("plain/a", media_type="x" * 300)])
+    coalition = MemoryCoalition((NORTH,))
+    core = create_standalone_core(coalition, NORTH)
+    credential = coalition[NORTH].credentials["automation/main"][1].id
+    request = StepRequest("d", "r", "s", "j", "0" * 64, outputs=[OutputSpec("plain/a", media_type="x" * 300)])
     with pytest.raises(
         RequestRefusedError, match=r"^media_type in entry 1 of classes: must have at most 255"
     ):
-        build_draft_evaluation_context(core, draft_intent(core, form, StepDefaults("care", credential)))
+        build_draft_evaluation_context(core, draft_intent(core, request, StepDefaults("care", credential)))
 
 
 def test_invalid_credential_gets_plain_language_error() -> None:
-    wish = CredentialOptions("person/a", "person", ("data-steward", "No class"))
+    options = CredentialOptions("person/a", "person", ("data-steward", "No class"))
     with pytest.raises(ConfigError, match="entry 1 of classes: contains invalid characters"):
-        _build_credential_body(NORTH, wish, ["**"], derive_test_key("a").public_key, None)
+        _build_credential_body(NORTH, options, ["**"], derive_test_key("a").public_key, None)

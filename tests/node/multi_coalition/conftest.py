@@ -10,6 +10,6 @@ from study_coalitions import StudyHarness, run_study_harness
 
 
 @pytest.fixture
-def here() -> Iterator[StudyHarness]:
-    with run_study_harness() as running:
-        yield running
+def study_harness() -> Iterator[StudyHarness]:
+    with run_study_harness() as harness:
+        yield harness

@@ -45,13 +45,13 @@ def after_hours(monkeypatch):
     return set_clocks_ahead
 
 
-def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours, here):
-    north, alliance, _ = set_up_carried_asset(here)
+def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours, study_harness):
+    north, alliance, _ = set_up_carried_asset(study_harness)
     institute = alliance.institute
     clinic = north.members[1]
     for _ in range(3):
         north.pool_released_data()
-    prune_decisions(here, north.carrier)
+    prune_decisions(study_harness, north.carrier)
     after_hours(13)
     wait_until_truthy(lambda: len(institute.list_records("alliance", "voucher")) == 2)
     clinic.stop()
@@ -59,19 +59,19 @@ def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours,
     institute.make("pooled", *alliance.inputs)
     after_hours(38)
     wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
-    here.start(clinic)
+    study_harness.start(clinic)
     assert institute.step("pooled", *alliance.inputs).outcome == "execute"
 
 
 @pytest.mark.parametrize("source", ["secret_pool", "north1.example/secret_released"])
-def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(here, source):
-    north, alliance, _ = set_up_carried_asset(here)
+def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(study_harness, source):
+    north, alliance, _ = set_up_carried_asset(study_harness)
     institute = alliance.institute
     file = back_up_node(north.carrier)
     north.pool_released_data()
     north.carrier.make("regional", source)
     institute.make("pooled", *alliance.inputs)
-    restore_node(here, north.carrier, file)
+    restore_node(study_harness, north.carrier, file)
     for name, count in (("north", 5), ("alliance", 2)):
         wait_until_truthy(
             lambda name=name, count=count: len(north.carrier.list_records(name, "actuation")) >= count
@@ -80,8 +80,8 @@ def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(here, sou
     assert "crossing_lost" in wait_until_truthy(
         lambda: find_missing_voucher_causes(north.carrier, "pooled", "regional")
     )
-    said = north.carrier.run_for_output("why", "regional", status=None)
-    assert ("no valid voucher" in said, "[crossing_lost]" in said) == (True, True), said
+    output = north.carrier.run_for_output("why", "regional", status=None)
+    assert ("no valid voucher" in output, "[crossing_lost]" in output) == (True, True), output
     assert not institute.get_latest_version("pooled")["marks"]
     north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
     wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
@@ -90,84 +90,86 @@ def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(here, sou
     )
 
 
-def test_result_moves_from_alliance_to_region_and_back(here):
-    north, alliance, _ = set_up_carried_asset(here)
+def test_result_moves_from_alliance_to_region_and_back(study_harness):
+    north, alliance, _ = set_up_carried_asset(study_harness)
     institute = alliance.institute
     carrier = north.carrier
     institute.make("pooled", *alliance.inputs)
-    entry = build_recognition_entry(here, institute, "alliance", 'pooled = "regional", location = "place"')
-    here.change_policy("north", north.members, REGION_POLICY + entry, SMALL_GROUP_RULE)
+    entry = build_recognition_entry(
+        study_harness, institute, "alliance", 'pooled = "regional", location = "place"'
+    )
+    study_harness.change_policy("north", north.members, REGION_POLICY + entry, SMALL_GROUP_RULE)
     region = carrier.reader("north").get_status()["coalition"]
     north.publish_cross_transitions(region, "*/**")
     publish_cross_transition(institute, "alliance", region, "*/**")
     wait_until_truthy(lambda: carrier.reader("alliance").list_transitions())
     carrier.make("secret_released", f"{institute.name}/pooled")
     north.members[1].make("secret_pool", f"{carrier.name}/secret_released")
-    back = ("regional", "north1.example/secret_pool")
-    wait_until_truthy(lambda: "owner_not_agreed" in find_missing_voucher_causes(carrier, *back))
-    agreed = publish_cross_transition(institute, "alliance", alliance.id)
-    wait_until_truthy(lambda: carrier.step(*back).outcome == "execute")
-    carrier.make(*back)
-    institute.comity("transition", "withdraw", agreed)
+    return_step = ("regional", "north1.example/secret_pool")
+    wait_until_truthy(lambda: "owner_not_agreed" in find_missing_voucher_causes(carrier, *return_step))
+    transition = publish_cross_transition(institute, "alliance", alliance.id)
+    wait_until_truthy(lambda: carrier.step(*return_step).outcome == "execute")
+    carrier.make(*return_step)
+    institute.comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
 
 
-def test_new_member_receives_vouchers_and_dismissing_owner_invalidates_them(here):
-    north, alliance, _ = set_up_carried_asset(here)
+def test_new_member_receives_vouchers_and_dismissing_owner_invalidates_them(study_harness):
+    north, alliance, _ = set_up_carried_asset(study_harness)
     north.carrier.comity("preview", "start", "pr-1", "--class", "data-steward")
     north.carrier.make("regional", "secret_pool", credential="preview/pr-1")
     north.carrier.comity("preview", "end", "pr-1")
-    newcomer = here.member("newcomer.example")
-    file = here.place / "admit.toml"
-    alliance.institute.comity("coalition", "admit", newcomer.home / "card.toml", "--out", file)
-    here.join(file, [*alliance.members, newcomer])
-    newcomer.make("pooled", *alliance.inputs)
-    file = here.place / "dismiss.toml"
+    invitee = study_harness.member("newcomer.example")
+    file = study_harness.place / "admit.toml"
+    alliance.institute.comity("coalition", "admit", invitee.home / "card.toml", "--out", file)
+    study_harness.join(file, [*alliance.members, invitee])
+    invitee.make("pooled", *alliance.inputs)
+    file = study_harness.place / "dismiss.toml"
     north.carrier.comity("coalition", "dismiss", "north1.example", "--out", file, "--coalition", "north")
     north.members[1].comity("coalition", "sign", file)
     north.carrier.comity("coalition", "join", file)
-    wait_until_truthy(lambda: find_missing_voucher_causes(newcomer, "pooled", *alliance.inputs))
+    wait_until_truthy(lambda: find_missing_voucher_causes(invitee, "pooled", *alliance.inputs))
 
 
 @pytest.mark.quick
-def test_voucher_revocation_survives_pruning_while_member_is_offline(after_hours, here):
-    north, alliance, (agreed,) = set_up_carried_asset(here)
+def test_voucher_revocation_survives_pruning_while_member_is_offline(after_hours, study_harness):
+    north, alliance, (transition,) = set_up_carried_asset(study_harness)
     carrier = north.carrier
     for _ in range(2):
         north.pool_released_data()
         carrier.make("regional", "secret_pool")
     assert "no valid voucher" not in carrier.run_for_output("why", "regional")
     alliance.institute.stop()
-    north.members[1].comity("transition", "withdraw", agreed)
+    north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: len(carrier.list_records("alliance", "revocation")) == 3)
     assert "[owner_not_agreed]" in carrier.run_for_output("why", "regional")
-    prune_decisions(here, carrier)
+    prune_decisions(study_harness, carrier)
     listed = ("credential", "revocations", "--coalition", "alliance")
     assert carrier.run_for_output(*listed).count("not yet effective") == 3
     after_hours(25)
     assert carrier.run_for_output(*listed).count("the voucher has expired") == 3
 
 
-def test_carrier_revokes_voucher_signed_with_its_previous_key(here):
-    north, alliance, (agreed,) = set_up_carried_asset(here)
+def test_carrier_revokes_voucher_signed_with_its_previous_key(study_harness):
+    north, alliance, (transition,) = set_up_carried_asset(study_harness)
     north.carrier.comity("key", "renew")
-    here.restart(north.carrier)
+    study_harness.restart(north.carrier)
     alliance.institute.make("pooled", *alliance.inputs)
-    north.members[1].comity("transition", "withdraw", agreed)
+    north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: find_missing_voucher_causes(alliance.institute, "pooled", *alliance.inputs))
 
 
-def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(here):
-    north = Region.create(here, "north", 2)
-    south = Region.create(here, "south", 2)
-    alliance = Alliance.create(here, north, south)
+def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(study_harness):
+    north = Region.create(study_harness, "north", 2)
+    south = Region.create(study_harness, "south", 2)
+    alliance = Alliance.create(study_harness, north, south)
     carrier = north.carrier
-    ministry = here.member("ministry.example")
-    here.create_coalition("home", [carrier], build_policy_toml({"*/**": "pooled"}))
+    ministry = study_harness.member("ministry.example")
+    study_harness.create_coalition("home", [carrier], build_policy_toml({"*/**": "pooled"}))
     text = build_policy_toml(
-        {"*/national": "pooled"}, more=build_recognition_entry(here, carrier, "alliance")
+        {"*/national": "pooled"}, more=build_recognition_entry(study_harness, carrier, "alliance")
     )
-    nation = here.create_coalition("nation", [carrier, ministry], text, VOUCHER_RULE)
+    nation = study_harness.create_coalition("nation", [carrier, ministry], text, VOUCHER_RULE)
     publish_cross_transition(south.carrier, "alliance", nation, "*/national")
     for region in (north, south):
         region.pool_released_data()
@@ -183,9 +185,9 @@ def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(he
     assert carrier.bridge.check_release(copy).allowed
 
     CredentialHolder.create(carrier, "agent").issue_credential("--read", "*/regional", "--coalition", "north")
-    in_north = b"".join(each.to_bytes() for each in carrier.list_records("north"))
-    assert (b"_extracts/north1.example/regional" in in_north, b"south" in in_north) == (True, False)
-    assert not any(b"north1" in each.to_bytes() for each in carrier.list_records("nation"))
+    north_bytes = b"".join(record.to_bytes() for record in carrier.list_records("north"))
+    assert (b"_extracts/north1.example/regional" in north_bytes, b"south" in north_bytes) == (True, False)
+    assert not any(b"north1" in record.to_bytes() for record in carrier.list_records("nation"))
     north.members[1].reader().publish_verification(VerificationRequest("secret_released", "failed"))
     wait_until_truthy(lambda: carrier.get_latest_version("national", "nation")["marks"])
     wait_until_truthy(lambda: carrier.list_records("alliance", "revocation"))
@@ -194,73 +196,75 @@ def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(he
     wait_until_truthy(lambda: not carrier.bridge.check_release(copy).allowed)
 
 
-def test_every_owner_must_consent_to_transfer_and_to_copy_in_alliance(here):
-    north = Region.create(here, "north")
+def test_every_owner_must_consent_to_transfer_and_to_copy_in_alliance(study_harness):
+    north = Region.create(study_harness, "north")
     release = '[[releases]]\ndata_class = "regional"\nrecipients = ["institute.example"]\n'
-    here.change_policy("north", north.members, REGION_POLICY + release)
-    alliance = Alliance.create(here, north)
+    study_harness.change_policy("north", north.members, REGION_POLICY + release)
+    alliance = Alliance.create(study_harness, north)
     north.pool_released_data()
     with pytest.raises(
         NodeError, match=r"north1\.example, which has not .* Consent is also missing from north2\.example"
     ):
         north.carrier.step("regional", "secret_pool")
-    agreed = north.publish_cross_transitions(alliance.id)
+    transitions = north.publish_cross_transitions(alliance.id)
     copy = ReleaseRequest(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
     for owner in north.members[1:]:
         assert not north.carrier.bridge.check_release(copy).allowed
         rows = north.carrier.comity("release", "list", "--coalition", "north")
-        waiting = [(each["asset"], each["to"]) for each in rows if owner.name in each["who"]]
+        waiting = [(row["asset"], row["to"]) for row in rows if owner.name in row["who"]]
         assert waiting == [(*alliance.inputs, "institute.example")]
         owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
     wait_until_truthy(lambda: north.carrier.bridge.check_release(copy).allowed)
-    north.members[1].comity("transition", "withdraw", agreed[0])
+    north.members[1].comity("transition", "withdraw", transitions[0])
     (cause,) = wait_until_truthy(lambda: north.carrier.bridge.check_release(copy).causes)
     assert (cause.code, cause.parameters["owner"]) == ("copy_not_agreed", "north1.example")
 
 
-def test_extra_carrier_step_cannot_bypass_region_release_approval(here):
-    north = Region.create(here, "north", 2)
-    each = (
+def test_extra_carrier_step_cannot_bypass_region_release_approval(study_harness):
+    north = Region.create(study_harness, "north", 2)
+    per_version_release = (
         '[[releases]]\ndata_class = "{}"\nrecipients = ["*"]\napprovals = ["officer"]\neach_version = true\n'
     )
-    free = '[[releases]]\ndata_class = "released"\nrecipients = ["*"]\n'
-    here.change_policy("north", north.members, REGION_POLICY + each.format("regional") + free)
-    alliance = Alliance.create(here, north)
+    unrestricted_release = '[[releases]]\ndata_class = "released"\nrecipients = ["*"]\n'
+    study_harness.change_policy(
+        "north", north.members, REGION_POLICY + per_version_release.format("regional") + unrestricted_release
+    )
+    alliance = Alliance.create(study_harness, north)
     carrier = north.carrier
     north.pool_released_data()
-    (agreed,) = north.publish_cross_transitions(alliance.id)
+    (transition,) = north.publish_cross_transitions(alliance.id)
 
-    def copy_of(*step):
+    def build_copy_request(*step):
         return ReleaseRequest(carrier.make(*step).actuation, "institute.example", copying=True)
 
-    assert not carrier.bridge.check_release(copy_of("regional", "secret_pool")).allowed
-    assert not carrier.bridge.check_release(copy_of("notes", "regional")).allowed
+    assert not carrier.bridge.check_release(build_copy_request("regional", "secret_pool")).allowed
+    assert not carrier.bridge.check_release(build_copy_request("notes", "regional")).allowed
 
-    rules = each.format("pooled") + free.replace('"released"', '"notes"')
-    here.change_policy("alliance", alliance.members, alliance.text + rules, VOUCHER_RULE)
+    rules = per_version_release.format("pooled") + unrestricted_release.replace('"released"', '"notes"')
+    study_harness.change_policy("alliance", alliance.members, alliance.text + rules, VOUCHER_RULE)
     north.members[1].comity("release", "approve", *alliance.inputs, "--to", "*")
-    copy = copy_of("regional", "secret_pool")
+    copy = build_copy_request("regional", "secret_pool")
     wait_until_truthy(lambda: len(carrier.bridge.check_release(copy).causes) == 2)
-    north.members[1].comity("transition", "withdraw", agreed)
+    north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: len(carrier.bridge.check_release(copy).causes) == 3)
     for name, left in (("north", 1), ("alliance", 0)):
-        run_comity("key", "new", key := here.place / f"officer-{name}")
+        run_comity("key", "new", key := study_harness.place / f"officer-{name}")
         who = ("--subject", f"operator/{name}", "--kind", "person", "--public", f"{key}.pub.json")
-        may = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", name)
-        credential = carrier.comity("credential", "issue", *who, *may)["record"]
-        said = carrier.run_for_output(
+        permissions = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", name)
+        credential = carrier.comity("credential", "issue", *who, *permissions)["record"]
+        output = carrier.run_for_output(
             "release", "approve", "regional", "--key", key, "--credential", credential, "--yes"
         )
-        assert (said.count("--coalition"), said.count("--coalition alliance")) == (left, left), said
+        assert (output.count("--coalition"), output.count("--coalition alliance")) == (left, left), output
     north.publish_cross_transitions(alliance.id, "*/**")
     assert carrier.bridge.check_release(copy).allowed
     assert "operator/north" in carrier.run_for_output("uses", "regional", "--coalition", "alliance")
-    assert carrier.bridge.check_release(copy_of("notes", "regional")).allowed
+    assert carrier.bridge.check_release(build_copy_request("notes", "regional")).allowed
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_after_consent_withdrawal_result_is_released_only_to_holders_of_input(here, is_copied):
-    north, alliance, (agreed,) = set_up_carried_asset(here)
+def test_after_consent_withdrawal_result_is_released_only_to_holders_of_input(study_harness, is_copied):
+    north, alliance, (transition,) = set_up_carried_asset(study_harness)
     carrier = north.carrier
     to = alliance.institute.name
     copy = ReleaseRequest(
@@ -268,7 +272,7 @@ def test_after_consent_withdrawal_result_is_released_only_to_holders_of_input(he
     )
     carrier.make("pooled", "regional")
     result = ReleaseRequest(carrier.make("notes", "pooled").actuation, to)
-    assert all(carrier.bridge.check_release(each).allowed for each in (copy, result))
-    north.members[1].comity("transition", "withdraw", agreed)
+    assert all(carrier.bridge.check_release(request).allowed for request in (copy, result))
+    north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: not carrier.bridge.check_release(copy).allowed)
     assert carrier.bridge.check_release(result).allowed == is_copied

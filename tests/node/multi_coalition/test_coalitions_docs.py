@@ -78,70 +78,76 @@ ministry$ cp node/card.toml ministry.toml
 """
 
 
-def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
+def run_page_steps(text: str, operators: dict[str, QuickTerminal], mail_dir: Path) -> None:
     fingerprint = ""
     for step in iter_page_steps(text):
         if not isinstance(step, DocumentedCommand):
-            (who["clinic"].folder / step.name).write_text(step.text)
+            (operators["clinic"].folder / step.name).write_text(step.text)
             continue
         for name in ("clinic", "institute") if step.who == "each" else (step.who,):
-            if step.command == "comity node start --detach" and who[name].nodes:
+            if step.command == "comity node start --detach" and operators[name].nodes:
                 continue
-            command = SENT.sub(rf"{mail}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
+            command = SENT.sub(rf"{mail_dir}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
             command = command.replace("MEMBER", f"{name}.example")
             command = command.replace("ADDRESS", f"127.0.0.1:{find_free_ports(1)[0]}")
-            for word, member, wanted in (
+            for word, member, coalition_name in (
                 ("SECOND", "registry", "registry"),
                 ("ALLIANCE", "clinic", "alliance"),
             ):
                 if word in command:
-                    rows = json.loads(who[member].type("comity coalition list --json"))
-                    (found,) = [row["coalition"] for row in rows if row["name"] == wanted]
-                    command = command.replace(word, found)
-            said = who[name].type(command)
-            step.require_shown(said)
+                    rows = json.loads(operators[member].type("comity coalition list --json"))
+                    (coalition_id,) = [row["coalition"] for row in rows if row["name"] == coalition_name]
+                    command = command.replace(word, coalition_id)
+            output = operators[name].type(command)
+            step.assert_output_matches(output)
             if "coalition sign" in command:
-                (fingerprint,) = FINGERPRINT.findall(said)
+                (fingerprint,) = FINGERPRINT.findall(output)
 
 
 def test_coalition_guides_work_as_documented() -> None:
-    with create_short_temp_dir() as place, ExitStack() as stack:
+    with create_short_temp_dir() as directory, ExitStack() as stack:
         for name in ("clinic", "institute", "registry", "ministry", "mail", "dagster"):
-            (place / name).mkdir()
-        who = {
+            (directory / name).mkdir()
+        operators = {
             name: stack.enter_context(
-                closing(QuickTerminal(place / name, exported=[f"export COMITY_HOME={place}/{name}/node"]))
+                closing(
+                    QuickTerminal(directory / name, exported=[f"export COMITY_HOME={directory}/{name}/node"])
+                )
             )
             for name in ("clinic", "institute", "registry", "ministry")
         }
-        who["clinic"].type(f"export DAGSTER_HOME={place}/dagster")
-        (place / "clinic/definitions.py").write_text(read_example_definitions())
-        type_all(BEFORE + PAGE.read_text() + AFTERWARDS, who, place / "mail")
+        operators["clinic"].type(f"export DAGSTER_HOME={directory}/dagster")
+        (directory / "clinic/definitions.py").write_text(read_example_definitions())
+        run_page_steps(BEFORE + PAGE.read_text() + AFTERWARDS, operators, directory / "mail")
 
-        assert list(pd.read_pickle(place / "dagster/storage/partner_export")) == ["days"]  # noqa: S301
-        reader = NodeClient.from_directory(place / "clinic/node", "reader").with_coalition("study")
+        assert list(pd.read_pickle(directory / "dagster/storage/partner_export")) == ["days"]  # noqa: S301
+        reader = NodeClient.from_directory(directory / "clinic/node", "reader").with_coalition("study")
         wait_until_truthy(lambda: reader.get_lineage("partner_export")["actuations"][0]["marks"])
-        assert "--coalition NAME" in who["institute"].type("comity decision list --json", status=2)
+        assert "--coalition NAME" in operators["institute"].type("comity decision list --json", status=2)
 
-        def stored(name: str) -> bytes:
-            return b"".join(each.read_bytes() for each in (place / name / "node").glob("store*"))
+        def read_store_bytes(name: str) -> bytes:
+            return b"".join(path.read_bytes() for path in (directory / name / "node").glob("store*"))
 
-        assert b"partner_export" in stored("institute")
-        assert b"patients" not in stored("institute")
-        assert b"clinic.example" not in stored("registry")
-        assert b"registry.example" not in stored("clinic")
+        assert b"partner_export" in read_store_bytes("institute")
+        assert b"patients" not in read_store_bytes("institute")
+        assert b"clinic.example" not in read_store_bytes("registry")
+        assert b"registry.example" not in read_store_bytes("clinic")
 
         # The registry joins the first study, too, with the node that it has from `comity init`.
-        you = who["registry"]
-        you.type("comity coalition leave --coalition registry --immediately")
-        you.close()
-        (place / "mail/later").mkdir()
+        registry_operator = operators["registry"]
+        registry_operator.type("comity coalition leave --coalition registry --immediately")
+        registry_operator.close()
+        (directory / "mail/later").mkdir()
         JoinWalkthrough(
-            you, you.folder / "node", who["clinic"], [who["institute"]], place / "mail/later"
+            registry_operator,
+            registry_operator.folder / "node",
+            operators["clinic"],
+            [operators["institute"]],
+            directory / "mail/later",
         ).run_guide()
         wait_until_truthy(lambda: REGISTRY in {row["member"] for row in reader.list_intents()})
 
-        (place / "mail/coalition.toml").unlink()
-        (place / "mail/export.bundle").unlink()
-        type_all(MINISTRY + PAGE.with_name("recognition.md").read_text(), who, place / "mail")
-        assert b"partner_export" not in stored("ministry")
+        (directory / "mail/coalition.toml").unlink()
+        (directory / "mail/export.bundle").unlink()
+        run_page_steps(MINISTRY + PAGE.with_name("recognition.md").read_text(), operators, directory / "mail")
+        assert b"partner_export" not in read_store_bytes("ministry")

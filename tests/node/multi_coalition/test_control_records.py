@@ -36,62 +36,69 @@ OFF = AuditModeScope()
 
 
 @pytest.fixture
-def here() -> Iterator[StudyHarness]:
-    with run_study_harness(expected=("coalition_out",)) as running:
-        yield running
+def study_harness() -> Iterator[StudyHarness]:
+    with run_study_harness(expected=("coalition_out",)) as harness:
+        yield harness
 
 
-def said(home: NodeDirectory, claim: str) -> list[dict]:
+def read_control_parameters(home: NodeDirectory, claim: str) -> list[dict]:
     """The parameters of the control records in a store, in the order of its log."""
     leaves = [leaf for (leaf,) in execute_sql(home.store, "SELECT id FROM leaves ORDER BY position")]
     with open_history(home.store, b"") as store:
-        found = sorted(
+        records = sorted(
             store.find_by_subject(compute_control_subject(claim)), key=lambda record: leaves.index(record.id)
         )
-    return [each.body.parameters for each in found]
+    return [record.body.parameters for record in records]
 
 
-def modes(home: NodeDirectory) -> list[AuditModeScope]:
-    return [each for each in parse_audit_mode_records(said(home, "audit_mode")) if each is not None]
+def read_audit_modes(home: NodeDirectory) -> list[AuditModeScope]:
+    return [
+        scope
+        for scope in parse_audit_mode_records(read_control_parameters(home, "audit_mode"))
+        if scope is not None
+    ]
 
 
-def runs_without_node(member: StudyMember, asset: str) -> bool:
+def can_run_without_node(member: StudyMember, asset: str) -> bool:
     return not may_be_governed(member.home, [asset], [])
 
 
 @pytest.mark.slow
-def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here, "", build_asset_rule("released", REFUSED))
+def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(study_harness: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(study_harness, "", build_asset_rule("released", REFUSED))
     home, study = NodeDirectory(north.home).list_coalitions()
     secret = f"{NORTH}/secret_patients"
-    released = f"{NORTH}/released"
+    released_asset = f"{NORTH}/released"
     for _ in range(2):
         north.comity("observe", "start", "secret_patients")
-    assert (modes(home), modes(study)) == ([AuditModeScope((secret,))], [AuditModeScope((), 1)])
+    assert (read_audit_modes(home), read_audit_modes(study)) == (
+        [AuditModeScope((secret,))],
+        [AuditModeScope((), 1)],
+    )
 
-    home.audit_mode_file.write_text(json.dumps([released]))
+    home.audit_mode_file.write_text(json.dumps([released_asset]))
     assert north.step("released").outcome == "ungoverned"
-    assert modes(home)[-1] == modes(study)[-1] == AuditModeScope((released,))
+    assert read_audit_modes(home)[-1] == read_audit_modes(study)[-1] == AuditModeScope((released_asset,))
     north.comity("observe", "start", "secret_patients")
-    here.change_policy(
+    study_harness.change_policy(
         "study",
         [north, institute],
         build_policy_toml({"*/**": "released"}),
         build_asset_rule("released", REFUSED),
     )
-    wait_until_truthy(lambda: modes(study)[-1] == AuditModeScope((released, secret)))
+    wait_until_truthy(lambda: read_audit_modes(study)[-1] == AuditModeScope((released_asset, secret)))
     north.comity("observe", "end", "released")
-    assert f"are now enforced: {released}" in north.run_for_output(
+    assert f"are now enforced: {released_asset}" in north.run_for_output(
         "observe", "report", "--coalition", "study"
     )
     assert north.step("released").outcome == "refuse"
-    assert said(NodeDirectory(institute.home), "audit_mode") == []
+    assert read_control_parameters(NodeDirectory(institute.home), "audit_mode") == []
 
     # The state cannot change while one of the logs is out of reach.
     north.stop()
     study.store.write_bytes(b"damaged" * 1_000)
-    here.start(north)
-    count = len(modes(home))
+    study_harness.start(north)
+    count = len(read_audit_modes(home))
     assert "Audit mode was not enabled" in north.run_for_output("observe", "start", "other", status=2)
     home.audit_mode_file.write_text(json.dumps(["*/**"]))
     assert north.bridge.get_governed_assets().observed == [secret]
@@ -101,55 +108,55 @@ def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(here: StudyHa
     assert "cannot sign the change yet" in north.comity("observe", "end", "*/**")["warnings"][0]
     with pytest.raises(NodeError, match="is unavailable"):
         north.step("secret_patients")
-    assert len(modes(home)) == count
+    assert len(read_audit_modes(home)) == count
 
 
 @pytest.mark.slow
-def test_command_signs_audit_mode_record_while_node_is_stopped(here: StudyHarness) -> None:
-    north = here.member(NORTH)
+def test_command_signs_audit_mode_record_while_node_is_stopped(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
     home = NodeDirectory(north.home)
     north.comity("observe", "start", "*/**")
-    assert runs_without_node(north, "a")
+    assert can_run_without_node(north, "a")
     north.comity("observe", "end", "*/**")
-    here.create_coalition("home", [north], HOME_POLICY)
-    assert said(home, "audit_mode") == [{"others": 0, "more": 0, "earlier": 1}]
+    study_harness.create_coalition("home", [north], HOME_POLICY)
+    assert read_control_parameters(home, "audit_mode") == [{"others": 0, "more": 0, "earlier": 1}]
     north.stop()
 
     home.audit_mode_file.write_text(json.dumps([f"{NORTH}/by_hand"]))
-    assert not runs_without_node(north, "by_hand")
-    many = [f"{NORTH}/table_{number}" for number in range(2_000)]
-    home.audit_mode_file.write_text(json.dumps([*many, f"{NORTH}/a b\n\u202e"]))
-    wish = north.comity("observe", "start", "a")["patterns"]
-    assert modes(home) == [OFF, AuditModeScope(tuple(wish))]
-    assert runs_without_node(north, "a")
+    assert not can_run_without_node(north, "by_hand")
+    asset_names = [f"{NORTH}/table_{number}" for number in range(2_000)]
+    home.audit_mode_file.write_text(json.dumps([*asset_names, f"{NORTH}/a b\n\u202e"]))
+    patterns = north.comity("observe", "start", "a")["patterns"]
+    assert read_audit_modes(home) == [OFF, AuditModeScope(tuple(patterns))]
+    assert can_run_without_node(north, "a")
     listed = home.governed.read_bytes()
     home.governed.unlink()
-    assert not runs_without_node(north, "a")
+    assert not can_run_without_node(north, "a")
     home.governed.write_bytes(listed)
-    here.start(north)
-    here.create_coalition("later", [north], build_policy_toml({"*/a": "released"}))
-    assert modes(home.list_coalitions()[1]) == [AuditModeScope((f"{NORTH}/a",), 2_001)]
-    assert len(modes(home)) == 2
+    study_harness.start(north)
+    study_harness.create_coalition("later", [north], build_policy_toml({"*/a": "released"}))
+    assert read_audit_modes(home.list_coalitions()[1]) == [AuditModeScope((f"{NORTH}/a",), 2_001)]
+    assert len(read_audit_modes(home)) == 2
     north.stop()
 
     execute_sql(home.store, "UPDATE logs SET ahead = (SELECT note FROM checkpoints)")
     assert "Audit mode was not enabled" in north.run_for_output("observe", "start", "b", status=2)
-    assert (runs_without_node(north, "a"), runs_without_node(north, "b")) == (True, False)
+    assert (can_run_without_node(north, "a"), can_run_without_node(north, "b")) == (True, False)
 
 
-def test_older_store_without_decisions_is_recognized_as_upgraded(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    here.create_coalition("home", [north], HOME_POLICY)
+def test_older_store_without_decisions_is_recognized_as_upgraded(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    study_harness.create_coalition("home", [north], HOME_POLICY)
     north.stop()
     home = NodeDirectory(north.home)
     execute_sql(home.store, "DELETE FROM records WHERE kind = 'observation'")
     downgrade_store(home.store, 5)
     home.governed.write_text(json.dumps({"member": NORTH, "patterns": ["*/**"]}))
     home.audit_mode_file.write_text(json.dumps([f"{NORTH}/a"]))
-    assert runs_without_node(north, "a")
+    assert can_run_without_node(north, "a")
     north.comity("observe", "start", "b")
-    assert [each["cause"] for each in said(home, "log_begins")] == ["upgrade"]
-    assert modes(home) == [AuditModeScope((f"{NORTH}/a", f"{NORTH}/b"))]
+    assert [parameters["cause"] for parameters in read_control_parameters(home, "log_begins")] == ["upgrade"]
+    assert read_audit_modes(home) == [AuditModeScope((f"{NORTH}/a", f"{NORTH}/b"))]
 
 
 def prune(home: NodeDirectory) -> int:
@@ -161,8 +168,8 @@ def prune(home: NodeDirectory) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", ["nothing", "upgrade", "new key"])
-def test_pruning_is_signed_and_log_continues(here: StudyHarness, before: str) -> None:
-    north, institute = create_clinic_and_institute(here)
+def test_pruning_is_signed_and_log_continues(study_harness: StudyHarness, before: str) -> None:
+    north, institute = create_clinic_and_institute(study_harness)
     study = NodeDirectory(north.home).list_coalitions()[1]
     north.comity("observe", "start", "watched")
     for _ in range(4):
@@ -172,7 +179,7 @@ def test_pruning_is_signed_and_log_continues(here: StudyHarness, before: str) ->
         institute.stop()
         for store in (study.store, NodeDirectory(institute.home).store):
             downgrade_store(store, 5)
-        here.start(institute)
+        study_harness.start(institute)
     elif before == "new key":
         north.comity("key", "renew")
     else:
@@ -181,15 +188,20 @@ def test_pruning_is_signed_and_log_continues(here: StudyHarness, before: str) ->
             prune(study)
         execute_sql(study.store, "UPDATE logs SET ahead = x''")
     assert prune(study)
-    lacking = execute_sql(study.store, "SELECT position FROM leaves WHERE id NOT IN (SELECT id FROM records)")
-    (signed,) = said(study, "pruned")
-    assert (signed["records"], signed["position"]) == (len(lacking), max(lacking)[0] + 1)
+    missing_leaves = execute_sql(
+        study.store, "SELECT position FROM leaves WHERE id NOT IN (SELECT id FROM records)"
+    )
+    (signed,) = read_control_parameters(study, "pruned")
+    assert (signed["records"], signed["position"]) == (len(missing_leaves), max(missing_leaves)[0] + 1)
     prune(study)
-    assert (said(study, "pruned")[0], modes(study)) == (signed, [AuditModeScope((), 1)])
-    assert said(NodeDirectory(north.home), "pruned") == []
+    assert (read_control_parameters(study, "pruned")[0], read_audit_modes(study)) == (
+        signed,
+        [AuditModeScope((), 1)],
+    )
+    assert read_control_parameters(NodeDirectory(north.home), "pruned") == []
 
-    here.start(north)
-    here.wait_until_connected(north, "study")
+    study_harness.start(north)
+    study_harness.wait_until_connected(north, "study")
     north.make("released")
     assert AuditClient(north.reader("study")).request_cosignatures()["problems"] == {}
     newest = "SELECT max(size) FROM witnessed WHERE origin = (SELECT origin FROM logs ORDER BY first DESC)"
@@ -200,8 +212,8 @@ def test_pruning_is_signed_and_log_continues(here: StudyHarness, before: str) ->
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("has_new_key", [False, True])
-def test_coalition_can_be_pruned_after_leaving(here: StudyHarness, *, has_new_key: bool) -> None:
-    north, _ = create_clinic_and_institute(here)
+def test_coalition_can_be_pruned_after_leaving(study_harness: StudyHarness, *, has_new_key: bool) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
     study = NodeDirectory(north.home).list_coalitions()[1]
     for _ in range(4):
         north.make("released")
@@ -211,15 +223,15 @@ def test_coalition_can_be_pruned_after_leaving(here: StudyHarness, *, has_new_ke
     if has_new_key:
         north.comity("key", "renew")
     assert prune(study)
-    assert len(said(study, "pruned")) == (not has_new_key)
+    assert len(read_control_parameters(study, "pruned")) == (not has_new_key)
 
 
-def test_deleted_log_row_raises_error_instead_of_starting_new_log(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    here.create_coalition("home", [north], HOME_POLICY)
+def test_deleted_log_row_raises_error_instead_of_starting_new_log(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    study_harness.create_coalition("home", [north], HOME_POLICY)
     north.stop()
     home = NodeDirectory(north.home)
     execute_sql(home.store, "DELETE FROM logs")
     with pytest.raises(StoreError, match="is missing a log"), open_stopped_node(home):
         pass
-    assert [each["cause"] for each in said(home, "log_begins")] == ["start"]
+    assert [parameters["cause"] for parameters in read_control_parameters(home, "log_begins")] == ["start"]

@@ -23,9 +23,9 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch, restarts):
     clock = ShiftedClock(monkeypatch)
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         north, institute = create_clinic_and_institute(
-            here, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
+            harness, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
         )
         approve = create_approver(institute, "study")
         north.make("released")
@@ -34,11 +34,11 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
         clock.second = 7_200
         if restarts:
             for member in (north, institute):
-                here.restart(member)
-            here.wait_until_connected(north, "study")
+                harness.restart(member)
+            harness.wait_until_connected(north, "study")
         north.make("made")
-        unbegun = north.build_step_request("unbegun")
-        assert north.bridge.submit_step(unbegun).outcome == "execute"
+        unstarted_request = north.build_step_request("unbegun")
+        assert north.bridge.submit_step(unstarted_request).outcome == "execute"
         approve(old.intent)
         institute.bridge.get_step(old.intent, 2.0)
         # In the very second of the old intent, the same step would have the same id.
@@ -46,10 +46,10 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
         wait_until_truthy(
             lambda: all(member.reader("study").get_status()["votes"] for member in (north, institute))
         )
-        assert north.record_outputs(north.bridge.submit_step(unbegun))
+        assert north.record_outputs(north.bridge.submit_step(unstarted_request))
         assert north.make("derived", "made")
         assert north.make("made")
-        again = institute.bridge.submit_step(waiting)
-        assert again.intent != old.intent
-        approve(again.intent)
-        assert institute.record_outputs(institute.bridge.get_step(again.intent, 10.0))
+        second_response = institute.bridge.submit_step(waiting)
+        assert second_response.intent != old.intent
+        approve(second_response.intent)
+        assert institute.record_outputs(institute.bridge.get_step(second_response.intent, 10.0))

@@ -39,126 +39,133 @@ from study_coalitions import (
     wait_until_truthy,
 )
 
-BOTH = ("home", "study")
+COALITIONS = ("home", "study")
 
 
 @pytest.fixture
-def here() -> Iterator[StudyHarness]:
-    with run_study_harness(expected=("coalition_out",)) as running:
-        yield running
+def study_harness() -> Iterator[StudyHarness]:
+    with run_study_harness(expected=("coalition_out",)) as harness:
+        yield harness
 
 
 @contextmanager
-def lost_at_home(here: StudyHarness, member: StudyMember, *, is_out_first: bool = False) -> Generator[None]:
+def lose_home_commit(
+    harness: StudyHarness, member: StudyMember, *, is_out_first: bool = False
+) -> Generator[None]:
     """Leave the stores as a kill does before the coalition of one has committed, and start the node again."""
     store = NodeDirectory(member.home).store
     with closing(sqlite3.connect(":memory:")) as before:
-        with closing(sqlite3.connect(store)) as live:
-            live.backup(before)
+        with closing(sqlite3.connect(store)) as connection:
+            connection.backup(before)
         yield
         member.stop()
         with closing(sqlite3.connect(store)) as stopped:
             before.backup(stopped)
     if is_out_first:
-        sound = store.read_bytes()
+        original_bytes = store.read_bytes()
         store.write_bytes(b"damaged" * 1_000)
-        here.start(member)
+        harness.start(member)
         member.stop()
-        store.write_bytes(sound)
-    here.start(member)
+        store.write_bytes(original_bytes)
+    harness.start(member)
 
 
-def said(member: StudyMember, kind: str) -> list[list[Any]]:
+def list_comparable_records(member: StudyMember, kind: str) -> list[list[Any]]:
     """The records of a kind in each coalition, without the fields that differ between twins."""
-    own = ("salt", "intent", "permit", "start", "run", "previous", "metering")
-    found = (
+    differing_fields = ("salt", "intent", "permit", "start", "run", "previous", "metering")
+    records = (
         [
-            (each.header.outcome, msgspec.structs.asdict(decode_body(each)))
-            for each in member.list_records(name, kind)
-            if CONTROL_CLAIMS_BY_SUBJECT.keys().isdisjoint(each.header.subject)
+            (record.header.outcome, msgspec.structs.asdict(decode_body(record)))
+            for record in member.list_records(name, kind)
+            if CONTROL_CLAIMS_BY_SUBJECT.keys().isdisjoint(record.header.subject)
         ]
-        for name in BOTH
+        for name in COALITIONS
     )
     return [
-        sorted(repr((outcome, {k: v for k, v in body.items() if k not in own})) for outcome, body in records)
-        for records in found
+        sorted(
+            repr((outcome, {k: v for k, v in body.items() if k not in differing_fields}))
+            for outcome, body in records
+        )
+        for records in records
     ]
 
 
 def require_twins(member: StudyMember, **counts: int) -> None:
     for kind, count in counts.items():
-        at_home, in_study = said(member, kind)
-        assert at_home == in_study
-        assert len(at_home) == count
+        home_records, study_records = list_comparable_records(member, kind)
+        assert home_records == study_records
+        assert len(home_records) == count
 
 
-def test_restart_repairs_missing_start_discard_version_and_check_records(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here)
+def test_restart_repairs_missing_start_discard_version_and_check_records(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
     intent = north.step([OutputSpec("released", key, ["sex", "a b"]) for key in "ab"]).intent
     start = StartRequest(intent, "released", "a", also=["b"])
-    with lost_at_home(here, north):
-        begun = north.bridge.start_output(start).start
+    with lose_home_commit(study_harness, north):
+        start_id = north.bridge.start_output(start).start
     require_twins(north, start=1)
 
-    with lost_at_home(here, north):
+    with lose_home_commit(study_harness, north):
         north.bridge.record_discard(
-            DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", [CodedReason("why")], "a")
+            DiscardRequest(intent, start_id, "released", DIGEST, 1, "text/csv", [CodedReason("why")], "a")
         )
     require_twins(north, start=1, actuation=1, verification=1)
 
     withheld = [WithheldData("min_group_rows", "sex", 2, ["x"])]
-    made = MaterializationRequest(
-        intent, begun, "released", DIGEST, 7, "text/csv", "b", 3, ["sex", "a b"], 5, withheld
+    request = MaterializationRequest(
+        intent, start_id, "released", DIGEST, 7, "text/csv", "b", 3, ["sex", "a b"], 5, withheld
     )
-    made = replace(made, subjects=upload_subject_index(north.bridge, begun, "b", SubjectSet("id", ["4711"])))
-    with lost_at_home(here, north, is_out_first=True):
-        version = north.bridge.record_materialization(made).actuation
+    request = replace(
+        request, subjects=upload_subject_index(north.bridge, start_id, "b", SubjectSet("id", ["4711"]))
+    )
+    with lose_home_commit(study_harness, north, is_out_first=True):
+        version = north.bridge.record_materialization(request).actuation
     require_twins(north, actuation=2)
-    assert [len(north.comity("withheld", "--coalition", name)["withheld"]) for name in BOTH] == [1, 1]
+    assert [len(north.comity("withheld", "--coalition", name)["withheld"]) for name in COALITIONS] == [1, 1]
 
-    with lost_at_home(here, north):
+    with lose_home_commit(study_harness, north):
         north.bridge.record_check(CheckRequest("released", version, "has_rows", passed=True, partition="b"))
-    here.restart(north)
+    study_harness.restart(north)
     require_twins(north, start=1, actuation=2, verification=1, observation=1)
     assert north.step("summary", "released@b").outcome == "execute"
 
 
 @pytest.mark.slow
 def test_step_is_never_submitted_or_discarded_in_only_one_coalition(
-    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+    study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    north, _ = create_clinic_and_institute(here, "", build_asset_rule("pooled", DEFERRED, APPROVED))
+    north, _ = create_clinic_and_institute(study_harness, "", build_asset_rule("pooled", DEFERRED, APPROVED))
     intent = north.step("released").intent
-    begun = north.bridge.start_output(StartRequest(intent, "released")).start
+    start_id = north.bridge.start_output(StartRequest(intent, "released")).start
     north.stop()
     with closing(sqlite3.connect(NodeDirectory(north.home).store)) as store, store:
         store.execute("DELETE FROM records WHERE kind = 'start'")
     monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.RECENT_STEPS_MAX", 0)
-    here.start(north)
+    study_harness.start(north)
     with pytest.raises(NodeError, match="no start record"):
-        north.bridge.record_discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))
+        north.bridge.record_discard(DiscardRequest(intent, start_id, "released", DIGEST, 1, "text/csv", []))
     require_twins(north, actuation=0)
 
     file_step = intent_submission.submit_or_resume_intent
-    filed = []
+    filed_ids = []
 
-    def file_in_the_study_only(core: Any, *more: Any) -> bytes:
+    def file_in_study_only(core: Any, *more: Any) -> bytes:
         if core.is_sole_member:
             raise RequestRefusedError("starting", "the node is killed here")
-        filed.append(file_step(core, *more))
-        return filed[-1]
+        filed_ids.append(file_step(core, *more))
+        return filed_ids[-1]
 
-    with monkeypatch.context() as patched:
-        patched.setattr(intent_submission, "submit_or_resume_intent", file_in_the_study_only)
+    with monkeypatch.context() as patch:
+        patch.setattr(intent_submission, "submit_or_resume_intent", file_in_study_only)
         for asset, changes in (("pooled", {}), ("released", {"code": "0" * 64})):
             with pytest.raises(NodeError, match="killed"):
                 north.step(asset, **changes)
     wait_until_truthy(lambda: len(north.list_records("study", "permit")) == 2)
     with pytest.raises(NodeError, match="has no intent"):
-        north.bridge.start_output(StartRequest(filed[1].hex(), "released"))
-    here.restart(north)
-    standings = {each["intent"]: each["standing"] for each in north.reader("study").list_intents()}
-    assert standings[filed[0].hex()] == "withdrawn"
+        north.bridge.start_output(StartRequest(filed_ids[1].hex(), "released"))
+    study_harness.restart(north)
+    statuses = {row["intent"]: row["standing"] for row in north.reader("study").list_intents()}
+    assert statuses[filed_ids[0].hex()] == "withdrawn"
     north.comity("waiting", "--coalition", "study")
     north.record_outputs(north.step("released", code="0" * 64))
     require_twins(north, actuation=1)

@@ -45,17 +45,21 @@ ALLOWED = {
 """The fields of an intent that have a value at a partner, as docs/spec/crossing.md lists them."""
 
 
-def fields_of(value: Any, path: str = "") -> set[str]:
+def list_set_fields(value: Any, path: str = "") -> set[str]:
     if isinstance(value, msgspec.Struct):
-        named = msgspec.structs.asdict(value).items()
-        return {found for name, each in named for found in fields_of(each, f"{path}.{name}".lstrip("."))}
+        items = msgspec.structs.asdict(value).items()
+        return {
+            field for name, item in items for field in list_set_fields(item, f"{path}.{name}".lstrip("."))
+        }
     if isinstance(value, tuple):
-        return {found for each in value for found in fields_of(each, path)}
+        return {field for item in value for field in list_set_fields(item, path)}
     return {path} if value else set()
 
 
-def test_partner_receives_only_allowed_intent_fields(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here, build_asset_rule("secret_patients", SMALL_GROUPS))
+def test_partner_receives_only_allowed_intent_fields(study_harness: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(
+        study_harness, build_asset_rule("secret_patients", SMALL_GROUPS)
+    )
     inside = {"job": "secret_job", "location": "secret_location", "revision": "1f2e"}
     first = north.make("secret_patients", purpose="care", **inside)
     north.bridge.record_check(CheckRequest("secret_patients", first.actuation, "secret_check", passed=True))
@@ -71,11 +75,13 @@ def test_partner_receives_only_allowed_intent_fields(here: StudyHarness) -> None
         institute.reader().get_record(first.actuation)
 
     (intent,) = (
-        decode_body(each) for each in institute.list_records("study", "intent") if each.header.member == NORTH
+        decode_body(record)
+        for record in institute.list_records("study", "intent")
+        if record.header.member == NORTH
     )
-    assert fields_of(intent) == ALLOWED
+    assert list_set_fields(intent) == ALLOWED
     (crossing,) = intent.classes[0].crossings
-    assert [(each.column_class, each.keys) for each in crossing.state.column_classes] == [
+    assert [(column.column_class, column.keys) for column in crossing.state.column_classes] == [
         ("personal", compute_column_key("initials"))
     ]
     stored = b"".join(path.read_bytes() for path in institute.home.rglob("*") if path.is_file())
@@ -86,9 +92,9 @@ def test_partner_receives_only_allowed_intent_fields(here: StudyHarness) -> None
         assert record.header.coalition not in stored if record.header.coalition else True
 
 
-def test_classes_and_obligations_propagate_across_coalitions(here: StudyHarness) -> None:
-    ruled = build_asset_rule("released", SMALL_GROUPS, '!context.input_classes.contains("health")')
-    north, institute = create_clinic_and_institute(here, "", NOTHING_PERSONAL + ruled)
+def test_classes_and_obligations_propagate_across_coalitions(study_harness: StudyHarness) -> None:
+    rule = build_asset_rule("released", SMALL_GROUPS, '!context.input_classes.contains("health")')
+    north, institute = create_clinic_and_institute(study_harness, "", NOTHING_PERSONAL + rule)
     north.make("secret_patients")
     # The detour leads through a table without declared columns, and a new name.
     north.make("secret_between", "secret_patients")
@@ -96,28 +102,29 @@ def test_classes_and_obligations_propagate_across_coalitions(here: StudyHarness)
     output = OutputSpec("released", columns=["AGE", "years", "sex"], column_notes=notes)
     (permitted,) = north.step([output], "secret_between").outputs
     assert permitted.columns == ["sex"]
-    direct = north.step([output], "secret_patients")
-    assert [each.code for each in direct.outputs[0].obligations] == ["min_group_rows"]
-    north.record_outputs(direct)
+    direct_response = north.step([output], "secret_patients")
+    assert [obligation.code for obligation in direct_response.outputs[0].obligations] == ["min_group_rows"]
+    north.record_outputs(direct_response)
     institute.make("pooled", RELEASED)
     assert [
-        each["code"] for each in institute.get_latest_version("pooled")["governance"]["restrictions"]
+        restriction["code"]
+        for restriction in institute.get_latest_version("pooled")["governance"]["restrictions"]
     ] == ["min_group_rows"]
 
 
-def test_rules_treat_cross_coalition_input_as_unconfirmed_claim(here: StudyHarness) -> None:
-    proved = build_asset_rule(
+def test_rules_treat_cross_coalition_input_as_unconfirmed_claim(study_harness: StudyHarness) -> None:
+    provenance_rule = build_asset_rule(
         "released", '@mode("refuse") @reason("own_word")', "context.input_tier_min >= 1"
     )
-    north, _ = create_clinic_and_institute(here, proved, proved)
+    north, _ = create_clinic_and_institute(study_harness, provenance_rule, provenance_rule)
     north.make("secret_patients")
-    answer = north.step("released", "secret_patients")
-    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["own_word"])
-    assert [each["standing"] for each in north.reader("home").list_intents()] == ["permitted"] * 2
+    response = north.step("released", "secret_patients")
+    assert (response.outcome, [cause.code for cause in response.causes]) == ("refuse", ["own_word"])
+    assert [row["standing"] for row in north.reader("home").list_intents()] == ["permitted"] * 2
 
 
-def test_trust_downgrade_across_coalitions_is_deferred(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here)
+def test_trust_downgrade_across_coalitions_is_deferred(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
     north.make("secret_patients")
     north.comity("transition", "publish", "--type", "trust", "--asset", "released", "--coalition", "home")
     intent = north.step("released", "secret_patients", context=None, wait_s=0.0).intent
@@ -125,39 +132,39 @@ def test_trust_downgrade_across_coalitions_is_deferred(here: StudyHarness) -> No
         wait_until_truthy(
             lambda name=name: "asking" not in {row["standing"] for row in north.reader(name).list_intents()}
         )
-    answer = north.bridge.get_step(intent)
-    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("defer", ["trust_slope"])
+    response = north.bridge.get_step(intent)
+    assert (response.outcome, [cause.code for cause in response.causes]) == ("defer", ["trust_slope"])
 
 
-def institute_with_data(here: StudyHarness) -> tuple[StudyMember, StudyMember]:
+def create_institute_with_data(harness: StudyHarness) -> tuple[StudyMember, StudyMember]:
     """An institute with rules of its own, which has pooled the data of a clinic."""
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    here.create_coalition("home", [institute], build_policy_toml({f"{INSTITUTE}/**": "internal"}))
-    here.create_coalition("study", [north, institute], STUDY_POLICY)
+    north = harness.member(NORTH)
+    institute = harness.member(INSTITUTE)
+    harness.create_coalition("home", [institute], build_policy_toml({f"{INSTITUTE}/**": "internal"}))
+    harness.create_coalition("study", [north, institute], STUDY_POLICY)
     north.make("released")
     institute.make("pooled", RELEASED)
     return north, institute
 
 
-def test_owner_rules_apply_to_partner_internal_derived_assets(here: StudyHarness) -> None:
-    north, institute = institute_with_data(here)
+def test_owner_rules_apply_to_partner_internal_derived_assets(study_harness: StudyHarness) -> None:
+    north, institute = create_institute_with_data(study_harness)
     institute.make("first", "pooled")
     institute.make("second", "first")
     assert institute.get_latest_version("second", "home")["governance"]["owners"] == [INSTITUTE, NORTH]
-    rules = here.place / "owner.cedar"
+    rules = study_harness.place / "owner.cedar"
     rules.write_text(
         '@id("all") permit(principal, action, resource);'
         + build_asset_rule("third", '@mode("refuse") @reason("owner_says_no")')
     )
     north.comity("owner-policy", "publish", "--consent", "*=standing:30", "--rules", rules)
     wait_until_truthy(lambda: institute.reader("study").list_owner_policies())
-    answer = institute.step("third", "second")
-    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["owner_says_no"])
+    response = institute.step("third", "second")
+    assert (response.outcome, [cause.code for cause in response.causes]) == ("refuse", ["owner_says_no"])
 
 
-def test_data_is_governed_internally_after_owner_waives_consent(here: StudyHarness) -> None:
-    north, institute = institute_with_data(here)
+def test_data_is_governed_internally_after_owner_waives_consent(study_harness: StudyHarness) -> None:
+    north, institute = create_institute_with_data(study_harness)
     north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
     wait_until_truthy(lambda: institute.reader("study").list_transitions())
     institute.make("summary", "pooled")
@@ -165,8 +172,8 @@ def test_data_is_governed_internally_after_owner_waives_consent(here: StudyHarne
     assert institute.step("chart", "summary").votes == {INSTITUTE: "execute"}
 
 
-def test_adoption_preserves_owners(here: StudyHarness) -> None:
-    _, institute = institute_with_data(here)
+def test_adoption_preserves_owners(study_harness: StudyHarness) -> None:
+    _, institute = create_institute_with_data(study_harness)
     institute.make("first", "pooled")
     adopted = institute.step("first", orchestrator="comity", step="adopt")
     assert NORTH in adopted.votes
@@ -174,8 +181,8 @@ def test_adoption_preserves_owners(here: StudyHarness) -> None:
     assert institute.get_latest_version("first", "home")["governance"]["owners"] == [INSTITUTE, NORTH]
 
 
-def test_leaving_coalition_does_not_unlock_other_members_data(here: StudyHarness) -> None:
-    _, institute = institute_with_data(here)
+def test_leaving_coalition_does_not_unlock_other_members_data(study_harness: StudyHarness) -> None:
+    _, institute = create_institute_with_data(study_harness)
     institute.make("first", "pooled")
     institute.comity("coalition", "leave", "--at-once", "--coalition", "study")
     for name in ("first", "pooled", RELEASED):
@@ -184,11 +191,13 @@ def test_leaving_coalition_does_not_unlock_other_members_data(here: StudyHarness
     assert institute.step("pooled").votes == {INSTITUTE: "execute"}
 
 
-def test_data_enters_another_coalition_only_with_owner_consent(here: StudyHarness) -> None:
-    north, institute = institute_with_data(here)
-    east = here.member(EAST)
-    here.create_coalition("at-east", [east], build_policy_toml({f"{EAST}/**": "internal"}))
-    second = here.create_coalition("second", [institute, east], build_policy_toml({"*/report": "report"}))
+def test_data_enters_another_coalition_only_with_owner_consent(study_harness: StudyHarness) -> None:
+    north, institute = create_institute_with_data(study_harness)
+    east = study_harness.member(EAST)
+    study_harness.create_coalition("at-east", [east], build_policy_toml({f"{EAST}/**": "internal"}))
+    second = study_harness.create_coalition(
+        "second", [institute, east], build_policy_toml({"*/report": "report"})
+    )
     institute.make("first", "pooled")
     for detour in ("pooled", "first"):
         with pytest.raises(NodeError, match=f"data owned by {NORTH}, which has not consented") as refused:
@@ -203,56 +212,66 @@ def test_data_enters_another_coalition_only_with_owner_consent(here: StudyHarnes
     )
     north.comity(*command)
     wait_until_truthy(lambda: len(institute.reader("study").list_transitions()) == 2)
-    answer = institute.step("report", "first")
-    assert set(answer.votes) == {NORTH, INSTITUTE, EAST}
-    made = institute.record_outputs(answer)["report"]
+    response = institute.step("report", "first")
+    assert set(response.votes) == {NORTH, INSTITUTE, EAST}
+    materialization = institute.record_outputs(response)["report"]
     assert institute.get_latest_version("report", "second")["governance"]["owners"] == [INSTITUTE, NORTH]
     # A copy carries the records of its recipient's coalition, so one for everybody would show too much.
-    assert institute.bridge.check_release(ReleaseRequest(made.actuation, EAST, copying=True)).allowed
+    assert institute.bridge.check_release(
+        ReleaseRequest(materialization.actuation, EAST, copying=True)
+    ).allowed
     assert (
-        institute.bridge.check_release(ReleaseRequest(made.actuation, "*")).causes[0].code
+        institute.bridge.check_release(ReleaseRequest(materialization.actuation, "*")).causes[0].code
         == "copy_not_shared"
     )
     # The second study stands in for the owner, and no further coalition does.
     east.make("own", f"{INSTITUTE}/report")
     assert set(east.step("later", "own").votes) == {INSTITUTE, EAST}
-    here.create_coalition(
-        "third", [east, here.member("west.example")], build_policy_toml({"*/onward": "report"})
+    study_harness.create_coalition(
+        "third", [east, study_harness.member("west.example")], build_policy_toml({"*/onward": "report"})
     )
     with pytest.raises(NodeError, match="has not consented"):
         east.step("onward", "own")
 
 
-def test_internal_version_is_not_copied_to_partners(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here)
-    made = north.make("secret_patients")
+def test_internal_version_is_not_copied_to_partners(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
+    materialization = north.make("secret_patients")
     for member in (INSTITUTE, "*"):
-        said = north.bridge.check_release(ReleaseRequest(made.actuation, member, copying=True))
-        assert (said.allowed, said.sidecar, said.causes[0].code) == (False, "", "copy_not_shared")
+        release_check = north.bridge.check_release(
+            ReleaseRequest(materialization.actuation, member, copying=True)
+        )
+        assert (release_check.allowed, release_check.sidecar, release_check.causes[0].code) == (
+            False,
+            "",
+            "copy_not_shared",
+        )
 
 
-def test_copy_to_former_partner_is_denied(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here)
+def test_copy_to_former_partner_is_denied(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
-    made = north.make("released")
+    materialization = north.make("released")
     for member in (INSTITUTE, "*"):
-        said = north.bridge.check_release(ReleaseRequest(made.actuation, member, copying=True))
-        assert (said.allowed, said.causes[0].code) == (False, "copy_not_shared")
+        release_check = north.bridge.check_release(
+            ReleaseRequest(materialization.actuation, member, copying=True)
+        )
+        assert (release_check.allowed, release_check.causes[0].code) == (False, "copy_not_shared")
 
 
-def test_copy_also_requires_release_under_internal_policy(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    here.create_coalition(
+def test_copy_also_requires_release_under_internal_policy(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
+    study_harness.create_coalition(
         "home", [north], HOME_POLICY + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n'
     )
-    here.create_coalition("study", [north, institute], STUDY_POLICY)
-    said = north.bridge.check_release(ReleaseRequest(north.make("released").actuation, INSTITUTE))
-    assert (said.allowed, said.withheld) == (False, ["internal"])
+    study_harness.create_coalition("study", [north, institute], STUDY_POLICY)
+    release_check = north.bridge.check_release(ReleaseRequest(north.make("released").actuation, INSTITUTE))
+    assert (release_check.allowed, release_check.withheld) == (False, ["internal"])
 
 
-def test_preview_version_cannot_reach_production_via_another_coalition(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here)
+def test_preview_version_cannot_reach_production_via_another_coalition(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
     north.comity("preview", "start", "pr-1", "--class", "data-steward", "--coalition", "home")
     north.make("secret_patients", credential="preview/pr-1")
     with pytest.raises(NodeError, match="no materialization record"):
@@ -261,59 +280,59 @@ def test_preview_version_cannot_reach_production_via_another_coalition(here: Stu
         north.step("released", "secret_patients", credential="preview/pr-1")
 
 
-def test_assets_keep_lineage_when_policy_change_makes_them_internal(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
+def test_assets_keep_lineage_when_policy_change_makes_them_internal(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
     common = build_policy_toml(
         {"*/secret_patients": "health", "*/released": "released", "*/pooled": "pooled"}
     )
-    here.create_coalition(
+    study_harness.create_coalition(
         "study", [north, institute], common, build_asset_rule("secret_patients", SMALL_GROUPS)
     )
     before = north.make("secret_patients")
-    here.create_coalition("home", [north], HOME_POLICY)
-    here.change_policy("study", [north, institute], STUDY_POLICY)
-    answer = north.step("secret_cleaned", "secret_patients")
-    assert answer.votes == {NORTH: "execute"}
-    assert north.read("secret_patients", answer.intent).actuation == before.actuation
-    north.record_outputs(answer)
+    study_harness.create_coalition("home", [north], HOME_POLICY)
+    study_harness.change_policy("study", [north, institute], STUDY_POLICY)
+    response = north.step("secret_cleaned", "secret_patients")
+    assert response.votes == {NORTH: "execute"}
+    assert north.read("secret_patients", response.intent).actuation == before.actuation
+    north.record_outputs(response)
     lineage = north.reader().get_lineage("secret_cleaned")
-    assert [each["asset"] for each in lineage["actuations"]] == [
+    assert [version["asset"] for version in lineage["actuations"]] == [
         f"{NORTH}/secret_cleaned",
         f"{NORTH}/secret_patients",
     ]
     assert lineage["complete"]
-    assert [each["code"] for each in lineage["actuations"][0]["governance"]["restrictions"]] == [
-        "min_group_rows"
-    ]
+    assert [
+        restriction["code"] for restriction in lineage["actuations"][0]["governance"]["restrictions"]
+    ] == ["min_group_rows"]
     # The study's record is of an older version from now on.
     north.record_outputs(north.step("secret_patients"), b"newer")
-    released = north.step("released", "secret_patients")
-    assert north.read("secret_patients", released.intent, b"newer").admitted
-    assert not north.read("secret_patients", released.intent).admitted
+    released_response = north.step("released", "secret_patients")
+    assert north.read("secret_patients", released_response.intent, b"newer").admitted
+    assert not north.read("secret_patients", released_response.intent).admitted
     assert north.get_latest_version("secret_patients", "home")["generation"] == 2
 
 
-def test_invalidated_version_cannot_be_used_in_another_coalition(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    here.create_coalition("study", [north, institute], build_policy_toml({"*/moved": "health"}))
+def test_invalidated_version_cannot_be_used_in_another_coalition(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
+    study_harness.create_coalition("study", [north, institute], build_policy_toml({"*/moved": "health"}))
     north.make("moved")
-    here.create_coalition("home", [north], HOME_POLICY)
-    here.change_policy("study", [north, institute], STUDY_POLICY)
+    study_harness.create_coalition("home", [north], HOME_POLICY)
+    study_harness.change_policy("study", [north, institute], STUDY_POLICY)
     north.reader().publish_verification(VerificationRequest("moved", "failed"))
     with pytest.raises(NodeError, match="moved"):
         north.step("secret_cleaned", "moved")
 
 
-def test_invalidating_internal_version_taints_partner_derived_versions(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here)
-    made = north.make("secret_patients")
+def test_invalidating_internal_version_taints_partner_derived_versions(study_harness: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(study_harness)
+    materialization = north.make("secret_patients")
     north.make("secret_between", "secret_patients")
     north.make("released", "secret_between")
     institute.make("pooled", RELEASED)
     assert not institute.get_latest_version("pooled")["marks"]
-    failed = CheckRequest("secret_patients", made.actuation, "rows", passed=False)
+    failed = CheckRequest("secret_patients", materialization.actuation, "rows", passed=False)
     north.bridge.record_check(failed)
     wait_until_truthy(
         lambda: (
@@ -325,23 +344,26 @@ def test_invalidating_internal_version_taints_partner_derived_versions(here: Stu
     wait_until_truthy(lambda: not institute.get_latest_version("pooled")["marks"])
 
 
-@pytest.mark.parametrize("found_in", ["home", "study"])
+@pytest.mark.parametrize("reporting_coalition", ["home", "study"])
 def test_failed_verification_in_one_coalition_rolls_back_version_in_all(
-    here: StudyHarness, found_in: str
+    study_harness: StudyHarness, reporting_coalition: str
 ) -> None:
-    north, institute = create_clinic_and_institute(here)
+    north, institute = create_clinic_and_institute(study_harness)
     north.make("released")
     north.record_outputs(north.step([OutputSpec("released", reversible=True)]), b"wrong")
     institute.make("pooled", RELEASED)
-    said = north.reader(found_in).publish_verification(VerificationRequest("released", "failed"))
+    verification = north.reader(reporting_coalition).publish_verification(
+        VerificationRequest("released", "failed")
+    )
     wait_until_truthy(
         lambda: all(
-            north.get_latest_version("released", each)["generation"] == 1 for each in ("home", "study")
+            north.get_latest_version("released", coalition)["generation"] == 1
+            for coalition in ("home", "study")
         )
     )
     wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
     assert north.read("released").admitted
-    north.reader().withdraw_verification(WithdrawalRequest(said.verification))
+    north.reader().withdraw_verification(WithdrawalRequest(verification.verification))
     assert (
         len(north.list_records("home", "verification"))
         == len(north.list_records("study", "verification"))

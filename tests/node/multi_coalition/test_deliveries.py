@@ -51,9 +51,9 @@ NEEDS_APPROVAL = build_asset_rule("released", DEFERRED, APPROVED)
 ROWS_DIGEST = sha256(b"rows").hex()
 
 
-def create_north(here, rules="", policy=POLICY):
-    north = here.member(NORTH)
-    here.create_coalition("home", [north], policy, rules)
+def create_north(harness, rules="", policy=POLICY):
+    north = harness.member(NORTH)
+    harness.create_coalition("home", [north], policy, rules)
     return north
 
 
@@ -83,8 +83,8 @@ def assert_invalid(call, *arguments, **options):
     assert raised.value.code == "form_invalid"
 
 
-def test_each_coalition_gets_one_record_and_partners_learn_no_location(here):
-    north, institute = create_clinic_and_institute(here)
+def test_each_coalition_gets_one_record_and_partners_learn_no_location(study_harness):
+    north, institute = create_clinic_and_institute(study_harness)
     route = replace(ROUTE, destination="s3://hidden-bucket/" + "%C3%A9" * 510 + ".csv")
     request = record_export(north, route=route)
     response = north.bridge.confirm_delivery(request)
@@ -110,10 +110,10 @@ def test_each_coalition_gets_one_record_and_partners_learn_no_location(here):
     )
 
 
-def test_details_match_only_their_own_record_without_a_private_coalition(here):
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    coalition = here.create_coalition("study", [north, institute], STUDY_POLICY)
+def test_details_match_only_their_own_record_without_a_private_coalition(study_harness):
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
+    coalition = study_harness.create_coalition("study", [north, institute], STUDY_POLICY)
     requests = [record_export(north, route=route) for route in (ROUTE, ELSEWHERE)]
     record_ids = [bytes.fromhex(north.bridge.confirm_delivery(request).record) for request in requests]
     with open_history(NodeDirectory(north.home).store, bytes.fromhex(coalition)) as history:
@@ -122,12 +122,12 @@ def test_details_match_only_their_own_record_without_a_private_coalition(here):
         details, other_details = map(history.read_delivery_details, (first, second))
     assert read_delivery(version, first, details).destination == ROUTE.destination
     assert read_delivery(version, second, other_details) is None
-    for wrong in (other_details, details.replace(b"vendor", b"vandal"), details + b"\0", b""):
-        assert read_delivery(version, first, wrong) is None
+    for invalid_details in (other_details, details.replace(b"vendor", b"vandal"), details + b"\0", b""):
+        assert read_delivery(version, first, invalid_details) is None
 
 
-def test_report_must_match_the_version_and_its_route(here):
-    north = create_north(here)
+def test_report_must_match_the_version_and_its_route(study_harness):
+    north = create_north(study_harness)
     request = record_export(north)
     other = north.make("other").actuation
     for changes in (
@@ -139,15 +139,15 @@ def test_report_must_match_the_version_and_its_route(here):
         assert_invalid(north.bridge.confirm_delivery, replace(request, **changes))
     assert list_deliveries(north) == []
 
-    gzipped = record_export(north, route=replace(ROUTE, is_gzipped=True))
-    assert_invalid(north.bridge.confirm_delivery, replace(gzipped, size=-1))
-    north.bridge.confirm_delivery(replace(gzipped, sha256="1" * 64, size=24))
-    assert_invalid(north.bridge.confirm_delivery, replace(gzipped, sha256="2" * 64, size=24))
-    assert get_export(north, gzipped.version)["delivery"]["sha256"] == "1" * 64
+    gzipped_export = record_export(north, route=replace(ROUTE, is_gzipped=True))
+    assert_invalid(north.bridge.confirm_delivery, replace(gzipped_export, size=-1))
+    north.bridge.confirm_delivery(replace(gzipped_export, sha256="1" * 64, size=24))
+    assert_invalid(north.bridge.confirm_delivery, replace(gzipped_export, sha256="2" * 64, size=24))
+    assert get_export(north, gzipped_export.version)["delivery"]["sha256"] == "1" * 64
 
 
-def test_salted_digest_is_not_accepted_as_the_hash_of_a_file(here):
-    north = create_north(here)
+def test_salted_digest_is_not_accepted_as_the_hash_of_a_file(study_harness):
+    north = create_north(study_harness)
     intent = request_export(north).intent
     start = north.bridge.start_output(StartRequest(intent, "released")).start
     version = north.bridge.record_materialization(
@@ -157,36 +157,36 @@ def test_salted_digest_is_not_accepted_as_the_hash_of_a_file(here):
     assert_invalid(north.bridge.confirm_delivery, request)
 
 
-def test_delivery_is_confirmed_late_and_survives_maintenance(here, monkeypatch):
-    north = create_north(here)
+def test_delivery_is_confirmed_late_and_survives_maintenance(study_harness, monkeypatch):
+    north = create_north(study_harness)
     request = record_export(north)
     assert get_export(north, "released")["delivery"] is None
     assert "delivery not confirmed" in north.comity("why", "released")["answer"]
-    here.change_policy("home", [north], POLICY, build_asset_rule("released", REFUSED))
+    study_harness.change_policy("home", [north], POLICY, build_asset_rule("released", REFUSED))
     ShiftedClock(monkeypatch).day = 2
     north.stop()
     north.comity("key", "renew")
-    here.start(north)
+    study_harness.start(north)
     response = north.bridge.confirm_delivery(request)
 
     (record,) = list_deliveries(north)
     (version,) = north.list_records("home", "actuation")
     assert record.header.authority != version.header.authority
     assert "delivery not confirmed" not in north.run_for_output("why", "released")
-    restore_node(here, north, back_up_node(north))
+    restore_node(study_harness, north, back_up_node(north))
     assert north.bridge.confirm_delivery(request) == response
     explanation = north.comity("why", "released")
     assert explanation["intents"][0]["export"]["delivery"]["record"] == response.record
     assert [gap["kind"] for gap in explanation["gaps"] if "comity export" in gap["advice"]] == ["restore"]
 
 
-def test_pruning_keeps_the_delivery_of_a_replaced_version(here):
-    north = create_north(here)
+def test_pruning_keeps_the_delivery_of_a_replaced_version(study_harness):
+    north = create_north(study_harness)
     north.bridge.confirm_delivery(record_export(north))
     for _ in range(VALID_VERSIONS_RETAINED + 1):
         record_export(north)
     (record,) = list_deliveries(north)
-    prune_decisions(here, north)
+    prune_decisions(study_harness, north)
     with open_history(NodeDirectory(north.home).store, record.header.coalition) as history:
         stored = history.find(record.id)
         version = history.find(record.header.subject[0])
@@ -194,8 +194,8 @@ def test_pruning_keeps_the_delivery_of_a_replaced_version(here):
         assert read_delivery(version, stored, history.read_delivery_details(stored)) is not None
 
 
-def test_approval_is_for_one_route(here):
-    north = create_north(here, NEEDS_APPROVAL)
+def test_approval_is_for_one_route(study_harness):
+    north = create_north(study_harness, NEEDS_APPROVAL)
     approve = create_approver(north, "home")
     first = request_export(north, run="run", wait_s=0)
     (row,) = north.comity("waiting")
@@ -203,7 +203,7 @@ def test_approval_is_for_one_route(here):
     assert ROUTE.destination in north.run_for_output("intent", "show", first.intent)
     approve(first.intent)
     settle()
-    here.restart(north)
+    study_harness.restart(north)
 
     routes = (
         ELSEWHERE,
@@ -219,17 +219,17 @@ def test_approval_is_for_one_route(here):
     }
     assert any({"name": ROUTE.destination} in line for line in facts["Changes since the last approval"])
 
-    rerun = request_export(north, run="rerun")
-    assert (rerun.intent, rerun.outcome) == (first.intent, "execute")
+    rerun_response = request_export(north, run="rerun")
+    assert (rerun_response.intent, rerun_response.outcome) == (first.intent, "execute")
     north.bridge.start_output(StartRequest(first.intent, "released", run="rerun"))
-    continued = request_export(north, route=ELSEWHERE, goes_on=["rerun"], wait_s=0)
-    assert continued.outcome == "defer"
+    continued_response = request_export(north, route=ELSEWHERE, goes_on=["rerun"], wait_s=0)
+    assert continued_response.outcome == "defer"
     assert request_export(north, goes_on=["rerun"]).intent == first.intent
     assert_invalid(request_export, north, route=ELSEWHERE, run="rerun", follows=first.intent)
 
 
-def test_requests_that_differ_only_in_their_route_get_different_intents(here, monkeypatch):
-    north = create_north(here, NEEDS_APPROVAL)
+def test_requests_that_differ_only_in_their_route_get_different_intents(study_harness, monkeypatch):
+    north = create_north(study_harness, NEEDS_APPROVAL)
     now = north.reader().get_explanation("released")["now"]
     monkeypatch.setattr("in_process_nodes.BackdatedStartClock.now", lambda _: now)
     responses = [request_export(north, route=route, run="run", wait_s=0) for route in (ROUTE, ELSEWHERE)]
@@ -237,8 +237,8 @@ def test_requests_that_differ_only_in_their_route_get_different_intents(here, mo
     assert destinations == [ROUTE.destination, ELSEWHERE.destination]
 
 
-def test_route_must_be_safe_to_display(here):
-    north = create_north(here)
+def test_route_must_be_safe_to_display(study_harness):
+    north = create_north(study_harness)
     for text in ("", "a\nb", "a\x1b[2J", "a\u202eb", "a" * (LOCATION_CHARS_MAX + 1)):
         assert_invalid(request_export, north, route=replace(ROUTE, source=text))
         assert_invalid(request_export, north, route=replace(ROUTE, destination=text))
@@ -246,9 +246,9 @@ def test_route_must_be_safe_to_display(here):
     assert_invalid(request_export, north, orchestrator="dagster")
 
 
-def test_source_record_is_found_across_coalitions_and_filter_lists_do_not_count(here):
+def test_source_record_is_found_across_coalitions_and_filter_lists_do_not_count(study_harness):
     obligation = '@mode("restrict") @reason("consent") @obliges("without_listed(column=id, list=people)")'
-    north, _ = create_clinic_and_institute(here, build_asset_rule("released", obligation))
+    north, _ = create_clinic_and_institute(study_harness, build_asset_rule("released", obligation))
     north.make("people", columns=["id"])
     north.make("customers", columns=["id"])
     request_export(north, run="unrecorded")
@@ -264,8 +264,8 @@ def test_source_record_is_found_across_coalitions_and_filter_lists_do_not_count(
     assert ["no record was found at this location" in text for text in texts] == [True, False, False]
 
 
-def test_export_without_a_version_gets_no_warning_about_stored_data(here):
-    north = create_north(here, build_asset_rule("vendor", DEFERRED, APPROVED))
+def test_export_without_a_version_gets_no_warning_about_stored_data(study_harness):
+    north = create_north(study_harness, build_asset_rule("vendor", DEFERRED, APPROVED))
     assert [warning["code"] for warning in north.comity("why", "vendor")["warnings"]] == ["no_record"]
     request_export(north, asset="vendor", wait_s=0)
     assert north.comity("why", "vendor")["warnings"] == []
@@ -273,20 +273,20 @@ def test_export_without_a_version_gets_no_warning_about_stored_data(here):
     assert [export.warnings for export in north.reader().list_exports().exports] == [[]]
 
 
-def test_stricter_policy_advises_another_export(here):
-    north = create_north(here)
+def test_stricter_policy_advises_another_export(study_harness):
+    north = create_north(study_harness)
     output = OutputSpec("vendor", columns=["notes"])
     north.record_outputs(north.step([output], orchestrator=EXPORT_ORCHESTRATOR, route=ROUTE))
-    here.change_policy("home", [north], POLICY.replace("notes", "city"))
+    study_harness.change_policy("home", [north], POLICY.replace("notes", "city"))
     (export,) = north.reader().list_exports().exports
     assert [(w["code"], w["advice"]) for w in export.warnings] == [("stricter_rules", EXPORT_AGAIN_ADVICE)]
 
 
-async def test_worker_confirms_only_versions_in_its_scope(place):
-    async with run_worker_host(place) as served:
-        form = build_step_request("plain/b", orchestrator=EXPORT_ORCHESTRATOR, route=ROUTE)
-        await materialize_output(served.house, await submit_step(served.house, form), b"rows")
-        lineage = await served.house.call_api(lambda client: client.get_lineage("plain/b"), "reader")
+async def test_worker_confirms_only_versions_in_its_scope(temp_dir):
+    async with run_worker_host(temp_dir) as served:
+        body = build_step_request("plain/b", orchestrator=EXPORT_ORCHESTRATOR, route=ROUTE)
+        await materialize_output(served.node, await submit_step(served.node, body), b"rows")
+        lineage = await served.node.call_api(lambda client: client.get_lineage("plain/b"), "reader")
         request = DeliveryRequest(lineage["target"], ROUTE.destination, ROWS_DIGEST, 4)
         outsiders = [
             await served.issue("etl", "plain/a"),
@@ -303,9 +303,9 @@ def list_disclosures(member, *fields):
     return sorted(tuple(row[name] for name in fields) for row in fetch_overview(member)["disclosures"])
 
 
-def test_delivery_is_one_disclosure_across_coalitions(here):
-    north, _ = create_clinic_and_institute(here)
-    start_web_ui(here, north)
+def test_delivery_is_one_disclosure_across_coalitions(study_harness):
+    north, _ = create_clinic_and_institute(study_harness)
+    start_web_ui(study_harness, north)
     for _ in range(2):
         north.bridge.confirm_delivery(record_export(north))
     assert list_disclosures(north, "recipient", "recipient_kind", "how", "basis", "times") == [
@@ -316,37 +316,39 @@ def test_delivery_is_one_disclosure_across_coalitions(here):
     assert ROUTE.destination in north.run_for_output("uses", "released", "--coalition", "study")
 
 
-def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(here):
+def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(study_harness):
     entries = {
         "*/named": 'outgoing\ndeclared_recipient = "Mailer"',
         "*/unnamed": "outgoing",
         "*/unstarted": "outgoing",
         "*/**": "internal",
     }
-    north = create_north(here, policy=build_policy_toml(entries))
-    start_web_ui(here, north)
-    unstarted = request_export(north, asset="unstarted").intent
+    north = create_north(study_harness, policy=build_policy_toml(entries))
+    start_web_ui(study_harness, north)
+    unstarted_intent = request_export(north, asset="unstarted").intent
     requests = [record_export(north, asset=asset) for asset in ("named", "unnamed")]
     north.make("summary", "named")
     fields = ("recipient", "asset", "basis", "is_confirmed")
-    named = f"{NORTH}/named"
+    named_asset = f"{NORTH}/named"
     unnamed = f"{NORTH}/unnamed"
     assert list_disclosures(north, *fields) == [
         ("", unnamed, "observed", False),
-        ("Mailer", named, "declared", False),
+        ("Mailer", named_asset, "declared", False),
     ]
     for request in requests:
         north.bridge.confirm_delivery(request)
     expected = [
-        ("Mailer", named, "declared", True),
-        (ROUTE.destination, named, "observed", True),
+        ("Mailer", named_asset, "declared", True),
+        (ROUTE.destination, named_asset, "observed", True),
         (ROUTE.destination, unnamed, "observed", True),
     ]
     assert list_disclosures(north, *fields) == expected
-    assert [row["intent"] for row in north.comity("intent", "list") if not row["has_started"]] == [unstarted]
+    assert [row["intent"] for row in north.comity("intent", "list") if not row["has_started"]] == [
+        unstarted_intent
+    ]
     assert north.run_for_output("intent", "list").count("not started") == 1
 
     for _ in range(VALID_VERSIONS_RETAINED + 2):
         north.make("summary", "named")
-    prune_decisions(here, north)
+    prune_decisions(study_harness, north)
     assert list_disclosures(north, *fields) == expected

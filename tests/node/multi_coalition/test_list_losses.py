@@ -49,9 +49,11 @@ def build_rule(asset: str = "released", code: str = "without_listed", more: str 
     return build_asset_rule(asset, f'@mode("restrict") @reason("consent") @obliges("{obligation}")')
 
 
-def create_clinic(here: StudyHarness, rules: str = "", policy: str = POLICY, **settings: Any) -> StudyMember:
-    clinic = create_query_member(here, NORTH, **settings)
-    here.create_coalition("home", [clinic], policy, rules or build_rule() + build_rule("second"))
+def create_clinic(
+    harness: StudyHarness, rules: str = "", policy: str = POLICY, **settings: Any
+) -> StudyMember:
+    clinic = create_query_member(harness, NORTH, **settings)
+    harness.create_coalition("home", [clinic], policy, rules or build_rule() + build_rule("second"))
     return clinic
 
 
@@ -103,7 +105,11 @@ def list_losses(member: StudyMember) -> list[tuple[int, int]]:
 
 
 def list_problems(member: StudyMember, coalition: str = "") -> list[Any]:
-    return [each for each in member.reader(coalition).get_status()["problems"] if each["check"] == "lists"]
+    return [
+        problem
+        for problem in member.reader(coalition).get_status()["problems"]
+        if problem["check"] == "lists"
+    ]
 
 
 def confirm(member: StudyMember, command: str = "", status: int = 0) -> Any:
@@ -113,8 +119,8 @@ def confirm(member: StudyMember, command: str = "", status: int = 0) -> Any:
 
 
 @pytest.mark.quick
-def test_warning_survives_reruns_until_the_loss_is_confirmed(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_warning_survives_reruns_until_the_loss_is_confirmed(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     assert not write_list(clinic, range(20))
     assert not export(clinic)
     for _ in range(2):
@@ -122,20 +128,20 @@ def test_warning_survives_reruns_until_the_loss_is_confirmed(here: StudyHarness)
         assert export(clinic)
     assert export(clinic, "second")
     (problem,) = list_problems(clinic)
-    (shown,) = clinic.comity("policy", "confirm-list", "people", status=1)["unconfirmed"]
-    assert (shown["lost"], shown["command"]) == (20, problem["command"])
+    (unconfirmed_list,) = clinic.comity("policy", "confirm-list", "people", status=1)["unconfirmed"]
+    assert (unconfirmed_list["lost"], unconfirmed_list["command"]) == (20, problem["command"])
     for client in (clinic.bridge, NodeClient.from_directory(clinic.home, "reader")):
         with pytest.raises(RoleForbiddenError):
-            confirm_list_loss(client, ListConfirmationRequest("people", shown["change"]))
+            confirm_list_loss(client, ListConfirmationRequest("people", unconfirmed_list["change"]))
 
-    assert confirm(clinic, problem["command"])["confirmed"] == [shown]
+    assert confirm(clinic, problem["command"])["confirmed"] == [unconfirmed_list]
     assert not any((write_list(clinic, ()), export(clinic), list_problems(clinic)))
     assert clinic.comity("policy", "confirm-list")["unconfirmed"] == []
     assert confirm(clinic, problem["command"], status=1)["error"]["code"] == "not_found"
 
 
-def test_loss_before_the_first_export_is_noticed(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_loss_before_the_first_export_is_noticed(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     assert not write_list(clinic, range(40))
     assert write_list(clinic, range(5))
     assert export(clinic)
@@ -143,8 +149,8 @@ def test_loss_before_the_first_export_is_noticed(here: StudyHarness) -> None:
     assert not any((write_list(clinic, range(40)), export(clinic), list_losses(clinic)))
 
 
-def test_threshold_counts_the_entries_that_are_missing(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_threshold_counts_the_entries_that_are_missing(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     for before, after, expected in (
         (range(9), (), []),
         (range(20), range(10), []),
@@ -160,8 +166,8 @@ def test_threshold_counts_the_entries_that_are_missing(here: StudyHarness) -> No
         assert list_losses(clinic) == expected
 
 
-def test_each_export_has_its_own_baseline(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_each_export_has_its_own_baseline(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     write_list(clinic, range(100))
     export(clinic)
     assert not write_list(clinic, range(80))
@@ -182,26 +188,26 @@ def test_each_export_has_its_own_baseline(here: StudyHarness) -> None:
     assert not any((export(clinic), list_problems(clinic)))
 
 
-def test_confirmation_covers_only_the_loss_that_was_shown(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_confirmation_covers_only_the_loss_that_was_shown(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     write_list(clinic, range(100))
     export(clinic)
-    running = Step(clinic, "second").start()
+    running_step = Step(clinic, "second").start()
     write_list(clinic, range(40))
     (seen,) = fetch_list_losses(clinic.reader())
     write_list(clinic, range(39))
     assert confirm(clinic, seen.command, status=1)["error"]["code"] == STOPPED
     write_list(clinic, [*range(40), 500])
     confirm(clinic, seen.command)
-    running.write()
+    running_step.write()
     assert list_losses(clinic) == []
     assert write_list(clinic, ())
     assert confirm(clinic, seen.command, status=1)["error"]["code"] == STOPPED
 
 
-def test_setting_stops_exports_and_agents_before_they_write(here: StudyHarness) -> None:
+def test_setting_stops_exports_and_agents_before_they_write(study_harness: StudyHarness) -> None:
     rules = build_rule(more=", within_days=30") + build_rule("_extracts/*/patients")
-    clinic = create_clinic(here, rules, stop_on_opt_out_loss=True)
+    clinic = create_clinic(study_harness, rules, stop_on_opt_out_loss=True)
     agent = create_agent(clinic)
     sql = "SELECT count(*) FROM patients"
     write_list(clinic, range(20))
@@ -223,15 +229,15 @@ def list_stored_warnings(member: StudyMember, name: str = "released") -> list[st
     return re.findall(r"'code': '(incomplete_list)'", str(member.comity("why", name)))
 
 
-def test_setting_stops_a_step_that_reads_a_suspect_export(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_setting_stops_a_step_that_reads_a_suspect_export(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     write_list(clinic, range(20))
     export(clinic)
     write_list(clinic, ())
     assert clinic.step("upload", "released").warnings == []
     export(clinic)
     update_node_config(clinic, stop_on_opt_out_loss=True)
-    here.restart(clinic)
+    study_harness.restart(clinic)
     for entries in ((), range(20)):
         write_list(clinic, entries)
         refused = clinic.step("upload", "released")
@@ -243,8 +249,8 @@ def test_setting_stops_a_step_that_reads_a_suspect_export(here: StudyHarness) ->
     assert (allowed.outcome != "refuse", allowed.warnings, list_problems(clinic)) == (True, [], [])
 
 
-def test_export_stays_suspect_after_the_list_is_restored(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_export_stays_suspect_after_the_list_is_restored(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     write_list(clinic, range(20))
     export(clinic)
     write_list(clinic, ())
@@ -268,8 +274,8 @@ def test_export_stays_suspect_after_the_list_is_restored(here: StudyHarness) -> 
     assert not any((clinic.step("upload", "second").warnings, list_problems(clinic)))
 
 
-def test_suspect_export_is_tracked_per_partition(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_suspect_export_is_tracked_per_partition(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
 
     def write_partitions(*keys: str) -> None:
         outputs = [
@@ -297,8 +303,8 @@ def test_suspect_export_is_tracked_per_partition(here: StudyHarness) -> None:
     assert [key for key in "abcd" if clinic.step("upload", f"released@{key}").warnings] == ["c", "d"]
 
 
-def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(here: StudyHarness) -> None:
-    clinic = create_clinic(here, stop_on_opt_out_loss=True)
+def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness, stop_on_opt_out_loss=True)
     write_list(clinic, range(20))
     export(clinic)
     write_list(clinic, ())
@@ -310,22 +316,22 @@ def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(here: Study
     assert not export(clinic)
 
 
-def test_warning_survives_restart_pruning_restore_and_a_deleted_index(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here, build_rule())
+def test_warning_survives_restart_pruning_restore_and_a_deleted_index(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness, build_rule())
     write_list(north, range(20))
     (index,) = (north.home / "subjects").iterdir()
     export(north)
     write_list(north, range(5))
     export(north)
     north.step("unused")
-    prune_decisions(here, north)
+    prune_decisions(study_harness, north)
     assert list_losses(north) == [(15, 20)]
-    restore_node(here, north, back_up_node(north))
+    restore_node(study_harness, north, back_up_node(north))
     north.comity("node", "restore", "--confirm")
     assert write_list(north, range(5))
     assert list_problems(north, "home") == list_problems(north, "study") != []
     findings = run_comity("node", "doctor", "--home", north.home, "--json", status=None).json["checks"]
-    assert {each["verdict"] for each in findings if each["check"] == "lists"} == {"warning"}
+    assert {finding["verdict"] for finding in findings if finding["check"] == "lists"} == {"warning"}
 
     index.unlink()
     assert [loss.is_compared for loss in fetch_list_losses(north.reader())] == [False]
@@ -333,8 +339,10 @@ def test_warning_survives_restart_pruning_restore_and_a_deleted_index(here: Stud
     assert list_problems(north, "study") == []
 
 
-def test_list_can_be_compared_if_the_index_of_its_previous_version_is_gone(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_list_can_be_compared_if_the_index_of_its_previous_version_is_gone(
+    study_harness: StudyHarness,
+) -> None:
+    clinic = create_clinic(study_harness)
     write_list(clinic, range(20))
     export(clinic)
     (used,) = (clinic.home / "subjects").iterdir()
@@ -344,8 +352,8 @@ def test_list_can_be_compared_if_the_index_of_its_previous_version_is_gone(here:
     assert not write_list(clinic, range(22))
 
 
-def test_baseline_is_read_from_records_after_an_upgrade(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here, build_rule())
+def test_baseline_is_read_from_records_after_an_upgrade(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness, build_rule())
     write_list(north, range(30))
     export(north)
     write_list(north, range(20))
@@ -360,8 +368,8 @@ def test_baseline_is_read_from_records_after_an_upgrade(here: StudyHarness) -> N
     assert list_losses(north) == [(18, 30)]
 
 
-def test_previews_change_nothing_in_production(here: StudyHarness) -> None:
-    clinic = create_clinic(here)
+def test_previews_change_nothing_in_production(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
     preview = {"credential": "preview/pr-1"}
     clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
     write_list(clinic, range(100))
@@ -375,8 +383,8 @@ def test_previews_change_nothing_in_production(here: StudyHarness) -> None:
     assert list_losses(clinic) == []
 
 
-def test_warning_follows_policy_changes_audit_mode_and_rollbacks(here: StudyHarness) -> None:
-    clinic = create_clinic(here, build_rule(), 'sealed = ["internal"]\n' + POLICY)
+def test_warning_follows_policy_changes_audit_mode_and_rollbacks(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness, build_rule(), 'sealed = ["internal"]\n' + POLICY)
     back_up_node(clinic)
     write_list(clinic, range(20))
     export(clinic)
@@ -386,29 +394,29 @@ def test_warning_follows_policy_changes_audit_mode_and_rollbacks(here: StudyHarn
     clinic.comity("audit-mode", "end", "**")
     assert write_list(clinic, ())
 
-    here.change_policy("home", [clinic], POLICY, build_rule(code="only_listed"))
+    study_harness.change_policy("home", [clinic], POLICY, build_rule(code="only_listed"))
     assert not any((write_list(clinic, ()), export(clinic), list_problems(clinic)))
-    here.change_policy("home", [clinic], POLICY, build_rule())
+    study_harness.change_policy("home", [clinic], POLICY, build_rule())
     assert export(clinic)
     assert not write_list(clinic, range(20))
     clinic.comity("invalidate", "people")
     wait_until_truthy(lambda: list_losses(clinic) == [(20, 20)])
 
 
-def test_pooled_query_counts_as_a_use_and_is_stopped(here: StudyHarness) -> None:
-    at_home = build_policy_toml(
+def test_pooled_query_counts_as_a_use_and_is_stopped(study_harness: StudyHarness) -> None:
+    home_policy = build_policy_toml(
         {"*/visits": 'health\nwithout_listed = { patient_id = "people" }', "*/people": "internal"}
     )
-    institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"), at_home)
+    institute, north, _ = create_pooling_study(study_harness, build_pooling_policy("visits"), home_policy)
     update_node_config(north, stop_on_opt_out_loss=True)
-    here.restart(north)
-    here.wait_until_connected(north, "study")
+    study_harness.restart(north)
+    study_harness.wait_until_connected(north, "study")
     write_list(north, range(20))
     offer_table(north, institute, "visits", build_visits_table(east=60))
     sql = "SELECT count(DISTINCT patient_id) AS patients FROM visits"
     assert institute.comity("pool", sql, "--wait", 30)["rows"][0]["patients"] == 40
     assert write_list(north, ())
-    told = institute.run_for_output("pool", sql, "--wait", 5, status=None)
-    assert (f"{NORTH} has declined" in told, "people" in told) == (True, False)
+    output = institute.run_for_output("pool", sql, "--wait", 5, status=None)
+    assert (f"{NORTH} has declined" in output, "people" in output) == (True, False)
     confirm(north)
     assert institute.comity("pool", sql, "--wait", 30)["rows"][0]["patients"] == 60

@@ -32,11 +32,11 @@ from study_coalitions import (
 DAYS = 800
 
 
-def three_nodes(here):
+def create_three_nodes(harness):
     """North also has rules of its own. It has a person, a worker, a waiver and a standing consent."""
-    north, south, institute = members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
-    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
-    here.create_coalition(
+    north, south, institute = members = [harness.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
+    harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
+    harness.create_coalition(
         "study",
         members,
         build_policy_toml({"*/shared": "shared", "*/result": "shared"}),
@@ -58,19 +58,19 @@ def three_nodes(here):
     return members, create_approver(institute, "study")
 
 
-def run(member, asset, *inputs, approve=None):
+def run_step(member, asset, *inputs, approve=None):
     """A step. Returns whether it made its version, and the lines of its log."""
     try:
-        answer = member.bridge.submit_step(form := member.build_step_request(asset, *inputs, wait_s=0.0))
-        log = list(answer.warnings)
+        response = member.bridge.submit_step(request := member.build_step_request(asset, *inputs, wait_s=0.0))
+        log = list(response.warnings)
         if approve is not None:
-            approve(answer.intent)
-        if answer.outcome in ("defer", "held"):
-            answer = member.bridge.get_step(answer.intent, 2.0)
-            log += answer.warnings
-        if answer.outcome != "execute":
+            approve(response.intent)
+        if response.outcome in ("defer", "held"):
+            response = member.bridge.get_step(response.intent, 2.0)
+            log += response.warnings
+        if response.outcome != "execute":
             return False, log
-        member.record_outputs(answer, form.run.encode())
+        member.record_outputs(response, request.run.encode())
     except (NodeError, AssertionError) as error:
         return False, [f"{error} {getattr(error, 'hint', '')}"]
     return True, log
@@ -78,25 +78,28 @@ def run(member, asset, *inputs, approve=None):
 
 def follow_messages(member, log):
     """Run the commands in the steps' logs, and then those in the node's status. Returns how many there were."""
-    in_logs = {command for line in log for command in re.findall(r"`(comity renew[^`]* --home [^`]+)`", line)}
-    done = [
-        run_comity(*shlex.split(command)[1:], "--yes") for command in sorted(in_logs, key=len, reverse=True)
+    logged_commands = {
+        command for line in log for command in re.findall(r"`(comity renew[^`]* --home [^`]+)`", line)
+    }
+    results = [
+        run_comity(*shlex.split(command)[1:], "--yes")
+        for command in sorted(logged_commands, key=len, reverse=True)
     ]
     while commands := re.findall(
         r"^ *(comity renew.* --home .+)$", member.run_for_output("node", "status"), re.MULTILINE
     ):
-        done.append(run_comity(*shlex.split(commands[0])[1:], "--yes"))
-        assert len(done) < 10, done
-    return len(done)
+        results.append(run_comity(*shlex.split(commands[0])[1:], "--yes"))
+        assert len(results) < 10, results
+    return len(results)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("acts", "stride"), [("at a warning", 14), ("after a failure", 7)])
-def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, acts, stride):
+@pytest.mark.parametrize(("renewal_trigger", "stride"), [("at a warning", 14), ("after a failure", 7)])
+def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, renewal_trigger, stride):
     stride = 1 if os.environ.get("COMITY_THOROUGH") else stride
     clock = ShiftedClock(monkeypatch)
-    with run_study_harness() as here:
-        members, sign_approval = three_nodes(here)
+    with run_study_harness() as harness:
+        members, sign_approval = create_three_nodes(harness)
         north, south, institute = members
 
         def approve(intent):
@@ -106,9 +109,9 @@ def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, acts, stride):
 
         started = [member.reader("study").get_status()["started"] for member in members]
         steps = {
-            NORTH: lambda: run(north, "shared"),
-            SOUTH: lambda: run(south, "shared"),
-            INSTITUTE: lambda: run(institute, "result", f"{NORTH}/shared", approve=approve),
+            NORTH: lambda: run_step(north, "shared"),
+            SOUTH: lambda: run_step(south, "shared"),
+            INSTITUTE: lambda: run_step(institute, "result", f"{NORTH}/shared", approve=approve),
         }
         warned_since = {}
         failures = []
@@ -123,21 +126,21 @@ def test_no_step_fails_without_two_weeks_of_warning(monkeypatch, acts, stride):
                     warned_since.setdefault(member, clock.day)
                 elif member not in failed:
                     warned_since.pop(member, None)
-            if failed or acts == "at a warning":
+            if failed or renewal_trigger == "at a warning":
                 commands += sum(follow_messages(member, results[member.name][1]) for member in members)
             if failed:
                 failures.append(clock.day)
                 for member, step in steps.items():
                     wait_until_truthy(lambda step=step: step()[0])
                     warned_since.pop(member, None)
-        assert bool(failures) == (acts == "after a failure"), failures
+        assert bool(failures) == (renewal_trigger == "after a failure"), failures
         assert commands > 20
-        for member, began in zip(members, started, strict=True):
+        for member, start_time in zip(members, started, strict=True):
             follow_messages(member, [])
             # A cosignature that was on its way when the clock jumped looks days old until the node asks again.
             assert AuditClient(member.reader("study")).request_cosignatures()["problems"] == {}
             status = member.reader("study").get_status()
             assert (status["started"], [row for row in status["problems"] if row["check"] != "disk"]) == (
-                began,
+                start_time,
                 [],
             )

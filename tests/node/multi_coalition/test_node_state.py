@@ -47,15 +47,15 @@ UNAVAILABLE = "governance_missing"
 @pytest.fixture
 def study():
     """Yield a clinic whose first coalition governs nothing that the tests use."""
-    with run_study_harness(expected=("coalition_out", "store_failed")) as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
+    with run_study_harness(expected=("coalition_out", "store_failed")) as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
         enable_web_ui(NodeDirectory(north.home))
-        here.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
+        harness.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
         policy = build_policy_toml({"*/released": EXPORT} | {f"*/{name}": "open" for name in OPEN_ASSETS})
-        here.create_coalition("study", [north, institute], policy)
+        harness.create_coalition("study", [north, institute], policy)
         north.comity("share", "released", "--to", INSTITUTE, "--coalition", "study")
-        yield SharedStudy(here, north, institute)
+        yield SharedStudy(harness, north, institute)
 
 
 def start(study):
@@ -217,22 +217,22 @@ def test_state_becomes_unavailable_if_its_store_fails_at_runtime(study, monkeypa
 
 def test_rows_that_an_earlier_release_saved_in_another_store_are_moved(study):
     north = study.north
-    main, other = (home.store for home in NodeDirectory(north.home).list_coalitions())
+    main_store, other = (home.store for home in NodeDirectory(north.home).list_coalitions())
     build_model(north, "shop_view", "view", [], view_sources=[])
     build_model(north, "shop_people", protections=[], dataset=replace(LOCATION, name="shop.main.old"))
     north.stop()
     tables = [row.table for row in state_rows.NodeRow.__subclasses__()]
-    with closing(sqlite3.connect(main)) as connection:
-        older = {table: connection.execute(f"SELECT * FROM {table}").fetchall() for table in tables}
+    with closing(sqlite3.connect(main_store)) as connection:
+        old_rows = {table: connection.execute(f"SELECT * FROM {table}").fetchall() for table in tables}
     start(study)
     create_state(study)
     north.stop()
-    with closing(sqlite3.connect(main)) as connection, connection:
+    with closing(sqlite3.connect(main_store)) as connection, connection:
         connection.execute("ATTACH ? AS other", [str(other)])
         for table in tables:
             connection.execute(f"INSERT INTO other.{table} SELECT * FROM main.{table}")
             connection.execute(f"DELETE FROM main.{table}")
-            for row in older[table]:
+            for row in old_rows[table]:
                 connection.execute(f"INSERT INTO main.{table} VALUES ({','.join('?' * len(row))})", row)
     start(study)
     assert_state_is_enforced(study)

@@ -28,24 +28,24 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def sent(monkeypatch):
+def sent_requests(monkeypatch):
     """The requests between nodes, each with the organization that it is for."""
     frames = []
     request = MemoryTransport.request
 
-    async def noted(transport, peer, payload, **options):
+    async def record_request(transport, peer, payload, **options):
         frames.append((peer.split("/")[2], payload))
         return await request(transport, peer, payload, **options)
 
-    monkeypatch.setattr(MemoryTransport, "request", noted)
+    monkeypatch.setattr(MemoryTransport, "request", record_request)
     return frames
 
 
-def told(sent, text):
-    return {member for member, payload in sent if text.encode() in payload}
+def list_recipients(sent_requests, text):
+    return {member for member, payload in sent_requests if text.encode() in payload}
 
 
-def turn_on(member):
+def enable_witnessing(member):
     with NodeDirectory(member.home).config.open("a") as file:
         file.write("[witness]\npartners = true\n")
 
@@ -55,96 +55,106 @@ def checkpoint(member, *coalitions):
         assert AuditClient(member.reader(coalition)).request_cosignatures()["problems"] == {}
 
 
-def stores(member):
-    return [each.store for each in NodeDirectory(member.home).list_coalitions()]
+def list_stores(member):
+    return [coalition_dir.store for coalition_dir in NodeDirectory(member.home).list_coalitions()]
 
 
-def origin(store):
+def read_origin(store):
     return execute_sql(store, "SELECT origin FROM logs")[-1][0]
 
 
-def witnesses(store):
+def list_witnesses(store):
     return {name.partition("/")[0] for (name,) in execute_sql(store, "SELECT witness FROM witnessed")}
 
 
-def has(member, text):
+def has_bytes(member, text):
     """Whether any file of a member has some bytes."""
-    return any(text in each.read_bytes() for each in member.home.rglob("*") if each.is_file())
+    return any(text in path.read_bytes() for path in member.home.rglob("*") if path.is_file())
 
 
-def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sent, here):
-    north, institute = create_clinic_and_institute(here)
-    east = here.member(EAST)
-    south = here.member(SOUTH)
-    here.create_coalition("third", [institute, east], STUDY_POLICY)
-    own, study = stores(north)
+def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sent_requests, study_harness):
+    north, institute = create_clinic_and_institute(study_harness)
+    east = study_harness.member(EAST)
+    south = study_harness.member(SOUTH)
+    study_harness.create_coalition("third", [institute, east], STUDY_POLICY)
+    home_store, study = list_stores(north)
     north.make("secret_patients_2")
     checkpoint(north, "home", "study")
-    assert told(sent, origin(own)) == set()
-    assert witnesses(own) == set()
+    assert list_recipients(sent_requests, read_origin(home_store)) == set()
+    assert list_witnesses(home_store) == set()
 
-    turn_on(north)
-    here.restart(north)
-    here.wait_until_connected(north, "study")
+    enable_witnessing(north)
+    study_harness.restart(north)
+    study_harness.wait_until_connected(north, "study")
     checkpoint(north, "home")
-    assert witnesses(own) == {INSTITUTE}
-    ((note,),) = execute_sql(stores(institute)[0], "SELECT note FROM cosigned WHERE origin = ?", origin(own))
-    assert re.fullmatch(rf"{origin(own)}\n\d+\n\S{{44}}\n\n— {origin(own)} \S{{92}}\n", note.decode())
-    assert not has(institute, b"secret_patients")
-    assert not any(has(institute, leaf) for (leaf,) in execute_sql(own, "SELECT id FROM leaves"))
+    assert list_witnesses(home_store) == {INSTITUTE}
+    ((note,),) = execute_sql(
+        list_stores(institute)[0], "SELECT note FROM cosigned WHERE origin = ?", read_origin(home_store)
+    )
+    assert re.fullmatch(
+        rf"{read_origin(home_store)}\n\d+\n\S{{44}}\n\n— {read_origin(home_store)} \S{{92}}\n", note.decode()
+    )
+    assert not has_bytes(institute, b"secret_patients")
+    assert not any(has_bytes(institute, leaf) for (leaf,) in execute_sql(home_store, "SELECT id FROM leaves"))
 
-    here.create_coalition("later", [north, south], STUDY_POLICY)
+    study_harness.create_coalition("later", [north, south], STUDY_POLICY)
     checkpoint(north, "home", "study", "later")
     checkpoint(institute, "study", "third")
-    assert witnesses(own) == {INSTITUTE, SOUTH}
-    assert witnesses(study) == {INSTITUTE}
-    assert told(sent, origin(own)) == told(sent, f"{NORTH}/log/") - {NORTH} == {INSTITUTE, SOUTH}
-    assert SOUTH not in told(sent, origin(study))
+    assert list_witnesses(home_store) == {INSTITUTE, SOUTH}
+    assert list_witnesses(study) == {INSTITUTE}
+    assert (
+        list_recipients(sent_requests, read_origin(home_store))
+        == list_recipients(sent_requests, f"{NORTH}/log/") - {NORTH}
+        == {INSTITUTE, SOUTH}
+    )
+    assert SOUTH not in list_recipients(sent_requests, read_origin(study))
 
-    north.run_for_output("audit", "--coalition", "home", "--out", here.place / "report")
-    said = run_comity("verify", here.place / "report", "--roots", NodeDirectory(north.home).roots).output
+    north.run_for_output("audit", "--coalition", "home", "--out", study_harness.place / "report")
+    result = run_comity(
+        "verify", study_harness.place / "report", "--roots", NodeDirectory(north.home).roots
+    ).output
     assert all(
-        f"Cosignatures from the unconfirmed key {member}/node/n1+" in said for member in (INSTITUTE, SOUTH)
+        f"Cosignatures from the unconfirmed key {member}/node/n1+" in result for member in (INSTITUTE, SOUTH)
     )
 
 
 def test_partner_witness_reveals_reverted_single_member_store():
-    with run_study_harness(expected=["store_set_back"]) as here:
-        north = here.member(NORTH)
-        institute = here.member(INSTITUTE)
-        turn_on(north)
-        here.create_coalition("home", [north], HOME_POLICY)
-        here.create_coalition("study", [north, institute], STUDY_POLICY)
-        own, study = stores(north)
+    with run_study_harness(expected=["store_set_back"]) as harness:
+        north = harness.member(NORTH)
+        institute = harness.member(INSTITUTE)
+        enable_witnessing(north)
+        harness.create_coalition("home", [north], HOME_POLICY)
+        harness.create_coalition("study", [north, institute], STUDY_POLICY)
+        home_store, study = list_stores(north)
         north.stop()
-        shutil.copy(own, here.place / "copy")
-        here.start(north)
-        here.wait_until_connected(north, "study")
+        shutil.copy(home_store, harness.place / "copy")
+        harness.start(north)
+        harness.wait_until_connected(north, "study")
         north.make("secret_patients_2")
         checkpoint(north, "home")
         north.stop()
-        shutil.copy(here.place / "copy", own)
-        here.start(north)
-        wait_until_truthy(lambda: execute_sql(own, "SELECT ahead FROM logs") != [(b"",)])
+        shutil.copy(harness.place / "copy", home_store)
+        harness.start(north)
+        wait_until_truthy(lambda: execute_sql(home_store, "SELECT ahead FROM logs") != [(b"",)])
         assert execute_sql(study, "SELECT ahead FROM logs") == [(b"",)]
 
 
-def test_report_has_no_exceptions_only_if_partners_cosigned(here):
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    turn_on(north)
-    here.create_coalition("home", [north], HOME_POLICY)
-    here.create_coalition("study", [north, institute], STUDY_POLICY)
+def test_report_has_no_exceptions_only_if_partners_cosigned(study_harness):
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
+    enable_witnessing(north)
+    study_harness.create_coalition("home", [north], HOME_POLICY)
+    study_harness.create_coalition("study", [north, institute], STUDY_POLICY)
 
-    def exceptions(name):
-        said = north.comity("audit", "--coalition", "home", "--out", here.place / name)
-        return " ".join(said["log"]["exceptions"])
+    def describe_exceptions(name):
+        report = north.comity("audit", "--coalition", "home", "--out", study_harness.place / name)
+        return " ".join(report["log"]["exceptions"])
 
-    assert exceptions("running") == ""
+    assert describe_exceptions("running") == ""
     north.stop()
     # An end that was cut off would look the same.
-    assert "cosigned the log only up to" in exceptions("stopped")
-    execute_sql(stores(north)[0], "DELETE FROM witnessed")
-    assert "does not include that witness's key" in exceptions("hidden")
-    execute_sql(stores(north)[0], "DELETE FROM checkpoints")
-    assert "Partners did not cosign for this report" in exceptions("gone")
+    assert "cosigned the log only up to" in describe_exceptions("stopped")
+    execute_sql(list_stores(north)[0], "DELETE FROM witnessed")
+    assert "does not include that witness's key" in describe_exceptions("hidden")
+    execute_sql(list_stores(north)[0], "DELETE FROM checkpoints")
+    assert "Partners did not cosign for this report" in describe_exceptions("gone")

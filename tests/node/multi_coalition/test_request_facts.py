@@ -27,7 +27,7 @@ from study_coalitions import (
 
 pytestmark = pytest.mark.slow
 
-AT_HOME = build_policy_toml(
+HOME_POLICY = build_policy_toml(
     {
         "*/patients": 'personal\ncolumns = { name = "personal", id = "identifier", sex = "plain", days = "plain" }',
         "*/released": "pooled",
@@ -36,7 +36,7 @@ AT_HOME = build_policy_toml(
     ("care", "study"),
     '[column_classes.pooled]\nquasi_identifier = ["*sex"]\n',
 )
-IN_STUDY = build_policy_toml(
+STUDY_POLICY = build_policy_toml(
     {"*/released": "shared", "*/pooled": "pooled"},
     more=f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\n'
     'approvals = ["officer"]\neach_version = true\n',
@@ -55,23 +55,23 @@ STUDY_RULES += build_asset_rule(
 )
 
 
-def clinic(here: StudyHarness, north: StudyMember, institute: StudyMember) -> None:
-    here.create_coalition("home", [north], AT_HOME, HOME_RULES)
-    here.create_coalition("study", [north, institute], IN_STUDY, STUDY_RULES)
+def set_up_clinic(harness: StudyHarness, north: StudyMember, institute: StudyMember) -> None:
+    harness.create_coalition("home", [north], HOME_POLICY, HOME_RULES)
+    harness.create_coalition("study", [north, institute], STUDY_POLICY, STUDY_RULES)
     north.make("patients")
 
 
-def ask(north: StudyMember, *outputs: OutputSpec, **changes: Any) -> None:
+def submit_deferred_step(north: StudyMember, *outputs: OutputSpec, **changes: Any) -> None:
     assert north.step(outputs, "patients", **{"wait_s": 0.0, **changes}).outcome in ("defer", "held")
 
 
-def code(wording: str) -> SourceManifest:
+def build_manifest(wording: str) -> SourceManifest:
     return SourceManifest(
         [{"assets.py": "00" * 32, "wording.py": wording * 32}], {"letters": [0], "pooled": [0]}
     )
 
 
-def newest(member: StudyMember, coalition: str, run: str) -> str:
+def wait_for_newest_intent(member: StudyMember, coalition: str, run: str) -> str:
     """The intent of a run, as soon as it waits for an approval."""
     rows = member.reader(coalition).list_waiting_intents
     return wait_until_truthy(lambda: [row["intent"] for row in rows() if row["run"] == run and row["needs"]])[
@@ -79,73 +79,86 @@ def newest(member: StudyMember, coalition: str, run: str) -> str:
     ]
 
 
-def facts(member: StudyMember, coalition: str, run: str) -> dict[str, str]:
-    return in_words(member.reader(coalition).get_intent(newest(member, coalition, run))["facts"])
+def get_facts(member: StudyMember, coalition: str, run: str) -> dict[str, str]:
+    return format_facts(
+        member.reader(coalition).get_intent(wait_for_newest_intent(member, coalition, run))["facts"]
+    )
 
 
-def in_words(facts: Any) -> dict[str, str]:
+def format_facts(get_facts: Any) -> dict[str, str]:
     return {
         fact["label"]: " ".join(
             "".join(part if isinstance(part, str) else f"<{part['name']}>" for part in line)
             for line in fact["lines"]
         )
-        for fact in facts
+        for fact in get_facts
     }
 
 
-def see_a_result_wait(north: StudyMember, version: str) -> None:
+def assert_result_waits(north: StudyMember, version: str) -> None:
     (cause,) = north.bridge.check_release(ReleaseRequest(version, "*", copying=True)).causes
     assert version in [row.get("version") for row in north.reader("study").list_waiting_intents()]
     north.bridge.report_refusal(
         RefusalRequest("study", "released", ["released"], cause.message, [cause.code])
     )
     for name in ("released", "study"):
-        said = north.run_for_output("why", name)
-        assert said.count("comity release approve") == said.count("release approve --coalition study") == 1, (
-            said
-        )
+        output = north.run_for_output("why", name)
+        assert (
+            output.count("comity release approve") == output.count("release approve --coalition study") == 1
+        ), output
 
     # Without declared columns, too, the facts name the columns that either coalition withholds.
-    ask(north, OutputSpec("released", reversible=True), run="bare")
-    assert "drop <name> and <sex>." in facts(north, "study", "bare")["Withheld or masked"]
-    create_approver(north, "study")(waits := newest(north, "study", "bare"))
-    newer = north.record_outputs(north.bridge.get_step(waits, 20.0))["released"].actuation
+    submit_deferred_step(north, OutputSpec("released", reversible=True), run="bare")
+    assert "drop <name> and <sex>." in get_facts(north, "study", "bare")["Withheld or masked"]
+    create_approver(north, "study")(waiting_intent := wait_for_newest_intent(north, "study", "bare"))
+    newer = north.record_outputs(north.bridge.get_step(waiting_intent, 20.0))["released"].actuation
     north.bridge.check_release(ReleaseRequest(newer, "*", copying=True))
     for result in (version, newer):
-        shown = in_words(north.reader("study").get_result_details(result)["facts"])
-        assert "was required to drop <name> and <sex>." in shown["Withheld or masked"]
-        assert shown["Recipients"].startswith(
+        result_facts = format_facts(north.reader("study").get_result_details(result)["facts"])
+        assert "was required to drop <name> and <sex>." in result_facts["Withheld or masked"]
+        assert result_facts["Recipients"].startswith(
             f"Every other member (currently {INSTITUTE}) will receive a copy after"
         )
-        assert shown["Result"].endswith("Version 2 is newer and is also awaiting approval.") == (
+        assert result_facts["Result"].endswith("Version 2 is newer and is also awaiting approval.") == (
             result == version
         )
 
 
-def test_request_summary_describes_data_and_recipients(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
-    clinic(here, north, institute)
+def test_request_summary_describes_data_and_recipients(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
+    set_up_clinic(study_harness, north, institute)
     patients = f"<patients>: <personal> data owned by {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."
 
     # Letters are no table, so the records of the input have to tell.
-    ask(north, OutputSpec("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))
-    said = facts(north, "home", "letters")
-    assert said["Requester"] == f"The automated pipeline <automation/dagster> at {NORTH}."
-    assert said["Data read"].startswith(patients)
-    assert "<personal> columns that may be present: <name>." in said["Data written"]
-    assert said["Withheld or masked"] == "Nothing would be withheld or masked."
-    assert "Its recipients are not recorded." in said["Recipients"]
-    assert "receive a copy" not in said["Recipients"]
-    assert said["Changes since the last approval"].startswith(
+    submit_deferred_step(
+        north,
+        OutputSpec("letters", external_effect=True),
+        run="letters",
+        purpose="care",
+        sources=build_manifest("aa"),
+    )
+    intent_facts = get_facts(north, "home", "letters")
+    assert intent_facts["Requester"] == f"The automated pipeline <automation/dagster> at {NORTH}."
+    assert intent_facts["Data read"].startswith(patients)
+    assert "<personal> columns that may be present: <name>." in intent_facts["Data written"]
+    assert intent_facts["Withheld or masked"] == "Nothing would be withheld or masked."
+    assert "Its recipients are not recorded." in intent_facts["Recipients"]
+    assert "receive a copy" not in intent_facts["Recipients"]
+    assert intent_facts["Changes since the last approval"].startswith(
         "Your node has no record of an earlier valid approval"
     )
-    letters = newest(north, "home", "letters")
-    assert '"patients": "personal" data' in north.run_for_output("intent", "show", letters)
+    letters_intent = wait_for_newest_intent(north, "home", "letters")
+    assert '"patients": "personal" data' in north.run_for_output("intent", "show", letters_intent)
 
-    create_approver(north, "home")(letters)
-    ask(north, OutputSpec("letters", columns=["name"], external_effect=True), run="again", sources=code("bb"))
-    changed = facts(north, "home", "again")["Changes since the last approval"]
+    create_approver(north, "home")(letters_intent)
+    submit_deferred_step(
+        north,
+        OutputSpec("letters", columns=["name"], external_effect=True),
+        run="again",
+        sources=build_manifest("bb"),
+    )
+    changed = get_facts(north, "home", "again")["Changes since the last approval"]
     for line in (
         "changed in <wording.py>.",
         "The request now requests the columns <name>.",
@@ -155,36 +168,44 @@ def test_request_summary_describes_data_and_recipients(here: StudyHarness) -> No
     assert changed.endswith("Unchanged: output names, inputs, requester, and coalition rules.")
 
     # Only the clinic's own node knows the names of data that cross into the study.
-    released = OutputSpec("released", columns=["name", "id", "days", "sex"], reversible=True)
-    ask(north, released, run="study")
+    released_output = OutputSpec("released", columns=["name", "id", "days", "sex"], reversible=True)
+    submit_deferred_step(north, released_output, run="study")
     for member in (north, institute):
-        said = facts(member, "study", "study")
-        assert said["Data read"].startswith(patients if member is north else "Data whose name")
-        assert "<personal> data" in said["Data read"]
-        kept, gone = ("", " and <sex>") if member is north else (" and <sex>", "")
-        assert said["Data written"].endswith(f"<id> (masked). Unclassified columns: <days>{kept}.")
-        assert f"would have to drop <name>{gone}." in said["Withheld or masked"]
-        assert "would have to replace id with a purpose-specific pseudonym" in said["Withheld or masked"]
+        intent_facts = get_facts(member, "study", "study")
+        assert intent_facts["Data read"].startswith(patients if member is north else "Data whose name")
+        assert "<personal> data" in intent_facts["Data read"]
+        kept_suffix, dropped_suffix = ("", " and <sex>") if member is north else (" and <sex>", "")
+        assert intent_facts["Data written"].endswith(
+            f"<id> (masked). Unclassified columns: <days>{kept_suffix}."
+        )
+        assert f"would have to drop <name>{dropped_suffix}." in intent_facts["Withheld or masked"]
+        assert (
+            "would have to replace id with a purpose-specific pseudonym" in intent_facts["Withheld or masked"]
+        )
         assert (
             f"allow {INSTITUTE} to receive a copy, subject to separate approval of each version"
-            in said["Recipients"]
+            in intent_facts["Recipients"]
         )
 
     # A partner's people find a request whose code they have to review.
-    ask(north, OutputSpec("pooled"), run="review", sources=code("aa"))
-    said = facts(institute, "study", "review")
-    assert "no record of a valid review" in said["Code"]
-    assert "The rules do not allow any other member to receive a copy." in said["Recipients"]
+    submit_deferred_step(north, OutputSpec("pooled"), run="review", sources=build_manifest("aa"))
+    intent_facts = get_facts(institute, "study", "review")
+    assert "no record of a valid review" in intent_facts["Code"]
+    assert "The rules do not allow any other member to receive a copy." in intent_facts["Recipients"]
     assert "comity code review" in institute.run_for_output("waiting")
 
     # A result waits, too.
-    create_approver(north, "study")(waits := newest(north, "study", "study"))
-    see_a_result_wait(north, north.record_outputs(north.bridge.get_step(waits, 20.0))["released"].actuation)
+    create_approver(north, "study")(waiting_intent := wait_for_newest_intent(north, "study", "study"))
+    assert_result_waits(
+        north, north.record_outputs(north.bridge.get_step(waiting_intent, 20.0))["released"].actuation
+    )
 
     # A classed column is not lost among many others.
-    wide = [OutputSpec(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
-    ask(north, *wide, OutputSpec("wide_last", columns=["days", "name", "email"]), run="wide")
-    said = facts(north, "home", "wide")
-    assert "<personal> columns: <name>." in said["Data written"]
-    assert "unclassified, but their names suggest personal data: <email>." in said["Data written"]
-    assert max(map(len, said.values())) < 400
+    wide_outputs = [OutputSpec(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
+    submit_deferred_step(
+        north, *wide_outputs, OutputSpec("wide_last", columns=["days", "name", "email"]), run="wide"
+    )
+    intent_facts = get_facts(north, "home", "wide")
+    assert "<personal> columns: <name>." in intent_facts["Data written"]
+    assert "unclassified, but their names suggest personal data: <email>." in intent_facts["Data written"]
+    assert max(map(len, intent_facts.values())) < 400

@@ -49,9 +49,9 @@ def test_audit_and_verify_show_the_restore_that_lost_records(harness, monkeypatc
     (restore,) = read_restores(NodeDirectory(north.home))
     restored_at = format_utc_timestamp(restore.at)
 
-    audited = write_report(north, report, status=1)
+    audit_result = write_report(north, report, status=1)
     verified = run_comity("verify", report, "--json", status=1).json
-    assert list_restore_times(audited) == list_restore_times(verified) == [(restore.backup, restore.at)]
+    assert list_restore_times(audit_result) == list_restore_times(verified) == [(restore.backup, restore.at)]
     assert verified["missing"]
     assert all(f"restored at {restored_at}" in finding for finding in verified["missing"])
     assert (verified["page_checked"], verified["headline"]["whole"]) == (True, False)

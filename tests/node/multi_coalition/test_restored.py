@@ -47,13 +47,13 @@ WITHDRAWN = build_asset_rule(
 
 
 @pytest.fixture
-def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[StudyHarness]:
+def study_harness(monkeypatch: pytest.MonkeyPatch) -> Iterator[StudyHarness]:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
-    with run_study_harness(expected=("coalition_out",)) as running:
-        yield running
+    with run_study_harness(expected=("coalition_out",)) as harness:
+        yield harness
 
 
-def waits(request: Callable[[], object]) -> str:
+def get_confirm_command(request: Callable[[], object]) -> str:
     """The command that the answer to a request names."""
     with pytest.raises(NodeError) as raised:
         request()
@@ -61,226 +61,249 @@ def waits(request: Callable[[], object]) -> str:
     return raised.value.hint.rpartition(": ")[2]
 
 
-def warnings(member: StudyMember) -> list[dict]:
+def list_restore_warnings(member: StudyMember) -> list[dict]:
     findings = run_comity("node", "doctor", "--home", member.home, "--json", status=None).json["checks"]
-    return [each for each in findings if (each["check"], each["verdict"]) == ("restore", "warning")]
+    return [
+        finding for finding in findings if (finding["check"], finding["verdict"]) == ("restore", "warning")
+    ]
 
 
-def warned(member: StudyMember) -> set[str]:
-    return {each["about"] for each in warnings(member)}
+def list_warned_subjects(member: StudyMember) -> set[str]:
+    return {finding["about"] for finding in list_restore_warnings(member)}
 
 
-def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here, WITHDRAWN)
+def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
+    study_harness: StudyHarness,
+) -> None:
+    north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
     north.make("withdrawals")
-    made = north.make("released", columns=["id"])
-    released = [OutputSpec("released", columns=["id"])]
-    said = restore_node(here, north, back_up_node(north))
-    assert said["lists"] == [f"{NORTH}/withdrawals"]
-    assert "home is using the rules from epoch" in said["undone"][1]
-    assert "Earlier code reviews" in said["undone"][1]
-    assert f"{NORTH}/withdrawals" in warned(north)
-    waits(lambda: north.step(released))
-    waits(lambda: north.step("summary", "released"))
-    assert north.bridge.explain(north.build_step_request(released)).outcome == "defer"
+    materialization = north.make("released", columns=["id"])
+    outputs = [OutputSpec("released", columns=["id"])]
+    restore_result = restore_node(study_harness, north, back_up_node(north))
+    assert restore_result["lists"] == [f"{NORTH}/withdrawals"]
+    assert "home is using the rules from epoch" in restore_result["undone"][1]
+    assert "Earlier code reviews" in restore_result["undone"][1]
+    assert f"{NORTH}/withdrawals" in list_warned_subjects(north)
+    get_confirm_command(lambda: north.step(outputs))
+    get_confirm_command(lambda: north.step("summary", "released"))
+    assert north.bridge.explain(north.build_step_request(outputs)).outcome == "defer"
     launch = LaunchRequest(
-        "dagster", "held", "job", DIGEST, [LaunchStepSpec("released", released)], purpose="study"
+        "dagster", "held", "job", DIGEST, [LaunchStepSpec("released", outputs)], purpose="study"
     )
     assert north.bridge.submit_launch(launch).steps[0].outcome == "defer"
-    copy = north.bridge.check_release(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
+    copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
     assert (copy.allowed, copy.causes[0].code) == (False, "restore_unconfirmed")
     north.make("beds")
 
     north.make("withdrawals")
-    assert north.step(released).outcome == "restrict"
-    assert f"{NORTH}/withdrawals" not in warned(north)
+    assert north.step(outputs).outcome == "restrict"
+    assert f"{NORTH}/withdrawals" not in list_warned_subjects(north)
 
-    restore_node(here, north, back_up_node(north))
-    here.restart(north)
-    command = waits(lambda: north.step(released))
-    confirmed = run_comity(*shlex.split(command)[1:], "--json", status=0).json
-    assert (confirmed["confirmed"], confirmed["lists"]) == (True, [f"{NORTH}/withdrawals"])
-    assert north.step(released).outcome == "restrict"
+    restore_node(study_harness, north, back_up_node(north))
+    study_harness.restart(north)
+    command = get_confirm_command(lambda: north.step(outputs))
+    confirmation = run_comity(*shlex.split(command)[1:], "--json", status=0).json
+    assert (confirmation["confirmed"], confirmation["lists"]) == (True, [f"{NORTH}/withdrawals"])
+    assert north.step(outputs).outcome == "restrict"
     assert not north.comity("node", "restore", "--confirm")["confirmed"]
-    assert not warned(north)
-    assert ["operator confirmed" in each for each in describe_restores(NodeDirectory(north.home))] == [
+    assert not list_warned_subjects(north)
+    assert ["operator confirmed" in restore for restore in describe_restores(NodeDirectory(north.home))] == [
         True,
         True,
     ]
 
-    permitted = north.step(released)
+    permitted = north.step(outputs)
     (north.home / "restored.json").write_text("[")
-    waits(lambda: fetch_permit_values(north.bridge, permitted.intent))
-    waits(lambda: north.step(released))
+    get_confirm_command(lambda: fetch_permit_values(north.bridge, permitted.intent))
+    get_confirm_command(lambda: north.step(outputs))
 
 
-def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here, WITHDRAWN)
+def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
     # The rule cannot apply to an asset of another name, so this one needs no list.
     north.make("beds")
     north.make("withdrawals")
-    made = north.make("released", columns=["id"])
-    released = [OutputSpec("released", columns=["id"])]
-    permitted = north.step(released)
+    materialization = north.make("released", columns=["id"])
+    outputs = [OutputSpec("released", columns=["id"])]
+    permitted = north.step(outputs)
 
-    def see_all_wait(advice: str) -> None:
+    def assert_all_blocked(advice: str) -> None:
         for request in (
-            lambda: north.step(released),
+            lambda: north.step(outputs),
             lambda: fetch_permit_values(north.bridge, permitted.intent),
         ):
             with pytest.raises(NodeError, match="in audit mode") as raised:
                 request()
             assert raised.value.hint.startswith(advice)
-        assert north.bridge.explain(north.build_step_request(released)).outcome == "defer"
-        copy = north.bridge.check_release(ReleaseRequest(made.actuation, INSTITUTE, copying=True))
+        assert north.bridge.explain(north.build_step_request(outputs)).outcome == "defer"
+        copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
     north.comity("observe", "start", "withdrawals")
-    see_all_wait("First run `comity audit-mode end withdrawals`. Materialize withdrawals again")
+    assert_all_blocked("First run `comity audit-mode end withdrawals`. Materialize withdrawals again")
     north.comity("observe", "start", "*/**")
-    assert north.step(released).outcome == "ungoverned"
+    assert north.step(outputs).outcome == "ungoverned"
     north.comity("observe", "end", "*/**")
-    here.restart(north)
-    see_all_wait("Materialize withdrawals again")
+    study_harness.restart(north)
+    assert_all_blocked("Materialize withdrawals again")
     north.make("beds")
     north.make("withdrawals")
     north.comity("observe", "start", "beds")
-    assert north.step(released).outcome == "restrict"
+    assert north.step(outputs).outcome == "restrict"
 
 
-def in_both(holder: CredentialHolder, *options: object) -> CredentialHolder:
+def issue_in_both_coalitions(holder: CredentialHolder, *options: object) -> CredentialHolder:
     return holder.issue_credential(*options, "--coalition", "study").issue_credential(
         *options, "--coalition", "home"
     )
 
 
-def states(member: StudyMember, holder: CredentialHolder) -> set[str]:
+def get_credential_states(member: StudyMember, holder: CredentialHolder) -> set[str]:
     return {
-        each["state"]
-        for each in member.reader("home").list_credentials()
-        if each["subject"].endswith(holder.name)
+        row["state"]
+        for row in member.reader("home").list_credentials()
+        if row["subject"].endswith(holder.name)
     }
 
 
 @pytest.mark.quick
-def test_table_written_after_backup_must_be_rematerialized(here: StudyHarness) -> None:
-    north, _ = create_clinic_and_institute(here)
+def test_table_written_after_backup_must_be_rematerialized(study_harness: StudyHarness) -> None:
+    north, _ = create_clinic_and_institute(study_harness)
     north.make("secret_patients")
     file = back_up_node(north)
     later = north.record_outputs(north.step("secret_patients"), b"later")["secret_patients"]
-    restore_node(here, north, file)
+    restore_node(study_harness, north, file)
     intent = north.step("letters", "secret_patients").intent
-    form = ReadRequest(
+    request = ReadRequest(
         intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar
     )
-    assert "Materialize the asset again" in north.bridge.verify_input(form).causes[0].message
+    assert "Materialize the asset again" in north.bridge.verify_input(request).causes[0].message
     north.make("secret_patients")
     assert north.read("secret_patients").admitted
-    report = here.place / "report"
+    report = study_harness.place / "report"
     assert "was restored" in north.run_for_output("audit", "--coalition", "home", "--out", report)
     assert "was restored" in run_comity("verify", report).output
 
 
 def assert_revoked_while_study_is_unavailable(
-    here: StudyHarness, north: StudyMember, stolen: CredentialHolder
+    harness: StudyHarness, north: StudyMember, stolen_holder: CredentialHolder
 ) -> None:
     """Check that the revocation still applies while the store that contains it is damaged, then repair the store."""
     north.stop()
     study = NodeDirectory(north.home).list_coalitions()[1].store
-    sound = study.read_bytes()
+    original_bytes = study.read_bytes()
     study.write_bytes(b"damaged" * 1_000)
-    here.start(north)
-    assert states(north, stolen) == {"revoked"}
+    harness.start(north)
+    assert get_credential_states(north, stolen_holder) == {"revoked"}
     north.stop()
-    study.write_bytes(sound)
-    here.start(north)
+    study.write_bytes(original_bytes)
+    harness.start(north)
 
 
-def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locally(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here, build_asset_rule("letters", DEFERRED, APPROVED))
-    approves = ("--class", "officer", "--action", "approve", "--asset", "*/**")
-    stolen, moved = (in_both(CredentialHolder.create(north, "person"), *approves) for _ in range(2))
-    honest, renewed = (create_officer(north, "--coalition", "home") for _ in range(2))
-    suspended = in_both(CredentialHolder.create(north, "agent"), "--read", "released")
-    working = CredentialHolder.create(north, "agent").issue_credential(
+def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locally(
+    study_harness: StudyHarness,
+) -> None:
+    north, institute = create_clinic_and_institute(
+        study_harness, build_asset_rule("letters", DEFERRED, APPROVED)
+    )
+    approver_options = ("--class", "officer", "--action", "approve", "--asset", "*/**")
+    stolen_holder, moved_holder = (
+        issue_in_both_coalitions(CredentialHolder.create(north, "person"), *approver_options)
+        for _ in range(2)
+    )
+    honest_officer, renewed_officer = (create_officer(north, "--coalition", "home") for _ in range(2))
+    suspended_agent = issue_in_both_coalitions(CredentialHolder.create(north, "agent"), "--read", "released")
+    active_agent = CredentialHolder.create(north, "agent").issue_credential(
         "--read", "released", "--coalition", "home"
     )
     version = north.make("released").actuation
     # This is meant for the study alone, and the backup has it.
-    (in_study,) = (
-        each for each in north.reader("study").list_credentials() if each["subject"].endswith(moved.name)
+    (study_credential,) = (
+        row for row in north.reader("study").list_credentials() if row["subject"].endswith(moved_holder.name)
     )
-    north.comity("credential", "revoke", in_study["credential"], "--coalition", "study")
+    north.comity("credential", "revoke", study_credential["credential"], "--coalition", "study")
     second = now()
     wait_until_truthy(lambda: now() > second)
     file = back_up_node(north)
-    north.comity("key", "stolen", stolen.name)
-    north.comity("agent", "suspend", suspended.name)
+    north.comity("key", "stolen", stolen_holder.name)
+    north.comity("agent", "suspend", suspended_agent.name)
     north.bridge.record_check(CheckRequest("released", version, "has_rows", passed=False))
     adverse = ("revocation", "suspension", "observation")
     wait_until_truthy(
-        lambda: sum(each.header.member == NORTH for each in institute.list_records("study", *adverse)) == 4
+        lambda: (
+            sum(record.header.member == NORTH for record in institute.list_records("study", *adverse)) == 4
+        )
     )
     institute.stop()
 
-    assert len(restore_node(here, north, file)["credentials"]) == 8
+    assert len(restore_node(study_harness, north, file)["credentials"]) == 8
     intent = north.step("letters", run="first", wait_s=0.0).intent
-    assert "restore_unconfirmed" in [each.code for each in north.bridge.get_step(intent).causes]
-    for person in (stolen, honest):
-        words = ("approve", intent, "--key", person.key, "--credential", person.credential, "--yes")
-        assert "comity node restore --confirm" in north.run_for_output(*words, status=None)
-    waits(lambda: north.step("beds", credential=working.credential))
-    assert working.call_tool("assets")["code"] == "restore_unconfirmed"
+    assert "restore_unconfirmed" in [cause.code for cause in north.bridge.get_step(intent).causes]
+    for person in (stolen_holder, honest_officer):
+        arguments = ("approve", intent, "--key", person.key, "--credential", person.credential, "--yes")
+        assert "comity node restore --confirm" in north.run_for_output(*arguments, status=None)
+    get_confirm_command(lambda: north.step("beds", credential=active_agent.credential))
+    assert active_agent.call_tool("assets")["code"] == "restore_unconfirmed"
     assert "waiting for node restore --confirm" in north.run_for_output("agent", "list")
-    renewed.issue_credential(*approves, "--coalition", "home").approve(intent)
+    renewed_officer.issue_credential(*approver_options, "--coalition", "home").approve(intent)
     assert north.bridge.get_step(intent, wait_s=10.0).outcome == "execute"
 
     north.comity("node", "restore", "--confirm")
-    assert working.call_tool("assets")["outcome"] != "error"
+    assert active_agent.call_tool("assets")["outcome"] != "error"
     assert "waiting for" not in north.run_for_output("agent", "list")
     intent = north.step("letters", run="second", configuration="0" * 64, wait_s=0.0).intent
-    stolen.approve(intent)
+    stolen_holder.approve(intent)
     assert north.bridge.get_step(intent, wait_s=10.0).outcome == "execute"
     # The partner comes back after the confirmation.
-    here.start(institute)
+    study_harness.start(institute)
     wait_until_truthy(
-        lambda: (states(north, stolen), states(north, suspended)) == ({"revoked"}, {"suspended"})
+        lambda: (
+            (get_credential_states(north, stolen_holder), get_credential_states(north, suspended_agent))
+            == ({"revoked"}, {"suspended"})
+        )
     )
     with pytest.raises(NodeError, match="invalidates the permit"):
         north.record_outputs(north.bridge.get_step(intent))
-    assert suspended.call_tool("assets")["code"] == "agent_suspended"
+    assert suspended_agent.call_tool("assets")["code"] == "agent_suspended"
     wait_until_truthy(
         lambda: "failed" in {record.header.outcome for record in north.list_records("home", "observation")}
     )
     assert north.step("summary", "released").outcome == "refuse"
 
-    here.restart(north)
-    assert (states(north, stolen), states(north, moved)) == ({"revoked"}, {"in force"})
-    north.comity("audit", "--coalition", "home", "--out", here.place / "report", status=None)
-    assert "operator confirmed" in (here.place / "report/report.html").read_text()
+    study_harness.restart(north)
+    assert (get_credential_states(north, stolen_holder), get_credential_states(north, moved_holder)) == (
+        {"revoked"},
+        {"in force"},
+    )
+    north.comity("audit", "--coalition", "home", "--out", study_harness.place / "report", status=None)
+    assert "operator confirmed" in (study_harness.place / "report/report.html").read_text()
     listed = north.comity("node", "restore", "--confirm")["taken_back"]
-    assert sorted(each["state"] for each in listed) == ["revoked", "suspended"]
+    assert sorted(row["state"] for row in listed) == ["revoked", "suspended"]
 
-    assert_revoked_while_study_is_unavailable(here, north, stolen)
-    for finding in warnings(north):
+    assert_revoked_while_study_is_unavailable(study_harness, north, stolen_holder)
+    for finding in list_restore_warnings(north):
         run_comity(*shlex.split(finding["command"])[1:])
-    assert not warned(north)
+    assert not list_warned_subjects(north)
 
 
 def test_restore_neither_revives_revoked_automation_nor_trusts_unconfirmed_approver(
-    here: StudyHarness,
+    study_harness: StudyHarness,
 ) -> None:
-    north, institute = create_clinic_and_institute(here, "", build_asset_rule("pooled", DEFERRED, APPROVED))
+    north, institute = create_clinic_and_institute(
+        study_harness, "", build_asset_rule("pooled", DEFERRED, APPROVED)
+    )
     person = create_officer(north, "--coalition", "study")
     wait_until_truthy(
-        lambda: any(each["subject"].endswith(person.name) for each in institute.reader().list_credentials())
+        lambda: any(row["subject"].endswith(person.name) for row in institute.reader().list_credentials())
     )
     file = back_up_node(north)
     listed = north.reader("study").list_credentials()
-    (own,) = (each for each in listed if (each["member"], each["subject_kind"]) == (NORTH, "automation"))
-    north.comity("credential", "revoke", own["credential"], "--wait", 20)
-    restore_node(here, north, file)
-    here.wait_until_connected(north, "study")
+    (own_credential,) = (
+        row for row in listed if (row["member"], row["subject_kind"]) == (NORTH, "automation")
+    )
+    north.comity("credential", "revoke", own_credential["credential"], "--wait", 20)
+    restore_node(study_harness, north, file)
+    study_harness.wait_until_connected(north, "study")
     # The restore has signed the revoked credential again, for the new key, in both coalitions.
     for asset in ("released", "beds"):
         with pytest.raises(NodeError, match="no automation credential"):
@@ -291,25 +314,25 @@ def test_restore_neither_revives_revoked_automation_nor_trusts_unconfirmed_appro
     wait_until_truthy(lambda: institute.bridge.get_step(intent).votes[NORTH] == "restore_unconfirmed")
 
 
-def test_cursors_table_contains_only_cursors(here: StudyHarness) -> None:
+def test_cursors_table_contains_only_cursors(study_harness: StudyHarness) -> None:
     """After work in two coalitions, events that wait, questions by asset, and a restore."""
-    north, _ = create_clinic_and_institute(here)
-    with run_receiver() as gone:
-        configure_openlineage(NodeDirectory(north.home), gone.url)
-    here.restart(north)
+    north, _ = create_clinic_and_institute(study_harness)
+    with run_receiver() as receiver:
+        configure_openlineage(NodeDirectory(north.home), receiver.url)
+    study_harness.restart(north)
     north.make("patients")
     north.make("released", "patients")
     intent = north.step("beds", run="fails").intent
     north.bridge.start_output(StartRequest(intent, "beds"))
     assert north.bridge.report_failure(FailureRequest(intent, "fails")).starts == 1
     assert north.comity("uses", "patients", "--coalition", "home")["uses"]
-    restore_node(here, north, back_up_node(north))
-    own, study = (each.store for each in NodeDirectory(north.home).list_coalitions())
+    restore_node(study_harness, north, back_up_node(north))
+    home_store, study = (coalition_dir.store for coalition_dir in NodeDirectory(north.home).list_coalitions())
     wait_until_truthy(
         lambda: execute_sql(study, "SELECT * FROM regained") and execute_sql(study, "SELECT * FROM cursors")
     )
-    assert execute_sql(own, "SELECT failures_sent, failures FROM lineage_outbox") == [(0, 1)]
-    assert find_non_feed_cursor_rows(own) == find_non_feed_cursor_rows(study) == []
+    assert execute_sql(home_store, "SELECT failures_sent, failures FROM lineage_outbox") == [(0, 1)]
+    assert find_non_feed_cursor_rows(home_store) == find_non_feed_cursor_rows(study) == []
 
 
 @pytest.mark.quick

@@ -32,70 +32,74 @@ unless { context.code_reviewer_members.contains(principal.member) };
 """
 
 
-def review(holder: CredentialHolder, *words: object, status: int = 0) -> Any:
-    whose = ("--key", holder.key, "--credential", holder.credential, "--yes")
-    return holder.member.comity("code", "review", *words, *whose, status=status)
+def review(holder: CredentialHolder, *arguments: object, status: int = 0) -> Any:
+    signer_options = ("--key", holder.key, "--credential", holder.credential, "--yes")
+    return holder.member.comity("code", "review", *arguments, *signer_options, status=status)
 
 
-def test_sql_review_covers_every_agent_but_only_exact_statement(here: StudyHarness) -> None:
-    north = create_query_member(here, NORTH)
-    here.create_coalition("home", [north], EVERYTHING, REVIEWED)
+def test_sql_review_covers_every_agent_but_only_exact_statement(study_harness: StudyHarness) -> None:
+    north = create_query_member(study_harness, NORTH)
+    study_harness.create_coalition("home", [north], EVERYTHING, REVIEWED)
     write_asset_version(north, "notes", {"note": ["a", "b"]})
-    one = create_agent(north)
+    first_agent = create_agent(north)
     ann = create_officer(north)
     sql = "FROM notes WHERE note = 'a'"
-    said = one.call_tool("query", sql=sql)
-    (need,) = said["needs"]
-    assert (said["outcome"], need["code"]) == ("defer", "code_review")
+    response = first_agent.call_tool("query", sql=sql)
+    (need,) = response["needs"]
+    assert (response["outcome"], need["code"]) == ("defer", "code_review")
     assert ann.name in str(need)
-    (intent,) = one.list_tool_calls()[0]["intents"]
-    shown = north.comity("intent", "show", intent)
-    file = here.place / "statement.json"
-    told = north.run_for_output("code", "show", intent)
-    assert "A review covers only this SQL" in told
-    assert "These tables are not modified" in told
-    file.write_text(json.dumps({"statement": shown["statement"] | {"text": "FROM notes"}}))
+    (intent,) = first_agent.list_tool_calls()[0]["intents"]
+    details = north.comity("intent", "show", intent)
+    file = study_harness.place / "statement.json"
+    output = north.run_for_output("code", "show", intent)
+    assert "A review covers only this SQL" in output
+    assert "These tables are not modified" in output
+    file.write_text(json.dumps({"statement": details["statement"] | {"text": "FROM notes"}}))
     assert "Nothing was signed" in review(ann, intent, "--file", file, status=2)["error"]["message"]
-    file.write_text(json.dumps(shown))
+    file.write_text(json.dumps(details))
     review(ann, intent, "--file", file)
-    assert unwrap_cells(one.call_tool("wait", request=said["request"])["rows"]) == [("a",)]
-    assert one.call_tool("query", sql="FROM notes")["outcome"] == "defer"
+    assert unwrap_cells(first_agent.call_tool("wait", request=response["request"])["rows"]) == [("a",)]
+    assert first_agent.call_tool("query", sql="FROM notes")["outcome"] == "defer"
 
-    two = create_agent(north)
+    second_agent = create_agent(north)
     north.stop()
     for path in north.home.glob("agents.sqlite3*"):
         path.unlink()
-    here.start(north)
-    assert two.call_tool("explain", sql=sql)["outcome"] == "execute"
-    assert two.query_rows(sql) == [("a",)]
-    assert two.call_tool("make", sql=sql, asset="drafts/a")["rows_made"] == 1
-    assert not any(sql.encode() in each.header_bytes + each.body_bytes for each in north.list_records("home"))
+    study_harness.start(north)
+    assert second_agent.call_tool("explain", sql=sql)["outcome"] == "execute"
+    assert second_agent.query_rows(sql) == [("a",)]
+    assert second_agent.call_tool("make", sql=sql, asset="drafts/a")["rows_made"] == 1
+    assert not any(
+        sql.encode() in record.header_bytes + record.body_bytes for record in north.list_records("home")
+    )
 
 
 @pytest.mark.slow
-def test_reviewed_command_runs_until_arguments_or_script_change(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    here.create_coalition("home", [north], EVERYTHING, REVIEWED)
-    bench = ExecWorkspace(here.place / "work", north.home)
+def test_reviewed_command_runs_until_arguments_or_script_change(study_harness: StudyHarness) -> None:
+    north = study_harness.member(NORTH)
+    study_harness.create_coalition("home", [north], EVERYTHING, REVIEWED)
+    workspace = ExecWorkspace(study_harness.place / "work", north.home)
     ann = create_officer(north)
-    made = '[outputs.out]\nasset = "out"\nfile = "out.csv"\nformat = "csv"\ncolumns = ["n"]\n'
-    bench.intent.write_text(f'step = "count"\ncode = ["count.sh"]\n{made}')
-    script = bench.folder / "count.sh"
+    outputs_toml = '[outputs.out]\nasset = "out"\nfile = "out.csv"\nformat = "csv"\ncolumns = ["n"]\n'
+    workspace.intent.write_text(f'step = "count"\ncode = ["count.sh"]\n{outputs_toml}')
+    script = workspace.folder / "count.sh"
     script.write_text('printf "n\\n1\\n" > "$COMITY_OUTPUT_OUT"\n')
 
-    def outcome(*more: str) -> str:
-        return bench.run("--json", "--wait", 1, command=("sh", script, *more)).json["outcome"]
+    def run_for_outcome(*more: str) -> str:
+        return workspace.run("--json", "--wait", 1, command=("sh", script, *more)).json["outcome"]
 
-    theirs = shutil.copytree(bench.folder, here.place / "theirs")
-    (theirs / "count.sh").write_bytes(script.read_bytes().replace(b"\n", b"\r\n"))
-    review(ann, "out", "--file", theirs / "release.toml", "--command", f"sh '{script}'")
-    bench.work.write_text("unrelated")
-    assert bench.run(command=("sh", script)).status == 0
-    assert outcome("-x") == "defer"
+    other_checkout = shutil.copytree(workspace.folder, study_harness.place / "theirs")
+    (other_checkout / "count.sh").write_bytes(script.read_bytes().replace(b"\n", b"\r\n"))
+    review(ann, "out", "--file", other_checkout / "release.toml", "--command", f"sh '{script}'")
+    workspace.work.write_text("unrelated")
+    assert workspace.run(command=("sh", script)).status == 0
+    assert run_for_outcome("-x") == "defer"
     script.write_text(f"{script.read_text()}true\n")
-    assert outcome() == "defer"
+    assert run_for_outcome() == "defer"
     assert "CREDENTIAL --file INTENT_FILE --command 'THE COMMAND'" in north.run_for_output("waiting")
-    assert f"does not list {bench.work}" in bench.run("--wait", 1, command=("sh", bench.work)).errors
+    assert (
+        f"does not list {workspace.work}" in workspace.run("--wait", 1, command=("sh", workspace.work)).errors
+    )
 
 
 DEFINITIONS = """
@@ -128,34 +132,42 @@ MODELS = {
 @pytest.mark.xdist_group("dbt")
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 def test_reviewed_models_run_and_dbt_compiles_only_measured_files(
-    here: StudyHarness, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     use_forked_dbt(monkeypatch)
-    north = here.member(NORTH)
-    ours = here.place / "ours"
-    here.create_coalition("home", [north], EVERYTHING, REVIEWED)
-    write_project(ours / "transform", MODELS)
-    (ours / "pipeline").mkdir()
-    (ours / "pipeline/__init__.py").touch()
-    (ours / "pipeline/definitions.py").write_text(DEFINITIONS)
-    theirs = shutil.copytree(ours, here.place / "theirs", ignore=shutil.ignore_patterns("target"))
+    north = study_harness.member(NORTH)
+    own_checkout = study_harness.place / "ours"
+    study_harness.create_coalition("home", [north], EVERYTHING, REVIEWED)
+    write_project(own_checkout / "transform", MODELS)
+    (own_checkout / "pipeline").mkdir()
+    (own_checkout / "pipeline/__init__.py").touch()
+    (own_checkout / "pipeline/definitions.py").write_text(DEFINITIONS)
+    other_checkout = shutil.copytree(
+        own_checkout, study_harness.place / "theirs", ignore=shutil.ignore_patterns("target")
+    )
 
-    def loaded() -> dg.JobDefinition:
-        names = runpy.run_path(str(ours / "pipeline/definitions.py"), {"HOME": str(north.home), "DBT": DBT})
+    def load_job() -> dg.JobDefinition:
+        names = runpy.run_path(
+            str(own_checkout / "pipeline/definitions.py"), {"HOME": str(north.home), "DBT": DBT}
+        )
         return names["defs"].resolve_implicit_global_asset_job_def()
 
-    def made(job: dg.JobDefinition) -> list[str]:
+    def list_materialized_assets(job: dg.JobDefinition) -> list[str]:
         events = job.execute_in_process().get_asset_materialization_events()
-        return sorted(each.asset_key.to_user_string() for each in events)
+        return sorted(event.asset_key.to_user_string() for event in events)
 
-    job, ann = loaded(), create_officer(north)
+    job, ann = load_job(), create_officer(north)
     assert "review" in str(job.execute_in_process(raise_on_error=False).get_step_failure_events())
-    review(ann, "wards", "past", "marts/**", "--checkout", theirs)
-    (ours / "transform/models/other.sql").write_text("select 2 as n")
-    assert made(job) == made(loaded()) == ["marts/stays", "past", "wards"]
-    (ours / "transform/models/clean.sql").write_text(f"{MODELS['models/clean.sql']} where false")
+    review(ann, "wards", "past", "marts/**", "--checkout", other_checkout)
+    (own_checkout / "transform/models/other.sql").write_text("select 2 as n")
+    assert (
+        list_materialized_assets(job)
+        == list_materialized_assets(load_job())
+        == ["marts/stays", "past", "wards"]
+    )
+    (own_checkout / "transform/models/clean.sql").write_text(f"{MODELS['models/clean.sql']} where false")
     result = job.execute_in_process(raise_on_error=False)
     assert "models/clean.sql has changed" in str(result.get_step_failure_events()[0].step_failure_data.error)
     assert not result.get_asset_materialization_events()
-    assert made(loaded()) == ["past", "wards"]
+    assert list_materialized_assets(load_job()) == ["past", "wards"]
     assert ": changed models/clean.sql" in capsys.readouterr().err

@@ -40,17 +40,17 @@ NOTES = pd.DataFrame({"notes": ["Reply to ann@mail.example"]})
 
 
 @pytest.fixture
-def north(here):
-    member = here.member(NORTH)
+def north(study_harness):
+    member = study_harness.member(NORTH)
     enable_web_ui(NodeDirectory(member.home))
-    here.create_coalition("home", [member], OWN_POLICY, build_asset_rule("unwanted", REFUSED))
+    study_harness.create_coalition("home", [member], OWN_POLICY, build_asset_rule("unwanted", REFUSED))
     return member
 
 
 def list_signed(member, coalition="home"):
     bodies = map(decode_body, member.list_records(coalition, "observation"))
     reports = (body.parameters for body in bodies if body.claim == STOP_CLAIM)
-    return sorted((each["status"], each["outputs"], each.get("causes", "")) for each in reports)
+    return sorted((report["status"], report["outputs"], report.get("causes", "")) for report in reports)
 
 
 def get_page(member, route, **parameters):
@@ -58,7 +58,7 @@ def get_page(member, route, **parameters):
         return session.get(route, **parameters)
 
 
-def list_shown(member):
+def list_stopped_rows(member):
     return sorted(
         (
             row["status"],
@@ -75,8 +75,8 @@ def advance_clock(monkeypatch, seconds):
     ShiftedClock(monkeypatch).second = seconds
 
 
-def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here, north, monkeypatch):
-    options = {"home": north.home, "store": here.place / "data"}
+def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(study_harness, north, monkeypatch):
+    options = {"home": north.home, "store": study_harness.place / "data"}
     for _ in range(2):
         with pytest.raises(comity.WriteRefused):
             run_source_step("export", NOTES, **options)
@@ -88,39 +88,39 @@ def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(here,
     decided = get_page(north, "decided")
     assert {status for row in decided["rows"] for status in row["stopped"]} == {"blocked", "failed"}
     assert all((day["stopped"], day["parts"]) == (day["permits"], 0) for day in decided["days"])
-    report = north.comity("audit", "--out", here.place / "report")
+    report = north.comity("audit", "--out", study_harness.place / "report")
     assert {status for status, count in report["statuses"].items() if count} == {"blocked", "failed"}
 
     advance_clock(monkeypatch, 120)
-    restore_node(here, north, back_up_node(north))
-    assert list_shown(north) == [
+    restore_node(study_harness, north, back_up_node(north))
+    assert list_stopped_rows(north) == [
         ("blocked", "check", ["report"], ["input_without_lineage"], 1),
         ("blocked", "step", ["export"], ["personal_kept"], 2),
         ("failed", "step", ["broken"], [], 1),
     ]
-    assert [each["codes"] for each in north.comity("why", "export")["refused"]] == [["personal_kept"]]
+    assert [refusal["codes"] for refusal in north.comity("why", "export")["refused"]] == [["personal_kept"]]
     for row in get_page(north, "overview")["stopped"]:
-        linked = get_page(north, "why", name=row["intent"] or row["run"])
-        (shown,) = linked["intents"][0]["stops"] if row["intent"] else linked["refused"]
-        assert shown["codes"] == row["codes"]
-        assert all(refusal["step"] for refusal in linked["refused"])
+        why_page = get_page(north, "why", name=row["intent"] or row["run"])
+        (stop,) = why_page["intents"][0]["stops"] if row["intent"] else why_page["refused"]
+        assert stop["codes"] == row["codes"]
+        assert all(refusal["step"] for refusal in why_page["refused"])
     assert "mail" not in str(execute_sql(NodeDirectory(north.home).store, "SELECT entry FROM stopped_steps"))
 
 
 @pytest.mark.parametrize("shared", ["a-study", "study"])
-def test_why_advises_publishing_in_the_coalition_that_blocked_the_step(here, north, shared):
+def test_why_advises_publishing_in_the_coalition_that_blocked_the_step(study_harness, north, shared):
     policy = build_policy_toml({"*/released": "released"})
-    here.create_coalition(shared, [north, here.member(INSTITUTE)], policy)
+    study_harness.create_coalition(shared, [north, study_harness.member(INSTITUTE)], policy)
     with pytest.raises(comity.WriteRefused):
-        run_source_step("export", NOTES, home=north.home, store=here.place / "data")
+        run_source_step("export", NOTES, home=north.home, store=study_harness.place / "data")
     output = run_comity("why", "export", "--home", north.home).output
     for text in (output.partition("\n")[0], output):
         assert set(re.findall(r"`comity policy publish(.*?)`", text)) == {" --coalition home"}
 
 
-def test_each_coalition_gets_only_builtin_codes_about_its_own_unfinished_outputs(here, north):
-    institute = here.member(INSTITUTE)
-    here.create_coalition("study", [north, institute], build_policy_toml({"*/released": "released"}))
+def test_each_coalition_gets_only_builtin_codes_about_its_own_unfinished_outputs(study_harness, north):
+    institute = study_harness.member(INSTITUTE)
+    study_harness.create_coalition("study", [north, institute], build_policy_toml({"*/released": "released"}))
     private = north.step([OutputSpec(name) for name in ("a", "b", "c", "d", "unwanted")], run="run")
     north.record_outputs(replace(private, outputs=private.outputs[:1]))
     report = FailureRequest(
@@ -137,7 +137,7 @@ def test_each_coalition_gets_only_builtin_codes_about_its_own_unfinished_outputs
     assert list_signed(north, "study") == [("failed", "0", "file_unusable")]
     assert ("failed", "0", "file_unusable") in list_signed(north)
     assert list_signed(institute, "study") == []
-    assert list_shown(north) == [
+    assert list_stopped_rows(north) == [
         ("blocked", "step", ["b"], ["personal_kept", "ann_smith"], 1),
         ("blocked", "vote", ["unwanted"], ["not_wanted"], 1),
         ("failed", "step", ["c", "d"], [], 1),
@@ -155,15 +155,15 @@ def test_step_that_the_launch_gate_excludes_without_a_vote_is_listed_once(north)
     request = LaunchRequest("dagster", "run", "job", DIGEST, first, later, context=CONTEXT, wait_s=10)
     for _ in range(2):
         north.bridge.submit_launch(request)
-    assert list_shown(north) == [("blocked", "check", ["unwanted"], ["not_wanted"], 1)]
+    assert list_stopped_rows(north) == [("blocked", "check", ["unwanted"], ["not_wanted"], 1)]
 
 
-def test_upload_shows_the_columns_and_recipient_of_its_input(here, north):
+def test_upload_shows_the_columns_and_recipient_of_its_input(study_harness, north):
     entries = {
         "*/export": 'vendor\nkeep_personal = ["email"]\nkeep = []\ndeclared_recipient = "Mailer"',
         "*/upload": "outgoing",
     }
-    here.change_policy("home", [north], build_policy_toml(entries))
+    study_harness.change_policy("home", [north], build_policy_toml(entries))
     north.record_outputs(
         north.step(
             [OutputSpec("export", columns=["email"], reads=[]), OutputSpec("upload", reads=["export"])]
@@ -192,7 +192,7 @@ def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
         refuse(str(run), asset)
     advance_clock(monkeypatch, DAY_S)
     refuse("later", "f")
-    assert [(assets, count) for _, _, assets, _, count in list_shown(north)] == [
+    assert [(assets, count) for _, _, assets, _, count in list_stopped_rows(north)] == [
         (["a"], 3),
         (["b"], 1),
         (["f"], 1),
@@ -203,13 +203,15 @@ def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
     assert execute_sql(NodeDirectory(north.home).store, "SELECT count(*) FROM stopped_steps") == [(2,)]
 
 
-def test_recipient_can_be_declared_only_for_an_export_in_an_unshared_policy(here, north):
-    here.create_coalition(
-        "study", [north, here.member(INSTITUTE)], build_policy_toml({"*/released": "released"})
+def test_recipient_can_be_declared_only_for_an_export_in_an_unshared_policy(study_harness, north):
+    study_harness.create_coalition(
+        "study", [north, study_harness.member(INSTITUTE)], build_policy_toml({"*/released": "released"})
     )
 
     def publish(coalition, entry, status):
-        site = here.write_policy_files(coalition, build_policy_toml({"*/export": entry, "*/**": "internal"}))
+        site = study_harness.write_policy_files(
+            coalition, build_policy_toml({"*/export": entry, "*/**": "internal"})
+        )
         options = ("--coalition", coalition, "--out", site / "next.toml")
         return north.run_for_output("policy", "publish", site / "policy.toml", *options, status=status)
 

@@ -42,56 +42,62 @@ EXPECTED = ("coalition_out", "coalition_failed", "store_failed")
 
 
 @pytest.fixture
-def here() -> Iterator[StudyHarness]:
-    with run_study_harness(expected=EXPECTED) as running:
-        yield running
+def study_harness() -> Iterator[StudyHarness]:
+    with run_study_harness(expected=EXPECTED) as harness:
+        yield harness
 
 
-def refusal(member: StudyMember, asset: str, *inputs: str) -> str:
+def get_refusal_message(member: StudyMember, asset: str, *inputs: str) -> str:
     with pytest.raises(NodeError) as raised:
         member.step(asset, *inputs)
     assert raised.value.code == "governance_missing"
     return raised.value.message
 
 
-def findings(member: StudyMember, about: str) -> list[dict[str, Any]]:
+def list_findings(member: StudyMember, about: str) -> list[dict[str, Any]]:
     checks = run_comity("node", "doctor", "--home", member.home, "--json", status=None).json["checks"]
-    return [each for each in checks if each["verdict"] in ("wrong", "warning") and each["about"] == about]
+    return [
+        finding
+        for finding in checks
+        if finding["verdict"] in ("wrong", "warning") and finding["about"] == about
+    ]
 
 
-def goes_on_at_home(north: StudyMember) -> None:
+def assert_home_still_works(north: StudyMember) -> None:
     wait_until_truthy(lambda: north.reader("home").get_status()["votes"])
     north.make("secret_patients")
-    assert "The coalition study, which governs north.example/released" in refusal(north, "released")
+    assert "The coalition study, which governs north.example/released" in get_refusal_message(
+        north, "released"
+    )
     assert "Coalition study is unavailable: " in north.run_for_output("node", "status")
-    probed = north.comity("node", "status")
-    assert (list(probed["statuses"]), list(probed["unavailable"])) == (["home"], ["study"])
-    assert "The coalition is unavailable" in findings(north, "in study")[0]["sentence"]
+    node_status = north.comity("node", "status")
+    assert (list(node_status["statuses"]), list(node_status["unavailable"])) == (["home"], ["study"])
+    assert "The coalition is unavailable" in list_findings(north, "in study")[0]["sentence"]
 
 
 @pytest.mark.quick
-def test_steps_wait_for_coalition_that_cannot_be_opened(here: StudyHarness, tmp_path: Path) -> None:
-    north, institute = create_clinic_and_institute(here)
+def test_steps_wait_for_coalition_that_cannot_be_opened(study_harness: StudyHarness, tmp_path: Path) -> None:
+    north, institute = create_clinic_and_institute(study_harness)
     institute.make("released")
     # No pattern of the study matches it, and the institute owns it.
     north.make("summary", "institute.example/released")
     partners = north.bridge.list_partner_assets()
-    begun = north.step("other", "institute.example/released")
-    started = north.bridge.start_output(StartRequest(begun.intent, "other"))
+    step_response = north.step("other", "institute.example/released")
+    started = north.bridge.start_output(StartRequest(step_response.intent, "other"))
     study = NodeDirectory(north.home).list_coalitions()[1]
-    sound = shutil.copy(study.coalition, tmp_path)
+    original_copy = shutil.copy(study.coalition, tmp_path)
     north.stop()
     store = study.store.read_bytes()
     study.store.write_bytes(b"damaged" * 1_000)
-    here.start(north)
-    goes_on_at_home(north)
-    assert "governs north.example/summary" in refusal(north, "report", "summary")
+    study_harness.start(north)
+    assert_home_still_works(north)
+    assert "governs north.example/summary" in get_refusal_message(north, "report", "summary")
     assert north.bridge.list_partner_assets() == partners
     for call in (
         lambda: north.bridge.record_materialization(
-            MaterializationRequest(begun.intent, started.start, "other", "0" * 64, 1, "text/csv")
+            MaterializationRequest(step_response.intent, started.start, "other", "0" * 64, 1, "text/csv")
         ),
-        lambda: north.bridge.get_step(begun.intent),
+        lambda: north.bridge.get_step(step_response.intent),
         lambda: north.read("summary"),
     ):
         with pytest.raises(NodeError, match=r"study.* is unavailable"):
@@ -103,40 +109,42 @@ def test_steps_wait_for_coalition_that_cannot_be_opened(here: StudyHarness, tmp_
     north.stop()
     study.store.write_bytes(store)
     study.coalition.unlink()
-    here.start(north)
-    goes_on_at_home(north)
+    study_harness.start(north)
+    assert_home_still_works(north)
     # The only file that can be read is not the only one that could be meant.
     assert "More than one coalition" in north.run_for_output(
         "owner-policy", "publish", "--consent", "*=live", status=2
     )
-    north.comity("coalition", "join", sound)
-    here.wait_until_connected(north, "study")
+    north.comity("coalition", "join", original_copy)
+    study_harness.wait_until_connected(north, "study")
     assert north.step("report", "summary").outcome == "execute"
-    assert "The coalition is unavailable" not in str(findings(north, "in study"))
+    assert "The coalition is unavailable" not in str(list_findings(north, "in study"))
 
 
-def test_unavailable_first_coalition_blocks_all_steps_only_if_scope_is_unknown(here: StudyHarness) -> None:
-    north = here.member(NORTH)
-    here.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
-    here.create_coalition("second", [north], build_policy_toml({"*/two": "two"}))
+def test_unavailable_first_coalition_blocks_all_steps_only_if_scope_is_unknown(
+    study_harness: StudyHarness,
+) -> None:
+    north = study_harness.member(NORTH)
+    study_harness.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
+    study_harness.create_coalition("second", [north], build_policy_toml({"*/two": "two"}))
     north.stop()
     NodeDirectory(north.home).coalition.write_text("broken")
-    here.start(north)
+    study_harness.start(north)
     north.make("two", "ungoverned")
     assert north.step("free").outcome == "ungoverned"
-    assert "first, which governs" in refusal(north, "one")
+    assert "first, which governs" in get_refusal_message(north, "one")
     north.stop()
     NodeDirectory(north.home).governed_assets_file.write_text("{")
-    here.start(north)
-    assert "may govern" in refusal(north, "two")
+    study_harness.start(north)
+    assert "may govern" in get_refusal_message(north, "two")
 
 
 @pytest.mark.parametrize("is_store", [True, False])
 def test_runtime_failure_disables_only_affected_coalition(
-    here: StudyHarness, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
+    study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
 ) -> None:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
-    north, _ = create_clinic_and_institute(here)
+    north, _ = create_clinic_and_institute(study_harness)
     store = NodeDirectory(north.home).list_coalitions()[1].store
 
     def maintain(core: CoalitionCore) -> None:
@@ -156,51 +164,53 @@ def test_runtime_failure_disables_only_affected_coalition(
 
     monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
     wait_until_truthy(is_out)
-    assert "study, which governs" in refusal(north, "released")
+    assert "study, which governs" in get_refusal_message(north, "released")
     assert north.step("secret_patients").outcome == "execute"
 
 
 def test_expired_certificate_blocks_one_coalition_and_one_command_renews_all(
-    here: StudyHarness,
+    study_harness: StudyHarness,
 ) -> None:
-    north, _ = create_clinic_and_institute(here)
+    north, _ = create_clinic_and_institute(study_harness)
     north.stop()
     for home, days_ago in zip(NodeDirectory(north.home).list_coalitions(), (0, 11), strict=True):
         file = read_coalition_file(home.coalition)
         author = create_signing_context(home).load_organization_identity(None, file.coalition)
-        short = sign_node_certificate(
+        expiring_certificate = sign_node_certificate(
             author, read_card(home.card), now() - days_ago * DAY_S, days=10, number=2
         )
-        write_coalition_file(home.coalition, replace(file, records=(*file.records, short)))
-    here.start(north)
+        write_coalition_file(home.coalition, replace(file, records=(*file.records, expiring_certificate)))
+    study_harness.start(north)
     north.make("secret_patients")
-    assert "certificate for it expired" in refusal(north, "released")
+    assert "certificate for it expired" in get_refusal_message(north, "released")
     assert "Coalition study is unavailable: this node's certificate expired" in north.run_for_output(
         "node", "status"
     )
-    (ended,) = (each for each in findings(north, "in study") if each["check"] == "certificate")
-    renewed = run_comity(*shlex.split(ended["command"])[1:], "--yes", "--json").json["endings"]
-    assert [(row["coalition"], row["done"]) for row in renewed] == [("study", True)]
-    renewed = north.comity("coalition", "sign")["certificates"]
-    assert [(each["name"], each["renewed"]) for each in renewed] == [("home", True), ("study", True)]
-    here.restart(north)
-    here.wait_until_connected(north, "study")
+    (expired_finding,) = (
+        finding for finding in list_findings(north, "in study") if finding["check"] == "certificate"
+    )
+    renewals = run_comity(*shlex.split(expired_finding["command"])[1:], "--yes", "--json").json["endings"]
+    assert [(row["coalition"], row["done"]) for row in renewals] == [("study", True)]
+    renewals = north.comity("coalition", "sign")["certificates"]
+    assert [(entry["name"], entry["renewed"]) for entry in renewals] == [("home", True), ("study", True)]
+    study_harness.restart(north)
+    study_harness.wait_until_connected(north, "study")
     assert north.step("released").outcome == "execute"
 
 
-def test_running_node_reports_its_dismissal(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here)
-    file = here.place / "leave.toml"
+def test_running_node_reports_its_dismissal(study_harness: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(study_harness)
+    file = study_harness.place / "leave.toml"
     institute.comity("coalition", "dismiss", NORTH, "--out", file)
     north.comity("coalition", "sign", file)
     institute.comity("coalition", "join", file)
-    wait_until_truthy(lambda: any(line["event"] == "member_left" for line in here.lines))
+    wait_until_truthy(lambda: any(line["event"] == "member_left" for line in study_harness.lines))
     (left,) = wait_until_truthy(
-        lambda: [e for e in findings(north, "in study") if "--immediately" in e["command"]]
+        lambda: [e for e in list_findings(north, "in study") if "--immediately" in e["command"]]
     )
     assert "study is unavailable: north.example is not a member" in north.run_for_output("node", "status")
     # A former member gets the later epochs, but not their policies.
-    site = here.write_policy_files("later", build_policy_toml({"*/pooled": "pooled"}))
+    site = study_harness.write_policy_files("later", build_policy_toml({"*/pooled": "pooled"}))
     institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
     institute.comity("coalition", "join", site / "next.toml")
     wait_until_truthy(lambda: north.reader("study").get_status()["epoch"] == 2)
@@ -209,33 +219,35 @@ def test_running_node_reports_its_dismissal(here: StudyHarness) -> None:
         north.step("released")
     run_comity(*shlex.split(left["command"])[1:])
     assert north.step("released").outcome == "execute"
-    assert not findings(north, "in study")
+    assert not list_findings(north, "in study")
 
 
 @pytest.mark.parametrize("damaged_file", ["coalition.toml", "store.sqlite3"])
 @pytest.mark.parametrize("has_partner", [False, True])
 def test_project_policy_is_not_attributed_to_another_coalition(
-    here: StudyHarness,
+    study_harness: StudyHarness,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     damaged_file: str,
     *,
     has_partner: bool,
 ) -> None:
-    north = here.member(NORTH)
+    north = study_harness.member(NORTH)
     settings = north.home / "node.toml"
     write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
     policy = build_policy_toml({"*/report": 'open\ndrop = ["name"]'})
-    members = [north, here.member(INSTITUTE)] if has_partner else [north]
-    here.create_coalition("home", [north], policy)
-    here.create_coalition("study", members, build_policy_toml({"*/report": "open", "*/other": "open"}))
-    shutil.copytree(here.write_policy_files("project", policy), tmp_path / "comity")
+    members = [north, study_harness.member(INSTITUTE)] if has_partner else [north]
+    study_harness.create_coalition("home", [north], policy)
+    study_harness.create_coalition(
+        "study", members, build_policy_toml({"*/report": "open", "*/other": "open"})
+    )
+    shutil.copytree(study_harness.write_policy_files("project", policy), tmp_path / "comity")
     monkeypatch.chdir(tmp_path)
-    doctor = ("node", "doctor", "--home", north.home)
-    assert "policy publish" not in run_comity(*doctor, status=None).output
+    doctor_command = ("node", "doctor", "--home", north.home)
+    assert "policy publish" not in run_comity(*doctor_command, status=None).output
     north.stop()
     (north.home / damaged_file).write_bytes(b"damaged" * 1_000)
-    here.start(north)
+    study_harness.start(north)
     wait_until_truthy(lambda: north.reader("study").get_status()["votes"])
 
     policies = read_project_policies(Path())
@@ -243,7 +255,7 @@ def test_project_policy_is_not_attributed_to_another_coalition(
         north.step("report", policies=policies)
     assert raised.value.code == "governance_missing"
     assert "policy publish" not in str(north.step("other", policies=policies))
-    assert "policy publish" not in run_comity(*doctor, status=None).output
+    assert "policy publish" not in run_comity(*doctor_command, status=None).output
     if has_partner:
         # The partner's coalition must not record an output that it doesn't govern.
         with pytest.raises(NodeError, match="home is unavailable"):
@@ -257,15 +269,15 @@ def test_project_policy_is_not_attributed_to_another_coalition(
     assert north.comity("coalition", "show", "--coalition", "study")["epoch"] == 0
 
 
-def test_default_coalition_depends_on_the_kind_of_unavailable_coalition(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here)
+def test_default_coalition_depends_on_the_kind_of_unavailable_coalition(study_harness: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(study_harness)
     study = NodeDirectory(north.home).list_coalitions()[1]
-    here.create_coalition("trial", [north, institute], build_policy_toml({"*/trial": "open"}))
+    study_harness.create_coalition("trial", [north, institute], build_policy_toml({"*/trial": "open"}))
     north.stop()
     study.coalition.unlink()
-    here.start(north)
+    study_harness.start(north)
     assert "may be meant for the coalition study" in north.run_for_output(
         "coalition", "invite", "--expect-key", "00" * 32, status=2
     )
-    site = here.write_policy_files("home", build_policy_toml({"*/**": "internal"}))
+    site = study_harness.write_policy_files("home", build_policy_toml({"*/**": "internal"}))
     assert north.comity("policy", "publish", "--policy", site / "policy.toml", "--yes")["coalition"] == "home"

@@ -28,27 +28,31 @@ from web_ui_actions import approve_open_intent, import_key, navigate_to, open_in
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
-def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness, *, thorough: bool) -> None:
-    north = here.member(NORTH)
-    institute = here.member(INSTITUTE)
+def test_web_ui_shows_pending_request_from_another_coalition(
+    study_harness: StudyHarness, *, thorough: bool
+) -> None:
+    north = study_harness.member(NORTH)
+    institute = study_harness.member(INSTITUTE)
     settings = north.home / "node.toml"
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
     write_config(settings, replace(read_config(settings), page_listen=address), replace=True)
-    here.create_coalition("home", [north], HOME_POLICY, build_asset_rule("letters", DEFERRED, APPROVED))
-    here.create_coalition(
+    study_harness.create_coalition(
+        "home", [north], HOME_POLICY, build_asset_rule("letters", DEFERRED, APPROVED)
+    )
+    study_harness.create_coalition(
         "study", [north, institute], STUDY_POLICY, build_asset_rule("released", DEFERRED, APPROVED)
     )
     north.make("secret_patients")
-    waits = north.step("released", "secret_patients", wait_s=UNTIL_SETTLED_S)
+    study_response = north.step("released", "secret_patients", wait_s=UNTIL_SETTLED_S)
     link = north.comity("page")["link"]
-    key = here.place / "anna.pem"
+    key = study_harness.place / "anna.pem"
     run_comity("key", "new", key)
     person = ("--subject", "operator/anna", "--kind", "person", "--public", key.with_name("anna.pub.json"))
     north.comity(
         "credential", "issue", *person, "--class", "officer", "--action", "approve", "--coalition", "home"
     )
 
-    def look(page: Page) -> None:
+    def check_page(page: Page) -> None:
         page.goto(link)
         # The first page has the data sets of one coalition, and the request of the other.
         assert "1 step." in page.inner_text("#state")
@@ -58,7 +62,7 @@ def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness,
         page.locator("main", has_text="in the coalition study").wait_for()
         page.locator("#coalition option", has_text="study (1 waiting)").wait_for(state="attached")
         # A link to a request leads to its coalition.
-        open_intent(page, waits.intent)
+        open_intent(page, study_response.intent)
         assert "internal data (according to the requester" in page.locator("main").text_content()
         # Commands name the coalition that is shown, and a credential in another coalition is found.
         navigate_to(page, "Your key")
@@ -67,7 +71,7 @@ def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness,
         page.locator(".elsewhere", has_text="home").locator("button").click()
         page.locator(".output", has_text="operator/anna").wait_for()
 
-    def in_tabs(page: Page) -> None:
+    def check_tabs(page: Page) -> None:
         """The one request for this person opens. Tabs of both coalitions hear of each, and sign in their own."""
         rights = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", "study")
         north.comity("credential", "issue", *person, *rights)
@@ -76,19 +80,22 @@ def test_web_ui_shows_pending_request_from_another_coalition(here: StudyHarness,
         for tab in tabs[::2]:
             tab.goto(f"http://{address}/")
             tab.locator("h1", has_text="Request to create released").wait_for()
-        letters = north.step("letters", "secret_patients", wait_s=UNTIL_SETTLED_S)
+        home_response = north.step("letters", "secret_patients", wait_s=UNTIL_SETTLED_S)
         for tab in tabs[1::2]:
-            tab.goto(f"http://{address}/#/intent/{letters.intent}")
+            tab.goto(f"http://{address}/#/intent/{home_response.intent}")
         for tab in tabs:
             tab.locator("#count", has_text="2 for you").wait_for()
-        for tab, coalition, asked in ((tabs[-1], "home", letters), (tabs[-2], "study", waits)):
+        for tab, coalition, response in (
+            (tabs[-1], "home", home_response),
+            (tabs[-2], "study", study_response),
+        ):
             approve_open_intent(tab)
-            (given,) = north.reader(coalition).get_intent(asked.intent)["approvals"]
-            assert given["state"] == "counts"
+            (approval,) = north.reader(coalition).get_intent(response.intent)["approvals"]
+            assert approval["state"] == "counts"
         for tab in tabs:
             tab.locator("#count", has_text="for you").wait_for(state="detached")
 
-    with launch_browser() as at, at.open_session() as screen:
-        trio.run(screen.run_in_first_tab, look)
-        trio.run(screen.run_in_first_tab, in_tabs)
-        assert [each for each in screen.errors if "409" not in each] == []
+    with launch_browser() as browser, browser.open_session() as session:
+        trio.run(session.run_in_first_tab, check_page)
+        trio.run(session.run_in_first_tab, check_tabs)
+        assert [error for error in session.errors if "409" not in error] == []

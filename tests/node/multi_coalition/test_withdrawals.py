@@ -39,68 +39,78 @@ RELEASED = f"{NORTH}/released"
 POOLED = f"{INSTITUTE}/pooled"
 
 
-def rule(code: str = "without_listed", days: int | None = 0, asset: str = "released") -> str:
+def build_rule(code: str = "without_listed", days: int | None = 0, asset: str = "released") -> str:
     period = "" if days is None else f", within_days={days}"
     return build_asset_rule(
         asset, f'@mode("restrict") @reason("consent") @obliges("{code}(column=id, list=people{period})")'
     )
 
 
-def record(
+def record_version(
     member: StudyMember, asset: str, *inputs: str, people: str | None = None, media_type: str = "text/csv"
 ) -> str:
     """Make a version. Each letter of `people` is one entry of a list."""
-    answer = member.step([OutputSpec(asset, columns=["id"], reversible=True)], *inputs)
-    whole = answer.outputs[0].asset
-    start = member.bridge.start_output(StartRequest(answer.intent, whole, "", copies=True)).start
+    response = member.step([OutputSpec(asset, columns=["id"], reversible=True)], *inputs)
+    qualified_asset = response.outputs[0].asset
+    start = member.bridge.start_output(StartRequest(response.intent, qualified_asset, "", copies=True)).start
     content = b"rows" if people is None else people.encode()
-    form = MaterializationRequest(
-        answer.intent, start, whole, sha256(content).hex(), len(content), media_type, columns=["id"]
+    request = MaterializationRequest(
+        response.intent,
+        start,
+        qualified_asset,
+        sha256(content).hex(),
+        len(content),
+        media_type,
+        columns=["id"],
     )
     if people is not None:
-        form = replace(
-            form, subjects=upload_subject_index(member.bridge, start, "", SubjectSet("id", list(people)))
+        request = replace(
+            request, subjects=upload_subject_index(member.bridge, start, "", SubjectSet("id", list(people)))
         )
-    return member.bridge.record_materialization(form).actuation
+    return member.bridge.record_materialization(request).actuation
 
 
-def why_not(member: StudyMember, asset: str) -> list[str]:
+def list_read_causes(member: StudyMember, asset: str) -> list[str]:
     return [cause.code for cause in member.read(asset).causes]
 
 
 def is_old(member: StudyMember, version: str, coalition: str = "") -> bool:
-    said = member.reader(coalition).list_version_reports(version)["said"]
-    return any(row["counts"] and "out_of_date" in str(row["checks"]) for row in said)
+    reports = member.reader(coalition).list_version_reports(version)["said"]
+    return any(row["counts"] and "out_of_date" in str(row["checks"]) for row in reports)
 
 
-def alone(here: StudyHarness, rules: str) -> StudyMember:
-    north = here.member(NORTH)
-    here.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), rules)
+def create_solo_member(harness: StudyHarness, rules: str) -> StudyMember:
+    north = harness.member(NORTH)
+    harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), rules)
     return north
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_all_members_refuse_outdated_versions_and_their_descendants(
-    here: StudyHarness, *, is_shared: bool
+    study_harness: StudyHarness, *, is_shared: bool
 ) -> None:
     """The rule is for the shared table itself, which has a twin; or for an internal one, which crosses."""
-    north, institute = create_clinic_and_institute(here, rule(asset="released" if is_shared else "cohort"))
-    record(north, "people", people="a")
-    record(north, "cohort")
-    old = record(north, "released", "cohort")
+    north, institute = create_clinic_and_institute(
+        study_harness, build_rule(asset="released" if is_shared else "cohort")
+    )
+    record_version(north, "people", people="a")
+    record_version(north, "cohort")
+    old = record_version(north, "released", "cohort")
     wait_until_truthy(institute.bridge.list_partner_assets)
-    record(institute, "pooled", RELEASED)
-    record(north, "summary", POOLED)
+    record_version(institute, "pooled", RELEASED)
+    record_version(north, "summary", POOLED)
     bundle = north.home.with_name("old.bundle")
 
-    record(north, "people", people="ab")
+    record_version(north, "people", people="ab")
     for member, asset in (
         (north, "released"),
         (institute, RELEASED),
         (institute, "pooled"),
         (north, "summary"),
     ):
-        wait_until_truthy(lambda member=member, asset=asset: why_not(member, asset) == ["out_of_date"])
+        wait_until_truthy(
+            lambda member=member, asset=asset: list_read_causes(member, asset) == ["out_of_date"]
+        )
     refused = institute.step("pooled", RELEASED)
     assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
     refused = north.step("released", POOLED)
@@ -115,11 +125,11 @@ def test_all_members_refuse_outdated_versions_and_their_descendants(
     assert run_comity("verify", bundle, "--roots", roots, "--json", status=0).json["level"] == "re-judged"
 
     # The new version has the same bytes.
-    record(north, "cohort")
-    new = record(north, "released", "cohort")
-    assert [each.actuation for each in wait_until_truthy(institute.bridge.list_partner_assets)] == [new]
-    record(institute, "pooled", RELEASED)
-    assert why_not(institute, "pooled") == []
+    record_version(north, "cohort")
+    new = record_version(north, "released", "cohort")
+    assert [asset.actuation for asset in wait_until_truthy(institute.bridge.list_partner_assets)] == [new]
+    record_version(institute, "pooled", RELEASED)
+    assert list_read_causes(institute, "pooled") == []
 
 
 @pytest.mark.parametrize(
@@ -130,94 +140,98 @@ def test_all_members_refuse_outdated_versions_and_their_descendants(
     ],
 )
 def test_only_list_changes_that_exclude_someone_outdate_versions(
-    here: StudyHarness, code: str, lists: list[str], old: list[bool]
+    study_harness: StudyHarness, code: str, lists: list[str], old: list[bool]
 ) -> None:
-    north = alone(here, rule(code) + rule(code, None, "internal"))
-    made = []
+    north = create_solo_member(study_harness, build_rule(code) + build_rule(code, None, "internal"))
+    versions = []
     for people in lists[:-1]:
-        record(north, "people", people=people)
-        made.append(record(north, "released"))
-    internal = record(north, "internal")
-    record(north, "people", people=lists[-1])
-    assert [is_old(north, each) for each in made] == old
-    assert not is_old(north, internal)
+        record_version(north, "people", people=people)
+        versions.append(record_version(north, "released"))
+    internal_version = record_version(north, "internal")
+    record_version(north, "people", people=lists[-1])
+    assert [is_old(north, version) for version in versions] == old
+    assert not is_old(north, internal_version)
 
 
 def test_withdrawal_period_expires_while_node_is_down(
-    here: StudyHarness, monkeypatch: pytest.MonkeyPatch
+    study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def restart_after(days: float) -> None:
         north.stop()
         now = SystemClock.get_precise_time
         monkeypatch.setattr(BackdatedStartClock, "get_precise_time", lambda self: now(self) + days * DAY_S)
         monkeypatch.setattr(BackdatedStartClock, "now", lambda self: int(self.get_precise_time()))
-        here.start(north)
+        study_harness.start(north)
 
-    north = alone(here, rule("only_listed", 3))
-    record(north, "people", people="ab")
-    first = record(north, "released")
+    north = create_solo_member(study_harness, build_rule("only_listed", 3))
+    record_version(north, "people", people="ab")
+    first = record_version(north, "released")
     # A mistake that is mended within the period has no effect.
-    record(north, "people", people="")
-    record(north, "people", people="abc")
-    second = record(north, "released")
-    record(north, "people", people="ab")
+    record_version(north, "people", people="")
+    record_version(north, "people", people="abc")
+    second = record_version(north, "released")
+    record_version(north, "people", people="ab")
     restart_after(2.9)
     assert not is_old(north, second)
     restart_after(3.1)
     assert (is_old(north, first), is_old(north, second)) == (False, True)
 
 
-def test_rollback_skips_outdated_versions_and_mistaken_report_is_reversible(here: StudyHarness) -> None:
-    north = alone(here, rule("only_listed"))
-    record(north, "people", people="a")
-    old = record(north, "released")
-    faulty = record(north, "faulty")
-    record(north, "summary", "released")
-    record(north, "appended", "released", "faulty")
+def test_rollback_skips_outdated_versions_and_mistaken_report_is_reversible(
+    study_harness: StudyHarness,
+) -> None:
+    north = create_solo_member(study_harness, build_rule("only_listed"))
+    record_version(north, "people", people="a")
+    old = record_version(north, "released")
+    faulty_version = record_version(north, "faulty")
+    record_version(north, "summary", "released")
+    record_version(north, "appended", "released", "faulty")
     # A mark for another cause is no refusal, and does not stand for this one.
-    north.comity("verification", "publish", faulty, "--failed")
+    north.comity("verification", "publish", faulty_version, "--failed")
     wait_until_truthy(lambda: north.get_latest_version("appended")["marks"])
-    assert why_not(north, "appended") == []
-    record(north, "people", people="")
-    wait_until_truthy(lambda: why_not(north, "summary") == why_not(north, "appended") == ["out_of_date"])
+    assert list_read_causes(north, "appended") == []
+    record_version(north, "people", people="")
+    wait_until_truthy(
+        lambda: list_read_causes(north, "summary") == list_read_causes(north, "appended") == ["out_of_date"]
+    )
     (report,) = (row["record"] for row in north.reader().list_version_reports(old)["said"] if row["counts"])
-    record(north, "people", people="a")
+    record_version(north, "people", people="a")
     north.comity("verification", "withdraw", report)
-    wait_until_truthy(lambda: not why_not(north, "summary"))
+    wait_until_truthy(lambda: not list_read_causes(north, "summary"))
 
-    record(north, "people", people="b")
-    record(north, "released")
-    wrong = record(north, "summary", "released")
-    north.comity("verification", "publish", wrong, "--failed")
-    wait_until_truthy(lambda: north.reader().list_version_reports(wrong)["state"] == "quarantined")
-    record(north, "appended", "released", media_type=f"text/csv{OLDER_ROWS_SUFFIX}")
-    wait_until_truthy(lambda: why_not(north, "appended") == ["out_of_date"])
+    record_version(north, "people", people="b")
+    record_version(north, "released")
+    failed_version = record_version(north, "summary", "released")
+    north.comity("verification", "publish", failed_version, "--failed")
+    wait_until_truthy(lambda: north.reader().list_version_reports(failed_version)["state"] == "quarantined")
+    record_version(north, "appended", "released", media_type=f"text/csv{OLDER_ROWS_SUFFIX}")
+    wait_until_truthy(lambda: list_read_causes(north, "appended") == ["out_of_date"])
 
 
-def test_restored_node_outdates_versions_missing_from_its_backup(here: StudyHarness) -> None:
-    north, institute = create_clinic_and_institute(here, rule())
-    record(north, "people", people="a")
+def test_restored_node_outdates_versions_missing_from_its_backup(study_harness: StudyHarness) -> None:
+    north, institute = create_clinic_and_institute(study_harness, build_rule())
+    record_version(north, "people", people="a")
     file = back_up_node(north)
-    record(north, "people", people="")
-    lost = record(north, "released")
+    record_version(north, "people", people="")
+    lost = record_version(north, "released")
     wait_until_truthy(institute.bridge.list_partner_assets)
-    record(institute, "pooled", RELEASED)
+    record_version(institute, "pooled", RELEASED)
     # Records have whole seconds, which have to tell the lost versions from those after the restore.
     second = SystemClock().now()
     wait_until_truthy(lambda: SystemClock().now() > second)
-    restore_node(here, north, file)
+    restore_node(study_harness, north, file)
     wait_until_truthy(lambda: north.reader("study").find_records_by_prefix(lost))
-    record(north, "people", people="ab")
-    wait_until_truthy(lambda: why_not(institute, "pooled") == ["out_of_date"])
+    record_version(north, "people", people="ab")
+    wait_until_truthy(lambda: list_read_causes(institute, "pooled") == ["out_of_date"])
 
 
-def test_older_edition_coalition_is_refused_data_with_withdrawal_period(here: StudyHarness) -> None:
-    north = alone(here, rule() + rule(asset="cohort"))
-    institute = here.member(INSTITUTE)
+def test_older_edition_coalition_is_refused_data_with_withdrawal_period(study_harness: StudyHarness) -> None:
+    north = create_solo_member(study_harness, build_rule() + build_rule(asset="cohort"))
+    institute = study_harness.member(INSTITUTE)
     with use_founding_edition(Edition.THIRD):
-        here.create_coalition("study", [north, institute], STUDY_POLICY)
-    record(north, "people", people="a")
-    record(north, "cohort")
+        study_harness.create_coalition("study", [north, institute], STUDY_POLICY)
+    record_version(north, "people", people="a")
+    record_version(north, "cohort")
     permitted = north.step([OutputSpec("released", columns=["id"])])
     for request in (
         lambda: north.step("pooled", "cohort"),
@@ -230,50 +244,51 @@ def test_older_edition_coalition_is_refused_data_with_withdrawal_period(here: St
 
 @pytest.mark.parametrize("is_pruned_first", [False, True])
 def test_withdrawal_reaches_alliance_regardless_of_when_region_prunes(
-    here: StudyHarness, *, is_pruned_first: bool
+    study_harness: StudyHarness, *, is_pruned_first: bool
 ) -> None:
     """The region cannot know that a result above still descends from its old versions."""
-    clinic = alone(here, rule(asset="cohort"))
-    carrier = here.member("carrier.example")
-    here.create_coalition(
+    clinic = create_solo_member(study_harness, build_rule(asset="cohort"))
+    carrier = study_harness.member("carrier.example")
+    study_harness.create_coalition(
         "region", [carrier, clinic], build_policy_toml({"*/released": "released", "*/pool": "released"})
     )
-    alliance = Alliance.create(here, region := Region("region", [carrier, clinic]))
+    alliance = Alliance.create(study_harness, region := Region("region", [carrier, clinic]))
     institute = alliance.institute
     region.publish_cross_transitions(alliance.id)
-    record(clinic, "people", people="a")
+    record_version(clinic, "people", people="a")
     for is_first in (True, False, False):
-        record(clinic, "cohort")
-        record(clinic, "released", "cohort")
-        record(carrier, "pool", RELEASED)
-        record(carrier, "regional", "pool")
+        record_version(clinic, "cohort")
+        record_version(clinic, "released", "cohort")
+        record_version(carrier, "pool", RELEASED)
+        record_version(carrier, "regional", "pool")
         if is_first:
-            record(institute, "pooled", *alliance.inputs)
+            record_version(institute, "pooled", *alliance.inputs)
     for member in (clinic, carrier) * is_pruned_first:
-        prune_decisions(here, member)
-    assert why_not(institute, "pooled") == []
-    record(clinic, "people", people="ab")
-    wait_until_truthy(lambda: why_not(institute, "pooled") == ["out_of_date"])
+        prune_decisions(study_harness, member)
+    assert list_read_causes(institute, "pooled") == []
+    record_version(clinic, "people", people="ab")
+    wait_until_truthy(lambda: list_read_causes(institute, "pooled") == ["out_of_date"])
     for member in (clinic, carrier):
-        here.restart(member) if is_pruned_first else prune_decisions(here, member)
-        here.wait_until_connected(member, "region")
+        study_harness.restart(member) if is_pruned_first else prune_decisions(study_harness, member)
+        study_harness.wait_until_connected(member, "region")
     for member, name in ((clinic, "home"), (clinic, "region"), (carrier, "region"), (carrier, "alliance")):
         assert not any(
-            b"inputs_stand_again" in said.to_bytes() for said in member.list_records(name, "revocation")
+            b"inputs_stand_again" in revocation.to_bytes()
+            for revocation in member.list_records(name, "revocation")
         )
 
 
 @pytest.mark.quick
-def test_why_does_not_report_tainted_outdated_version_as_valid(here: StudyHarness) -> None:
-    north = alone(here, rule(asset="cohort"))
-    record(north, "people", people="a")
-    record(north, "cohort")
-    record(north, "wards")
-    record(north, "counts", "cohort", "wards")
+def test_why_does_not_report_tainted_outdated_version_as_valid(study_harness: StudyHarness) -> None:
+    north = create_solo_member(study_harness, build_rule(asset="cohort"))
+    record_version(north, "people", people="a")
+    record_version(north, "cohort")
+    record_version(north, "wards")
+    record_version(north, "counts", "cohort", "wards")
     north.comity("verification", "publish", "wards", "--failed", "--check", "bad", status=None)
     wait_until_truthy(lambda: "remains valid" in north.run_for_output("why", "counts", status=None))
-    record(north, "people", people="ab")
-    wait_until_truthy(lambda: why_not(north, "counts") == ["out_of_date"])
+    record_version(north, "people", people="ab")
+    wait_until_truthy(lambda: list_read_causes(north, "counts") == ["out_of_date"])
     first, _, rest = north.run_for_output("why", "counts", status=None).partition("\n")
     assert ("out of date" in first, "tainted" in first) == (True, False), first
     assert ("is out of date (reported" in rest, "remains valid" in rest) == (True, False), rest

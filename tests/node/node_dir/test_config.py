@@ -31,7 +31,7 @@ BOARD = "spiffe://board.example/node/n1"
 DOMAIN = "the organization's domain in lowercase, such as `clinic-north.example`"
 LEAST = f'member = "{MEMBER}"\nnode = "{NODE}"\n'
 KEY = "witness.example+881f36b1+BAepqxMwien3SEHIArRmH7tNiJJrz16JBaTRF6VJv7Do"
-NAMED = f'[[witness.outside]]\nkey = "{KEY}"\nurl = "https://witness.example"\n'
+WITNESS_TOML = f'[[witness.outside]]\nkey = "{KEY}"\nurl = "https://witness.example"\n'
 FULL = Config(
     member=MEMBER,
     node=NODE,
@@ -159,7 +159,7 @@ def test_generated_config_documents_every_key() -> None:
 @pytest.mark.parametrize("url", ["https://a:s3cret@b.example", "http://b.example/s3cret", "b.example/s3cret"])
 def test_error_does_not_leak_secret_in_url(url: str) -> None:
     with pytest.raises(ConfigError, match=r"^node.toml:5: witness.outside\[0].url: ") as caught:
-        parse_config(LEAST + NAMED.replace("https://witness.example", url))
+        parse_config(LEAST + WITNESS_TOML.replace("https://witness.example", url))
     assert "s3cret" not in str(caught.value)
 
 
@@ -248,19 +248,19 @@ def test_error_does_not_leak_secret_in_url(url: str) -> None:
             "my.toml:4: witness.outside[0].url: required key is missing; expected https://",
         ),
         (
-            f"{LEAST}{NAMED}moniter = 1",
+            f"{LEAST}{WITNESS_TOML}moniter = 1",
             "my.toml:6: witness.outside[0].moniter: unknown key; did you mean monitor?",
         ),
         (
-            LEAST + NAMED + NAMED.replace(KEY, "w"),
+            LEAST + WITNESS_TOML + WITNESS_TOML.replace(KEY, "w"),
             "my.toml:7: witness.outside[1].key: expected the witness's verifier key",
         ),
         (
-            LEAST + NAMED.replace(KEY, f"a{KEY}"),
+            LEAST + WITNESS_TOML.replace(KEY, f"a{KEY}"),
             "my.toml:4: witness.outside[0].key: expected the witness's verifier key",
         ),
         (
-            LEAST + NAMED + NAMED,
+            LEAST + WITNESS_TOML + WITNESS_TOML,
             "my.toml:3: witness.outside: list at most 16 witnesses, with no duplicates",
         ),
         ("member = ", "my.toml:1: member: invalid TOML: Invalid value"),

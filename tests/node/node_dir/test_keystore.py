@@ -39,9 +39,9 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("passphrase", [None, PASSPHRASE])
 def test_key_round_trips_through_file(path: Path, passphrase: bytes | None) -> None:
-    made = create_key(path, passphrase=passphrase)
+    created_key = create_key(path, passphrase=passphrase)
     loaded = load_key(path, passphrase=passphrase)
-    assert (loaded.key_id, loaded.public_key) == (made.key_id, made.public_key)
+    assert (loaded.key_id, loaded.public_key) == (created_key.key_id, created_key.public_key)
     assert verify_signature(load_public_key(get_public_key_path(path)), b"message", loaded.sign(b"message"))
     assert is_encrypted(path) == (passphrase is not None)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -52,9 +52,9 @@ def test_key_is_created_from_given_32_byte_seed(path: Path) -> None:
     key = create_key(path, seed=SEED)
     assert key.key_id == SigningKey.from_seed(SEED).key_id
     assert load_seed(path) == SEED
-    for wrong in (b"", SEED[1:]):
+    for invalid_seed in (b"", SEED[1:]):
         with pytest.raises(ConfigError, match="32 bytes"):
-            create_key(path.with_name("other.pem"), seed=wrong)
+            create_key(path.with_name("other.pem"), seed=invalid_seed)
 
 
 def test_key_file_is_standard_pkcs8_pem(path: Path) -> None:
@@ -62,10 +62,10 @@ def test_key_file_is_standard_pkcs8_pem(path: Path) -> None:
     create_key(path, seed=SEED)
     key = ed25519.Ed25519PrivateKey.from_private_bytes(SEED)
     assert path.read_bytes() == key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    stated = json.loads(get_public_key_path(path).read_text())
-    assert stated["suite"] == "ed25519"
-    assert stated["public"] == key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw).hex()
-    assert stated["key_id"] == SigningKey.from_seed(SEED).key_id.hex()
+    public_key_json = json.loads(get_public_key_path(path).read_text())
+    assert public_key_json["suite"] == "ed25519"
+    assert public_key_json["public"] == key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw).hex()
+    assert public_key_json["key_id"] == SigningKey.from_seed(SEED).key_id.hex()
 
 
 def test_passphrase_encrypts_key_file_and_allows_loose_permissions(path: Path) -> None:
@@ -105,8 +105,8 @@ def test_rejects_empty_or_overlong_passphrase(path: Path, passphrase: bytes) -> 
 
 
 def test_passphrase_is_ignored_for_unencrypted_key(path: Path) -> None:
-    made = create_key(path)
-    assert load_key(path, passphrase=PASSPHRASE).key_id == made.key_id
+    created_key = create_key(path)
+    assert load_key(path, passphrase=PASSPHRASE).key_id == created_key.key_id
 
 
 def test_rejects_files_that_are_not_ed25519_private_keys(path: Path) -> None:
@@ -132,14 +132,14 @@ def test_rejects_files_that_are_not_ed25519_private_keys(path: Path) -> None:
 def test_repr_and_errors_do_not_leak_seed_or_passphrase(path: Path) -> None:
     """Neither repr nor any error, with all that it says of its causes, holds seed or passphrase."""
     create_key(path, passphrase=PASSPHRASE, seed=SEED)
-    said = [repr(load_key(path, passphrase=PASSPHRASE)), str(load_key(path, passphrase=PASSPHRASE))]
-    damaged = path.read_bytes().replace(b"M", b"N", 3)
-    for content, passphrase in ((path.read_bytes(), b"wrong horse"), (damaged, PASSPHRASE)):
+    texts = [repr(load_key(path, passphrase=PASSPHRASE)), str(load_key(path, passphrase=PASSPHRASE))]
+    damaged_bytes = path.read_bytes().replace(b"M", b"N", 3)
+    for content, passphrase in ((path.read_bytes(), b"wrong horse"), (damaged_bytes, PASSPHRASE)):
         path.write_bytes(content)
         with pytest.raises(ConfigError) as caught:
             load_key(path, passphrase=passphrase)
-        said += traceback.format_exception(caught.value)
-    text = "".join(line for line in said if not line.lstrip().startswith("File "))
+        texts += traceback.format_exception(caught.value)
+    text = "".join(line for line in texts if not line.lstrip().startswith("File "))
     for secret in (SEED.hex(), SEED.decode("latin1"), "correct horse", "wrong horse", repr(SEED)):
         assert secret not in text
 
@@ -172,8 +172,8 @@ def test_rejects_public_key_file_with_invalid_field(
     path: Path, change: dict[str, object], problem: str
 ) -> None:
     create_key(path)
-    stated = json.loads(get_public_key_path(path).read_text())
-    get_public_key_path(path).write_text(json.dumps({**stated, **change}))
+    public_key_json = json.loads(get_public_key_path(path).read_text())
+    get_public_key_path(path).write_text(json.dumps({**public_key_json, **change}))
     with pytest.raises(ConfigError, match=problem):
         load_public_key(get_public_key_path(path))
 

@@ -19,7 +19,7 @@ from comity.node.node_dir.node_directory import (
 from comity.protocol.errors import ConfigError
 
 
-def mode_of(path: Path) -> int:
+def get_mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
@@ -28,20 +28,20 @@ def test_node_directory_is_accessible_only_to_owner(tmp_path: Path) -> None:
     home.create()
     home.create()
     for folder in (home.path, home.keys, home.tokens, home.logs):
-        assert mode_of(folder) == 0o700
+        assert get_mode(folder) == 0o700
 
 
 def test_git_ignores_node_directory_but_not_surrounding_project(tmp_path: Path) -> None:
-    def seen_by_git() -> list[str]:
-        words = ["git", "-C", str(tmp_path), "status", "--porcelain", "--untracked-files=all"]
-        return subprocess.run(words, capture_output=True, text=True, check=True).stdout.splitlines()
+    def list_git_status() -> list[str]:
+        arguments = ["git", "-C", str(tmp_path), "status", "--porcelain", "--untracked-files=all"]
+        return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout.splitlines()
 
     subprocess.run(["git", "init", "--quiet", str(tmp_path)], check=True)
     (tmp_path / "definitions.py").touch()
     for home in (NodeDirectory(tmp_path / "node"), NodeDirectory(tmp_path)):
         home.create()
         home.get_key_path(ORGANIZATION_KEY).touch()
-        assert seen_by_git() == ["?? definitions.py"]
+        assert list_git_status() == ["?? definitions.py"]
 
 
 def test_directory_with_only_leftover_gitignore_counts_as_empty(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_directory_with_only_leftover_gitignore_counts_as_empty(tmp_path: Path) 
     assert home.is_unused()
     with stage_restore(home) as restored:
         restored.config.touch()
-    assert sorted(each.name for each in home.path.iterdir()) == [
+    assert sorted(path.name for path in home.path.iterdir()) == [
         ".gitignore",
         "keys",
         "logs",
@@ -97,12 +97,12 @@ def test_missing_node_directory_error_suggests_node_init(tmp_path: Path) -> None
 
 def test_path_too_long_for_socket_is_rejected_before_creation(tmp_path: Path) -> None:
     length = SOCKET_BYTES_MAX - len(str(tmp_path)) - len("//node.sock")
-    longest = NodeDirectory(tmp_path / ("x" * length))
-    longest.create()
-    assert len(str(longest.socket)) == SOCKET_BYTES_MAX
+    longest_home = NodeDirectory(tmp_path / ("x" * length))
+    longest_home.create()
+    assert len(str(longest_home.socket)) == SOCKET_BYTES_MAX
     with pytest.raises(ConfigError, match="Choose a shorter path"):
         NodeDirectory(tmp_path / ("x" * (length + 1))).create()
-    assert [path.name for path in tmp_path.iterdir()] == [longest.path.name]
+    assert [path.name for path in tmp_path.iterdir()] == [longest_home.path.name]
 
 
 def test_failure_to_create_node_directory_raises_config_error(tmp_path: Path) -> None:

@@ -37,12 +37,12 @@ CONFIG = Config("north.example", "spiffe://north.example/node/n1")
 SEED = derive_seed("guest")
 
 
-async def echo(*words: Any) -> bytes:
-    return words[-1]
+async def echo(*arguments: Any) -> bytes:
+    return arguments[-1]
 
 
 @pytest.fixture(autouse=True)
-def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def clear_proxy_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (*PROXY_VARIABLES, *map(str.upper, PROXY_VARIABLES)):
         monkeypatch.delenv(name, raising=False)
 
@@ -54,21 +54,22 @@ async def north(nursery: trio.Nursery) -> TransportNode:
     return site
 
 
-def port_of(site: TransportNode) -> int:
+def get_port(site: TransportNode) -> int:
     return parse_address(site.peer.addresses[0])[2]
 
 
-def set_to(place: Path, port: int, password: str = PASSWORD) -> TcpConnector:
-    write_file(place / "proxy.password", f"{password}\n".encode(), replace=True)
+def build_connector(directory: Path, port: int, password: str = PASSWORD) -> TcpConnector:
+    write_file(directory / "proxy.password", f"{password}\n".encode(), replace=True)
     return build_peer_connector(
-        place, replace(CONFIG, proxy=f"http://{USER}@127.0.0.1:{port}", proxy_password_file="proxy.password")
+        directory,
+        replace(CONFIG, proxy=f"http://{USER}@127.0.0.1:{port}", proxy_password_file="proxy.password"),
     )
 
 
 async def test_remote_proxy_is_not_used_for_loopback_address(north: TransportNode, tmp_path: Path) -> None:
     # The password file is missing, so an attempt through the proxy would fail before it connects.
     config = replace(CONFIG, proxy=f"http://{USER}@proxy.invalid:3128", proxy_password_file="missing")
-    async with await build_peer_connector(tmp_path, config)("127.0.0.1", port_of(north)) as stream:
+    async with await build_peer_connector(tmp_path, config)("127.0.0.1", get_port(north)) as stream:
         assert b"/multistream/" in await stream.receive_some()
 
 
@@ -77,40 +78,40 @@ async def test_node_and_invitee_recover_when_proxy_drops_idle_connections(
     north: TransportNode, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     with run_tinyproxy(tmp_path, idle_s=1) as port:
-        way = set_to(tmp_path, port)
+        connector = build_connector(tmp_path, port)
         south = TransportNode(
-            "south", Libp2pTransport(derive_seed("south"), (), echo, Random(1), proxy=way), tuple
+            "south", Libp2pTransport(derive_seed("south"), (), echo, Random(1), proxy=connector), tuple
         )
         north.transport.set_peers([Peer(south.name, south.key)])
         south.transport.set_peers([north.peer])
         events = south.transport.subscribe()
-        async with connect_to_inviter(SEED, north.key, north.peer.addresses, proxy=way) as ask:
+        async with connect_to_inviter(SEED, north.key, north.peer.addresses, proxy=connector) as send_request:
             await nursery.start(south.run)
             with trio.fail_after(4 * DEADLINE_S):
                 assert [(await events.receive()).up for _ in range(3)] == [True, False, True]
             assert await south.request_cosignature(north, b"again") == b"again"
-            assert await ask(b"again", timeout_s=DEADLINE_S) == b"again"
+            assert await send_request(b"again", timeout_s=DEADLINE_S) == b"again"
 
 
 async def test_proxy_refusal_error_explains_cause(north: TransportNode, tmp_path: Path) -> None:
-    with run_tinyproxy(tmp_path, connect_ports=[port_of(north)]) as port:
+    with run_tinyproxy(tmp_path, connect_ports=[get_port(north)]) as port:
         with pytest.raises(ProxyError, match=r"status 403 when connecting to 127.0.0.1:1: the proxy blocks"):
-            await set_to(tmp_path, port)("127.0.0.1", 1)
+            await build_connector(tmp_path, port)("127.0.0.1", 1)
         with pytest.raises(ProxyError, match=r"status 407 .* username and password"):
             await build_peer_connector(tmp_path, replace(CONFIG, proxy=f"http://127.0.0.1:{port}"))(
-                "127.0.0.1", port_of(north)
+                "127.0.0.1", get_port(north)
             )
         with pytest.raises(InviteeRequestError, match=r"status 40[17] .* username and password"):
             async with connect_to_inviter(
-                SEED, north.key, north.peer.addresses, proxy=set_to(tmp_path, port, "wrong")
+                SEED, north.key, north.peer.addresses, proxy=build_connector(tmp_path, port, "wrong")
             ):
                 pass
     with pytest.raises(ProxyError, match="is unreachable"):
-        await set_to(tmp_path, port)("127.0.0.1", 1)
+        await build_connector(tmp_path, port)("127.0.0.1", 1)
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("response", "expected"),
     [
         (b"", "did not respond within 0.2 s"),
         (b"HTTP/1.1 200 OK\r\n\r\n<html>", "no node responded through the tunnel"),
@@ -124,22 +125,22 @@ async def test_proxy_refusal_error_explains_cause(north: TransportNode, tmp_path
     ids=["silent", "inspecting", "garbage", "endless", "echo"],
 )
 async def test_silent_or_malformed_proxy_response_is_reported_without_password(
-    answer: bytes, said: str, nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    response: bytes, expected: str, nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def serve(stream: trio.SocketStream) -> None:
-        await stream.send_all(answer)
+        await stream.send_all(response)
         await trio.sleep_forever()
 
     monkeypatch.setattr(http_proxy, "RESPONSE_HEADER_BYTES_MAX", 100)
-    if not answer:
+    if not response:
         monkeypatch.setattr(http_proxy, "PROXY_TIMEOUT_S", 0.2)
     listeners: Any = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
-    with pytest.raises(ProxyError, match=said) as caught:
-        await set_to(tmp_path, listeners[0].socket.getsockname()[1])("::1", 1)
+    with pytest.raises(ProxyError, match=expected) as caught:
+        await build_connector(tmp_path, listeners[0].socket.getsockname()[1])("::1", 1)
     assert PASSWORD not in str(caught.value)
 
 
-class Names:
+class FakeResolver:
     """A resolver that knows `near.example`, never answers for `dropped.example`, and knows no other name."""
 
     async def getaddrinfo(self, host: bytes, port: int, *_: Any) -> Any:
@@ -153,34 +154,39 @@ class Names:
 async def test_environment_proxy_is_used_only_if_direct_connection_fails(
     north: TransportNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def reach(host: str) -> None:
-        address = f"/dns4/{host}/tcp/{port_of(north)}"
+    async def connect_via_host(host: str) -> None:
+        address = f"/dns4/{host}/tcp/{get_port(north)}"
         async with connect_to_inviter(
             SEED, north.key, [address], proxy=build_peer_connector(tmp_path, CONFIG)
         ):
             pass
 
-    trio.socket.set_custom_hostname_resolver(Names())  # type: ignore[arg-type]
-    places = {f"{host}.example:{port_of(north)}": port_of(north) for host in ("far", "dropped")}
-    with run_proxy(places) as running:
-        monkeypatch.setenv("HTTPS_PROXY", running.url)
+    trio.socket.set_custom_hostname_resolver(FakeResolver())  # type: ignore[arg-type]
+    ports_by_address = {f"{host}.example:{get_port(north)}": get_port(north) for host in ("far", "dropped")}
+    with run_proxy(ports_by_address) as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", proxy.url)
         monkeypatch.setattr(http_proxy, "HEAD_START_S", 60)
-        await reach("near.example")
-        await reach("far.example")
+        await connect_via_host("near.example")
+        await connect_via_host("far.example")
         monkeypatch.setattr(http_proxy, "HEAD_START_S", 0.01)
-        await reach("dropped.example")
-        assert running.asked == [(f"CONNECT {place} HTTP/1.1", "Basic dXNlcjpwQHNz") for place in places]
+        await connect_via_host("dropped.example")
+        assert proxy.asked == [
+            (f"CONNECT {address} HTTP/1.1", "Basic dXNlcjpwQHNz") for address in ports_by_address
+        ]
         monkeypatch.setenv("NO_PROXY", ".example")
         with pytest.raises(InviteeRequestError, match="could not connect"):
-            await reach("far.example")
+            await connect_via_host("far.example")
     monkeypatch.delenv("NO_PROXY")
-    for malformed in (f"socks5://{USER}:{PASSWORD}@127.0.0.1:1", f"http://{USER}:12/{PASSWORD}@127.0.0.1:1"):
-        monkeypatch.setenv("HTTPS_PROXY", malformed)
-        await reach("near.example")
+    for malformed_url in (
+        f"socks5://{USER}:{PASSWORD}@127.0.0.1:1",
+        f"http://{USER}:12/{PASSWORD}@127.0.0.1:1",
+    ):
+        monkeypatch.setenv("HTTPS_PROXY", malformed_url)
+        await connect_via_host("near.example")
         with pytest.raises(
             InviteeRequestError, match=r"HTTPS_PROXY must be a proxy URL in the format http://HOST:PORT\.$"
         ):
-            await reach("far.example")
+            await connect_via_host("far.example")
 
 
 def test_password_in_proxy_url_is_rejected_and_not_echoed(tmp_path: Path) -> None:
@@ -195,8 +201,8 @@ def test_password_in_proxy_url_is_rejected_and_not_echoed(tmp_path: Path) -> Non
 async def test_wrong_proxy_password_is_reported_and_fix_needs_no_restart(tmp_path: Path) -> None:
     first, second = create_coalition(tmp_path, FOUR_MEMBERS[:2]).values()
     with run_tinyproxy(tmp_path) as port:
-        async with open_node_group() as here:
-            reachable = (await here.start(first, make_transport=create_libp2p_transport)).ready
+        async with open_node_group() as node_group:
+            reachable = (await node_group.start(first, make_transport=create_libp2p_transport)).ready
             config = replace(
                 read_config(second.config),
                 proxy=f"http://{USER}@127.0.0.1:{port}",
@@ -204,12 +210,12 @@ async def test_wrong_proxy_password_is_reported_and_fix_needs_no_restart(tmp_pat
                 peers={reachable.node: reachable.addresses},
             )
             write_config(second.config, config, replace=True)
-            set_to(second.path, port, "not-this-one")
-            house = await here.start(second, make_transport=create_libp2p_transport)
-            status = await house.wait_for_status(lambda status: "username and password" in json.dumps(status))
+            build_connector(second.path, port, "not-this-one")
+            node = await node_group.start(second, make_transport=create_libp2p_transport)
+            status = await node.wait_for_status(lambda status: "username and password" in json.dumps(status))
             findings = await trio.to_thread.run_sync(run_doctor, second, SystemClock(), {})
             assert "username and password" in repr(findings)
             for secret in ("not-this-one", base64.b64encode(f"{USER}:not-this-one".encode()).decode()):
                 assert secret not in repr((status, findings))
-            set_to(second.path, port)
-            await house.wait_for_status(lambda status: status["reachable"] == 2)
+            build_connector(second.path, port)
+            await node.wait_for_status(lambda status: status["reachable"] == 2)

@@ -41,9 +41,9 @@ def test_read_enforces_size_limit_and_does_not_block_on_fifo(tmp_path: Path) -> 
     with pytest.raises(ConfigError, match="size limit of 2 bytes"):
         read_file(tmp_path / "f", 2)
     os.mkfifo(tmp_path / "pipe")
-    for wrong in ("pipe", "."):
+    for invalid_name in ("pipe", "."):
         with pytest.raises(ConfigError, match=r"not a regular file|could not be read"):
-            read_file(tmp_path / wrong, 2)
+            read_file(tmp_path / invalid_name, 2)
     with pytest.raises(ConfigError, match="absent could not be read: No such file"):
         read_file(tmp_path / "absent", 2)
 
@@ -85,10 +85,10 @@ for dies_at in range(1, 50):
 @pytest.mark.slow
 def test_write_is_atomic_when_writer_is_killed(tmp_path: Path) -> None:
     """Killed before each of its calls to the system in turn."""
-    said = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", DYING, str(tmp_path / "f")], capture_output=True, text=True, check=True
     )
-    states = said.stdout.split()
+    states = result.stdout.split()
     assert set(states) == {"old", "new"}
     assert states == sorted(states, reverse=True)
     assert len(states) > 6

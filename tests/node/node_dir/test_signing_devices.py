@@ -25,12 +25,12 @@ MESSAGE = bytes(range(256)) * 32
 
 
 @pytest.fixture(autouse=True)
-def _own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _isolated_state_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
-def token(place: Path, monkeypatch: pytest.MonkeyPatch, suite: str = "p256") -> str:
-    address, variables = make_token(place, suite)
+def create_token(directory: Path, monkeypatch: pytest.MonkeyPatch, suite: str = "p256") -> str:
+    address, variables = make_token(directory, suite)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     return address
@@ -39,7 +39,7 @@ def token(place: Path, monkeypatch: pytest.MonkeyPatch, suite: str = "p256") -> 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("suite", ["p256", "ed25519"])
 def test_token_signs_with_pin_from_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suite: str) -> None:
-    token(tmp_path, monkeypatch, suite)
+    create_token(tmp_path, monkeypatch, suite)
     monkeypatch.setenv("COMITY_PIN", "the file comes first")
     (tmp_path / "pin").touch(0o600)
     (tmp_path / "pin").write_text(f"{PIN}\n")
@@ -52,12 +52,15 @@ def test_token_signs_with_pin_from_file(tmp_path: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 def test_token_errors_explain_why_signing_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    address = token(tmp_path, monkeypatch)
-    made = ("node", "init", "--member", "north.example", tmp_path / "home", "--organization-key")
-    assert "no matching token" in run_comity(*made, address.replace("=comity", "=other"), status=3).errors
-    assert "does not exist" in run_comity(*made, f"{address}.1", status=2).errors
+    address = create_token(tmp_path, monkeypatch)
+    init_command = ("node", "init", "--member", "north.example", tmp_path / "home", "--organization-key")
+    assert (
+        "no matching token"
+        in run_comity(*init_command, address.replace("=comity", "=other"), status=3).errors
+    )
+    assert "does not exist" in run_comity(*init_command, f"{address}.1", status=2).errors
     monkeypatch.delenv("COMITY_PIN")
-    assert "requires a PIN" in run_comity(*made, address, status=2).errors
+    assert "requires a PIN" in run_comity(*init_command, address, status=2).errors
     assert not (tmp_path / "home").exists()
     monkeypatch.setenv("COMITY_PIN", "guessed")
     device = SigningDevice(address)
@@ -88,17 +91,17 @@ def test_invalid_key_address_is_not_echoed_and_creates_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    said = run_comity(
+    result = run_comity(
         "node", "init", "--member", "north.example", "home", "--organization-key", address, status=2
     )
-    assert "address" in said.errors
-    assert "hidden" not in said.errors
+    assert "address" in result.errors
+    assert "hidden" not in result.errors
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("suite", "then"),
+    ("suite", "postprocess"),
     [
         ("p256", ""),
         ("p256", "| base64"),
@@ -107,20 +110,22 @@ def test_invalid_key_address_is_not_echoed_and_creates_no_files(
         ("ed25519", "| base64 -w0 | sed s/^/vault:v12:/"),
     ],
 )
-def test_accepts_signature_formats_of_common_key_services(tmp_path: Path, suite: str, then: str) -> None:
-    device = SigningDevice(make_key_service(tmp_path / "service", suite, then).address)
+def test_accepts_signature_formats_of_common_key_services(
+    tmp_path: Path, suite: str, postprocess: str
+) -> None:
+    device = SigningDevice(make_key_service(tmp_path / "service", suite, postprocess).address)
     # Half of the signatures of openssl have a high s.
     for _ in range(6 if suite == "p256" else 1):
         assert verify_signature(device.public_key, MESSAGE, device.sign(MESSAGE))
 
 
 def test_rejects_signature_from_different_key(tmp_path: Path) -> None:
-    own, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
+    own_service, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
     (tmp_path / "shown.json").write_text(run_comity("key", "show", other.address, "--json").output)
     assert load_public_key(tmp_path / "shown.json") == load_public_key(other.place / "public.pem")
     with pytest.raises(ConfigError, match="not a valid signature by key"):
         SigningDevice("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
-    assert own.calls == 1
+    assert own_service.calls == 1
 
 
 def test_p256_key_is_rejected_for_credential_holder(tmp_path: Path) -> None:
@@ -138,11 +143,11 @@ def test_hung_signing_command_is_killed_with_its_children(
     (service.place / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
     monkeypatch.setattr("comity.node.node_dir.signing_devices.WAIT_NOTICE_AFTER_S", 0)
-    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe_reader:  # noqa: PTH123
         with pytest.raises(DeviceError, match="timed out after 1 s"):
             SigningDevice(service.address).sign(MESSAGE)
-        os.set_blocking(held.fileno(), True)
-        assert held.read() == b""
+        os.set_blocking(pipe_reader.fileno(), True)
+        assert pipe_reader.read() == b""
     assert capsys.readouterr().err == "comity: waiting up to 1 s for command:sh\n"
 
 
@@ -170,13 +175,13 @@ def test_record_id_is_deterministic_until_salt_secret_is_lost(tmp_path: Path) ->
         tmp_path, "north.example", organization_key=make_key_service(tmp_path / "service").address
     )
 
-    def written(at: NodeDirectory) -> bytes:
-        author = create_signing_context(at).load_organization_identity(None, bytes(32))
+    def sign_record(node_dir: NodeDirectory) -> bytes:
+        author = create_signing_context(node_dir).load_organization_identity(None, bytes(32))
         return author.create_record(
             "suspension", Suspension(NO_SALT, "suspended", 9), 1, subject=(bytes(32),)
         ).id
 
-    first = written(home)
-    assert written(home) == first
+    first = sign_record(home)
+    assert sign_record(home) == first
     home.salt_secret.unlink()
-    assert first != written(home) == written(home)
+    assert first != sign_record(home) == sign_record(home)

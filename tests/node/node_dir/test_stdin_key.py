@@ -30,7 +30,7 @@ def folder() -> Iterator[Path]:
 def run_shell(folder: Path, line: str, status: int = 0, stdin: int = subprocess.DEVNULL) -> str:
     environment = build_clean_environment(COMITY_HOME=str(folder / "home"), HOME=str(folder))
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
-    done = subprocess.run(
+    result = subprocess.run(
         ["/bin/sh", "-c", line],
         cwd=folder,
         env=environment,
@@ -40,8 +40,8 @@ def run_shell(folder: Path, line: str, status: int = 0, stdin: int = subprocess.
         timeout=60,
         check=False,
     )
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    assert result.returncode == status, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("name", ["key", "encrypted"])

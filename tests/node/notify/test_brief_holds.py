@@ -23,16 +23,16 @@ async def test_hold_with_reachable_members_is_reported_only_if_it_lasts(
     def decline(_: Voter, vote_request: Any) -> SendDecline:
         return SendDecline(vote_request.id, "epoch_changing")
 
-    world = MemoryCoalition()
+    coalition = MemoryCoalition()
     sent = list[Any]()
     webhook: Any = SimpleNamespace(enqueue=lambda message, _: sent.append(message["event"]))
     unused: Any = SimpleNamespace(member=NORTH, node="n1")
-    async with run_virtual_nodes(world) as nodes:
+    async with run_virtual_nodes(coalition) as nodes:
         notifier = Notifier(nodes[NORTH].service, unused, unused, str)
         monkeypatch.setattr(notifier._health, "is_poll_due", lambda _: False)
         monkeypatch.setattr(Voter, "_build_context_or_decline", decline)
-        held = await submit_and_wait(nodes[NORTH], world, build_step_request("plain/a"))
-        assert held.outcome == "held"
+        held_response = await submit_and_wait(nodes[NORTH], coalition, build_step_request("plain/a"))
+        assert held_response.outcome == "held"
         await notifier._queue_notifications(webhook)
         assert sent == []
         for _ in range(int(BRIEF_HOLD_S) + 5):

@@ -20,10 +20,10 @@ def build_event(kind, name, count=1):
         "intent": "ab12",
         "standing": name,
         "requester": name,
-        "assets": [{"asset": each} for each in names],
-        "causes": [{"code": each} for each in names],
+        "assets": [{"asset": name} for name in names],
+        "causes": [{"code": name} for name in names],
         "needs": [],
-        "problems": [{"check": each} for each in names],
+        "problems": [{"check": name} for name in names],
         "version": None,
         "page": PAGE,
     }

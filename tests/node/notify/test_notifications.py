@@ -64,7 +64,7 @@ SECRET = b"s" * 40
 
 
 @pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tried again at once."""
     monkeypatch.setattr("comity.node.notify.webhook.PAUSE_S_MIN", 0.01)
     monkeypatch.setattr("comity.node.notify.webhook.PAUSE_S_MAX", 0.01)
@@ -73,169 +73,173 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 # What is new between two looks
 
 
-def row(intent: str, standing: str = "deferred", *needs: str) -> dict[str, Any]:
-    return {"intent": intent, "standing": standing, "needs": [{"code": n, "message": n} for n in needs]}
+def build_row(intent: str, status: str = "deferred", *needs: str) -> dict[str, Any]:
+    return {"intent": intent, "standing": status, "needs": [{"code": n, "message": n} for n in needs]}
 
 
-def look(*rows: dict[str, Any], **more: Any) -> NotificationSnapshot:
-    return NotificationSnapshot({each["intent"]: each for each in rows}, **more)
+def build_snapshot(*rows: dict[str, Any], **more: Any) -> NotificationSnapshot:
+    return NotificationSnapshot({row["intent"]: row for row in rows}, **more)
 
 
-def events(teller: IntentChangeDetector, now: NotificationSnapshot) -> list[tuple[str, str]]:
-    return [(each.event, each.row["intent"]) for each in teller.detect_changes(now)]
+def list_events(detector: IntentChangeDetector, now: NotificationSnapshot) -> list[tuple[str, str]]:
+    return [(change.event, change.row["intent"]) for change in detector.detect_changes(now)]
 
 
 def test_waiting_intent_notifies_once_and_again_when_needs_change() -> None:
-    teller = IntentChangeDetector()
-    assert events(teller, look(row("a", "deferred", "approval"))) == [("waits", "a")]
-    assert events(teller, look(row("a", "deferred", "approval"))) == []
+    detector = IntentChangeDetector()
+    assert list_events(detector, build_snapshot(build_row("a", "deferred", "approval"))) == [("waits", "a")]
+    assert list_events(detector, build_snapshot(build_row("a", "deferred", "approval"))) == []
     # On its way again it is neither settled nor new.
-    assert events(teller, look(voting=frozenset({"a"}))) == []
-    assert events(teller, look(row("a", "deferred", "approval"))) == []
-    assert events(teller, look(row("a", "deferred", "consent"))) == [("waits", "a")]
-    assert events(teller, look(row("a", "held"))) == [("held", "a")]
-    settled = look(settled={"a": row("a", "permitted")})
-    assert events(teller, settled) == [("decided", "a")]
-    assert events(teller, settled) == []
+    assert list_events(detector, build_snapshot(voting=frozenset({"a"}))) == []
+    assert list_events(detector, build_snapshot(build_row("a", "deferred", "approval"))) == []
+    assert list_events(detector, build_snapshot(build_row("a", "deferred", "consent"))) == [("waits", "a")]
+    assert list_events(detector, build_snapshot(build_row("a", "held"))) == [("held", "a")]
+    settled_snapshot = build_snapshot(settled={"a": build_row("a", "permitted")})
+    assert list_events(detector, settled_snapshot) == [("decided", "a")]
+    assert list_events(detector, settled_snapshot) == []
 
 
 def test_decline_notifies_once_per_reason() -> None:
-    def declined(*reasons: str) -> dict[str, Any]:
+    def build_declined_row(*reasons: str) -> dict[str, Any]:
         causes = [
-            {"code": "approval_declined", "message": f"declined by somebody: {each}"} for each in reasons
+            {"code": "approval_declined", "message": f"declined by somebody: {reason}"} for reason in reasons
         ]
-        return row("a", "deferred", "approval") | {"causes": causes}
+        return build_row("a", "deferred", "approval") | {"causes": causes}
 
-    teller = IntentChangeDetector()
-    assert events(teller, look(declined())) == [("waits", "a")]
-    assert events(teller, look(declined("early"))) == [("declined", "a")]
-    assert events(teller, look(declined("early"))) == []
-    assert events(teller, look(declined("late", "early"))) == [("declined", "a")]
+    detector = IntentChangeDetector()
+    assert list_events(detector, build_snapshot(build_declined_row())) == [("waits", "a")]
+    assert list_events(detector, build_snapshot(build_declined_row("early"))) == [("declined", "a")]
+    assert list_events(detector, build_snapshot(build_declined_row("early"))) == []
+    assert list_events(detector, build_snapshot(build_declined_row("late", "early"))) == [("declined", "a")]
     # Taken back: nobody has to do anything.
-    assert events(teller, look(declined("late"))) == []
+    assert list_events(detector, build_snapshot(build_declined_row("late"))) == []
 
 
 def test_intent_approved_elsewhere_is_dropped_without_notification() -> None:
-    teller = IntentChangeDetector()
-    events(teller, look(row("a")))
-    assert len(teller.reported_intents) == 1
-    assert events(teller, look()) == []
-    assert len(teller.reported_intents) == 0
+    detector = IntentChangeDetector()
+    list_events(detector, build_snapshot(build_row("a")))
+    assert len(detector.reported_intents) == 1
+    assert list_events(detector, build_snapshot()) == []
+    assert len(detector.reported_intents) == 0
 
 
 def test_refusal_from_before_startup_sends_no_notification() -> None:
-    teller = IntentChangeDetector()
-    assert events(teller, look(refused={"old": row("old", "refused")})) == []
-    both = {"old": row("old", "refused"), "new": row("new", "refused")}
-    assert events(teller, look(refused=both)) == [("refused", "new")]
-    assert events(teller, look(refused=both)) == []
+    detector = IntentChangeDetector()
+    assert list_events(detector, build_snapshot(refused={"old": build_row("old", "refused")})) == []
+    settled_rows = {"old": build_row("old", "refused"), "new": build_row("new", "refused")}
+    assert list_events(detector, build_snapshot(refused=settled_rows)) == [("refused", "new")]
+    assert list_events(detector, build_snapshot(refused=settled_rows)) == []
 
 
 def test_refusal_of_waiting_intent_sends_only_decided_event() -> None:
-    teller = IntentChangeDetector()
-    events(teller, look(row("a")))
-    refused = row("a", "refused")
-    assert events(teller, look(refused={"a": refused}, settled={"a": refused})) == [("decided", "a")]
-    assert events(teller, look(refused={"a": refused})) == []
+    detector = IntentChangeDetector()
+    list_events(detector, build_snapshot(build_row("a")))
+    refused = build_row("a", "refused")
+    assert list_events(detector, build_snapshot(refused={"a": refused}, settled={"a": refused})) == [
+        ("decided", "a")
+    ]
+    assert list_events(detector, build_snapshot(refused={"a": refused})) == []
 
 
 def test_notification_history_is_bounded() -> None:
-    teller = IntentChangeDetector()
-    teller.detect_changes(look(*(row(str(i)) for i in range(REMEMBERED_MAX + 5))))
-    assert len(teller.reported_intents) == REMEMBERED_MAX
+    detector = IntentChangeDetector()
+    detector.detect_changes(build_snapshot(*(build_row(str(i)) for i in range(REMEMBERED_MAX + 5))))
+    assert len(detector.reported_intents) == REMEMBERED_MAX
 
 
 # A receiver
 
 
-async def delivers(url: str, *wanted: str, events: Iterable[Any] = (1,)) -> None:
+async def deliver_events(url: str, *expected: str, list_events: Iterable[Any] = (1,)) -> None:
     """Send events to a webhook, and wait for these results."""
     results: list[str] = []
     webhook = Webhook(url, SECRET, results.append)
     wait = PollTimer(DEADLINE_S)
-    for event in events:
+    for event in list_events:
         webhook.enqueue(event)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(webhook.deliver)
-        while results != list(wanted):
-            assert len(results) <= len(wanted), results
+        while results != list(expected):
+            assert len(results) <= len(expected), results
             await wait.pause_async(results)
         nursery.cancel_scope.cancel()
 
 
 async def test_webhook_payload_has_hmac_signature() -> None:
-    with run_receiver() as mine:
-        await delivers(mine.url, "sent", events=[{"event": "waits"}])
-        headers, body = mine.told.get(timeout=DEADLINE_S)
-    at, code = (part.partition("=")[2] for part in headers["Comity-Signature"].split(","))
-    expected = hmac.new(SECRET, f"{at}.".encode() + body, hashlib.sha256).hexdigest()
+    with run_receiver() as receiver:
+        await deliver_events(receiver.url, "sent", list_events=[{"event": "waits"}])
+        headers, body = receiver.told.get(timeout=DEADLINE_S)
+    timestamp, code = (part.partition("=")[2] for part in headers["Comity-Signature"].split(","))
+    expected = hmac.new(SECRET, f"{timestamp}.".encode() + body, hashlib.sha256).hexdigest()
     assert code == expected
     assert headers["Content-Type"] == "application/json"
     assert json.loads(body) == {"event": "waits"}
 
 
-async def test_webhook_retries_when_receiver_is_unavailable(quick: None) -> None:
-    with run_receiver(503, 429, 500) as mine:
-        await delivers(mine.url, "sent")
-        assert mine.asked == 4
+async def test_webhook_retries_when_receiver_is_unavailable(fast_retries: None) -> None:
+    with run_receiver(503, 429, 500) as receiver:
+        await deliver_events(receiver.url, "sent")
+        assert receiver.asked == 4
 
 
 @pytest.mark.slow
-async def test_webhook_honors_retry_after_up_to_limit(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_webhook_honors_retry_after_up_to_limit(
+    fast_retries: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("comity.node.notify.webhook.RETRY_AFTER_S_MAX", 0.3)
-    began = time.monotonic()
-    with run_receiver(429, 503, retry_after="86400") as mine:
-        await delivers(mine.url, "sent")
-    assert time.monotonic() - began >= 0.6
+    start_time = time.monotonic()
+    with run_receiver(429, 503, retry_after="86400") as receiver:
+        await deliver_events(receiver.url, "sent")
+    assert time.monotonic() - start_time >= 0.6
 
 
 def test_parses_retry_after_header() -> None:
-    soon = format_datetime(datetime.now(UTC) + timedelta(seconds=100), usegmt=True)
-    assert 90 < parse_retry_after(soon) <= 100
-    said = ["7", "0", "999999999", "", "soon", "-5", "Wed, 21 Oct 2015 07:28:00 GMT"]
-    assert [parse_retry_after(each) for each in said] == [7, 0, RETRY_AFTER_S_MAX, 0, 0, 0, 0]
+    future_date = format_datetime(datetime.now(UTC) + timedelta(seconds=100), usegmt=True)
+    assert 90 < parse_retry_after(future_date) <= 100
+    header_values = ["7", "0", "999999999", "", "soon", "-5", "Wed, 21 Oct 2015 07:28:00 GMT"]
+    assert [parse_retry_after(header) for header in header_values] == [7, 0, RETRY_AFTER_S_MAX, 0, 0, 0, 0]
 
 
 @pytest.mark.slow
-async def test_webhook_is_delivered_through_proxy(place: Path, quick: None) -> None:
+async def test_webhook_is_delivered_through_proxy(temp_dir: Path, fast_retries: None) -> None:
     with (
-        run_receiver(prepare=lambda server: enable_tls(server, place, "2001:db8::1")) as mine,
-        run_proxy({"[2001:db8::1]:443": int(mine.url.rpartition(":")[2])}) as between,
-        use_proxy_environment(between.url, SSL_CERT_FILE=str(place / "server.pem")),
+        run_receiver(prepare=lambda server: enable_tls(server, temp_dir, "2001:db8::1")) as receiver,
+        run_proxy({"[2001:db8::1]:443": int(receiver.url.rpartition(":")[2])}) as proxy,
+        use_proxy_environment(proxy.url, SSL_CERT_FILE=str(temp_dir / "server.pem")),
     ):
-        await delivers("https://[2001:db8::1]/hook", "sent")
-        headers, _ = mine.told.get(timeout=DEADLINE_S)
+        await deliver_events("https://[2001:db8::1]/hook", "sent")
+        headers, _ = receiver.told.get(timeout=DEADLINE_S)
         assert headers["Host"] == "[2001:db8::1]"
         assert "Proxy-Authorization" not in headers
         # A proxy is not asked for this machine, and a wrong one is reported at once.
-        await delivers("http://[::1]:1", *["failed"])
-        assert len(between.asked) == 1
+        await deliver_events("http://[::1]:1", *["failed"])
+        assert len(proxy.asked) == 1
     with use_proxy_environment("socks5://127.0.0.1:1"):
-        await delivers("https://alerts.example", "failed")
+        await deliver_events("https://alerts.example", "failed")
 
 
 async def test_endless_responses_time_out_without_exhausting_threads(
-    quick: None, monkeypatch: pytest.MonkeyPatch
+    fast_retries: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise each such answer would keep a thread, and nobody would be told anything once there is none left."""
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)
-    with run_receiver(*[100] * THREADS_MAX) as mine:
-        await delivers(mine.url, "sent")
-        assert mine.asked > THREADS_MAX
+    with run_receiver(*[100] * THREADS_MAX) as receiver:
+        await deliver_events(receiver.url, "sent")
+        assert receiver.asked > THREADS_MAX
 
 
-async def test_client_error_or_redirect_is_not_retried(quick: None) -> None:
-    with run_receiver(400, 302) as mine:
-        await delivers(mine.url, "failed", "failed", "sent", events=range(3))
-        assert mine.asked == 3
-        assert json.loads(mine.told.get(timeout=DEADLINE_S)[1]) == 2
+async def test_client_error_or_redirect_is_not_retried(fast_retries: None) -> None:
+    with run_receiver(400, 302) as receiver:
+        await deliver_events(receiver.url, "failed", "failed", "sent", list_events=range(3))
+        assert receiver.asked == 3
+        assert json.loads(receiver.told.get(timeout=DEADLINE_S)[1]) == 2
 
 
 @pytest.mark.slow
-async def test_webhook_gives_up_after_max_attempts(quick: None) -> None:
-    with run_receiver(*[500] * ATTEMPTS_MAX) as mine:
-        await delivers(mine.url, "failed")
-        assert mine.asked == ATTEMPTS_MAX
+async def test_webhook_gives_up_after_max_attempts(fast_retries: None) -> None:
+    with run_receiver(*[500] * ATTEMPTS_MAX) as receiver:
+        await deliver_events(receiver.url, "failed")
+        assert receiver.asked == ATTEMPTS_MAX
 
 
 async def test_full_queue_drops_oldest_event() -> None:
@@ -263,21 +267,24 @@ def with_webhook(home: NodeDirectory, url: str) -> None:
     secret.write_bytes(SECRET)
     secret.chmod(0o600)
     config = read_config(home.config)
-    wanted = replace(config, notify_webhook=url, notify_secret_file="webhook.secret")
-    write_config(home.config, wanted, replace=True)
+    webhook_config = replace(config, notify_webhook=url, notify_secret_file="webhook.secret")
+    write_config(home.config, webhook_config, replace=True)
 
 
 @pytest.mark.slow
-async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) -> None:
-    words = {"dpo": "An officer reads what leaves the clinic.", "never": "Nobody makes lists of patients."}
-    homes = create_coalition(place, (NORTH, SOUTH), policy=build_policy_body(sentences=words))
-    with run_receiver() as north_told, run_receiver() as south_told:
-        enable_web_ui(homes[SOUTH])
-        with_webhook(homes[NORTH], north_told.url)
-        with_webhook(homes[SOUTH], south_told.url)
-        async with run_connected_nodes(homes) as houses:
-            north = houses[NORTH]
-            south = houses[SOUTH]
+async def test_nodes_notify_about_pending_approval_and_its_outcome(temp_dir: Path) -> None:
+    sentences = {
+        "dpo": "An officer reads what leaves the clinic.",
+        "never": "Nobody makes lists of patients.",
+    }
+    node_dirs = create_coalition(temp_dir, (NORTH, SOUTH), policy=build_policy_body(sentences=sentences))
+    with run_receiver() as north_receiver, run_receiver() as south_receiver:
+        enable_web_ui(node_dirs[SOUTH])
+        with_webhook(node_dirs[NORTH], north_receiver.url)
+        with_webhook(node_dirs[SOUTH], south_receiver.url)
+        async with run_connected_nodes(node_dirs) as nodes:
+            north = nodes[NORTH]
+            south = nodes[SOUTH]
             await publish_automation_credential(north)
             await materialize_output(
                 north,
@@ -286,47 +293,57 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
                 ),
                 b"p",
             )
-            asked = await submit_step(north, build_pooled_step_request())
-            said = await north_told.receive_json()
-            assert (said["event"], said["intent"], said["of"]) == ("waits", asked.intent, NORTH)
-            assert [need["code"] for need in said["needs"]] == ["approval"]
-            assert [cause["message"] for cause in said["causes"]] == [words["dpo"]]
-            assert said["assets"][0]["asset"] == f"{NORTH}/pooled"
-            assert said["page"] == ""
+            response = await submit_step(north, build_pooled_step_request())
+            payload = await north_receiver.receive_json()
+            assert (payload["event"], payload["intent"], payload["of"]) == ("waits", response.intent, NORTH)
+            assert [need["code"] for need in payload["needs"]] == ["approval"]
+            assert [cause["message"] for cause in payload["causes"]] == [sentences["dpo"]]
+            assert payload["assets"][0]["asset"] == f"{NORTH}/pooled"
+            assert payload["page"] == ""
             # The partner whose officer is wanted is told at its own node, with the way to its page.
-            headers, at_south = await south_told.receive_with_headers()
+            headers, south_payload = await south_receiver.receive_with_headers()
             assert "Comity-Signature" in headers
-            assert (at_south["event"], at_south["of"], at_south["member"]) == ("waits", NORTH, SOUTH)
-            assert [cause["message"] for cause in at_south["causes"]] == [words["dpo"]]
-            assert at_south["page"].endswith(f"/#/intent/{asked.intent}")
-            assert at_south["text"].endswith(f" {at_south['page']}")
-            assert said["text"].split("`")[1::2][-2:] == ["approval", f"comity why {asked.intent}"]
-            create_key(place / "own.pem")
-            held_by = await issue_browser_credential(
-                south, place, json.loads((place / "own.pub.json").read_text())
+            assert (south_payload["event"], south_payload["of"], south_payload["member"]) == (
+                "waits",
+                NORTH,
+                SOUTH,
             )
-            holder = create_signing_context(south.home).load_holder_identity(place / "own.pem", held_by)
-            shown = await south.call_api(lambda client: client.get_record(asked.intent), "reader")
-            intent = decode_record(base64.b64decode(shown["record"]))
+            assert [cause["message"] for cause in south_payload["causes"]] == [sentences["dpo"]]
+            assert south_payload["page"].endswith(f"/#/intent/{response.intent}")
+            assert south_payload["text"].endswith(f" {south_payload['page']}")
+            assert payload["text"].split("`")[1::2][-2:] == ["approval", f"comity why {response.intent}"]
+            create_key(temp_dir / "own.pem")
+            browser_credential = await issue_browser_credential(
+                south, temp_dir, json.loads((temp_dir / "own.pub.json").read_text())
+            )
+            holder = create_signing_context(south.home).load_holder_identity(
+                temp_dir / "own.pem", browser_credential
+            )
+            record = await south.call_api(lambda client: client.get_record(response.intent), "reader")
+            intent = decode_record(base64.b64decode(record["record"]))
             await submit_record(south, sign_approval(holder, intent, hours=1))
-            said = await north_told.receive_json()
-            assert (said["event"], said["intent"], said["standing"]) == ("decided", asked.intent, "permitted")
+            payload = await north_receiver.receive_json()
+            assert (payload["event"], payload["intent"], payload["standing"]) == (
+                "decided",
+                response.intent,
+                "permitted",
+            )
             second = await submit_step(
                 north, build_pooled_step_request(run="run-4", inputs=[], purpose="care")
             )
-            said = await north_told.receive_json()
-            assert (said["event"], said["intent"]) == ("waits", second.intent)
+            payload = await north_receiver.receive_json()
+            assert (payload["event"], payload["intent"]) == ("waits", second.intent)
             refused = await submit_step(north, build_step_request("forbidden/a", run="run-2"))
-            said = await north_told.receive_json()
-            assert (said["event"], said["intent"]) == ("refused", refused.intent)
-            assert [cause["message"] for cause in said["causes"]] == [words["never"]]
+            payload = await north_receiver.receive_json()
+            assert (payload["event"], payload["intent"]) == ("refused", refused.intent)
+            assert [cause["message"] for cause in payload["causes"]] == [sentences["never"]]
             await south.shut_down()
             await north.wait_for_status(lambda status: status["reachable"] == 1)
-            held = await submit_step(
+            held_response = await submit_step(
                 north, build_step_request("plain/a", run="run-3", wait_s=UNTIL_SETTLED_S)
             )
-            said = await north_told.receive_json()
-            assert (said["event"], said["intent"]) == ("held", held.intent)
+            payload = await north_receiver.receive_json()
+            assert (payload["event"], payload["intent"]) == ("held", held_response.intent)
             # The node counts a notification only after the receiver has answered.
             wait = PollTimer(DEADLINE_S)
             sent = b'comity_notifications_total{result="sent"} 5.0'
@@ -335,35 +352,42 @@ async def test_nodes_notify_about_pending_approval_and_its_outcome(place: Path) 
             ):
                 await wait.pause_async()
         # Begun again, it says again what waits, for nobody knows whether it was told, or at once what came of it.
-        async with run_connected_nodes(homes):
-            again: dict[str, str] = {}
-            while again.get(second.intent) != "waits" or again.get(held.intent) != "decided":
-                said = await north_told.receive_json()
-                again[said["intent"]] = said["event"]
+        async with run_connected_nodes(node_dirs):
+            events_by_intent: dict[str, str] = {}
+            while (
+                events_by_intent.get(second.intent) != "waits"
+                or events_by_intent.get(held_response.intent) != "decided"
+            ):
+                payload = await north_receiver.receive_json()
+                events_by_intent[payload["intent"]] = payload["event"]
 
 
 @pytest.mark.slow
-async def test_writer_is_notified_of_rollback_and_restored_version(place: Path) -> None:
-    homes = create_coalition(place, (NORTH,))
-    with run_receiver() as mine:
-        enable_web_ui(homes[NORTH])
-        with_webhook(homes[NORTH], mine.url)
-        async with run_connected_nodes(homes) as houses:
-            await publish_automation_credential(houses[NORTH])
-            _, second = await materialize_and_invalidate(houses[NORTH])
-            said = await mine.receive_json()
-            assert (said["event"], said["intent"], said["run"]) == ("taken_back", second.intent, "run-2")
-            version = said["version"]
+async def test_writer_is_notified_of_rollback_and_restored_version(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    with run_receiver() as receiver:
+        enable_web_ui(node_dirs[NORTH])
+        with_webhook(node_dirs[NORTH], receiver.url)
+        async with run_connected_nodes(node_dirs) as nodes:
+            await publish_automation_credential(nodes[NORTH])
+            _, second = await materialize_and_invalidate(nodes[NORTH])
+            payload = await receiver.receive_json()
+            assert (payload["event"], payload["intent"], payload["run"]) == (
+                "taken_back",
+                second.intent,
+                "run-2",
+            )
+            version = payload["version"]
             assert (version["state"], version["stands"]["generation"]) == ("rolled_back", 1)
-            assert [cause["code"] for cause in said["causes"]] == ["verification_failed"]
-            assert said["page"].endswith(f"/#/why/{version['actuation']}")
-            assert said["text"].split("`")[1] == version["asset"]
+            assert [cause["code"] for cause in payload["causes"]] == ["verification_failed"]
+            assert payload["page"].endswith(f"/#/why/{version['actuation']}")
+            assert payload["text"].split("`")[1] == version["asset"]
 
 
 async def test_change_during_poll_ends_next_wait(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    class Changing:
+    class ChangingNode:
         """A node on which something is new at every look."""
 
         core = None
@@ -376,7 +400,7 @@ async def test_change_during_poll_ends_next_wait(
             self.looks += 1
             return str(self.looks).encode()
 
-    watch = ChangeWatcher(Changing())
+    watch = ChangeWatcher(ChangingNode())
     before = watch.changed
     await watch._poll()
     assert await watch.wait_for_change(POLL_INTERVAL_S_MAX, before)
@@ -384,16 +408,16 @@ async def test_change_during_poll_ends_next_wait(
 
 
 @pytest.mark.slow
-async def test_hung_receiver_does_not_block_steps_or_shutdown(place: Path) -> None:
-    homes = create_coalition(place, (NORTH,))
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        with_webhook(homes[NORTH], f"http://127.0.0.1:{silent.getsockname()[1]}/")
-        async with run_connected_nodes(homes) as houses:
-            north = houses[NORTH]
+async def test_hung_receiver_does_not_block_steps_or_shutdown(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    with socket.create_server(("127.0.0.1", 0)) as silent_socket:
+        with_webhook(node_dirs[NORTH], f"http://127.0.0.1:{silent_socket.getsockname()[1]}/")
+        async with run_connected_nodes(node_dirs) as nodes:
+            north = nodes[NORTH]
             await publish_automation_credential(north)
-            asked = await submit_step(north, build_pooled_step_request(inputs=[], purpose="care"))
-            assert asked.outcome == "defer"
-            connection, _ = await trio.to_thread.run_sync(silent.accept)
+            response = await submit_step(north, build_pooled_step_request(inputs=[], purpose="care"))
+            assert response.outcome == "defer"
+            connection, _ = await trio.to_thread.run_sync(silent_socket.accept)
             # It has been asked, and never answers.
             with connection, trio.fail_after(5):
                 decided = await submit_step(north, build_step_request("plain/a", run="run-2"))
@@ -401,24 +425,30 @@ async def test_hung_receiver_does_not_block_steps_or_shutdown(place: Path) -> No
                 await north.shut_down()
 
 
-async def test_exception_in_notifier_does_not_stop_node(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    looked: list[str] = []
+async def test_exception_in_notifier_does_not_stop_node(
+    temp_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
 
-    def broken(name: str) -> Any:
+    def build_failing_callback(name: str) -> Any:
         def fail(*_: object) -> Any:
-            looked.append(name)
+            calls.append(name)
             raise LookupError(name)
 
         return fail
 
-    monkeypatch.setattr("comity.node.notify.change_polling.compute_state_digest", broken("stamp"))
-    monkeypatch.setattr("comity.node.notify.notifications.capture_snapshot", broken("situation"))
-    homes = create_coalition(place, (NORTH,))
-    with_webhook(homes[NORTH], "http://127.0.0.1:9/")
-    async with run_connected_nodes(homes) as houses:
-        await publish_automation_credential(houses[NORTH])
-        await houses[NORTH].wait_for_status(lambda _: {"stamp", "situation"} <= set(looked))
-        assert (await submit_step(houses[NORTH], build_step_request("plain/a"))).outcome == "execute"
+    monkeypatch.setattr(
+        "comity.node.notify.change_polling.compute_state_digest", build_failing_callback("stamp")
+    )
+    monkeypatch.setattr(
+        "comity.node.notify.notifications.capture_snapshot", build_failing_callback("situation")
+    )
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    with_webhook(node_dirs[NORTH], "http://127.0.0.1:9/")
+    async with run_connected_nodes(node_dirs) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        await nodes[NORTH].wait_for_status(lambda _: {"stamp", "situation"} <= set(calls))
+        assert (await submit_step(nodes[NORTH], build_step_request("plain/a"))).outcome == "execute"
 
 
 # Settings
@@ -455,8 +485,8 @@ def test_accepts_https_and_loopback_webhook_urls(url: str) -> None:
     assert validate_webhook_url(url) == url
 
 
-def test_exposed_short_or_missing_secret_prevents_startup(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+def test_exposed_short_or_missing_secret_prevents_startup(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     with_webhook(home, "https://alerts.example/")
     assert read_node_directory(home).notify_secret == SECRET
     assert SECRET.decode() not in repr(read_node_directory(home))

@@ -33,15 +33,15 @@ from study_coalitions import INSTITUTE, NORTH, SOUTH, run_study_harness, wait_un
 
 pytestmark = pytest.mark.xdist_group("pooled_queries")
 TABLES = [f"visits_{number}" for number in range(20)]
-WAITS = 75
+EXIT_DEFERRED = 75
 
 
 @pytest.fixture(scope="module")
 def members():
     checked = TERMS.format("checked") + f'approval = "officer"\naskers = ["{INSTITUTE}"]\n'
-    stays = '[[tables]]\nname = "stays"\nperson = "id"\nkeys = { town = "text", day = "date" }\n'
-    with run_study_harness() as here:
-        yield create_pooling_study(here, build_pooling_policy(*TABLES) + checked + stays)
+    stays_table = '[[tables]]\nname = "stays"\nperson = "id"\nkeys = { town = "text", day = "date" }\n'
+    with run_study_harness() as harness:
+        yield create_pooling_study(harness, build_pooling_policy(*TABLES) + checked + stays_table)
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def table(members):
 
 
 @pytest.fixture(scope="module")
-def pooled(members):
+def pooled_query(members):
     """A question that both clinics have answered: its table, the result, and the file of the proof."""
     institute, north, south = members
     table = TABLES.pop()
@@ -60,8 +60,8 @@ def pooled(members):
     return table, institute.comity("pool", WARDS_SQL.format(table), "--proof", proof), proof
 
 
-def test_small_group_is_suppressed_and_count_becomes_range(pooled):
-    east, icu = pooled[1]["rows"]
+def test_small_group_is_suppressed_and_count_becomes_range(pooled_query):
+    east, icu = pooled_query[1]["rows"]
     assert (east["ward"], east["patients"], east["days"], east["sites"], east["exact"]) == (
         "east",
         60,
@@ -72,63 +72,68 @@ def test_small_group_is_suppressed_and_count_becomes_range(pooled):
     assert (icu["patients"], icu["patients_low"], icu["patients_high"], icu["exact"]) == (None, 30, 34, False)
 
 
-def test_site_sees_sent_and_withheld_aggregates(members, pooled):
-    left, stayed = (
+def test_site_sees_sent_and_withheld_aggregates(members, pooled_query):
+    sent_section, withheld_section = (
         members[2]
-        .run_for_output("offer", "--show", pooled[1]["question"][:8])
+        .run_for_output("offer", "--show", pooled_query[1]["question"][:8])
         .split("these aggregates are withheld")
     )
-    assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
+    assert (
+        "east" in sent_section,
+        "icu" in sent_section,
+        "icu" in withheld_section,
+        "burns" in withheld_section,
+    ) == (True, False, True, True)
 
 
 @pytest.mark.slow
-def test_records_leak_no_table_contents_or_size(members, pooled):
+def test_records_leak_no_table_contents_or_size(members, pooled_query):
     records = members[0].list_records("study")
     versions = [
         decode_body(record, MaterializationRecord) for record in members[1].list_records("home", "actuation")
     ]
-    assert {(made.content.size, made.content.rows, made.content.salted) for made in versions} == {
+    assert {(version.content.size, version.content.rows, version.content.salted) for version in versions} == {
         (PADDED_SIZE, 0, True)
     }
-    assert {made.metering.duration_ms for made in versions} == {0}
+    assert {version.metering.duration_ms for version in versions} == {0}
     shared = b"".join(record.to_bytes() for record in records)
     assert [
         word
         for word in (b"secret_note", b"zq-east", b"zq-icu", b"burns", b".csv", b"_extracts")
         if word in shared
     ] == []
-    assert b"burns" not in pooled[2].read_bytes()
+    assert b"burns" not in pooled_query[2].read_bytes()
 
 
-def test_proof_verifies_with_only_coalition_fingerprint(members, pooled):
+def test_proof_verifies_with_only_coalition_fingerprint(members, pooled_query):
     def verify(coalition):
         digits = members[1].comity("coalition", "roots", "--coalition", coalition)["fingerprint"]
         return command_line.run_comity(
-            "verify", pooled[2], "--fingerprint", digits[:32], "--json", status=None
+            "verify", pooled_query[2], "--fingerprint", digits[:32], "--json", status=None
         ).json
 
     assert verify("study")["verified"]
     assert verify("home")["error"]["code"] == "roots_other"
 
 
-def checked_proof(members, proof, *words, status=0):
+def verify_proof(members, proof, *arguments, status=0):
     return command_line.run_comity(
-        "verify", proof, "--roots", get_roots_path(members[0]), *words, status=status
+        "verify", proof, "--roots", get_roots_path(members[0]), *arguments, status=status
     )
 
 
-def test_third_party_recomputes_result_from_proof(members, pooled):
-    verified = checked_proof(members, pooled[2], "--json").json
+def test_third_party_recomputes_result_from_proof(members, pooled_query):
+    verified = verify_proof(members, pooled_query[2], "--json").json
     assert (verified["level"], verified["sites"], verified["version"]) == (
         "re-judged",
         [NORTH, SOUTH],
-        pooled[1]["version"],
+        pooled_query[1]["version"],
     )
-    assert "30 to 34" in checked_proof(members, pooled[2]).output
+    assert "30 to 34" in verify_proof(members, pooled_query[2]).output
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         (lambda north, south: {"answers": {NORTH: north}}, "derived from different site responses"),
         (
@@ -151,21 +156,21 @@ def test_third_party_recomputes_result_from_proof(members, pooled):
         (lambda north, south: {"missing": (INSTITUTE,)}, "not queried"),
     ],
 )
-def test_tampered_proof_fails_verification(members, pooled, tmp_path, change, words):
-    proof = decode_pooled_proof(pooled[2].read_bytes())
+def test_tampered_proof_fails_verification(members, pooled_query, tmp_path, change, message):
+    proof = decode_pooled_proof(pooled_query[2].read_bytes())
     (tmp_path / "proof").write_bytes(
         msgspec.structs.replace(proof, **change(*proof.answers.values())).to_bytes()
     )
-    assert words in checked_proof(members, tmp_path / "proof", status=1).errors
+    assert message in verify_proof(members, tmp_path / "proof", status=1).errors
 
 
 @pytest.mark.slow
-def test_result_is_dataframe_and_asset_owned_by_sites(members, pooled, tmp_path):
-    place = {"home": members[0].home, "store": tmp_path}
-    frame = comity.pool(WARDS_SQL.format(pooled[0]), asset="wards", by_site=True, **place)
-    assert frame.attrs["question"] == pooled[1]["question"]
+def test_result_is_dataframe_and_asset_owned_by_sites(members, pooled_query, tmp_path):
+    options = {"home": members[0].home, "store": tmp_path}
+    frame = comity.pool(WARDS_SQL.format(pooled_query[0]), asset="wards", by_site=True, **options)
+    assert frame.attrs["question"] == pooled_query[1]["question"]
     assert sorted(frame[frame.ward == "east"].patients) == [20, 40, 60]
-    run_copy_step("wards", "paper", **place)
+    run_copy_step("wards", "paper", **options)
     assert members[0].get_latest_version("paper", "study")["governance"]["owners"] == [
         INSTITUTE,
         NORTH,
@@ -173,46 +178,48 @@ def test_result_is_dataframe_and_asset_owned_by_sites(members, pooled, tmp_path)
     ]
 
 
-def test_refuses_to_save_result_as_ungoverned_asset(members, pooled, tmp_path):
+def test_refuses_to_save_result_as_ungoverned_asset(members, pooled_query, tmp_path):
     with pytest.raises(comity.ConfigError, match="No policy is enforced"):
-        comity.pool(WARDS_SQL.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
+        comity.pool(WARDS_SQL.format(pooled_query[0]), asset="wards", home=members[2].home, store=tmp_path)
 
 
 @pytest.mark.slow
-def test_concurrent_callers_of_same_query_get_separate_versions(members, pooled):
-    with ThreadPoolExecutor() as threads:
-        frames = threads.map(
-            lambda _: comity.pool(WARDS_SQL.format(pooled[0]), home=members[0].home), range(3)
+def test_concurrent_callers_of_same_query_get_separate_versions(members, pooled_query):
+    with ThreadPoolExecutor() as executor:
+        frames = executor.map(
+            lambda _: comity.pool(WARDS_SQL.format(pooled_query[0]), home=members[0].home), range(3)
         )
         assert len({frame.attrs["version"] for frame in frames}) == 3
 
 
-def test_pool_command_supports_sites_out_and_explain_options(members, pooled, tmp_path):
+def test_pool_command_supports_sites_out_and_explain_options(members, pooled_query, tmp_path):
     institute = members[0]
-    sql = WARDS_SQL.format(pooled[0])
+    sql = WARDS_SQL.format(pooled_query[0])
     assert (
         institute.comity("pool", sql, "--sites", NORTH, "--out", tmp_path / "a.csv")["question"]
-        != pooled[1]["question"]
+        != pooled_query[1]["question"]
     )
     assert list(pd.read_csv(tmp_path / "a.csv").patients) == [40, 30]
     before = len(institute.list_records("study", "question"))
-    assert "Each site would run" in institute.run_for_output("pool", TOTAL_SQL.format(pooled[0]), "--explain")
+    assert "Each site would run" in institute.run_for_output(
+        "pool", TOTAL_SQL.format(pooled_query[0]), "--explain"
+    )
     assert "The query was not sent" in institute.run_for_output(
-        "pool", f"SELECT max(days) FROM {pooled[0]}", status=2
+        "pool", f"SELECT max(days) FROM {pooled_query[0]}", status=2
     )
     assert len(institute.list_records("study", "question")) == before
 
 
-def test_only_requesters_permitted_step_can_collect_site_response(members, pooled, monkeypatch):
+def test_only_requesters_permitted_step_can_collect_site_response(members, pooled_query, monkeypatch):
     institute, north, south = members
-    question = pooled[1]["question"]
+    question = pooled_query[1]["question"]
     assert pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH)).file is None
     other = institute.step("unrelated").intent
     assert (
         pool_client.fetch_site_response(institute.bridge, CollectRequest(question, NORTH, other)).file is None
     )
     assert not north.bridge.check_release(
-        ReleaseRequest(get_latest_query(north, pooled[0])["answer"], SOUTH)
+        ReleaseRequest(get_latest_query(north, pooled_query[0])["answer"], SOUTH)
     ).allowed
     with pytest.raises(NodeError, match="has no query with the ID"):
         pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH))
@@ -224,9 +231,9 @@ def test_only_requesters_permitted_step_can_collect_site_response(members, poole
     assert pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH)).state == "declined"
 
 
-def test_site_validates_query_itself_and_declines_row_level_sql(members, pooled):
+def test_site_validates_query_itself_and_declines_row_level_sql(members, pooled_query):
     question = pool_client.submit_query(
-        members[0].bridge, PooledQueryRequest(pooled[0], f"SELECT patient_id FROM {pooled[0]}")
+        members[0].bridge, PooledQueryRequest(pooled_query[0], f"SELECT patient_id FROM {pooled_query[0]}")
     )
     wait_until_truthy(
         lambda: (
@@ -236,42 +243,45 @@ def test_site_validates_query_itself_and_declines_row_level_sql(members, pooled)
     )
 
 
-def test_verify_does_not_report_binned_median_as_exact(members, pooled, tmp_path):
+def test_verify_does_not_report_binned_median_as_exact(members, pooled_query, tmp_path):
     members[0].comity(
-        "pool", f"SELECT median(days) FROM {pooled[0]} WHERE ward = 'east'", "--proof", tmp_path / "proof"
+        "pool",
+        f"SELECT median(days) FROM {pooled_query[0]} WHERE ward = 'east'",
+        "--proof",
+        tmp_path / "proof",
     )
-    shown = checked_proof(members, tmp_path / "proof").output
-    assert "2 of 2 no" in " ".join(shown.split())
+    output = verify_proof(members, tmp_path / "proof").output
+    assert "2 of 2 no" in " ".join(output.split())
 
 
 def test_offer_maps_mismatched_columns_and_values(members, table, tmp_path):
     institute, north, _ = members
-    own = (
+    local_table = (
         build_visits_table(east=20)
         .drop(columns="age")
         .rename(columns={"days": "Tage"})
         .replace({"female": "F"})
     )
-    own.to_csv(file := tmp_path / "own.csv", index=False)
-    told = north.run_for_output("offer", file, "--as", table, status=1)
-    assert all(flag in told for flag in ("--value sex:F=female", "--without age", "--column days="))
+    local_table.to_csv(file := tmp_path / "own.csv", index=False)
+    output = north.run_for_output("offer", file, "--as", table, status=1)
+    assert all(flag in output for flag in ("--value sex:F=female", "--without age", "--column days="))
     offer_table(
         north, institute, table, file, "--value", "sex:F=female", "--without", "age", "--column", "days=Tage"
     )
     assert "--column days=Tage --value sex:F=female" in north.run_for_output("offer")
-    by_sex = f"SELECT sex, count(*) AS visits FROM {table} GROUP BY 1"
-    assert [(row["sex"], row["visits"]) for row in institute.comity("pool", by_sex)["rows"]] == [
+    by_sex_sql = f"SELECT sex, count(*) AS visits FROM {table} GROUP BY 1"
+    assert [(row["sex"], row["visits"]) for row in institute.comity("pool", by_sex_sql)["rows"]] == [
         ("female", 20),
         ("male", 20),
     ]
     assert "does not offer column age" in institute.run_for_output(
-        "pool", by_sex.replace("sex", "age"), status=WAITS
+        "pool", by_sex_sql.replace("sex", "age"), status=EXIT_DEFERRED
     )
 
-    own.replace({"male": "zq-new"}).to_csv(file, index=False)
+    local_table.replace({"male": "zq-new"}).to_csv(file, index=False)
     assert "zq-new" in north.run_for_output("offer")
-    told = institute.run_for_output("pool", by_sex, status=WAITS)
-    assert (f"{NORTH} has declined" in told, "zq-new" in told) == (True, False)
+    output = institute.run_for_output("pool", by_sex_sql, status=EXIT_DEFERRED)
+    assert (f"{NORTH} has declined" in output, "zq-new" in output) == (True, False)
 
 
 @pytest.mark.slow
@@ -295,7 +305,9 @@ def test_site_can_set_stricter_limits_and_withdraw_offer(members, table):
     )
     result = institute.comity("pool", WARDS_SQL.format(table))
     assert [row["ward"] for row in result["rows"]] == ["east"]
-    assert "daily query limit" in institute.run_for_output("pool", TOTAL_SQL.format(table), status=WAITS)
+    assert "daily query limit" in institute.run_for_output(
+        "pool", TOTAL_SQL.format(table), status=EXIT_DEFERRED
+    )
     wait_until_truthy(
         lambda: (
             f"offer does not allow queries from {SOUTH}"
@@ -317,7 +329,7 @@ def test_site_response_waits_for_officer_approval(members, table):
     offer_table(south, institute, table, build_visits_table(east=20))
     sql = WARDS_SQL.format(table)
     person = create_officer_options(north)
-    assert institute.comity("pool", sql, status=WAITS)["sites"] == {NORTH: "waits", SOUTH: "answered"}
+    assert institute.comity("pool", sql, status=EXIT_DEFERRED)["sites"] == {NORTH: "waits", SOUTH: "answered"}
     (row,) = institute.comity("pool", sql, "--partial")["rows"]
     assert (row["patients"], row["patients_low"], row["patients_high"], row["exact"]) == (
         None,
@@ -326,17 +338,17 @@ def test_site_response_waits_for_officer_approval(members, table):
         False,
     )
 
-    answer = get_latest_query(north, table)
-    assert answer["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
+    query = get_latest_query(north, table)
+    assert query["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
     with pytest.raises(NodeError, match="has not been sent"):
-        pool_client.get_aggregates(north.reader(), answer["answer"])
-    (part,) = north.comity("release", "show", answer["answer_asset"], *person)["parts"]
+        pool_client.get_aggregates(north.reader(), query["answer"])
+    (part,) = north.comity("release", "show", query["answer_asset"], *person)["parts"]
     assert [row[:2] for row in part["rows"]] == [["east", "40"]]
     # New rows do not replace the answer that the officer has seen.
     build_visits_table(east=50).to_csv(file, index=False)
-    north.comity("release", "approve", answer["answer_asset"], "--to", INSTITUTE, "--yes", *person)
+    north.comity("release", "approve", query["answer_asset"], "--to", INSTITUTE, "--yes", *person)
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 60
-    assert institute.comity("pool", sql, status=WAITS)["sites"][NORTH] == "waits"
+    assert institute.comity("pool", sql, status=EXIT_DEFERRED)["sites"][NORTH] == "waits"
 
 
 @pytest.mark.slow
@@ -344,7 +356,7 @@ def test_decline_persists_after_new_offer_and_reason_stays_private(members):
     institute, north, south = members
     file = offer_table(north, institute, "checked", build_visits_table(east=40))
     sql = TOTAL_SQL.format("checked")
-    institute.comity("pool", sql, status=WAITS)
+    institute.comity("pool", sql, status=EXIT_DEFERRED)
     assert f"allows queries only from {INSTITUTE}" in south.run_for_output("pool", sql, status=1)
     with pytest.MonkeyPatch.context() as other_client:
         other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq-reason")
@@ -359,8 +371,8 @@ def test_decline_persists_after_new_offer_and_reason_stays_private(members):
     north.comity(*decline, "--reason", "zq-reason")
     build_visits_table(east=50).to_csv(file, index=False)
     offer_table(north, institute, "checked", file)
-    told = institute.run_for_output("pool", sql, status=WAITS)
-    assert (f"{NORTH} has declined" in told, "zq-reason" in told) == (True, False)
+    output = institute.run_for_output("pool", sql, status=EXIT_DEFERRED)
+    assert (f"{NORTH} has declined" in output, "zq-reason" in output) == (True, False)
     bodies = map(decode_body, north.list_records("study", "observation"))
     reasons = [body.parameters["reason"] for body in bodies if body.claim == "copy_declined"]
     assert reasons == ["no reason is given"]
@@ -373,12 +385,12 @@ def test_differencing_check_applies_to_approved_responses_when_sent(members, tab
     questions = [f"{TOTAL_SQL.format(table)} WHERE age < {end}" for end in (61, 60)]
     person = create_officer_options(north)
     for sql in questions:
-        institute.comity("pool", sql, status=WAITS)
+        institute.comity("pool", sql, status=EXIT_DEFERRED)
     for question in north.comity("offer")["questions"]:
         if question["table"] == table:
             north.comity("release", "approve", question["answer_asset"], "--to", INSTITUTE, "--yes", *person)
     assert institute.comity("pool", questions[0])["rows"][0]["patients"] == 41
-    assert institute.comity("pool", questions[1], status=WAITS)["sites"] == {NORTH: "waits"}
+    assert institute.comity("pool", questions[1], status=EXIT_DEFERRED)["sites"] == {NORTH: "waits"}
 
 
 @pytest.mark.slow
@@ -412,17 +424,20 @@ def test_new_rows_are_excluded_until_next_data_cut(members, table):
     first = institute.comity("pool", sql)
     build_visits_table(east=50).to_csv(file, index=False)
     assert institute.comity("pool", sql + " WHERE sex IS NOT NULL")["rows"] == first["rows"]
-    listed = next(own for own in north.comity("offer")["offers"] if own["table"] == table)
+    listed = next(offer for offer in north.comity("offer")["offers"] if offer["table"] == table)
     assert (listed["waiting_rows"], listed["figures_held"]["sums of days"]) == (20, 1)
     assert f"Data cut: {NORTH} on" in " ".join(first["notes"])
     build_visits_table(east=50).assign(sex=lambda rows: rows.sex.where(rows.age != 69)).to_csv(
         file, index=False
     )
-    renewed = north.run_for_output("offer", file, "--as", table, "--cut")
-    assert ("may have to withhold half" in renewed, "fewer than 5 people: sex." in renewed) == (True, True)
+    renewal_output = north.run_for_output("offer", file, "--as", table, "--cut")
+    assert ("may have to withhold half" in renewal_output, "fewer than 5 people: sex." in renewal_output) == (
+        True,
+        True,
+    )
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 50
-    stricter = ("--cut", "--min-group-size", "9", "--approval", "officer")
-    north.comity("offer", file, "--as", table, *stricter)
+    stricter_options = ("--cut", "--min-group-size", "9", "--approval", "officer")
+    north.comity("offer", file, "--as", table, *stricter_options)
     assert "used --approval officer --min-group-size 9, but" in north.run_for_output(
         "offer", file, "--as", table, "--cut"
     )
@@ -430,7 +445,7 @@ def test_new_rows_are_excluded_until_next_data_cut(members, table):
     offers = (body for body in map(decode_body, north.list_records("study", "offer")) if body.table == table)
     next(north.home.glob(f"pooling/{next(offers).memory.hex()}*.memory")).unlink()
     assert f"{NORTH} has declined" in institute.run_for_output(
-        "pool", f"SELECT count(*) FROM {table}", status=WAITS
+        "pool", f"SELECT count(*) FROM {table}", status=EXIT_DEFERRED
     )
     assert "A data cut requires" in north.run_for_output("offer", file, "--as", table, "--cut", status=1)
     north.comity("offer", "--accept-loss", table, "--yes")
@@ -463,7 +478,9 @@ def test_offer_reports_assumed_encoding_and_time_zone_and_accepts_overrides(memb
         True,
     )
     north.comity("offer", "--accept-loss", "stays", "--yes")
-    record = next(own for own in north.comity("offer")["offers"] if own["table"] == "stays")["entry"]["offer"]
+    record = next(offer for offer in north.comity("offer")["offers"] if offer["table"] == "stays")["entry"][
+        "offer"
+    ]
     wait_until_truthy(lambda: record in str(institute.comity("pool", "--tables")))
     rows = institute.comity("pool", question)["rows"]
     assert [(row["town"], row["year"], row["n"]) for row in rows] == [("Łódź", 2023, 12), ("Łódź", 2024, 8)]

@@ -39,12 +39,12 @@ from study_coalitions import (
 )
 
 pytestmark = pytest.mark.slow
-WAITS = 75
+EXIT_DEFERRED = 75
 PATIENTS = TOTAL_SQL.format("visits")
 
 
-def patients(asker, sql=PATIENTS, *options):
-    (row,) = asker.comity("pool", sql, "--wait", 30, *options)["rows"]
+def count_patients(requester, sql=PATIENTS, *options):
+    (row,) = requester.comity("pool", sql, "--wait", 30, *options)["rows"]
     return row["patients_low"], row["patients_high"]
 
 
@@ -55,9 +55,9 @@ def withdraw(site, folder, count):
 
 def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
     lines = 'drop = ["patient_id", "age"]\nwithout_listed = { patient_id = { list = "withdrawals", within_days = 0 } }'
-    at_home = build_policy_toml({"*/visits": f"health\n{lines}", "*/withdrawals": "internal"})
-    with run_study_harness() as here:
-        institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"), at_home)
+    home_policy = build_policy_toml({"*/visits": f"health\n{lines}", "*/withdrawals": "internal"})
+    with run_study_harness() as harness:
+        institute, north, _ = create_pooling_study(harness, build_pooling_policy("visits"), home_policy)
         withdraw(north, tmp_path, 10)
         file = offer_table(north, institute, "visits", build_visits_table(east=60), "--without", "age")
         assert "age" in north.run_for_output("offer", file, "--as", "visits", status=1)
@@ -73,12 +73,12 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
                 return "out_of_date" in exc.code
 
         wait_until_truthy(is_out_of_date)
-        assert patients(institute) == (40, 40)
+        assert count_patients(institute) == (40, 40)
 
         # Without a period, too, an answer that was approved before a withdrawal stays.
-        here.change_policy("home", [north], at_home.replace(", within_days = 0", ""))
+        harness.change_policy("home", [north], home_policy.replace(", within_days = 0", ""))
         offer_table(north, institute, "visits", file, "--without", "age", "--approval", "officer")
-        institute.comity("pool", PATIENTS, status=WAITS)
+        institute.comity("pool", PATIENTS, status=EXIT_DEFERRED)
         north.comity(
             "release",
             "approve",
@@ -89,7 +89,7 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
             *create_officer_options(north),
         )
         withdraw(north, tmp_path, 30)
-        assert institute.comity("pool", PATIENTS, status=WAITS)["sites"] == {NORTH: "waits"}
+        assert institute.comity("pool", PATIENTS, status=EXIT_DEFERRED)["sites"] == {NORTH: "waits"}
 
         numbered = tmp_path / "numbered.csv"
         for listed, width, status in ((11, 6, 1), ("000011", 1, 1), ("000011", 6, 0)):
@@ -100,23 +100,23 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
             build_visits_table(east=10).assign(patient_id=[f"{n:0{width}}" for n in range(20)]).to_csv(
                 numbered
             )
-            told = north.run_for_output(
+            output = north.run_for_output(
                 "offer", numbered, "--as", "visits", "--without", "age", status=status
             )
-            assert ("a different number of leading zeros" if status else "19 individuals") in told
+            assert ("a different number of leading zeros" if status else "19 individuals") in output
 
-        here.change_policy("home", [north], at_home, build_asset_rule("visits", REFUSED))
-        told = institute.run_for_output("pool", PATIENTS, status=WAITS)
-        assert (f"{NORTH} has declined" in told, "not_wanted" in told) == (True, False)
+        harness.change_policy("home", [north], home_policy, build_asset_rule("visits", REFUSED))
+        output = institute.run_for_output("pool", PATIENTS, status=EXIT_DEFERRED)
+        assert (f"{NORTH} has declined" in output, "not_wanted" in output) == (True, False)
 
 
 def test_sealed_asset_can_be_offered_and_aggregates_stay_encrypted(tmp_path):
-    with run_study_harness() as here:
-        at_home = 'sealed = ["health"]\n' + build_policy_toml(
+    with run_study_harness() as harness:
+        home_policy = 'sealed = ["health"]\n' + build_policy_toml(
             {"*/secret_stays": 'health\nwithout_listed = { patient_id = "withdrawals" }', "*/**": "internal"}
         )
         institute, north, _ = create_pooling_study(
-            here, 'sealed = ["answers", "pooled"]\n' + build_pooling_policy("visits"), at_home
+            harness, 'sealed = ["answers", "pooled"]\n' + build_pooling_policy("visits"), home_policy
         )
         for member in (institute, north):
             back_up_node(member)
@@ -142,38 +142,42 @@ def test_sealed_asset_can_be_offered_and_aggregates_stay_encrypted(tmp_path):
         ] == []
 
         run_source_step("secret_stays", build_visits_table(east=51), home=north.home, store=tmp_path)
-        assert patients(institute, WARDS_SQL.format("visits")) == (50, 50)
+        assert count_patients(institute, WARDS_SQL.format("visits")) == (50, 50)
         withdraw(north, tmp_path, 11)
-        assert patients(institute, WARDS_SQL.format("visits")) == (40, 40)
+        assert count_patients(institute, WARDS_SQL.format("visits")) == (40, 40)
         north.comity("invalidate", "secret_stays")
-        institute.comity("pool", WARDS_SQL.format("visits"), status=WAITS)
+        institute.comity("pool", WARDS_SQL.format("visits"), status=EXIT_DEFERRED)
 
 
 def test_sealed_cut_table_one_applies_filter_lists_across_studies_and_restart(tmp_path):
-    def figures(asker, *options):
-        result = asker.comity("pool", "--describe", "visits", "--wait", 30, *options)
+    def get_statistics(requester, *options):
+        result = requester.comity("pool", "--describe", "visits", "--wait", 30, *options)
         assert result["cuts"][NORTH] is not None
         return {(row["column"], row["level"], row["statistic"]): row["value"] for row in result["rows"]}
 
-    def persons(asker, *options):
-        (count,) = (value for key, value in figures(asker, *options).items() if key[2] == "persons")
+    def count_persons(requester, *options):
+        (count,) = (
+            value for key, value in get_statistics(requester, *options).items() if key[2] == "persons"
+        )
         return count
 
-    with run_study_harness() as here:
-        at_home = 'sealed = ["health"]\n' + build_policy_toml(
+    with run_study_harness() as harness:
+        home_policy = 'sealed = ["health"]\n' + build_policy_toml(
             {"*/stays": 'health\nwithout_listed = { patient_id = "withdrawals" }', "*/**": "internal"}
         )
         sealed_terms = 'sealed = ["answers", "pooled"]\n' + build_pooling_policy("visits")
-        institute, north, _ = create_pooling_study(here, sealed_terms, at_home)
-        east = here.member(EAST)
-        here.create_coalition("trial", [east, north], sealed_terms)
+        institute, north, _ = create_pooling_study(harness, sealed_terms, home_policy)
+        east = harness.member(EAST)
+        harness.create_coalition("trial", [east, north], sealed_terms)
         for member in (institute, north, east):
             back_up_node(member)
         withdraw(north, tmp_path, 1)
         run_source_step("stays", build_visits_table(east=41, cardiology=30), home=north.home, store=tmp_path)
-        for asker, coalition in ((institute, "study"), (east, "trial")):
-            offer_table(north, asker, "visits", tmp_path / "stays.parquet", "--cut", "--coalition", coalition)
-        assert persons(institute, "--proof", tmp_path / "proof") == 70
+        for requester, coalition in ((institute, "study"), (east, "trial")):
+            offer_table(
+                north, requester, "visits", tmp_path / "stays.parquet", "--cut", "--coalition", coalition
+            )
+        assert count_persons(institute, "--proof", tmp_path / "proof") == 70
         command_line.run_comity("verify", tmp_path / "proof", "--roots", get_roots_path(institute))
 
         # New rows wait in both studies, and withdrawals count at once.
@@ -181,32 +185,32 @@ def test_sealed_cut_table_one_applies_filter_lists_across_studies_and_restart(tm
             "stays", build_visits_table(east=41, cardiology=30, oncology=20), home=north.home, store=tmp_path
         )
         north.stop()
-        here.start(north)
-        here.wait_until_connected(north, "trial")
-        assert persons(east) == 70
+        harness.start(north)
+        harness.wait_until_connected(north, "trial")
+        assert count_persons(east) == 70
         withdraw(north, tmp_path, 11)
-        assert persons(institute) == 60
-        assert "oncology" not in str(figures(east))
+        assert count_persons(institute) == 60
+        assert "oncology" not in str(get_statistics(east))
         stored = read_all_files(north.home) | read_all_files(institute.home) | read_all_files(east.home)
         assert [name for name, data in stored.items() if b"ology" in data] == []
 
 
 def test_two_studies_share_disclosure_history_but_not_records():
-    with run_study_harness() as here:
-        institute, north, _ = create_pooling_study(here, build_pooling_policy("visits"))
-        east = here.member(EAST)
-        here.create_coalition("trial", [east, north], build_pooling_policy("visits"))
+    with run_study_harness() as harness:
+        institute, north, _ = create_pooling_study(harness, build_pooling_policy("visits"))
+        east = harness.member(EAST)
+        harness.create_coalition("trial", [east, north], build_pooling_policy("visits"))
         file = offer_table(
             north, institute, "visits", build_visits_table(east=40, icu=1), "--coalition", "study"
         )
         assert "--coalition" in north.run_for_output("offer", file, "--as", "visits", status=2)
         offer_table(north, east, "visits", file, "--coalition", "trial")
-        assert patients(institute) == (41, 41)
+        assert count_patients(institute) == (41, 41)
         assert east.list_records("trial", "intent", "vote", "question") == []
-        assert patients(east, f"{PATIENTS} WHERE ward = 'east'") == (37, 41)
+        assert count_patients(east, f"{PATIENTS} WHERE ward = 'east'") == (37, 41)
 
 
-def runners_of(site):
+def find_runners(site):
     for process in Path("/proc").glob("[0-9]*"):
         try:
             line = (process / "cmdline").read_text()
@@ -219,45 +223,47 @@ def runners_of(site):
 def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path, monkeypatch):
     # `runners_of` needs the runners' own command lines, which forked runners lack.
     monkeypatch.setattr("comity.node.agents.runners.JobProcess", JobProcess)
-    with run_study_harness() as here:
+    with run_study_harness() as harness:
         members = institute, north, south, east = [
-            here.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)
+            harness.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)
         ]
-        here.create_coalition("study", members, build_pooling_policy("visits"))
+        harness.create_coalition("study", members, build_pooling_policy("visits"))
         offer_table(north, institute, "visits", build_visits_table(east=42, icu=1))
         offer_table(south, institute, "visits", build_visits_table(east=20))
-        saved = back_up_node(north)
+        backup = back_up_node(north)
         south.stop()
-        assert institute.comity("pool", PATIENTS, status=WAITS)["sites"] == {
+        assert institute.comity("pool", PATIENTS, status=EXIT_DEFERRED)["sites"] == {
             NORTH: "answered",
             SOUTH: "offline",
         }
         east.stop()
-        wait_until_truthy(lambda: "no quorum" in institute.run_for_output("pool", PATIENTS, status=WAITS))
-        here.start(east)
-        here.start(south)
+        wait_until_truthy(
+            lambda: "no quorum" in institute.run_for_output("pool", PATIENTS, status=EXIT_DEFERRED)
+        )
+        harness.start(east)
+        harness.start(south)
         wait_until_truthy(
             lambda: [question["state"] for question in south.comity("offer")["questions"]] == ["ready"]
         )
-        assert patients(institute) == (63, 63)
+        assert count_patients(institute) == (63, 63)
 
-        (runner,) = runners_of(north)
+        (runner,) = find_runners(north)
         os.kill(runner, signal.SIGKILL)
-        in_east = f"{PATIENTS} WHERE ward = 'east'", "--sites", NORTH
-        assert patients(institute, *in_east) == (39, 43)
+        east_query = f"{PATIENTS} WHERE ward = 'east'", "--sites", NORTH
+        assert count_patients(institute, *east_query) == (39, 43)
 
         assert "no loss" in north.run_for_output("offer", "--accept-loss", "visits", "--yes", status=1)
-        restore_node(here, north, saved)
-        here.wait_until_connected(north, "study")
-        assert patients(institute, *in_east) == (40, 45)
+        restore_node(harness, north, backup)
+        harness.wait_until_connected(north, "study")
+        assert count_patients(institute, *east_query) == (40, 45)
         assert "--accept-loss" in north.run_for_output("offer")
         assert "could learn their values" in north.run_for_output(
             "offer", "--accept-loss", "visits", status=2
         )
         north.comity("offer", "--accept-loss", "visits", "--yes")
-        assert patients(institute, *in_east) == (39, 43)
+        assert count_patients(institute, *east_query) == (39, 43)
         offer_table(north, institute, "visits", build_visits_table(east=43, icu=1))
-        assert patients(institute, PATIENTS, "--sites", NORTH) != (44, 44)
+        assert count_patients(institute, PATIENTS, "--sites", NORTH) != (44, 44)
         assert (
             f"{NORTH} lost its history of earlier responses, and accepted the risk"
             in institute.run_for_output("pool", "--tables")
@@ -266,7 +272,7 @@ def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path, monkey
             True
         ) == 1
 
-        here.change_policy("study", members, build_pooling_policy("visits", more="zeros = true\n"))
+        harness.change_policy("study", members, build_pooling_policy("visits", more="zeros = true\n"))
         wait_until_truthy(
             lambda: "has changed since the" in institute.run_for_output("pool", PATIENTS, status=None)
         )
@@ -281,23 +287,23 @@ def test_pooling_survives_outage_kill_restore_and_policy_change(tmp_path, monkey
 def test_reset_history_covers_queries_that_were_answered_after_the_backup(requester, monkeypatch):
     if requester == "withholding":
         monkeypatch.setattr("comity.node.core.peer_requests.collect_lost_records", lambda *_: [])
-    with run_study_harness() as here:
-        members = institute, north, _, _ = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)]
-        here.create_coalition("study", members, build_pooling_policy("visits"))
+    with run_study_harness() as harness:
+        members = institute, north, _, _ = [harness.member(name) for name in (INSTITUTE, NORTH, SOUTH, EAST)]
+        harness.create_coalition("study", members, build_pooling_policy("visits"))
         offer_table(north, institute, "visits", build_visits_table(east=42, icu=1))
-        saved = back_up_node(north)
-        assert patients(institute) == (43, 43)
+        backup = back_up_node(north)
+        assert count_patients(institute) == (43, 43)
         if requester == "offline":
             institute.stop()
-        restore_node(here, north, saved)
+        restore_node(harness, north, backup)
         if requester == "offline":
             assert INSTITUTE in north.run_for_output("offer", "--accept-loss", "visits", "--yes", status=1)
             assert not any(decode_body(record).forgets for record in north.list_records("study", "offer"))
-            here.start(institute)
+            harness.start(institute)
         for member in members:
-            here.wait_until_connected(member, "study")
+            harness.wait_until_connected(member, "study")
         north.comity("offer", "--accept-loss", "visits", "--yes")
         offer = north.comity("offer")["offers"][0]["entry"]["offer"]
         wait_until_truthy(lambda: offer in str(institute.comity("pool", "--tables")))
         # Any other range, combined with the earlier total, would narrow down the size of the small ward.
-        assert patients(institute, f"{PATIENTS} WHERE ward = 'east'") == (39, 43)
+        assert count_patients(institute, f"{PATIENTS} WHERE ward = 'east'") == (39, 43)

@@ -28,12 +28,12 @@ X, Y, Z = (sha256(bytes([i])) for i in range(3))
 
 @pytest.fixture(params=["memory", "sqlite"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    made: Store = MemoryStore() if request.param == "memory" else Store(tmp_path / "store.sqlite3")
-    yield made
-    made.close()
+    opened_store: Store = MemoryStore() if request.param == "memory" else Store(tmp_path / "store.sqlite3")
+    yield opened_store
+    opened_store.close()
 
 
-def ids(records: list[SignedRecord] | tuple[SignedRecord, ...]) -> list[bytes]:
+def get_ids(records: list[SignedRecord] | tuple[SignedRecord, ...]) -> list[bytes]:
     return [record.id for record in records]
 
 
@@ -58,8 +58,8 @@ def test_signed_records_round_trip_unchanged(store: Store) -> None:
         without_body(build_dummy_record("permit", "c")),
     ]
     store.put(records)
-    assert [r.to_bytes() for r in store.get(ids(records))] == [r.to_bytes() for r in records]
-    assert store.get(ids(records)) == records
+    assert [r.to_bytes() for r in store.get(get_ids(records))] == [r.to_bytes() for r in records]
+    assert store.get(get_ids(records)) == records
 
 
 def test_get_preserves_request_order_and_skips_missing_ids(store: Store) -> None:
@@ -83,14 +83,14 @@ def test_put_is_idempotent(store: Store) -> None:
 def test_own_records_and_control_changes_become_log_leaves_once(store: Store) -> None:
     other = SigningKey.from_seed(b"\x09" * 32)
     store.node_keys = frozenset({KEY.key_id})
-    sent_back = build_dummy_record("vote")
-    submitted = build_dummy_record("credential", key=other)
+    returned_record = build_dummy_record("vote")
+    submitted_record = build_dummy_record("credential", key=other)
     revocation = build_dummy_record("revocation", key=other, subject=[X])
-    foreign = build_dummy_record("vote", key=other)
-    store.put([foreign, submitted, sent_back, revocation])
+    foreign_record = build_dummy_record("vote", key=other)
+    store.put([foreign_record, submitted_record, returned_record, revocation])
     for _ in range(2):
-        store.put([revocation, sent_back, submitted], own=True)
-    assert store.read_leaves(0, 9) == ids([sent_back, revocation, submitted])
+        store.put([revocation, returned_record, submitted_record], own=True)
+    assert store.read_leaves(0, 9) == get_ids([returned_record, revocation, submitted_record])
     assert (store.count_leaves(), store.read_leaves(1, 2), store.read_prune_cutoff()) == (
         3,
         [revocation.id],
@@ -155,11 +155,11 @@ def test_id_range_query_is_inclusive_and_limited(store: Store) -> None:
 def test_subject_lookup_filters_by_subject_and_kind(store: Store) -> None:
     vote = build_dummy_record("vote", subject=[X])
     permit = build_dummy_record("permit", subject=[X])
-    both = build_dummy_record("vote", subject=[X, Y])
-    store.put([vote, permit, both, build_dummy_record("vote", subject=[Z])])
-    assert set(ids(store.find_by_subject(X))) == {vote.id, permit.id, both.id}
-    assert set(ids(store.find_by_subject(X, "vote"))) == {vote.id, both.id}
-    assert store.find_by_subject(Y) == [both]
+    two_subject_vote = build_dummy_record("vote", subject=[X, Y])
+    store.put([vote, permit, two_subject_vote, build_dummy_record("vote", subject=[Z])])
+    assert set(get_ids(store.find_by_subject(X))) == {vote.id, permit.id, two_subject_vote.id}
+    assert set(get_ids(store.find_by_subject(X, "vote"))) == {vote.id, two_subject_vote.id}
+    assert store.find_by_subject(Y) == [two_subject_vote]
     assert store.find_by_subject(Y, "permit") == []
 
 
@@ -167,9 +167,11 @@ def test_execution_only_subject_lookup_excludes_adverse_records(store: Store) ->
     """Anybody may publish much of it; it must not push out of the answer what is asked for."""
     vote = build_dummy_record("vote", subject=[X])
     passed = build_dummy_record("observation", subject=[X], outcome="passed")
-    against = [build_dummy_record("observation", str(n), subject=[X], outcome="failed") for n in range(9)]
-    store.put([vote, *against, build_dummy_record("revocation", subject=[X]), passed])
-    assert set(ids(store.find_by_subject(X, execution=True, limit=2))) == {vote.id, passed.id}
+    failed_observations = [
+        build_dummy_record("observation", str(n), subject=[X], outcome="failed") for n in range(9)
+    ]
+    store.put([vote, *failed_observations, build_dummy_record("revocation", subject=[X]), passed])
+    assert set(get_ids(store.find_by_subject(X, execution=True, limit=2))) == {vote.id, passed.id}
     assert store.find_by_subject(X, "observation", execution=True) == [passed]
     assert len(store.find_by_subject(X)) == 12
 
@@ -178,25 +180,25 @@ def test_query_results_are_independent_of_insertion_order(store: Store) -> None:
     records = [build_dummy_record("vote", str(i), subject=[X], at=1_000 + i % 3) for i in range(20)]
     random.Random(7).shuffle(records)
     store.put(records)
-    assert ids(store.find_by_subject(X)) == sorted(ids(records))
+    assert get_ids(store.find_by_subject(X)) == sorted(get_ids(records))
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
     assert store.find_by_kind("vote") == newest
 
 
 def test_record_is_found_under_additional_index_subject(store: Store) -> None:
     """Also under what no header can name, so that nobody else's record stands there."""
-    filed = build_dummy_record("vote", "1", subject=[X])
+    filed_vote = build_dummy_record("vote", "1", subject=[X])
     other = build_dummy_record("vote", "2")
-    under = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
-    store.put([filed, other])
+    slot_subject = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 1)
+    store.put([filed_vote, other])
     for _ in range(2):
-        store.index_under_subject(under, filed.id)
-    store.index_under_subject(under, Y)
-    assert store.find_by_subject(under) == [filed]
-    assert store.find_by_subject(X) == [filed]
-    assert len(under) > len(X)
+        store.index_under_subject(slot_subject, filed_vote.id)
+    store.index_under_subject(slot_subject, Y)
+    assert store.find_by_subject(slot_subject) == [filed_vote]
+    assert store.find_by_subject(X) == [filed_vote]
+    assert len(slot_subject) > len(X)
     later = compute_slot_subject(COALITION, "clinic-north.example", "clinic-north.example/a", "", 2)
-    assert later != under
+    assert later != slot_subject
     assert store.find_by_subject(later) == []
 
 
@@ -207,46 +209,59 @@ def test_subject_lookup_paginates_after_id(store: Store) -> None:
     while pages[-1]:
         pages.append(store.find_by_subject(X, after=pages[-1][-1].id, limit=3))
     assert [len(page) for page in pages] == [3, 3, 1, 0]
-    assert ids(list(itertools.chain(*pages))) == sorted(ids(records))
+    assert get_ids(list(itertools.chain(*pages))) == sorted(get_ids(records))
 
 
 def test_records_of_kind_are_paginated_and_counted_before_cursor(store: Store) -> None:
     records = [build_dummy_record("permit", str(i), at=1_000 + i // 3) for i in range(9)]
     store.put([*records, build_dummy_record("refusal", at=1_001)])
     newest = sorted(records, key=lambda r: (r.header.at, r.id), reverse=True)
-    found = list[SignedRecord]()
+    found_records = list[SignedRecord]()
     before = None
     while page := store.find_by_kind("permit", before=before, limit=2):
-        found += page
+        found_records += page
         before = (page[-1].header.at, page[-1].id)
-    assert found == newest
+    assert found_records == newest
     before = (newest[1].header.at, newest[1].id)
     for since, limit, count in ((0, 100, 7), (1_001, 100, 4), (0, 5, 5)):
         assert store.count("permit", since=since, before=before, limit=limit) == count
-    places = store.list_row_numbers("permit", 1_001, 0)
-    assert [row.id for row in store.get_by_row_numbers(places)] == ids(records[3:])
-    assert store.list_row_numbers("permit", 0, places[0]) == places[1:]
+    row_numbers = store.list_row_numbers("permit", 1_001, 0)
+    assert [row.id for row in store.get_by_row_numbers(row_numbers)] == get_ids(records[3:])
+    assert store.list_row_numbers("permit", 0, row_numbers[0]) == row_numbers[1:]
 
 
 @pytest.mark.parametrize("kind", ["policy", "vote"])
 def test_kind_lookup_filters_by_coalition_member_and_name(store: Store, kind: str) -> None:
     plain = build_dummy_record(kind)
-    named = build_dummy_record(kind, name="main", number=1)
+    named_record = build_dummy_record(kind, name="main", number=1)
     successor = build_dummy_record(kind, name="main", number=2)
-    foreign = build_dummy_record(kind, name="main", member="clinic-south.example")
-    elsewhere = build_dummy_record(kind, coalition=OTHER_COALITION)
-    store.put([plain, named, successor, foreign, elsewhere, build_dummy_record("permit", name="main")])
-    assert len(store.find_by_kind(kind)) == 5
-    assert set(ids(store.find_by_kind(kind, coalition=COALITION))) == set(
-        ids([plain, named, successor, foreign])
+    foreign_record = build_dummy_record(kind, name="main", member="clinic-south.example")
+    other_coalition_record = build_dummy_record(kind, coalition=OTHER_COALITION)
+    store.put(
+        [
+            plain,
+            named_record,
+            successor,
+            foreign_record,
+            other_coalition_record,
+            build_dummy_record("permit", name="main"),
+        ]
     )
-    assert set(ids(store.find_by_kind(kind, name="main"))) == set(ids([named, successor, foreign]))
-    assert set(ids(store.find_by_kind(kind, name="main", member="clinic-north.example"))) == {
-        named.id,
+    assert len(store.find_by_kind(kind)) == 5
+    assert set(get_ids(store.find_by_kind(kind, coalition=COALITION))) == set(
+        get_ids([plain, named_record, successor, foreign_record])
+    )
+    assert set(get_ids(store.find_by_kind(kind, name="main"))) == set(
+        get_ids([named_record, successor, foreign_record])
+    )
+    assert set(get_ids(store.find_by_kind(kind, name="main", member="clinic-north.example"))) == {
+        named_record.id,
         successor.id,
     }
-    assert store.find_by_kind(kind, coalition=OTHER_COALITION, member="clinic-north.example") == [elsewhere]
-    assert set(ids(store.find_by_kind(kind, name=""))) == {plain.id, elsewhere.id}
+    assert store.find_by_kind(kind, coalition=OTHER_COALITION, member="clinic-north.example") == [
+        other_coalition_record
+    ]
+    assert set(get_ids(store.find_by_kind(kind, name=""))) == {plain.id, other_coalition_record.id}
 
 
 # The feed
@@ -265,15 +280,15 @@ def test_feed_contains_only_governance_and_adverse_records(store: Store) -> None
 
 def test_feeds_are_isolated_per_coalition(store: Store) -> None:
     genesis = build_dummy_record("epoch", coalition=None)
-    ours = build_dummy_record("policy")
-    theirs = build_dummy_record("policy", coalition=OTHER_COALITION)
+    own_policy = build_dummy_record("policy")
+    other_policy = build_dummy_record("policy", coalition=OTHER_COALITION)
     successor = build_dummy_record("policy", coalition=genesis.id)
-    store.put([ours, theirs, genesis, successor])
+    store.put([own_policy, other_policy, genesis, successor])
     pages = [
         store.read_feed_page(c, 0, records_max=9, bytes_max=10_000)
         for c in (COALITION, OTHER_COALITION, genesis.id)
     ]
-    assert [page.records for page in pages] == [(ours,), (theirs,), (genesis, successor)]
+    assert [page.records for page in pages] == [(own_policy,), (other_policy,), (genesis, successor)]
     # Not even how much there is: positions are counted for each coalition alone.
     assert [(page.next, page.end) for page in pages] == [(1, 1), (1, 1), (2, 2)]
 
@@ -285,9 +300,9 @@ def test_feed_is_paginated(store: Store) -> None:
     second = store.read_feed_page(COALITION, first.next, records_max=9, bytes_max=100_000)
     assert (first.records, second.records) == (tuple(records[:2]), tuple(records[2:]))
     assert (first.next, first.end, second.next) == (2, 5, 5)
-    late = build_dummy_record("credential", "late")
-    store.put([late])
-    assert store.read_feed_page(COALITION, second.next, records_max=9, bytes_max=9).records == (late,)
+    late_record = build_dummy_record("credential", "late")
+    store.put([late_record])
+    assert store.read_feed_page(COALITION, second.next, records_max=9, bytes_max=9).records == (late_record,)
 
 
 def test_feed_page_respects_byte_limit_but_returns_at_least_one_record(store: Store) -> None:
@@ -328,13 +343,13 @@ def test_cursors_are_stored_per_peer_and_coalition(store: Store) -> None:
 def test_own_logs_have_no_gaps(store: Store) -> None:
     votes = [build_dummy_record("vote", str(i)) for i in range(3)]
     revoked = build_dummy_record("revocation")
-    elsewhere = build_dummy_record("vote", coalition=OTHER_COALITION)
+    other_coalition_record = build_dummy_record("vote", coalition=OTHER_COALITION)
     store.put([votes[0]], own=True)
     store.put([build_dummy_record("vote", "of another")])
-    store.put([votes[1], revoked, elsewhere, votes[1], votes[2]], own=True)
-    assert store.list_own_record_ids(COALITION, "execution") == ids(votes)
+    store.put([votes[1], revoked, other_coalition_record, votes[1], votes[2]], own=True)
+    assert store.list_own_record_ids(COALITION, "execution") == get_ids(votes)
     assert store.list_own_record_ids(COALITION, "governance") == [revoked.id]
-    assert store.list_own_record_ids(OTHER_COALITION, "execution") == [elsewhere.id]
+    assert store.list_own_record_ids(OTHER_COALITION, "execution") == [other_coalition_record.id]
     assert store.list_own_record_ids(COALITION, "execution", first=1, limit=1) == [votes[1].id]
     assert store.get_own_log_size(COALITION, "execution") == 3
     assert store.get_own_log_size(OTHER_COALITION, "governance") == 0
@@ -349,22 +364,22 @@ def test_own_record_first_received_from_peer_is_added_to_own_log(store: Store) -
 
 
 def test_failed_batch_leaves_no_gap_in_own_log_or_feed(store: Store) -> None:
-    kept = build_dummy_record("credential", "kept")
+    kept_record = build_dummy_record("credential", "kept")
     lost = build_dummy_record("credential", "lost")
     last = build_dummy_record("credential", "last")
-    store.put([kept], own=True)
+    store.put([kept_record], own=True)
     with failing_batch(store):
         store.put([lost], own=True)
     store.put([last], own=True)
-    assert store.list_own_record_ids(COALITION, "governance") == [kept.id, last.id]
+    assert store.list_own_record_ids(COALITION, "governance") == [kept_record.id, last.id]
     page = store.read_feed_page(COALITION, 0, records_max=9, bytes_max=10_000)
-    assert (page.records, page.end) == ((kept, last), 2)
+    assert (page.records, page.end) == ((kept_record, last), 2)
 
 
 # What is said once
 
-Once = Callable[[Store, bytes, int, SignedRecord], SignedRecord]
-ONCE: dict[str, Once] = {
+WriteOnce = Callable[[Store, bytes, int, SignedRecord], SignedRecord]
+WRITE_ONCE: dict[str, WriteOnce] = {
     "vote": lambda store, intent, t, record: store.put_vote_once(intent, t, record),
     "ask": lambda store, intent, t, record: store.put_vote_request_once(intent, t, record),
     "start": lambda store, permit, attempt, record: store.put_start_once(
@@ -374,70 +389,70 @@ ONCE: dict[str, Once] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ONCE)
+@pytest.mark.parametrize("kind", WRITE_ONCE)
 def test_write_once_returns_first_stored_record(store: Store, kind: str) -> None:
     first = build_dummy_record(kind, "yes", subject=[X])
     second = build_dummy_record(kind, "no", subject=[X])
-    assert ONCE[kind](store, X, 5, first) is first
-    assert ONCE[kind](store, X, 5, second) == first
-    assert ONCE[kind](store, X, 5, first) == first
+    assert WRITE_ONCE[kind](store, X, 5, first) is first
+    assert WRITE_ONCE[kind](store, X, 5, second) == first
+    assert WRITE_ONCE[kind](store, X, 5, first) == first
     assert store.find_by_subject(X) == [first]
     assert store.list_own_record_ids(COALITION, "execution") == [first.id]
 
 
-@pytest.mark.parametrize("kind", ONCE)
+@pytest.mark.parametrize("kind", WRITE_ONCE)
 def test_write_once_is_scoped_to_round_intent_and_coalition(store: Store, kind: str) -> None:
-    said = [
+    records = [
         build_dummy_record(kind, "1"),
         build_dummy_record(kind, "2"),
         build_dummy_record(kind, "3"),
         build_dummy_record(kind, "4", coalition=OTHER_COALITION),
     ]
-    for (intent, t), record in zip([(X, 5), (X, 6), (Y, 5), (X, 5)], said, strict=True):
-        assert ONCE[kind](store, intent, t, record) is record
-    assert store.get(ids(said)) == said
+    for (intent, t), record in zip([(X, 5), (X, 6), (Y, 5), (X, 5)], records, strict=True):
+        assert WRITE_ONCE[kind](store, intent, t, record) is record
+    assert store.get(get_ids(records)) == records
 
 
 def test_start_record_is_unique_per_output(store: Store) -> None:
-    said = [build_dummy_record("start", str(i)) for i in range(3)]
-    assert store.put_start_once(X, "a.example/b", "", 1, said[0]) is said[0]
-    assert store.put_start_once(X, "a.example/b", "2026", 1, said[1]) is said[1]
-    assert store.put_start_once(X, "a.example/c", "", 1, said[2]) is said[2]
-    assert store.put_start_once(X, "a.example/c", "", 1, said[0]) == said[2]
+    records = [build_dummy_record("start", str(i)) for i in range(3)]
+    assert store.put_start_once(X, "a.example/b", "", 1, records[0]) is records[0]
+    assert store.put_start_once(X, "a.example/b", "2026", 1, records[1]) is records[1]
+    assert store.put_start_once(X, "a.example/c", "", 1, records[2]) is records[2]
+    assert store.put_start_once(X, "a.example/c", "", 1, records[0]) == records[2]
 
 
 def test_vote_and_vote_request_in_same_round_do_not_conflict(store: Store) -> None:
-    ask = build_dummy_record("ask")
+    vote_request = build_dummy_record("ask")
     vote = build_dummy_record("vote")
-    assert store.put_vote_request_once(X, 5, ask) is ask
+    assert store.put_vote_request_once(X, 5, vote_request) is vote_request
     assert store.put_vote_once(X, 5, vote) is vote
 
 
-@pytest.mark.parametrize("kind", ONCE)
+@pytest.mark.parametrize("kind", WRITE_ONCE)
 def test_write_once_rejects_wrong_record_kind(store: Store, kind: str) -> None:
     with pytest.raises(LocalProtocolError, match="permit"):
-        ONCE[kind](store, X, 5, build_dummy_record("permit"))
+        WRITE_ONCE[kind](store, X, 5, build_dummy_record("permit"))
     assert store.find_by_kind("permit") == []
 
 
 def test_concurrent_threads_store_one_vote_per_round(store: Store) -> None:
     rounds = 30
     barrier = threading.Barrier(2, timeout=10)
-    answers: dict[tuple[str, int], bytes] = {}
+    results: dict[tuple[str, int], bytes] = {}
 
     def vote(name: str) -> None:
         for t in range(rounds):
             barrier.wait()
-            answers[name, t] = store.put_vote_once(X, t, build_dummy_record("vote", name, number=t)).id
+            results[name, t] = store.put_vote_once(X, t, build_dummy_record("vote", name, number=t)).id
 
     threads = [threading.Thread(target=vote, args=(name,)) for name in ("yes", "no")]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(timeout=10)
-    assert len(answers) == 2 * rounds
-    assert all(answers["yes", t] == answers["no", t] for t in range(rounds))
-    assert store.list_own_record_ids(COALITION, "execution") == [answers["yes", t] for t in range(rounds)]
+    assert len(results) == 2 * rounds
+    assert all(results["yes", t] == results["no", t] for t in range(rounds))
+    assert store.list_own_record_ids(COALITION, "execution") == [results["yes", t] for t in range(rounds)]
 
 
 # Batches
@@ -448,7 +463,7 @@ def test_failed_batch_rolls_back_all_writes(store: Store) -> None:
         store.put([build_dummy_record("vote", "1", subject=[X])])
         store.put_vote_once(X, 5, build_dummy_record("vote", "2"))
         store.set_cursor("north", COALITION, FeedCursor(b"n" * 16, 1))
-        store.save_intent(intent_row(X))
+        store.save_intent(build_intent_row(X))
         store.save_run(RunRow("run-1"))
         store.advance_head(Head(COALITION, "a.example/b", "", 1, X))
         store.save_withheld([WithheldRow(X, "a.example/b", "min_group_rows", "inst", 3)])
@@ -475,7 +490,7 @@ def test_batch_reads_its_own_writes(store: Store) -> None:
 
 
 def test_failed_write_aborts_enclosing_batch(store: Store) -> None:
-    def broken() -> Iterator[SignedRecord]:
+    def iter_failing_records() -> Iterator[SignedRecord]:
         yield build_dummy_record("vote", "1")
         raise ZeroDivisionError
 
@@ -483,7 +498,7 @@ def test_failed_write_aborts_enclosing_batch(store: Store) -> None:
         with store.open_batch():
             store.put([build_dummy_record("vote", "2")])
             with pytest.raises(ZeroDivisionError):
-                store.put(broken())
+                store.put(iter_failing_records())
 
     with pytest.raises(LocalProtocolError, match="this batch failed"):
         write_and_go_on()
@@ -499,29 +514,29 @@ def test_durable_write_is_rejected_in_non_durable_batch(store: Store) -> None:
 # What this node knows for itself
 
 
-def intent_row(intent: bytes, **fields: object) -> IntentRow:
+def build_intent_row(intent: bytes, **fields: object) -> IntentRow:
     row = IntentRow(intent, "run-1", "step-1", b"dedup", "asking", b"state", 1_000)
     return dataclasses.replace(row, **fields)
 
 
 def test_intent_lookup_returns_latest_saved_state(store: Store) -> None:
-    store.save_intent(intent_row(X))
-    store.save_intent(intent_row(X, status="decided", state=b"", updated=1_005))
-    store.save_intent(intent_row(Y))
-    assert store.get_intent(X) == intent_row(X, status="decided", state=b"", updated=1_005)
+    store.save_intent(build_intent_row(X))
+    store.save_intent(build_intent_row(X, status="decided", state=b"", updated=1_005))
+    store.save_intent(build_intent_row(Y))
+    assert store.get_intent(X) == build_intent_row(X, status="decided", state=b"", updated=1_005)
     assert store.get_intent(Z) is None
 
 
 def test_intents_are_filtered_by_status_dedup_key_run_and_step(store: Store) -> None:
     rows = {
-        X: intent_row(X, updated=1_003),
-        Y: intent_row(Y, status="held", run="run-2", updated=1_001),
-        Z: intent_row(Z, status="decided", step="step-2", dedup=b"other", updated=1_001),
+        X: build_intent_row(X, updated=1_003),
+        Y: build_intent_row(Y, status="held", run="run-2", updated=1_001),
+        Z: build_intent_row(Z, status="decided", step="step-2", dedup=b"other", updated=1_001),
     }
     for row in rows.values():
         store.save_intent(row)
-    by_update = [rows[X], *(rows[i] for i in sorted([Y, Z]))]
-    assert store.list_intents() == by_update
+    rows_by_update = [rows[X], *(rows[i] for i in sorted([Y, Z]))]
+    assert store.list_intents() == rows_by_update
     assert store.list_intents(limit=1) == [rows[X]]
     assert store.list_intents(status=["asking", "held"]) == [rows[X], rows[Y]]
     assert store.list_intents(status=["held", "held"]) == [rows[Y]]
@@ -535,23 +550,23 @@ def test_intents_are_filtered_by_status_dedup_key_run_and_step(store: Store) -> 
 
 
 def test_runs_are_found_by_id_and_wait_key(store: Store) -> None:
-    late = RunRow("run-1", same=b"one", updated=7)
-    early = RunRow("run-2", same=b"two", updated=6)
-    beside = RunRow("run-1", X, state=b"begun", updated=9)
-    for row in (early, dataclasses.replace(late, updated=1), late, beside):
+    late_run = RunRow("run-1", same=b"one", updated=7)
+    early_run = RunRow("run-2", same=b"two", updated=6)
+    sibling_run = RunRow("run-1", X, state=b"begun", updated=9)
+    for row in (early_run, dataclasses.replace(late_run, updated=1), late_run, sibling_run):
         store.save_run(row)
-    assert store.list_runs() == [late, early]
-    assert store.list_runs(limit=1) == [late]
-    assert store.list_runs(same=b"two") == [early]
-    assert (store.get_run("run-1"), store.get_run("run-3")) == (late, None)
-    assert (store.list_run_rows("run-1"), store.list_run_rows("run-3")) == ([late, beside], [])
+    assert store.list_runs() == [late_run, early_run]
+    assert store.list_runs(limit=1) == [late_run]
+    assert store.list_runs(same=b"two") == [early_run]
+    assert (store.get_run("run-1"), store.get_run("run-3")) == (late_run, None)
+    assert (store.list_run_rows("run-1"), store.list_run_rows("run-3")) == ([late_run, sibling_run], [])
 
 
 def test_deleting_run_preserves_its_intent_rows(store: Store) -> None:
     row = RunRow("run-1", updated=1)
-    beside = RunRow("run-1", X, updated=1)
+    sibling_run = RunRow("run-1", X, updated=1)
     store.save_run(row)
-    store.save_run(beside)
+    store.save_run(sibling_run)
     with failing_batch(store):
         store.delete_run("run-1")
     assert store.get_run("run-1") == row
@@ -560,7 +575,7 @@ def test_deleting_run_preserves_its_intent_rows(store: Store) -> None:
         assert (store.get_run("run-1"), store.list_runs(), store.list_run_rows("run-1")) == (
             None,
             [],
-            [beside],
+            [sibling_run],
         )
 
 
@@ -593,13 +608,15 @@ def test_heads_are_found_by_asset_partition_and_coalition(store: Store) -> None:
         store.list_partition_heads("a.example/c", ["2026", "", "2027", ""], heads[9].coalition) == heads[9::2]
     )
     first = min(COALITION, OTHER_COALITION)
-    assert store.list_domain_heads("a.example", first, limit=10) == [h for h in heads if h.coalition == first]
+    assert store.list_domain_heads("a.example", first, limit=10) == [
+        head for head in heads if head.coalition == first
+    ]
     assert store.list_domain_heads("a.example", first, limit=2) == heads[:2]
     assert store.list_domain_heads("a.exampl", first, limit=10) == []
 
 
 def test_withheld_values_are_stored_locally_and_never_in_records(store: Store) -> None:
-    def kept(asset: str | None = None, skip: int = 0, limit: int = 9) -> list[WithheldRow]:
+    def list_withheld_rows(asset: str | None = None, skip: int = 0, limit: int = 9) -> list[WithheldRow]:
         return [row for _, row in store.list_withheld(asset, skip=skip, limit=limit)]
 
     row = WithheldRow(X, "a.example/b", "min_group_rows", "inst", 11, ("4", "10", "33"))
@@ -609,18 +626,18 @@ def test_withheld_values_are_stored_locally_and_never_in_records(store: Store) -
         store.save_intent(IntentRow(intent, "run", "step", b"d", "permitted", b"s", updated))
     store.save_withheld([dataclasses.replace(row, rows=1), other, row, newer])
     assert store.list_withheld(skip=0, limit=9) == [(2_000, newer), (1_000, row), (1_000, other)]
-    assert kept("a.example/b") == [row, other]
-    assert kept(skip=1, limit=1) == [row]
+    assert list_withheld_rows("a.example/b") == [row, other]
+    assert list_withheld_rows(skip=1, limit=1) == [row]
     assert store.find_by_subject(X) == []
     assert store.list_own_record_ids(COALITION, "execution") == []
     assert store.read_feed_page(COALITION, 0, records_max=9, bytes_max=9).end == 0
-    most = dataclasses.replace(row, values=("x" * 100,) * 10_000)
-    store.save_withheld([most])
-    assert kept() == [newer, most, other]
+    largest_row = dataclasses.replace(row, values=("x" * 100,) * 10_000)
+    store.save_withheld([largest_row])
+    assert list_withheld_rows() == [newer, largest_row, other]
     for values in (("x" * 60_000,) * 20, ("x",) * 10_001, ("x" * 65_537,)):
         with pytest.raises(LocalProtocolError):
             store.save_withheld([dataclasses.replace(row, values=values)])
-    assert kept() == [newer, most, other]
+    assert list_withheld_rows() == [newer, largest_row, other]
 
 
 def test_closed_store_raises_on_use(store: Store) -> None:
@@ -652,4 +669,4 @@ def test_maintenance_preserves_records(store: Store) -> None:
     records = [build_dummy_record("credential", str(i)) for i in range(50)]
     store.put(records)
     store.checkpoint_wal()
-    assert store.get(ids(records)) == records
+    assert store.get(get_ids(records)) == records

@@ -64,11 +64,11 @@ def memory_disk(tmp_path: Path) -> Iterator[Path]:
         yield Path(folder)
 
 
-def program(code: str, *arguments: object) -> list[str]:
+def build_python_command(code: str, *arguments: object) -> list[str]:
     """A program of its own that can import what this test can."""
-    support = Path(__file__).parents[2] / "support"
+    support_dir = Path(__file__).parents[2] / "support"
     prelude = (
-        f"import os, signal, sys; sys.path.insert(0, {str(support)!r})\n"
+        f"import os, signal, sys; sys.path.insert(0, {str(support_dir)!r})\n"
         "from pathlib import Path\nfrom dummy_records import COALITION, build_dummy_record\n"
         "from comity.node.store.queries import Store\n"
     )
@@ -78,7 +78,7 @@ def program(code: str, *arguments: object) -> list[str]:
 SEEN = ObservationRow("a.example/b", "restrict", b"s", 1_000)
 
 
-def fill(store: Store) -> None:
+def fill_store(store: Store) -> None:
     store.put([build_dummy_record("credential", "1"), build_dummy_record("vote", "2", subject=[X])], own=True)
     store.put_vote_once(X, 5, build_dummy_record("vote", "3"))
     store.put_start_once(X, "a.example/b", "", 1, build_dummy_record("start", "4"))
@@ -90,7 +90,7 @@ def fill(store: Store) -> None:
     store.save_observation(SEEN)
 
 
-def everything(store: Store | MemoryStore) -> list[object]:
+def dump_store(store: Store | MemoryStore) -> list[object]:
     return [
         [store.find_by_kind(kind) for kind in ("credential", "vote", "start", "observation", "ask")],
         store.find_by_subject(X),
@@ -114,19 +114,21 @@ def everything(store: Store | MemoryStore) -> list[object]:
 
 def test_reopened_store_retains_its_state(path: Path) -> None:
     store = Store(path)
-    fill(store)
-    before = everything(store)
+    fill_store(store)
+    before = dump_store(store)
     incarnation = store.incarnation
     store.close()
-    again = Store(path)
-    assert everything(again) == before
-    assert again.incarnation == incarnation
-    assert again.put_vote_once(X, 5, build_dummy_record("vote", "other")) == build_dummy_record("vote", "3")
-    late = build_dummy_record("credential", "late")
-    again.put([late], own=True)
-    assert again.list_own_record_ids(COALITION, "governance")[1:] == [late.id]
-    assert again.read_feed_page(COALITION, 1, records_max=9, bytes_max=9_999).next == 2
-    again.close()
+    reopened_store = Store(path)
+    assert dump_store(reopened_store) == before
+    assert reopened_store.incarnation == incarnation
+    assert reopened_store.put_vote_once(X, 5, build_dummy_record("vote", "other")) == build_dummy_record(
+        "vote", "3"
+    )
+    late_record = build_dummy_record("credential", "late")
+    reopened_store.put([late_record], own=True)
+    assert reopened_store.list_own_record_ids(COALITION, "governance")[1:] == [late_record.id]
+    assert reopened_store.read_feed_page(COALITION, 1, records_max=9, bytes_max=9_999).next == 2
+    reopened_store.close()
 
 
 @pytest.mark.skipif(
@@ -137,7 +139,11 @@ def test_failed_close_leaks_no_file_descriptors(path: Path) -> None:
     path.unlink()
     with pytest.raises(StoreError):
         store.close()
-    assert not [each for each in Path("/proc/self/fd").iterdir() if str(path) in os.path.realpath(each)]
+    assert not [
+        descriptor
+        for descriptor in Path("/proc/self/fd").iterdir()
+        if str(path) in os.path.realpath(descriptor)
+    ]
 
 
 @pytest.mark.parametrize("damage", ["schema = '0'", f"schema = '{SCHEMA_VERSION + 1}'"])
@@ -156,15 +162,15 @@ def test_unsupported_schema_version_is_rejected_without_changes(path: Path, dama
 @pytest.mark.parametrize("schema", [1, 3, 4])
 def test_older_schema_is_migrated(path: Path, schema: int) -> None:
     store = Store(path)
-    fill(store)
+    fill_store(store)
     store.delete_run("run")
     store.delete_old_observations(2_000)
-    before = everything(store)
+    before = dump_store(store)
     store.close()
     downgrade_store(path, schema)
     for _ in range(2):
         store = Store(path)
-        assert everything(store) == before
+        assert dump_store(store) == before
         store.close()
     store = Store(path)
     store.save_run(RunRow("run"))
@@ -216,20 +222,20 @@ def test_machine_crash_changes_incarnation_but_process_crash_does_not(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = "s = Store(Path(sys.argv[1])); print(s.incarnation.hex(), flush=True); os.kill(os.getpid(), 9)"
-    said = subprocess.run(program(code, path), capture_output=True, text=True, check=False)
-    incarnation = bytes.fromhex(said.stdout)
+    result = subprocess.run(build_python_command(code, path), capture_output=True, text=True, check=False)
+    incarnation = bytes.fromhex(result.stdout)
     # The process died, the machine did not: nothing is lost.
     store = Store(path)
     assert store.incarnation == incarnation
     store.close()
-    subprocess.run(program(code, path), capture_output=True, check=False)
+    subprocess.run(build_python_command(code, path), capture_output=True, check=False)
     monkeypatch.setattr(database, "read_boot_id", lambda: "another boot")
     later = Store(path)
     assert later.incarnation != incarnation
     later.close()
-    again = Store(path)
-    assert again.incarnation == later.incarnation
-    again.close()
+    reopened_store = Store(path)
+    assert reopened_store.incarnation == later.incarnation
+    reopened_store.close()
 
 
 # One process
@@ -241,11 +247,14 @@ def test_store_is_locked_to_one_process(path: Path) -> None:
     try:
         with pytest.raises(StoreError, match=f"in use by process {os.getpid()}"):
             Store(path)
-        said = subprocess.run(
-            program("Store(Path(sys.argv[1]))", path), capture_output=True, text=True, check=False
+        result = subprocess.run(
+            build_python_command("Store(Path(sys.argv[1]))", path),
+            capture_output=True,
+            text=True,
+            check=False,
         )
         assert (
-            f"StoreInUseError: The store {path} is in use by process {os.getpid()}, possibly" in said.stderr
+            f"StoreInUseError: The store {path} is in use by process {os.getpid()}, possibly" in result.stderr
         )
         store.put([build_dummy_record("vote")])
     finally:
@@ -274,7 +283,7 @@ def test_store_files_have_owner_only_permissions(path: Path) -> None:
     umask = os.umask(0)
     try:
         store = Store(path)
-        fill(store)
+        fill_store(store)
         names = {file.name: stat.S_IMODE(file.stat().st_mode) for file in path.parent.iterdir()}
     finally:
         os.umask(umask)
@@ -313,21 +322,21 @@ def test_reading_corrupt_record_raises_store_error(store):
     store.put([vote, permit])
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
     store._writer.execute("UPDATE records SET header = ? WHERE id = ?", (vote.header_bytes, permit.id))
-    for damaged in (vote, permit):
+    for damaged_record in (vote, permit):
         with pytest.raises(StoreError, match="is corrupted in the store"):
-            store.get([damaged.id])
+            store.get([damaged_record.id])
     with pytest.raises(StoreError, match="is corrupted in the store"):
         store.find_by_subject(X)
 
 
 def test_full_disk_raises_and_leaves_store_unchanged(store):
-    fill(store)
-    before = everything(store)
+    fill_store(store)
+    before = dump_store(store)
     (pages,) = store._writer.execute("PRAGMA page_count").fetchone()
     store._writer.execute(f"PRAGMA max_page_count={pages}")
     with pytest.raises(StoreError, match="full"):
         store.put([build_dummy_record("credential", "x" * 100_000)], own=True)
-    assert everything(store) == before
+    assert dump_store(store) == before
     store._writer.execute("PRAGMA max_page_count=1000000")
     record = build_dummy_record("credential", "y")
     store.put([record], own=True)
@@ -347,7 +356,7 @@ for n in range(1_000_000):
 
 @pytest.mark.slow
 def test_acknowledged_writes_survive_process_kill(path: Path) -> None:
-    with subprocess.Popen(program(WRITING, path), stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(build_python_command(WRITING, path), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         for line in process.stdout:
             if int(line) == 300:
@@ -355,12 +364,12 @@ def test_acknowledged_writes_survive_process_kill(path: Path) -> None:
         process.kill()
         # What it had said and nobody had read yet; the last line may be half of one.
         rest = process.stdout.read().rpartition("\n")[0].split()
-    answered = max([300, *map(int, rest)])
+    last_acknowledged = max([300, *map(int, rest)])
     store = Store(path)
     votes = {record.header.number for record in store.find_by_kind("vote", limit=100_000)}
     credentials = [record.header.number for record in store.find_by_kind("credential", limit=100_000)]
-    assert set(range(answered + 1)) <= votes
-    assert set(range(answered + 1)) <= set(credentials)
+    assert set(range(last_acknowledged + 1)) <= votes
+    assert set(range(last_acknowledged + 1)) <= set(credentials)
     # The round under way when it died is there as a whole or not at all.
     assert {credentials.count(number) for number in set(credentials)} == {3}
     assert store.get_own_log_size(COALITION, "governance") == len(credentials)
@@ -401,22 +410,26 @@ print(dies_at)
 @pytest.mark.slow
 def test_store_is_consistent_after_kill_at_any_statement(memory_disk: Path) -> None:
     """From the making of the tables to a start: before every single statement, a process is killed."""
-    said = subprocess.run(program(DYING, memory_disk), capture_output=True, text=True, check=True)
-    points = int(said.stdout)
-    assert 40 < points < 400
-    kept = 0
-    for dies_at in range(1, points):
+    result = subprocess.run(
+        build_python_command(DYING, memory_disk), capture_output=True, text=True, check=True
+    )
+    crash_points = int(result.stdout)
+    assert 40 < crash_points < 400
+    kept_count = 0
+    for dies_at in range(1, crash_points):
         store = Store(memory_disk / f"{dies_at}.sqlite3")
-        one = build_dummy_record("start", "one", subject=[bytes(32)])
-        two = build_dummy_record("start", "two")
-        held = store.find_by_kind("start")
-        assert held in ([], [one])
-        assert store.find_by_subject(bytes(32)) == held
-        assert store.list_own_record_ids(COALITION, "execution") == [record.id for record in held]
-        assert store.put_start_once(bytes(32), "a.example/b", "", 1, two) == (one if held else two)
-        kept += len(held)
+        first_record = build_dummy_record("start", "one", subject=[bytes(32)])
+        second_record = build_dummy_record("start", "two")
+        stored_records = store.find_by_kind("start")
+        assert stored_records in ([], [first_record])
+        assert store.find_by_subject(bytes(32)) == stored_records
+        assert store.list_own_record_ids(COALITION, "execution") == [record.id for record in stored_records]
+        assert store.put_start_once(bytes(32), "a.example/b", "", 1, second_record) == (
+            first_record if stored_records else second_record
+        )
+        kept_count += len(stored_records)
         store.close()
-    assert kept < points
+    assert kept_count < crash_points
 
 
 SYNCING = """
@@ -443,7 +456,7 @@ def test_only_durable_writes_call_fsync(path: Path, tmp_path: Path) -> None:
         pytest.skip("strace is not installed, or may not trace here")
     trace = tmp_path / "trace"
     calls = ["-f", "-e", "trace=fsync,fdatasync,write", "-o", str(trace)]
-    subprocess.run([strace, *calls, *program(SYNCING, path)], check=True, capture_output=True)
+    subprocess.run([strace, *calls, *build_python_command(SYNCING, path)], check=True, capture_output=True)
     text = trace.read_text()
     spans = re.split(r'write\(2, "MARK \w+\\n"', text)[1:-1]
     assert [len(re.findall(r"\bf(?:data)?sync\(", span)) for span in spans] == [0, 1] * 10
@@ -487,13 +500,13 @@ def test_maintenance_checkpoints_wal_into_database_file(store, path):
 # Both adapters, whatever is done
 
 
-class Both(RuleBasedStateMachine):
+class StoreComparison(RuleBasedStateMachine):
     """The same calls on both adapters: the same answers."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._number = next(Both.numbers)
-        self.path = Both.folder / f"{self._number}.sqlite3"
+        self._number = next(StoreComparison.numbers)
+        self.path = StoreComparison.folder / f"{self._number}.sqlite3"
         self.sqlite = Store(self.path)
         self.memory = MemoryStore()
 
@@ -509,28 +522,28 @@ class Both(RuleBasedStateMachine):
 
     @rule(records=st.lists(said, max_size=4), own=st.booleans(), fails=st.booleans())
     def put(self, records: list[SignedRecord], *, own: bool, fails: bool) -> None:
-        answers: list[object] = []
+        results: list[object] = []
         for store in (self.sqlite, self.memory):
             try:
                 with store.open_batch():
-                    answers.append(store.put(records, own=own))
+                    results.append(store.put(records, own=own))
                     if fails:
                         raise ZeroDivisionError
             except ZeroDivisionError:
                 pass
-        assert answers[0] == answers[1]
+        assert results[0] == results[1]
 
     @rule(record=said, t=st.integers(0, 2))
     def say_once(self, record: SignedRecord, t: int) -> None:
         if record.header.kind == "credential":
             return
-        answers = []
+        results = []
         for store in (self.sqlite, self.memory):
             call = {"vote": store.put_vote_once, "ask": store.put_vote_request_once}.get(record.header.kind)
-            answers.append(
+            results.append(
                 call(X, t, record) if call else store.put_start_once(X, "a.example/b", "", t, record)
             )
-        assert answers[0] == answers[1]
+        assert results[0] == results[1]
 
     @rule()
     def open_again(self) -> None:
@@ -539,7 +552,7 @@ class Both(RuleBasedStateMachine):
 
     @invariant()
     def answers_agree(self) -> None:
-        assert everything(self.sqlite) == everything(self.memory)
+        assert dump_store(self.sqlite) == dump_store(self.memory)
 
     def teardown(self) -> None:
         self.sqlite.close()
@@ -547,8 +560,10 @@ class Both(RuleBasedStateMachine):
 
 @pytest.mark.slow
 def test_sqlite_and_memory_stores_return_same_results(memory_disk: Path) -> None:
-    Both.folder = memory_disk
-    run_state_machine_as_test(Both, settings=settings(max_examples=15, stateful_step_count=12, deadline=None))
+    StoreComparison.folder = memory_disk
+    run_state_machine_as_test(
+        StoreComparison, settings=settings(max_examples=15, stateful_step_count=12, deadline=None)
+    )
 
 
 @pytest.mark.parametrize(

@@ -21,12 +21,12 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "home" / "store.sqlite3"
 
 
-def all_statements(store: Store) -> list[str]:
+def list_statements(store: Store) -> list[str]:
     """Every statement. Those with optional conditions are as the store's methods complete them."""
     written = [text for name, text in vars(sql_statements).items() if name.isupper() and name[0] != "_"]
-    asked: list[str] = []
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(store, "_fetch_rows", lambda query, **_: asked.append(query) or [])
+    statements: list[str] = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store, "_fetch_rows", lambda query, **_: statements.append(query) or [])
         store.find_by_subject(X)
         store.find_by_subject(X, "vote")
         store.find_by_subject(X, member="north", execution=True)
@@ -59,14 +59,14 @@ def all_statements(store: Store) -> list[str]:
         store.count_inspections(X, "production", None, 1)
         store.count_inspections(X, "production", "a.example/b", 1)
     for text in written:
-        assert "{}" not in text or any(query.startswith(text.split("{}")[0]) for query in asked), text
-    return [text for text in written if "{}" not in text] + asked
+        assert "{}" not in text or any(query.startswith(text.split("{}")[0]) for query in statements), text
+    return [text for text in written if "{}" not in text] + statements
 
 
 def test_query_plans_have_no_unexpected_table_scans(path: Path) -> None:
     store = Store(path)
     plans = {}
-    for statement in all_statements(store):
+    for statement in list_statements(store):
         rows = store._writer.execute(f"EXPLAIN QUERY PLAN {statement}", defaultdict(int))
         plans[statement] = [row[3] for row in rows]
     store.close()
@@ -91,13 +91,13 @@ def test_query_plans_have_no_unexpected_table_scans(path: Path) -> None:
         # `comity withheld` sorts them by the times of their intents.
         "SCAN withheld USING INDEX sqlite_autoindex_withheld_1",
     }
-    whole = {(sql, step) for sql, plan in plans.items() for step in plan} - {
+    plan_steps = {(sql, step) for sql, plan in plans.items() for step in plan} - {
         (sql_statements.LAST_ROW, "SEARCH records"),
         (sql_statements.LAST_LEAF, "SEARCH leaves"),
     }
     assert [
         (sql, step)
-        for sql, step in whole
+        for sql, step in plan_steps
         if step.startswith(("SCAN", "SEARCH")) and step not in allowed
         if step.startswith("SCAN") or "USING" not in step
     ] == []
@@ -119,24 +119,24 @@ def test_query_plans_have_no_unexpected_table_scans(path: Path) -> None:
 
 def test_governance_record_lookup_by_name_uses_index(path: Path) -> None:
     store = Store(path)
-    said: list[str] = []
-    store._reader.set_trace_callback(said.append)
+    statements: list[str] = []
+    store._reader.set_trace_callback(statements.append)
     store.find_by_kind("policy", name="main")
     store.find_by_kind("vote", name="main")
-    assert ["arrival IS NOT NULL" in sql for sql in said] == [True, False]
+    assert ["arrival IS NOT NULL" in sql for sql in statements] == [True, False]
     store.close()
 
 
 def test_decisions_are_counted_by_day(path: Path) -> None:
     day = 20_000
-    said = [
+    records = [
         *(build_dummy_record("permit", str(at), at=day * DAY_S + at) for at in (0, 7, DAY_S - 1)),
         build_dummy_record("refusal", at=day * DAY_S),
-        *(build_dummy_record("permit", f"day {each}", at=(day + each) * DAY_S) for each in (-1, 2, 3)),
+        *(build_dummy_record("permit", f"day {offset}", at=(day + offset) * DAY_S) for offset in (-1, 2, 3)),
         build_dummy_record("vote", at=day * DAY_S),
     ]
     store = Store(path)
-    store.put(said)
-    found = store.count_decisions_by_day(day * DAY_S, (day + 3) * DAY_S)
+    store.put(records)
+    counts = store.count_decisions_by_day(day * DAY_S, (day + 3) * DAY_S)
     store.close()
-    assert found == {(day, "permit"): 3, (day, "refusal"): 1, (day + 2, "permit"): 1}
+    assert counts == {(day, "permit"): 3, (day, "refusal"): 1, (day + 2, "permit"): 1}

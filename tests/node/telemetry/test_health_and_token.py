@@ -40,9 +40,9 @@ STALLED_REQUESTS = {
 }
 
 
-def create_node(place: Path, host: str = "127.0.0.1", token_file: str = "") -> tuple[NodeDirectory, int]:
+def create_node(directory: Path, host: str = "127.0.0.1", token_file: str = "") -> tuple[NodeDirectory, int]:
     """Create a node that has a metrics port and can't form a quorum alone."""
-    home = create_coalition(place, (NORTH, SOUTH))[NORTH]
+    home = create_coalition(directory, (NORTH, SOUTH))[NORTH]
     (port,) = find_free_ports(1)
     config = replace(read_config(home.config), metrics_listen=f"{host}:{port}", metrics_token_file=token_file)
     write_config(home.config, config, replace=True)
@@ -85,9 +85,9 @@ def fast_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("fast_heartbeat")
 async def test_health_ignores_quorum_and_fails_while_worker_is_hung(
-    place: Path, unblock: threading.Event
+    temp_dir: Path, unblock: threading.Event
 ) -> None:
-    home, port = create_node(place)
+    home, port = create_node(temp_dir)
     async with open_node_group() as group:
         await group.start(home)
         await wait_for_health(port, HEALTHY)
@@ -118,9 +118,9 @@ async def test_worker_with_long_backlog_is_healthy() -> None:
 
 @pytest.mark.parametrize("kind", STALLED_REQUESTS)
 async def test_stalled_connections_do_not_block_health_check(
-    place: Path, unblock: threading.Event, kind: str
+    temp_dir: Path, unblock: threading.Event, kind: str
 ) -> None:
-    home, port = create_node(place)
+    home, port = create_node(temp_dir)
     async with open_node_group() as group:
         await group.start(home)
         with ExitStack() as stack:
@@ -132,8 +132,8 @@ async def test_stalled_connections_do_not_block_health_check(
             assert await fetch(port, "/healthz") == HEALTHY
 
 
-async def test_configured_token_is_required_and_reread(place: Path) -> None:
-    home, port = create_node(place, token_file="metrics.token")
+async def test_configured_token_is_required_and_reread(temp_dir: Path) -> None:
+    home, port = create_node(temp_dir, token_file="metrics.token")
     file = home.path / "metrics.token"
     async with open_node_group() as group:
         await group.start(home)
@@ -158,9 +158,9 @@ async def test_configured_token_is_required_and_reread(place: Path) -> None:
     [("", ["ok"]), ("missing", ["warning"]), ("node.toml", ["warning"]), ("valid", [])],
 )
 def test_checks_report_port_that_serves_only_health(
-    place: Path, token_file: str, verdicts: list[str]
+    temp_dir: Path, token_file: str, verdicts: list[str]
 ) -> None:
-    home, _ = create_node(place, "192.0.2.7", token_file)
+    home, _ = create_node(temp_dir, "192.0.2.7", token_file)
     (home.path / "valid").write_text(TOKEN)
     result = check_node_directory(home)
     findings = list(check_metrics_token(DoctorContext(home, SystemClock(), {}, config=result.config)))
@@ -170,12 +170,14 @@ def test_checks_report_port_that_serves_only_health(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("token_file", "restored"), [("scraper.token", "metrics.token"), ("", "")])
-def test_backup_omits_token_and_restore_resets_its_path(place: Path, token_file: str, restored: str) -> None:
-    home, _ = create_node(place, token_file=token_file)
+def test_backup_omits_token_and_restore_resets_its_path(
+    temp_dir: Path, token_file: str, restored: str
+) -> None:
+    home, _ = create_node(temp_dir, token_file=token_file)
     (home.path / "scraper.token").write_text(TOKEN)
-    backup = place / "backup"
+    backup = temp_dir / "backup"
     key = home.get_key_path("organization")
     run_comity("node", "backup", backup, "--home", home.path)
     assert TOKEN.encode() not in backup.read_bytes()
-    run_comity("node", "restore", backup, place / "new", "--organization-key", key)
-    assert read_config(NodeDirectory(place / "new").config).metrics_token_file == restored
+    run_comity("node", "restore", backup, temp_dir / "new", "--organization-key", key)
+    assert read_config(NodeDirectory(temp_dir / "new").config).metrics_token_file == restored

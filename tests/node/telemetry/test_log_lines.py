@@ -48,13 +48,13 @@ ROOT = Path(__file__).resolve().parents[3]
 LEVELS = {"debug", "info", "warning", "error", "exception"}
 
 
-class Terminal(io.StringIO):
+class FakeTerminal(io.StringIO):
     def isatty(self) -> bool:
         return True
 
 
 @contextmanager
-def logging_to(
+def redirect_log(
     stream: io.StringIO | LogFileHandler, level: Any = "debug", shape: LogFormat = "auto"
 ) -> Generator[None]:
     """The log of a node goes there, inside."""
@@ -72,9 +72,9 @@ def logging_to(
 # The catalogue
 
 
-def said_in_code() -> dict[str, tuple[set[str], set[str]]]:
+def collect_logged_events() -> dict[str, tuple[set[str], set[str]]]:
     """Every event in the code, with its levels and the fields that any line of it has."""
-    found: dict[str, tuple[set[str], set[str]]] = {}
+    events_by_name: dict[str, tuple[set[str], set[str]]] = {}
     for path in [*sorted((ROOT / "node").rglob("*.py")), *sorted((ROOT / "gossip").rglob("*.py"))]:
         text = path.read_text()
         for call in ast.walk(ast.parse(text)) if "log." in text else ():
@@ -92,20 +92,20 @@ def said_in_code() -> dict[str, tuple[set[str], set[str]]]:
             for name in names:
                 assert isinstance(name, ast.Constant), f"{path.name}: {ast.unparse(call)}"
                 assert re.fullmatch(r"[a-z_]+", str(name.value)), f"{path.name}: {ast.unparse(call)}"
-                levels, held = found.setdefault(str(name.value), (set(), set()))
+                levels, known_fields = events_by_name.setdefault(str(name.value), (set(), set()))
                 levels.add("error" if call.func.attr == "exception" else call.func.attr)
-                held |= fields
-    return found
+                known_fields |= fields
+    return events_by_name
 
 
 @pytest.mark.slow
 def test_event_catalog_matches_events_in_code() -> None:
-    events = [each for group in EVENTS.values() for each in group]
-    listed = {each.name: ({each.level}, set(each.fields.split())) for each in events}
+    events = [event for group in EVENTS.values() for event in group]
+    listed = {event.name: ({event.level}, set(event.fields.split())) for event in events}
     assert len(listed) == len(events) > 20
     # The code chooses the level of this event while it runs.
     assert listed.pop("page_request")
-    assert listed == said_in_code()
+    assert listed == collect_logged_events()
 
 
 # What a line is
@@ -113,21 +113,21 @@ def test_event_catalog_matches_events_in_code() -> None:
 
 def test_log_line_is_one_json_object_with_control_characters_escaped() -> None:
     lines = io.StringIO()
-    hostile = "\x1b[2J\n{'event': 'decided'}\u202e\u2028" + "x" * 10_000
-    with logging_to(lines):
+    hostile_text = "\x1b[2J\n{'event': 'decided'}\u202e\u2028" + "x" * 10_000
+    with redirect_log(lines):
         log = structlog.get_logger("comity.node")
-        log.warning("page_unreadable", peer="spiffe://a.example/node/n1", detail=hostile)
+        log.warning("page_unreadable", peer="spiffe://a.example/node/n1", detail=hostile_text)
         logging.getLogger("comity.gossip.streams").warning(
-            "stream_rules_broken", extra={"peer": "spiffe://a.example/node/n1", "detail": hostile}
+            "stream_rules_broken", extra={"peer": "spiffe://a.example/node/n1", "detail": hostile_text}
         )
     text = lines.getvalue()
     assert len(text.splitlines()) == 2
     assert text.replace("\n", "").isprintable()
-    for line in map(json.loads, text.splitlines()):
-        assert list(line)[:3] == ["at", "level", "event"]
-        assert line["level"] == "warning"
-        assert line["peer"] == "spiffe://a.example/node/n1"
-        assert line["detail"] == hostile[: TEXT_MAX - 3] + "..."
+    for build_log_record in map(json.loads, text.splitlines()):
+        assert list(build_log_record)[:3] == ["at", "level", "event"]
+        assert build_log_record["level"] == "warning"
+        assert build_log_record["peer"] == "spiffe://a.example/node/n1"
+        assert build_log_record["detail"] == hostile_text[: TEXT_MAX - 3] + "..."
 
 
 WIDE = "\U0010ffff" * TEXT_MAX
@@ -153,7 +153,7 @@ def test_oversized_line_is_truncated_and_lists_omitted_fields(
     shape: LogFormat, fields: dict[str, Any], left_out: list[str] | None
 ) -> None:
     lines = io.StringIO()
-    with logging_to(lines, shape=shape):
+    with redirect_log(lines, shape=shape):
         structlog.get_logger("comity.node").warning(f"page_unreadable {WIDE}", peer=PEER, **fields)
     (text,) = lines.getvalue().splitlines()
     assert len(text.encode()) <= LINE_BYTES_MAX
@@ -162,16 +162,16 @@ def test_oversized_line_is_truncated_and_lists_omitted_fields(
         assert ("left_out=" in text) == (left_out != [])
         assert "page_unreadable" in text
         return
-    line = json.loads(text)
-    assert [*line][:3] == ["at", "level", "event"]
-    assert line["event"].startswith("page_unreadable")
+    build_log_record = json.loads(text)
+    assert [*build_log_record][:3] == ["at", "level", "event"]
+    assert build_log_record["event"].startswith("page_unreadable")
     if left_out is None:
-        assert len(line["left_out"]) == OMITTED_NAMES_MAX + 1
-        assert re.fullmatch(r"and \d+ more", line["left_out"][-1])
+        assert len(build_log_record["left_out"]) == OMITTED_NAMES_MAX + 1
+        assert re.fullmatch(r"and \d+ more", build_log_record["left_out"][-1])
     else:
-        assert line["peer"] == PEER
-        assert line.get("left_out", []) == left_out
-        assert line.keys() == {
+        assert build_log_record["peer"] == PEER
+        assert build_log_record.get("left_out", []) == left_out
+        assert build_log_record.keys() == {
             "at",
             "level",
             "event",
@@ -182,9 +182,9 @@ def test_oversized_line_is_truncated_and_lists_omitted_fields(
         } - {*left_out}
 
 
-def failing(depth: int, text: str) -> None:
+def raise_error(depth: int, text: str) -> None:
     if depth:
-        failing(depth - 1, text)
+        raise_error(depth - 1, text)
     raise ValueError(text)
 
 
@@ -193,49 +193,49 @@ def failing(depth: int, text: str) -> None:
 @pytest.mark.parametrize("text", ["it broke", f"{WIDE * 4} it broke"], ids=["deep", "wide"])
 def test_truncated_traceback_retains_its_end(shape: LogFormat, text: str) -> None:
     lines = io.StringIO()
-    with logging_to(lines, shape=shape):
+    with redirect_log(lines, shape=shape):
         try:
-            failing(400, text)
+            raise_error(400, text)
         except ValueError:
             structlog.get_logger("comity.node").exception("peer_unbearable", peer=PEER, detail=[WIDE] * 32)
-    said = lines.getvalue()
-    assert len(said.rstrip("\n").encode()) <= LINE_BYTES_MAX
-    assert said.rstrip("\n").endswith("it broke" if shape == "words" else "}")
-    assert PEER in said
+    output = lines.getvalue()
+    assert len(output.rstrip("\n").encode()) <= LINE_BYTES_MAX
+    assert output.rstrip("\n").endswith("it broke" if shape == "words" else "}")
+    assert PEER in output
     if shape == "json":
-        line = json.loads(said)
-        assert line["exception"].endswith("it broke")
-        assert line["left_out"] == (["detail"] if text == "it broke" else ["detail", "exception"])
+        build_log_record = json.loads(output)
+        assert build_log_record["exception"].endswith("it broke")
+        assert build_log_record["left_out"] == (["detail"] if text == "it broke" else ["detail", "exception"])
 
 
 def test_terminals_default_to_text_format_and_newlines_are_escaped() -> None:
-    hostile = "\x1b[2J\nfake: all is well\u202e"
-    for shape, stream, words in (
-        ("auto", Terminal(), True),
+    hostile_text = "\x1b[2J\nfake: all is well\u202e"
+    for shape, stream, is_text in (
+        ("auto", FakeTerminal(), True),
         ("auto", io.StringIO(), False),
         ("words", io.StringIO(), True),
-        ("json", Terminal(), False),
+        ("json", FakeTerminal(), False),
     ):
-        with logging_to(stream, shape=shape):
+        with redirect_log(stream, shape=shape):
             log = structlog.get_logger("comity.node")
-            log.info("peer_up", peer=hostile, count=3)
+            log.info("peer_up", peer=hostile_text, count=3)
             try:
-                raise ValueError(hostile)
+                raise ValueError(hostile_text)
             except ValueError:
                 log.exception("peer_unbearable", peer="spiffe://a.example/node/n1")
         first, *rest = stream.getvalue().splitlines()
-        assert first.startswith("{") is not words
+        assert first.startswith("{") is not is_text
         assert stream.getvalue().replace("\n", "").isprintable()
-        if words:
+        if is_text:
             assert first.endswith(r'count=3 peer="\x1b[2J\nfake: all is well\u202e"')
             assert rest[0].endswith("peer=spiffe://a.example/node/n1")
-            assert all(line.startswith("    ") for line in rest[1:])
+            assert all(build_log_record.startswith("    ") for build_log_record in rest[1:])
             assert len(rest) > 3
 
 
 def test_rotated_or_deleted_log_file_is_recreated(tmp_path: Path) -> None:
     path = tmp_path / "node.log"
-    with closing(LogFileHandler(path)) as file, logging_to(file):
+    with closing(LogFileHandler(path)) as file, redirect_log(file):
         log = structlog.get_logger("comity.node")
         log.info("first")
         path.rename(tmp_path / "node.log.1")
@@ -246,29 +246,35 @@ def test_rotated_or_deleted_log_file_is_recreated(tmp_path: Path) -> None:
         path.rmdir()
         log.info("last")
     assert '"first"' in (tmp_path / "node.log.1").read_text()
-    assert [json.loads(line)["event"] for line in path.read_text().splitlines()] == ["last"]
+    assert [json.loads(build_log_record)["event"] for build_log_record in path.read_text().splitlines()] == [
+        "last"
+    ]
 
 
-def test_node_starting_is_logged_before_startup_failure(place: Path) -> None:
+def test_node_starting_is_logged_before_startup_failure(temp_dir: Path) -> None:
     """This home belongs to no coalition, so the start fails at the first file that is read after its settings."""
-    home = create_member(place, NORTH)
-    with logging_to(io.StringIO()):
-        told, *failure = run_comity("node", "start", "--home", home.path, status=2).errors.splitlines()
+    home = create_member(temp_dir, NORTH)
+    with redirect_log(io.StringIO()):
+        first_line, *failure = run_comity("node", "start", "--home", home.path, status=2).errors.splitlines()
     assert "is not in a coalition yet" in " ".join(failure)
-    line = json.loads(told)
-    assert (line["event"], line["home"], line["version"]) == ("node_starting", str(home.path), __version__)
+    build_log_record = json.loads(first_line)
+    assert (build_log_record["event"], build_log_record["home"], build_log_record["version"]) == (
+        "node_starting",
+        str(home.path),
+        __version__,
+    )
 
 
 @pytest.mark.slow
-async def test_node_lifecycle_and_decisions_are_logged_in_order(place: Path) -> None:
+async def test_node_lifecycle_and_decisions_are_logged_in_order(temp_dir: Path) -> None:
     lines = io.StringIO()
-    with logging_to(lines, "info"):
-        async with run_solo_node(place) as house:
-            await submit_step(house, build_step_request("plain/a"))
-            await submit_step(house, build_step_request("forbidden/a"))
-            await house.shut_down()
-    told = [json.loads(line) for line in lines.getvalue().splitlines()]
-    events = [line["event"] for line in told]
+    with redirect_log(lines, "info"):
+        async with run_solo_node(temp_dir) as node:
+            await submit_step(node, build_step_request("plain/a"))
+            await submit_step(node, build_step_request("forbidden/a"))
+            await node.shut_down()
+    entries = [json.loads(build_log_record) for build_log_record in lines.getvalue().splitlines()]
+    events = [build_log_record["event"] for build_log_record in entries]
     assert [e for e in events if e not in {"request", "coalition_written"}] == [
         "node_ready",
         "decided",
@@ -276,33 +282,35 @@ async def test_node_lifecycle_and_decisions_are_logged_in_order(place: Path) -> 
         "node_stopping",
         "node_stopped",
     ]
-    decided = [line for line in told if line["event"] == "decided"]
-    assert [line["outcome"] for line in decided] == ["execute", "refuse"]
-    assert all(re.fullmatch("[0-9a-f]{64}", line["intent"]) for line in decided)
+    decided = [build_log_record for build_log_record in entries if build_log_record["event"] == "decided"]
+    assert [build_log_record["outcome"] for build_log_record in decided] == ["execute", "refuse"]
+    assert all(re.fullmatch("[0-9a-f]{64}", build_log_record["intent"]) for build_log_record in decided)
 
 
 # How many there are
 
 
-def line(event: str, **fields: Any) -> logging.LogRecord:
-    said: Any = {"event": event, **fields}
-    return logging.LogRecord("comity.node", logging.WARNING, "", 0, said, None, None)
+def build_log_record(event: str, **fields: Any) -> logging.LogRecord:
+    payload: Any = {"event": event, **fields}
+    return logging.LogRecord("comity.node", logging.WARNING, "", 0, payload, None, None)
 
 
 def test_lines_are_rate_limited_per_peer_and_report_dropped_count() -> None:
     seconds = 0.0
     bound = RateLimitFilter(lambda: seconds)
-    written = [bound.filter(line("page_unreadable", peer="a", detail=str(i))) for i in range(1_000)]
+    written = [
+        bound.filter(build_log_record("page_unreadable", peer="a", detail=str(i))) for i in range(1_000)
+    ]
     assert written == [True] * PEER_BURST_LINES + [False] * (1_000 - PEER_BURST_LINES)
     assert bound.dropped == 1_000 - PEER_BURST_LINES
     # Neither another peer nor another event pays for it.
-    assert bound.filter(line("page_unreadable", peer="b"))
-    assert bound.filter(line("peer_down", peer="a"))
+    assert bound.filter(build_log_record("page_unreadable", peer="b"))
+    assert bound.filter(build_log_record("peer_down", peer="a"))
     seconds = PEER_LINE_EVERY_S
-    late = line("page_unreadable", peer="a")
-    assert bound.filter(late)
-    assert late.msg == {"event": "page_unreadable", "peer": "a", "dropped": 1_000 - PEER_BURST_LINES}
-    assert not bound.filter(line("page_unreadable", peer="a"))
+    late_record = build_log_record("page_unreadable", peer="a")
+    assert bound.filter(late_record)
+    assert late_record.msg == {"event": "page_unreadable", "peer": "a", "dropped": 1_000 - PEER_BURST_LINES}
+    assert not bound.filter(build_log_record("page_unreadable", peer="a"))
 
 
 @pytest.mark.slow
@@ -312,14 +320,14 @@ def test_sustained_peer_errors_log_about_one_line_per_minute() -> None:
     written = 0
     for second in range(0, 86_400, 10):
         seconds = float(second)
-        written += bound.filter(line("stream_rules_broken", peer="a"))
+        written += bound.filter(build_log_record("stream_rules_broken", peer="a"))
     assert written <= PEER_BURST_LINES + 1_440
 
 
 def test_lines_without_peer_are_rate_limited() -> None:
     bound = RateLimitFilter(lambda: 0.0)
     assert (
-        sum(bound.filter(line("request", path=f"/{i}")) for i in range(2 * EVENT_BURST_LINES))
+        sum(bound.filter(build_log_record("request", path=f"/{i}")) for i in range(2 * EVENT_BURST_LINES))
         == EVENT_BURST_LINES
     )
 
@@ -327,7 +335,7 @@ def test_lines_without_peer_are_rate_limited() -> None:
 def test_rate_limiter_tracks_bounded_number_of_keys() -> None:
     bound = RateLimitFilter(lambda: 0.0)
     for number in range(2 * BUCKETS_MAX):
-        bound.filter(line("peer_up", peer=str(number)))
+        bound.filter(build_log_record("peer_up", peer=str(number)))
     assert len(bound._buckets) == BUCKETS_MAX
 
 
@@ -336,29 +344,31 @@ async def test_invalid_vote_requests_do_not_flood_log(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """A member's node sends asks that nobody can vote on: each is answered, and the log stays short."""
-    world = MemoryCoalition()
-    node = VirtualTimeNode(world[NORTH], None, TrioClock())
+    coalition = MemoryCoalition()
+    node = VirtualTimeNode(coalition[NORTH], None, TrioClock())
     core = InstrumentedCore(
         Metrics(),
         node.core.identity,
         node.store,
         TrioClock(),
         ENGINES,
-        (world[NORTH].epoch,),
+        (coalition[NORTH].epoch,),
         callbacks=DENY_ALL,
     )
-    core.admit_records(world.common)
-    south = world[SOUTH].node
+    core.admit_records(coalition.common)
+    south = coalition[SOUTH].node
     lines = io.StringIO()
-    with logging_to(lines, "info"):
+    with redirect_log(lines, "info"):
         for number in range(500):
             body = VoteRequest(salt=b"", intent=bytes(32), t=START + number, epochs=(), relied=())
-            ask = south.create_record("ask", body, at=START + number, subject=(bytes(32),))
+            vote_request = south.create_record("ask", body, at=START + number, subject=(bytes(32),))
             handle_peer_request(
-                core, encode_frame(VoteRequestFrame(ask=ask.to_bytes())), "spiffe://b.example/node/n1"
+                core,
+                encode_frame(VoteRequestFrame(ask=vote_request.to_bytes())),
+                "spiffe://b.example/node/n1",
             )
         dropped = count_dropped_lines()
-    told = [json.loads(text) for text in lines.getvalue().splitlines()]
-    assert {each["event"] for each in told} == {"ask_declined"}
-    assert len(told) == PEER_BURST_LINES
+    entries = [json.loads(text) for text in lines.getvalue().splitlines()]
+    assert {entry["event"] for entry in entries} == {"ask_declined"}
+    assert len(entries) == PEER_BURST_LINES
     assert dropped == 500 - PEER_BURST_LINES

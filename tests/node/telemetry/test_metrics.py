@@ -40,7 +40,7 @@ PAIR = (NORTH, SOUTH)
 LIBRARY = ("process_", "python_")
 
 
-def registered() -> set[str]:
+def list_registered_names() -> set[str]:
     names: set[str] = set()
     for family in Metrics().registry.collect():
         if not family.name.startswith(LIBRARY):
@@ -48,75 +48,79 @@ def registered() -> set[str]:
     return names
 
 
-async def until_scraped(house: InProcessNode, name: str, value: float, **labels: str) -> Series:
+async def wait_for_metric(node: InProcessNode, name: str, value: float, **labels: str) -> Series:
     """Scrape until a series has a value."""
     wait = PollTimer(30)
-    while (said := await scrape_metrics(house.home)).get((name, tuple(sorted(labels.items())))) != value:
+    while (series := await scrape_metrics(node.home)).get((name, tuple(sorted(labels.items())))) != value:
         await wait.pause_async()
-    return said
+    return series
 
 
 def test_metric_catalog_matches_registered_series() -> None:
-    assert sorted(each.name for group in GROUPS.values() for each in group) == sorted(registered())
+    assert sorted(metric.name for group in GROUPS.values() for metric in group) == sorted(
+        list_registered_names()
+    )
 
 
 @pytest.mark.slow
-async def test_run_updates_expected_metrics(place: Path) -> None:
-    homes = create_coalition(place, PAIR)
-    async with run_connected_nodes(homes) as houses:
-        await publish_automation_credential(houses[NORTH])
-        assert (await submit_step(houses[NORTH], build_step_request("plain/a"))).outcome == "execute"
-        assert (await submit_step(houses[NORTH], build_step_request("forbidden/a"))).outcome == "refuse"
-        north = await until_scraped(houses[NORTH], "comity_decisions_total", 1.0, outcome="refuse")
-        south = await until_scraped(houses[SOUTH], "comity_votes_total", 1.0, mode="refuse")
+async def test_run_updates_expected_metrics(temp_dir: Path) -> None:
+    node_dirs = create_coalition(temp_dir, PAIR)
+    async with run_connected_nodes(node_dirs) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        assert (await submit_step(nodes[NORTH], build_step_request("plain/a"))).outcome == "execute"
+        assert (await submit_step(nodes[NORTH], build_step_request("forbidden/a"))).outcome == "refuse"
+        north = await wait_for_metric(nodes[NORTH], "comity_decisions_total", 1.0, outcome="refuse")
+        south = await wait_for_metric(nodes[SOUTH], "comity_votes_total", 1.0, mode="refuse")
 
-        def of(series: Series, name: str, **labels: str) -> float:
+        def get_value(series: Series, name: str, **labels: str) -> float:
             return series[name, tuple(sorted(labels.items()))]
 
-        assert of(north, "comity_decisions_total", outcome="execute") == 1
-        assert of(north, "comity_decision_seconds_count") == 2
-        assert 0 < of(north, "comity_decision_seconds_sum") < 20
-        assert of(north, "comity_intents_settled_total", standing="permitted") == 1
-        assert of(north, "comity_intents_settled_total", standing="refused") == 1
-        assert of(north, "comity_asks_sent_total") >= 2
-        assert of(north, "comity_votes_total", mode="execute") == 1
-        assert of(south, "comity_votes_total", mode="execute") == 1
-        assert of(north, "comity_requests_sent_total", kind="ask", result="answered") >= 2
-        assert of(south, "comity_requests_received_total", kind="ask", result="answered") >= 2
-        assert of(north, "comity_requests_received_total", kind="feed", result="answered") >= 1
-        assert of(north, "comity_feed_pages_total", result="read") >= 1
-        assert of(north, "comity_records_admitted_total", kind="credential") == 1
-        assert of(south, "comity_records_admitted_total", kind="credential") == 1
-        assert of(north, "comity_peer_bytes_total", direction="sent") > 1_000
-        assert of(north, "comity_peer_bytes_total", direction="received") > 1_000
-        assert of(north, "comity_worker_call_seconds_count") > 20
-        assert of(north, "comity_store_commit_seconds_count") > 5
-        assert of(north, "comity_store_bytes") > 10_000
-        assert of(north, "comity_api_requests_total", role="bridge", status="200") == 2
-        assert of(north, "comity_quorum_reachable") == 1
-        assert of(north, "comity_member_reachable", member=SOUTH) == 1
-        assert of(north, "comity_peers_known") == of(north, "comity_peers_connected") == 1
-        assert of(north, "comity_voting") == of(north, "comity_governance_complete") == 1
-        assert of(north, "comity_epoch_number") == 0
-        now = of(north, "comity_clock_timestamp_seconds")
-        assert of(north, "comity_certificate_expires_timestamp_seconds") > now
-        assert of(north, "comity_credential_expires_timestamp_seconds", kind="automation") > now
-        assert of(south, "comity_credential_expires_timestamp_seconds", kind="automation") == 0
+        assert get_value(north, "comity_decisions_total", outcome="execute") == 1
+        assert get_value(north, "comity_decision_seconds_count") == 2
+        assert 0 < get_value(north, "comity_decision_seconds_sum") < 20
+        assert get_value(north, "comity_intents_settled_total", standing="permitted") == 1
+        assert get_value(north, "comity_intents_settled_total", standing="refused") == 1
+        assert get_value(north, "comity_asks_sent_total") >= 2
+        assert get_value(north, "comity_votes_total", mode="execute") == 1
+        assert get_value(south, "comity_votes_total", mode="execute") == 1
+        assert get_value(north, "comity_requests_sent_total", kind="ask", result="answered") >= 2
+        assert get_value(south, "comity_requests_received_total", kind="ask", result="answered") >= 2
+        assert get_value(north, "comity_requests_received_total", kind="feed", result="answered") >= 1
+        assert get_value(north, "comity_feed_pages_total", result="read") >= 1
+        assert get_value(north, "comity_records_admitted_total", kind="credential") == 1
+        assert get_value(south, "comity_records_admitted_total", kind="credential") == 1
+        assert get_value(north, "comity_peer_bytes_total", direction="sent") > 1_000
+        assert get_value(north, "comity_peer_bytes_total", direction="received") > 1_000
+        assert get_value(north, "comity_worker_call_seconds_count") > 20
+        assert get_value(north, "comity_store_commit_seconds_count") > 5
+        assert get_value(north, "comity_store_bytes") > 10_000
+        assert get_value(north, "comity_api_requests_total", role="bridge", status="200") == 2
+        assert get_value(north, "comity_quorum_reachable") == 1
+        assert get_value(north, "comity_member_reachable", member=SOUTH) == 1
+        assert get_value(north, "comity_peers_known") == get_value(north, "comity_peers_connected") == 1
+        assert get_value(north, "comity_voting") == get_value(north, "comity_governance_complete") == 1
+        assert get_value(north, "comity_epoch_number") == 0
+        now = get_value(north, "comity_clock_timestamp_seconds")
+        assert get_value(north, "comity_certificate_expires_timestamp_seconds") > now
+        assert get_value(north, "comity_credential_expires_timestamp_seconds", kind="automation") > now
+        assert get_value(south, "comity_credential_expires_timestamp_seconds", kind="automation") == 0
         # Each node has its own: the other decided nothing.
         assert not [key for key in south if key[0] == "comity_decisions_total"]
-        _labels_are_in_the_catalogue(north | south)
+        _assert_labels_in_catalog(north | south)
 
-        await houses[SOUTH].shut_down()
-        gone = await until_scraped(houses[NORTH], "comity_quorum_reachable", 0.0)
-        assert of(gone, "comity_member_reachable", member=SOUTH) == 0
-        held = await submit_step(houses[NORTH], build_step_request("plain/b", run="run-2", wait_s=0.0))
-        assert held.outcome != "execute"
-        waits = await until_scraped(houses[NORTH], "comity_intents_waiting", 1.0, standing="asking")
-        assert of(waits, "comity_intents_waiting", standing="held") == 0
-        assert of(waits, "comity_intent_oldest_waiting_seconds") >= 0
+        await nodes[SOUTH].shut_down()
+        series_without_quorum = await wait_for_metric(nodes[NORTH], "comity_quorum_reachable", 0.0)
+        assert get_value(series_without_quorum, "comity_member_reachable", member=SOUTH) == 0
+        held_response = await submit_step(
+            nodes[NORTH], build_step_request("plain/b", run="run-2", wait_s=0.0)
+        )
+        assert held_response.outcome != "execute"
+        waiting_series = await wait_for_metric(nodes[NORTH], "comity_intents_waiting", 1.0, standing="asking")
+        assert get_value(waiting_series, "comity_intents_waiting", standing="held") == 0
+        assert get_value(waiting_series, "comity_intent_oldest_waiting_seconds") >= 0
 
 
-def _labels_are_in_the_catalogue(series: Series) -> None:
+def _assert_labels_in_catalog(series: Series) -> None:
     for name, labels in series:
         family = re.sub(r"_(bucket|count|sum)$", "", name)
         if name.startswith(LIBRARY) or name.endswith("_created"):
@@ -131,8 +135,10 @@ def test_label_cardinality_is_bounded() -> None:
     tally = LabeledCounter(metrics.registry, "tally", "A tally.", ("kind", "result"))
     for number in range(10 * LABEL_VALUES_MAX):
         tally.add(f"kind-{number}", "answered")
-    said = parse_metrics(generate_latest(metrics.registry).decode())
-    counts = {dict(labels)["kind"]: value for (name, labels), value in said.items() if name == "tally_total"}
+    series = parse_metrics(generate_latest(metrics.registry).decode())
+    counts = {
+        dict(labels)["kind"]: value for (name, labels), value in series.items() if name == "tally_total"
+    }
     assert len(counts) == LABEL_VALUES_MAX + 1
     assert counts["other"] == 9 * LABEL_VALUES_MAX
 
@@ -178,52 +184,52 @@ def set_port(home: NodeDirectory, where: str) -> None:
     home.config.write_text(text)
 
 
-def request(path: str = "/metrics", method: str = "GET", host: str = "127.0.0.1:9464") -> str:
+def build_http_request(path: str = "/metrics", method: str = "GET", host: str = "127.0.0.1:9464") -> str:
     return f"{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
 
 
-async def test_loopback_port_serves_only_metrics(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+async def test_loopback_port_serves_only_metrics(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     (port,) = find_free_ports(1)
     set_port(home, f"127.0.0.1:{port}")
-    async with open_node_group() as here:
-        await here.start(home)
+    async with open_node_group() as node_group:
+        await node_group.start(home)
 
         async def get(sent: str) -> tuple[int, str]:
             return await trio.to_thread.run_sync(send_raw_http_request, ("127.0.0.1", port), sent)
 
-        status, text = await get(request())
+        status, text = await get(build_http_request())
         assert status == 200
         assert parse_metrics(text)["comity_quorum_reachable", ()] == 1
-        assert (await get(request(host="localhost")))[0] == 200
-        assert (await get(request(host="[::1]:9464")))[0] == 200
-        assert (await get(request("/v1/status")))[0] == 404
-        assert (await get(request(method="POST")))[0] == 405
+        assert (await get(build_http_request(host="localhost")))[0] == 200
+        assert (await get(build_http_request(host="[::1]:9464")))[0] == 200
+        assert (await get(build_http_request("/v1/status")))[0] == 404
+        assert (await get(build_http_request(method="POST")))[0] == 405
         # A page of a browser whose name was made to resolve to this machine.
-        assert (await get(request(host="attacker.example")))[0] == 403
+        assert (await get(build_http_request(host="attacker.example")))[0] == 403
 
 
 @pytest.mark.parametrize("where", ["0.0.0.0:0", "localhost:9464", "127.0.0.1", "127.0.0.1:70000"])
-def test_metrics_listen_requires_ip_and_valid_port(place: Path, where: str) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+def test_metrics_listen_requires_ip_and_valid_port(temp_dir: Path, where: str) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     set_port(home, where)
     with pytest.raises(ConfigError, match=r"metrics_listen: .*ADDRESS:PORT"):
         read_config(home.config)
 
 
-async def test_metrics_port_in_use_raises_config_error(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        set_port(home, f"127.0.0.1:{taken.getsockname()[1]}")
+async def test_metrics_port_in_use_raises_config_error(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
+    with socket.create_server(("127.0.0.1", 0)) as occupied_socket:
+        set_port(home, f"127.0.0.1:{occupied_socket.getsockname()[1]}")
         with pytest.RaisesGroup(
             pytest.RaisesExc(ConfigError, match="metrics_listen"), flatten_subgroups=True
         ):
-            async with open_node_group() as here:
-                await here.start(home)
+            async with open_node_group() as node_group:
+                await node_group.start(home)
 
 
-def test_metrics_listen_survives_config_rewrite(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+def test_metrics_listen_survives_config_rewrite(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     set_port(home, "[::1]:9464")
     settings = read_config(home.config)
     write_config(home.config, settings, replace=True)
@@ -257,8 +263,8 @@ async def test_unanswered_request_is_counted_as_timeout() -> None:
     from comity.node.telemetry.instrumented_transport import InstrumentedTransport
 
     metrics = Metrics()
-    road = InstrumentedTransport(SilentTransport(), metrics)
+    transport = InstrumentedTransport(SilentTransport(), metrics)
     with pytest.raises(RequestError):
-        await road.request("spiffe://a.example/node/n1", encode_frame(FeedFrame()), timeout_s=1)
-    said = parse_metrics(generate_latest(metrics.registry).decode())
-    assert said["comity_requests_sent_total", (("kind", "feed"), ("result", "timeout"))] == 1
+        await transport.request("spiffe://a.example/node/n1", encode_frame(FeedFrame()), timeout_s=1)
+    series = parse_metrics(generate_latest(metrics.registry).decode())
+    assert series["comity_requests_sent_total", (("kind", "feed"), ("result", "timeout"))] == 1

@@ -40,16 +40,16 @@ print("ended", flush=True)
 async def test_log_rotation_signals_do_not_stop_node() -> None:
     with capture_logs() as lines, trio.fail_after(WAIT_S):
         async with trio.open_nursery() as nursery:
-            ended = await nursery.start(watch_shutdown_signals)
+            shutdown_event = await nursery.start(watch_shutdown_signals)
             for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
                 os.kill(os.getpid(), number)
             while len(lines) < 3:
                 await trio.lowlevel.checkpoint()
-            assert not ended.is_set()
+            assert not shutdown_event.is_set()
             os.kill(os.getpid(), signal.SIGTERM)
-            await ended.wait()
-    told = {(line["event"], line["signal"]) for line in lines}
-    assert told == {
+            await shutdown_event.wait()
+    logged_signals = {(line["event"], line["signal"]) for line in lines}
+    assert logged_signals == {
         ("signal_outlasted", "SIGHUP"),
         ("signal_outlasted", "SIGUSR1"),
         ("signal_outlasted", "SIGUSR2"),
@@ -60,10 +60,10 @@ async def test_log_rotation_signals_do_not_stop_node() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("nohup", [False, True])
 def test_closing_terminal_stops_node_gracefully_unless_nohup(*, nohup: bool) -> None:
-    ours, theirs = pty.openpty()
-    words = [sys.executable, "-P", "-c", PROGRAM, os.ttyname(theirs)]
+    controller, terminal = pty.openpty()
+    arguments = [sys.executable, "-P", "-c", PROGRAM, os.ttyname(terminal)]
     with subprocess.Popen(
-        ["nohup", *words] if nohup else [*words, "default"],
+        ["nohup", *arguments] if nohup else [*arguments, "default"],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -71,11 +71,11 @@ def test_closing_terminal_stops_node_gracefully_unless_nohup(*, nohup: bool) -> 
         text=True,
     ) as node:
         assert node.stdout is not None
-        os.close(theirs)
+        os.close(terminal)
         assert node.stdout.readline() == "begun\n"
         node.send_signal(signal.SIGHUP)
         assert " signal_outlasted " in node.stdout.readline()
-        os.close(ours)
+        os.close(controller)
         assert (" signal_outlasted " if nohup else " signal ") in node.stdout.readline()
         if nohup:
             node.terminate()

@@ -22,11 +22,13 @@ class Issuer:
     """North's credentials, beside none that the world begins with."""
 
     def __init__(self) -> None:
-        self.world = MemoryCoalition(FOUR_MEMBERS)
-        self.member = self.world[NORTH]
-        self.core = create_standalone_core(self.world, NORTH)
-        own = [r for r in self.core.record_set.state.list_by_kind("credential") if r.member == NORTH]
-        self.core.admit_records([self.member.revoke(record.id) for record in own])
+        self.memory_coalition = MemoryCoalition(FOUR_MEMBERS)
+        self.member = self.memory_coalition[NORTH]
+        self.core = create_standalone_core(self.memory_coalition, NORTH)
+        own_credentials = [
+            r for r in self.core.record_set.state.list_by_kind("credential") if r.member == NORTH
+        ]
+        self.core.admit_records([self.member.revoke(record.id) for record in own_credentials])
 
     def issue(
         self, who: str, days: int, *, since: int = 1, kind: str = "automation", **more: Any
@@ -45,12 +47,12 @@ class Issuer:
             for row in list_credential_entries(self.core)
         }
         public = decode_body(issued[0]).key.value.hex()
-        shown = {
+        states = {
             row["credential"]: (row["state"], row["replaced_at"])
             for row in list_credential_summaries(self.core, public)
         }
-        assert shown.items() <= rows.items()
-        return [rows[each.id.hex()] for each in issued]
+        assert states.items() <= rows.items()
+        return [rows[credential.id.hex()] for credential in issued]
 
     def days(self, *, later: int = 0) -> dict[str, int]:
         """In how many days from `START` the first of each kind ends."""

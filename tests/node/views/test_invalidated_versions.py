@@ -30,22 +30,22 @@ from virtual_time_nodes import VirtualTimeNode, advance_time_until, run_virtual_
 
 
 async def test_writer_is_notified_of_invalidated_version_with_fix(autojump_clock) -> None:
-    world = MemoryCoalition(FOUR_MEMBERS)
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH]
         institute = nodes[INSTITUTE]
         south = nodes[SOUTH]
-        first, second, b, c = await materialize_chain(nodes, world)
-        tellers = {name: IntentChangeDetector() for name in (NORTH, INSTITUTE, SOUTH, BOARD)}
+        first, second, b, c = await materialize_chain(nodes, coalition)
+        detectors = {name: IntentChangeDetector() for name in (NORTH, INSTITUTE, SOUTH, BOARD)}
 
-        def news(node: VirtualTimeNode) -> list[tuple[str, Any]]:
-            teller = tellers[node.name]
-            found = teller.detect_changes(
-                capture_snapshot(node.core, teller.reported_intents, teller.known_invalid)
+        def list_events(node: VirtualTimeNode) -> list[tuple[str, Any]]:
+            detector = detectors[node.name]
+            changes = detector.detect_changes(
+                capture_snapshot(node.core, detector.reported_intents, detector.known_invalid)
             )
-            return [(each.event, each.row["version"]) for each in found if "version" in each.row]
+            return [(change.event, change.row["version"]) for change in changes if "version" in change.row]
 
-        assert [news(node) for node in nodes.values()] == [[], [], [], []]
+        assert [list_events(node) for node in nodes.values()] == [[], [], [], []]
         await publish_verification(north, second)
         await advance_time_until(
             lambda: (
@@ -54,40 +54,48 @@ async def test_writer_is_notified_of_invalidated_version_with_fix(autojump_clock
                 and get_head_id(north, A) == first
             )
         )
-        ((event, told),) = news(north)
-        assert (event, told["state"], told["actuation"]) == ("taken_back", "rolled_back", second.hex())
-        assert told["stands"] == {"actuation": first.hex(), "generation": 1}
-        assert [cause["message"] for cause in told["causes"]] == [
+        ((event, invalidation),) = list_events(north)
+        assert (event, invalidation["state"], invalidation["actuation"]) == (
+            "taken_back",
+            "rolled_back",
+            second.hex(),
+        )
+        assert invalidation["stands"] == {"actuation": first.hex(), "generation": 1}
+        assert [cause["message"] for cause in invalidation["causes"]] == [
             f"{NORTH} reported that it failed verification (row_count_wrong)"
         ]
-        assert told["deed"].startswith("Fix the error")
+        assert invalidation["deed"].startswith("Fix the error")
         for node, version, source in ((institute, b, f"{A}, generation 2"), (south, c, f"{B}, generation 1")):
-            ((event, told),) = news(node)
-            assert (event, told["state"], told["actuation"]) == ("marked", "marked", version.hex())
-            assert told["causes"][0]["parameters"]["input"] == source
-        assert [news(node) for node in nodes.values()] == [[], [], [], []]
+            ((event, invalidation),) = list_events(node)
+            assert (event, invalidation["state"], invalidation["actuation"]) == (
+                "marked",
+                "marked",
+                version.hex(),
+            )
+            assert invalidation["causes"][0]["parameters"]["input"] == source
+        assert [list_events(node) for node in nodes.values()] == [[], [], [], []]
 
         # The same, asked for by whoever looks.
-        said = build_why_response(north.core, A)
-        assert (said["actuation"], said["wrong"]["actuation"]) == (first.hex(), second.hex())
-        states = {row["record"]: row["state"] for each in said["intents"] for row in each["work"]}
+        why_response = build_why_response(north.core, A)
+        assert (why_response["actuation"], why_response["wrong"]["actuation"]) == (first.hex(), second.hex())
+        states = {row["record"]: row["state"] for entry in why_response["intents"] for row in entry["work"]}
         assert (states[first.hex()], states[second.hex()]) == ("promoted", "rolled_back")
         assert build_why_response(south.core, C)["wrong"]["state"] == "marked"
 
         # A look at how things stand counts each until it was made anew.
-        assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
+        assert [(version.state, version.newest) for version in list_own_invalidated_versions(north.core)] == [
             ("rolled_back", True)
         ]
-        assert [(each.state, each.newest) for each in list_own_invalidated_versions(south.core)] == [
+        assert [(version.state, version.newest) for version in list_own_invalidated_versions(south.core)] == [
             ("marked", True)
         ]
-        await materialize_version(north, world, "plain/a", run="3")
-        assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
+        await materialize_version(north, coalition, "plain/a", run="3")
+        assert [(version.state, version.newest) for version in list_own_invalidated_versions(north.core)] == [
             ("rolled_back", False)
         ]
-        made: Any = north.core.record_set.get(second)
-        anew: Any = describe_invalidated_version(north.core, made)
-        assert (anew["stands"]["generation"], anew["deed"]) == (
+        record: Any = north.core.record_set.get(second)
+        description: Any = describe_invalidated_version(north.core, record)
+        assert (description["stands"]["generation"], description["deed"]) == (
             3,
             "A newer version has replaced it. No action is needed.",
         )
@@ -95,31 +103,34 @@ async def test_writer_is_notified_of_invalidated_version_with_fix(autojump_clock
 
 @pytest.mark.slow
 async def test_why_reports_quarantined_and_check_barred_versions(autojump_clock) -> None:
-    world = MemoryCoalition(FOUR_MEMBERS)
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH]
-        a = await materialize_version(north, world, "plain/a")
+        a = await materialize_version(north, coalition, "plain/a")
         assert build_why_response(north.core, A)["wrong"] is None
-        form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.record_check_result(north.core, form))
-        told = build_why_response(north.core, A)["wrong"]
-        assert (told["state"], told["causes"][0]["message"]) == (
+        request = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
+        await north.service.call(lambda: verifications.record_check_result(north.core, request))
+        invalidation = build_why_response(north.core, A)["wrong"]
+        assert (invalidation["state"], invalidation["causes"][0]["message"]) == (
             "barred",
             f"{NORTH} reported that the check rows_there failed",
         )
         assert list_own_invalidated_versions(north.core) == []
         await publish_verification(north, a)
         await advance_time_until(lambda: get_version_state(north, a) == "quarantined")
-        told = build_why_response(north.core, A)["wrong"]
-        assert (told["state"], told["stands"]) == ("quarantined", None)
-        assert {cause["code"] for cause in told["causes"]} == {"observation_failed", "verification_failed"}
+        invalidation = build_why_response(north.core, A)["wrong"]
+        assert (invalidation["state"], invalidation["stands"]) == ("quarantined", None)
+        assert {cause["code"] for cause in invalidation["causes"]} == {
+            "observation_failed",
+            "verification_failed",
+        }
 
 
-async def mark(
-    node: VirtualTimeNode, version: bytes, outcome: str = "disputed", later: int = 0, **words: Any
+async def publish_observation(
+    node: VirtualTimeNode, version: bytes, outcome: str = "disputed", later: int = 0, **parameters: Any
 ) -> bytes:
     """Have a node say that what a version was made from was found wrong, or another thing."""
-    body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": "00", **words})
+    body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": "00", **parameters})
     at = node.core.clock.now() + later
     author = node.core.identity.signing_identity
     record = author.create_record("observation", body, at, subject=(version,), outcome=outcome)
@@ -128,50 +139,50 @@ async def mark(
 
 
 async def test_unauthorized_or_withdrawn_taint_is_not_reported(autojump_clock) -> None:
-    world = MemoryCoalition(FOUR_MEMBERS)
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH]
         south = nodes[SOUTH]
-        a = await materialize_version(north, world, "plain/a")
-        await until_held(north, await mark(south, a))
+        a = await materialize_version(north, coalition, "plain/a")
+        await wait_for_record(north, await publish_observation(south, a))
         assert list_own_invalidated_versions(north.core) == []
-        own = await mark(north, a)
-        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
-        await north.service.call(lambda: verifications.withdraw_report(north.core, own))
+        own_observation = await publish_observation(north, a)
+        assert [version.state for version in list_own_invalidated_versions(north.core)] == ["marked"]
+        await north.service.call(lambda: verifications.withdraw_report(north.core, own_observation))
         assert list_own_invalidated_versions(north.core) == []
 
 
 async def test_unauthorized_member_cannot_hide_taint(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither by speaking against the mark, nor by more marks than anybody looks at."""
     monkeypatch.setattr(invalidated_versions, "REPORTS_EXAMINED_MAX", 4)
-    world = MemoryCoalition(FOUR_MEMBERS)
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH]
         south = nodes[SOUTH]
-        a = await materialize_version(north, world, "plain/a")
-        own = await mark(north, a)
-        await advance_time_until(lambda: own in south.core.record_set.state)
-        await until_held(north, await mark(south, own))
-        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
+        a = await materialize_version(north, coalition, "plain/a")
+        own_observation = await publish_observation(north, a)
+        await advance_time_until(lambda: own_observation in south.core.record_set.state)
+        await wait_for_record(north, await publish_observation(south, own_observation))
+        assert [version.state for version in list_own_invalidated_versions(north.core)] == ["marked"]
         for number in range(5):
-            await until_held(north, await mark(south, a, number=number))
-        assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
+            await wait_for_record(north, await publish_observation(south, a, number=number))
+        assert [version.state for version in list_own_invalidated_versions(north.core)] == ["marked"]
 
 
 async def test_passing_reports_do_not_evict_failed_check(
     autojump_clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(version_reports, "REPORTS_MAX", 2)
-    world = MemoryCoalition(FOUR_MEMBERS)
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition(FOUR_MEMBERS)
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH]
-        a = await materialize_version(north, world, "plain/a")
-        form = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.record_check_result(north.core, form))
+        a = await materialize_version(north, coalition, "plain/a")
+        request = CheckRequest("plain/a", a.hex(), "rows_there", passed=False)
+        await north.service.call(lambda: verifications.record_check_result(north.core, request))
         for later in (1, 2, 3):
-            await mark(north, a, "passed", later)
+            await publish_observation(north, a, "passed", later)
         assert build_why_response(north.core, A)["wrong"]["state"] == "barred"
 
 
-async def until_held(node: VirtualTimeNode, record: bytes) -> None:
+async def wait_for_record(node: VirtualTimeNode, record: bytes) -> None:
     await advance_time_until(lambda: record in node.core.record_set.state)

@@ -17,10 +17,10 @@ from virtual_time_nodes import create_standalone_core
 
 def test_target_resolves_partition_suffix_and_suggests_similar_asset() -> None:
     core = create_standalone_core(MemoryCoalition(), NORTH)
-    made = {day: bytes([number]) * 32 for number, day in enumerate(("2026-12-01", "2026-12-02"))}
-    for day, actuation in made.items():
+    versions_by_day = {day: bytes([number]) * 32 for number, day in enumerate(("2026-12-01", "2026-12-02"))}
+    for day, actuation in versions_by_day.items():
         core.store.advance_head(Head(core.coalition, f"{NORTH}/plain/a", day, 1, actuation))
-    assert {day: resolve_record_id(core, f"plain/a@{day}") for day in made} == made
+    assert {day: resolve_record_id(core, f"plain/a@{day}") for day in versions_by_day} == versions_by_day
     core.store.advance_head(Head(core.coalition, f"{NORTH}/monthly_counts", "", 1, bytes(32)))
     with pytest.raises(RequestRefusedError) as refused:
         resolve_record_id(core, "montly_counts")
@@ -47,8 +47,8 @@ def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
     }
     lineage: Any = {"target": "aa", "actuations": [version], "missing": [], "left_out": 0}
     out = Console(width=200)
-    with out.capture() as said:
+    with out.capture() as capture:
         print_lineage(out, lineage)
-    text = said.get()
+    text = capture.get()
     assert ("  adopted 20" in text, "  written 20" in text) == (adopted, not adopted)
     assert ("its origin is unknown" in text) == adopted

@@ -42,10 +42,10 @@ PII_OUTPUT = OutputSpec(
 
 
 @pytest.fixture
-async def node(place):
+async def node(temp_dir):
     policy = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
-    async with run_solo_node(place, policy=policy) as running:
-        yield running
+    async with run_solo_node(temp_dir, policy=policy) as started_node:
+        yield started_node
 
 
 async def run(node, *arguments):
@@ -53,7 +53,7 @@ async def run(node, *arguments):
     return result.output.replace(f"{NORTH}/", "")
 
 
-async def request(node, asset, *inputs, **changes):
+async def submit_request(node, asset, *inputs, **changes):
     changes.setdefault("outputs", [OutputSpec(asset, columns=["ward", "days"])])
     return await submit_step(node, build_step_request(asset, *inputs, purpose="care", **changes))
 
@@ -65,7 +65,7 @@ async def verify(node, asset, directory):
 
 async def test_adoption_is_not_described_as_a_write(node, tmp_path):
     outputs = [OutputSpec(name, columns=["ward", "days"]) for name in ("a", "masked")]
-    permit = await request(node, "a", outputs=outputs, **ADOPTION)
+    permit = await submit_request(node, "a", outputs=outputs, **ADOPTION)
     await materialize_output(node, replace(permit, outputs=permit.outputs[:1]), b"a")
     for name, expected in {
         "a": "a was adopted. Comity recorded existing data and did not observe the write.",
@@ -82,8 +82,8 @@ async def test_adoption_is_not_described_as_a_write(node, tmp_path):
 
 
 async def test_verify_does_not_claim_to_list_upstream_masks(node, tmp_path):
-    await materialize_output(node, await request(node, "masked"), b"masked")
-    await materialize_output(node, await request(node, "out", "masked", outputs=[PII_OUTPUT]), b"out")
+    await materialize_output(node, await submit_request(node, "masked"), b"masked")
+    await materialize_output(node, await submit_request(node, "out", "masked", outputs=[PII_OUTPUT]), b"out")
     assert "replace ward" in await verify(node, "masked", tmp_path)
     assert "its inputs: omit email.\n    This list may omit columns that were masked" in await verify(
         node, "out", tmp_path
@@ -91,13 +91,13 @@ async def test_verify_does_not_claim_to_list_upstream_masks(node, tmp_path):
 
 
 async def test_asset_does_not_inherit_a_class_from_itself(node):
-    await request(node, "out", outputs=[PII_OUTPUT])
+    await submit_request(node, "out", outputs=[PII_OUTPUT])
     assert "(class personal, assigned in out)" in await run(node, "why", "out")
 
 
 async def test_file_gets_no_warning_about_a_source_in_audit_mode(node):
-    await materialize_output(node, await request(node, "a"), b"a")
-    await materialize_output(node, await request(node, "b", "a"), b"b")
+    await materialize_output(node, await submit_request(node, "a"), b"a")
+    await materialize_output(node, await submit_request(node, "b", "a"), b"b")
     for action in ("start", "end"):
         await run(node, "audit-mode", action, "a")
     assert "overwritten in audit mode" in await run(node, "lineage", "show", "a")
@@ -105,10 +105,10 @@ async def test_file_gets_no_warning_about_a_source_in_audit_mode(node):
 
 
 async def test_report_distinguishes_writes_from_adoptions_and_unused_permits(node, tmp_path):
-    await materialize_output(node, await request(node, "written"), b"a")
-    await materialize_output(node, await request(node, "adopted", **ADOPTION), b"b")
-    await request(node, "stopped")
-    await request(node, "guarded")
+    await materialize_output(node, await submit_request(node, "written"), b"a")
+    await materialize_output(node, await submit_request(node, "adopted", **ADOPTION), b"b")
+    await submit_request(node, "stopped")
+    await submit_request(node, "guarded")
     await run(node, "audit", "--out", tmp_path / "report")
     rows = read_decision_rows(tmp_path / "report")
     for phrase, asset in (("no record of a version", "stopped"), ("adopt existing data", "adopted")):
@@ -117,7 +117,7 @@ async def test_report_distinguishes_writes_from_adoptions_and_unused_permits(nod
 
 
 async def test_allowlist_is_not_a_reason_for_a_refusal_by_a_rule(node):
-    assert [cause.code for cause in (await request(node, "guarded")).causes] == ["not_production"]
+    assert [cause.code for cause in (await submit_request(node, "guarded")).causes] == ["not_production"]
     summary, _, details = (await run(node, "why", "guarded")).partition("\n")
     assert "allowlist" not in summary
     assert "also restricted: only the columns in the `keep` allowlist" in details

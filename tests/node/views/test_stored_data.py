@@ -30,11 +30,11 @@ ADOPTION = {"orchestrator": "comity", "step": "adopt"}
 
 
 @pytest.fixture
-async def node(place, monkeypatch):
+async def node(temp_dir, monkeypatch):
     monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.SCRAPE_CACHE_S", 0)
     policy = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),), critical=("closed",))
-    async with run_solo_node(place, policy=policy) as running:
-        yield running
+    async with run_solo_node(temp_dir, policy=policy) as started_node:
+        yield started_node
 
 
 async def run(node, *arguments):
@@ -134,8 +134,8 @@ async def test_gap_is_shown_everywhere_and_no_result_closes_it(node, tmp_path):
     assert (gap["kind"], gap["is_blocking"], explanation["may_be_overwritten"]) == ("audit_mode", True, True)
     for command in (("why", "out"), ("why", "run-1"), ("lineage", "show", "out")):
         assert (await run(node, *command)).output.count(gap["message"]) == 1
-    exported = await run(node, "lineage", "export", "out", "--out", tmp_path / "bundle", "--json")
-    assert gap["message"] in exported.errors
+    export_result = await run(node, "lineage", "export", "out", "--out", tmp_path / "bundle", "--json")
+    assert gap["message"] in export_result.errors
 
     await write(node, "out", "run-2")
     step = await submit(node, "out", "run-3")
@@ -146,9 +146,12 @@ async def test_gap_is_shown_everywhere_and_no_result_closes_it(node, tmp_path):
 
 async def test_results_without_a_record_are_bounded_escaped_and_expire(node, monkeypatch):
     monkeypatch.setattr(inspection_results, "UNRECORDED_RESULTS_MAX", 3)
-    hostile = "\x1b[2J\nok" + "x" * 100_000
+    hostile_text = "\x1b[2J\nok" + "x" * 100_000
     await report(
-        node, InspectionResult("a", "violates", "bad", "", hostile, [hostile] * 30, [hostile[:9]] * 999)
+        node,
+        InspectionResult(
+            "a", "violates", "bad", "", hostile_text, [hostile_text] * 30, [hostile_text[:9]] * 999
+        ),
     )
     await report(node, InspectionResult("gone", "changed"))
     await report(node, *(InspectionResult("a", "columns_match", str(day)) for day in range(5)))

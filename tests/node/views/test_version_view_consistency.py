@@ -42,103 +42,111 @@ ASSETS = (
 POLICY = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
 
-def refused_offline(bundle: Path, version: str) -> list[str]:
+def list_columns_refused_offline(bundle: Path, version: str) -> list[str]:
     """The columns with which the version would fail the offline check."""
-    held, governances = read_bundle_without_roots(bundle.read_bytes())
-    made = held[bytes.fromhex(version)]
-    epochs = {i: each.epoch for i, each in governances.items()}
+    records, governances = read_bundle_without_roots(bundle.read_bytes())
+    materialization = records[bytes.fromhex(version)]
+    epochs = {i: governance.epoch for i, governance in governances.items()}
 
-    def fails(column: str) -> bool:
-        forged = with_body_changes(
-            made, content=msgspec.structs.replace(made.body.content, columns=(column,))
+    def is_refused(column: str) -> bool:
+        forged_record = with_body_changes(
+            materialization, content=msgspec.structs.replace(materialization.body.content, columns=(column,))
         )
         return (
-            find_materialization_problem(forged, held[made.body.permit], held[made.body.intent], held, epochs)
+            find_materialization_problem(
+                forged_record,
+                records[materialization.body.permit],
+                records[materialization.body.intent],
+                records,
+                epochs,
+            )
             is not None
         )
 
-    return [each.name for each in COLUMNS if fails(each.name)]
+    return [column.name for column in COLUMNS if is_refused(column.name)]
 
 
 @pytest.mark.parametrize("declared", [["name", "days"], None])
 @pytest.mark.mostly_slow(2)
 async def test_all_views_agree_on_version_whose_intent_had_multiple_permits(
-    place: Path, services: list, declared: list[str] | None
+    temp_dir: Path, node_services: list, declared: list[str] | None
 ) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
-        key = place / "anna.pem"
-        officer = ("--key", key, "--credential", await create_approver(house, key, "data-protection-officer"))
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        key = temp_dir / "anna.pem"
+        officer = ("--key", key, "--credential", await create_approver(node, key, "data-protection-officer"))
         await materialize_output(
-            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+            node, await submit_step(node, build_step_request("patients", purpose="care")), b"patients"
         )
         outputs = [OutputSpec("export", columns=declared)]
-        answer = await submit_step(
-            house, build_step_request("export", "patients", outputs=outputs, purpose="care")
+        response = await submit_step(
+            node, build_step_request("export", "patients", outputs=outputs, purpose="care")
         )
-        await materialize_output(house, answer, b"without names", withheld=["name"])
-        await run_cli(house, "approve", answer.intent, *officer, "--yes")
-        await request_revote(house, services[0], answer.intent)
+        await materialize_output(node, response, b"without names", withheld=["name"])
+        await run_cli(node, "approve", response.intent, *officer, "--yes")
+        await request_revote(node, node_services[0], response.intent)
 
-        await run_cli(house, "audit", "--asset", "export", "--out", place / "report")
-        restricted, later = (row for row in read_decision_rows(place / "report") if row["decision"])
+        await run_cli(node, "audit", "--asset", "export", "--out", temp_dir / "report")
+        restricted, later = (row for row in read_decision_rows(temp_dir / "report") if row["decision"])
         (version,) = restricted["versions"]
         assert (later["outcome"], later["versions"]) == ("execute", [])
 
-        shown = (await run_cli(house, "lineage", "show", "export", "--json")).json
-        (in_lineage,) = (each for each in shown["actuations"] if each["actuation"] == version)
+        lineage = (await run_cli(node, "lineage", "show", "export", "--json")).json
+        (lineage_entry,) = (entry for entry in lineage["actuations"] if entry["actuation"] == version)
         await run_cli(
-            house, "lineage", "export", "export", "--format", "in-toto", "--out", place / "statements"
+            node, "lineage", "export", "export", "--format", "in-toto", "--out", temp_dir / "statements"
         )
-        envelope = json.loads((place / "statements").read_text().splitlines()[0])
+        envelope = json.loads((temp_dir / "statements").read_text().splitlines()[0])
         facet = json.loads(base64.b64decode(envelope["payload"]))["predicate"]["buildDefinition"][
             "internalParameters"
         ]["governance"]
-        decision = (await run_cli(house, "why", "export", "--json")).json["intents"][0]["decision"]
-        told = {each.name: (await run_cli(house, "why", f"export.{each.name}")).output for each in COLUMNS}
-        in_why = [
+        decision = (await run_cli(node, "why", "export", "--json")).json["intents"][0]["decision"]
+        outputs_by_column = {
+            column.name: (await run_cli(node, "why", f"export.{column.name}")).output for column in COLUMNS
+        }
+        why_columns = [
             name
-            for name, text in told.items()
+            for name, text in outputs_by_column.items()
             if re.search(f"The column {name} of \\S+ was withheld|drops the column {name}", text)
         ]
-        await run_cli(house, "lineage", "export", "export", "--out", place / "bundle")
+        await run_cli(node, "lineage", "export", "export", "--out", temp_dir / "bundle")
 
-    readings = {
-        "why": (decision["decision"], decision["outcome"], in_why),
-        "lineage": (in_lineage["permit"], in_lineage["mode"], in_lineage["columns_withheld"]),
+    views = {
+        "why": (decision["decision"], decision["outcome"], why_columns),
+        "lineage": (lineage_entry["permit"], lineage_entry["mode"], lineage_entry["columns_withheld"]),
         "audit": (restricted["decision"], restricted["outcome"], restricted["columns_withheld"]),
         "formats": (facet["permit"], facet["outcome"], facet["columnsWithheld"]),
     }
-    assert readings == dict.fromkeys(readings, (answer.permit, "restrict", ["name"]))
-    assert refused_offline(place / "bundle", version) == ["name"]
-    assert run_comity("verify", place / "report", "--json").json["rows_unproved"] == 0
+    assert views == dict.fromkeys(views, (response.permit, "restrict", ["name"]))
+    assert list_columns_refused_offline(temp_dir / "bundle", version) == ["name"]
+    assert run_comity("verify", temp_dir / "report", "--json").json["rows_unproved"] == 0
 
 
 @pytest.mark.slow
-async def test_each_partition_shows_obligations_of_its_own_claim(place: Path, services: list) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
+async def test_each_partition_shows_obligations_of_its_own_claim(temp_dir: Path, node_services: list) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
         await materialize_output(
-            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+            node, await submit_step(node, build_step_request("patients", purpose="care")), b"patients"
         )
         outputs = [
             OutputSpec("blurred", "with", ["name", "days"]),
             OutputSpec("blurred", "without", ["days"]),
         ]
-        answer = await submit_step(
-            house, build_step_request("blurred", "patients", outputs=outputs, purpose="care")
+        response = await submit_step(
+            node, build_step_request("blurred", "patients", outputs=outputs, purpose="care")
         )
-        core = services[0].core
+        core = node_services[0].core
         obligations = {}
-        for output in answer.outputs:
-            start = StartRequest(answer.intent, "blurred", partition=output.partition)
-            started = await house.call_api(methodcaller("start_output", start))
-            form = MaterializationRequest(
-                answer.intent, started.start, "blurred", "ab" * 32, 1, "text/csv", output.partition
+        for output in response.outputs:
+            start = StartRequest(response.intent, "blurred", partition=output.partition)
+            started = await node.call_api(methodcaller("start_output", start))
+            request = MaterializationRequest(
+                response.intent, started.start, "blurred", "ab" * 32, 1, "text/csv", output.partition
             )
             version = bytes.fromhex(
-                (await house.call_api(methodcaller("record_materialization", form))).actuation
+                (await node.call_api(methodcaller("record_materialization", request))).actuation
             )
-            made = await services[0].call(partial(core.record_set.get, version))
-            terms = await services[0].call(partial(collect_version_obligations, core, made))
-            obligations[output.partition] = [each.code for each in terms]
+            materialization = await node_services[0].call(partial(core.record_set.get, version))
+            terms = await node_services[0].call(partial(collect_version_obligations, core, materialization))
+            obligations[output.partition] = [term.code for term in terms]
         assert obligations == {"with": ["coarser"], "without": []}
-        assert "withheld" not in (await run_cli(house, "why", "blurred@without")).output
+        assert "withheld" not in (await run_cli(node, "why", "blurred@without")).output

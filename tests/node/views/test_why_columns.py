@@ -32,67 +32,69 @@ ASSETS = (
 POLICY = build_policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
 
-async def why(house: InProcessNode, what: str) -> str:
-    said = await trio.to_thread.run_sync(lambda: run_comity("why", what, "--full", "--home", house.home.path))
-    return " ".join(said.output.split())
+async def run_why(node: InProcessNode, what: str) -> str:
+    result = await trio.to_thread.run_sync(
+        lambda: run_comity("why", what, "--full", "--home", node.home.path)
+    )
+    return " ".join(result.output.split())
 
 
 def test_lint_accepts_rule_on_inherited_column_class() -> None:
     assert lint_rules(RULES, PolicyNames.from_policy(POLICY)) == ()
 
 
-async def test_undeclared_column_is_explained_as_withheld_or_permitted(place: Path) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
+async def test_undeclared_column_is_explained_as_withheld_or_permitted(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
         await materialize_output(
-            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+            node, await submit_step(node, build_step_request("patients", purpose="care")), b"patients"
         )
         await materialize_output(
-            house,
-            await submit_step(house, build_step_request("export", "patients", purpose="care")),
+            node,
+            await submit_step(node, build_step_request("export", "patients", purpose="care")),
             b"export",
         )
-        assert (await why(house, "export.Name")).startswith(
+        assert (await run_why(node, "export.Name")).startswith(
             "The permit for clinic-north.example/export drops the column Name: a rule does not allow these"
             " columns in this asset [personal-stays]. Comity did not observe the columns of this version."
             " The column has the class personal, inherited from column name of clinic-north.example/patients."
         )
-        assert "does not forbid it. Comity did not observe the columns" in await why(house, "export.days")
-        assert "The column Days of clinic-north.example/patients was kept." in await why(
-            house, "patients.Days"
+        assert "does not forbid it. Comity did not observe the columns" in await run_why(node, "export.days")
+        assert "The column Days of clinic-north.example/patients was kept." in await run_why(
+            node, "patients.Days"
         )
 
 
 @pytest.mark.slow
-async def test_older_intent_is_found_despite_newer_intents(place: Path) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
+async def test_older_intent_is_found_despite_newer_intents(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
         # Intents of one second are ordered by their ids, so any of them can be the oldest.
-        asked = [
-            await submit_step(house, build_step_request(f"a{n}", purpose="care", run=f"the-{n}-th-run"))
+        responses = [
+            await submit_step(node, build_step_request(f"a{n}", purpose="care", run=f"the-{n}-th-run"))
             for n in range(5)
         ]
-        for number, answer in enumerate(asked):
+        for number, response in enumerate(responses):
             for what in (f"a{number}", f"a{number}.days", f"the-{number}-th"):
-                assert f"Intent {answer.intent[:16]}" in await why(house, what)
+                assert f"Intent {response.intent[:16]}" in await run_why(node, what)
 
 
 @pytest.mark.slow
-async def test_name_without_its_prefix_suggests_the_known_asset(place: Path) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
-        await submit_step(house, build_step_request("hd/users", purpose="care"))
-        assert "Did you mean hd/users?" in await why(house, "users")
-        assert "Did you mean hd/users.tier?" in await why(house, "users.tier")
-        assert "Did you mean" not in await why(house, "sers")
+async def test_name_without_its_prefix_suggests_the_known_asset(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
+        await submit_step(node, build_step_request("hd/users", purpose="care"))
+        assert "Did you mean hd/users?" in await run_why(node, "users")
+        assert "Did you mean hd/users.tier?" in await run_why(node, "users.tier")
+        assert "Did you mean" not in await run_why(node, "sers")
 
 
 @pytest.mark.slow
-async def test_only_a_class_from_the_policy_is_called_assigned(place: Path) -> None:
+async def test_only_a_class_from_the_policy_is_called_assigned(temp_dir: Path) -> None:
     entry = AssetRule("*/users", "internal", column_classes=(ColumnClass("*name", "personal"),))
     policy = build_policy_body(RULES, assets=(entry, *ASSETS), purposes=(Purpose("care"),))
     notes = [ColumnAnnotationSpec("label", sources=["last_name"]), ColumnAnnotationSpec("tier", ["personal"])]
     output = OutputSpec("users", columns=["last_name", "label", "tier"], column_notes=notes)
     request = build_step_request("users", purpose="care", outputs=[output])
-    async with run_solo_node(place, policy=policy) as house:
-        await materialize_output(house, await submit_step(house, request), b"users")
-        assert "personal, assigned by the policy" in await why(house, "users.last_name")
-        assert "personal, inherited from a source column" in await why(house, "users.label")
-        assert "personal, either declared in" in await why(house, "users.tier")
+    async with run_solo_node(temp_dir, policy=policy) as node:
+        await materialize_output(node, await submit_step(node, request), b"users")
+        assert "personal, assigned by the policy" in await run_why(node, "users.last_name")
+        assert "personal, inherited from a source column" in await run_why(node, "users.label")
+        assert "personal, either declared in" in await run_why(node, "users.tier")

@@ -44,7 +44,7 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"blurr
 """
 CLASSES = {"patient_id": "plain", "email": "personal", "ward": "plain", "days": "plain"}
 ASSETS = (
-    AssetRule("*/patients", "health", columns=tuple(ColumnClass(*each) for each in CLASSES.items())),
+    AssetRule("*/patients", "health", columns=tuple(ColumnClass(*entry) for entry in CLASSES.items())),
     AssetRule("*/out/**", "outgoing"),
     AssetRule("*/blurred", "blurred"),
     AssetRule("*/**", "internal"),
@@ -56,76 +56,79 @@ POLICY = build_policy_body(
 BECAUSE = f"{STAYS} [personal-stays]"
 
 
-async def why(house: InProcessNode, *words: str) -> list[str]:
-    said = await trio.to_thread.run_sync(lambda: run_comity("why", *words, "--home", house.home.path))
-    assert re.findall(r"\b(?:promoted|actuation|extent|bound)s?\b", said.output, re.IGNORECASE) == []
-    return said.output.replace(f"{NORTH}/", "").splitlines()
+async def run_why(node: InProcessNode, *arguments: str) -> list[str]:
+    result = await trio.to_thread.run_sync(lambda: run_comity("why", *arguments, "--home", node.home.path))
+    assert re.findall(r"\b(?:promoted|actuation|extent|bound)s?\b", result.output, re.IGNORECASE) == []
+    return result.output.replace(f"{NORTH}/", "").splitlines()
 
 
-async def first(house: InProcessNode, *words: str) -> str:
-    return (await why(house, *words))[0]
+async def get_first_line(node: InProcessNode, *arguments: str) -> str:
+    return (await run_why(node, *arguments))[0]
 
 
-async def test_dropped_column_is_explained_at_each_stage_from_permit_to_write(place: Path) -> None:
-    async with run_solo_node(place, policy=POLICY) as house:
+async def test_dropped_column_is_explained_at_each_stage_from_permit_to_write(temp_dir: Path) -> None:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
         assert (
-            await first(house, "out/a")
+            await get_first_line(node, "out/a")
             == "out/a is governed, but this node has no record of any request or write for it."
         )
         await materialize_output(
-            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+            node, await submit_step(node, build_step_request("patients", purpose="care")), b"patients"
         )
-        assert await first(house, "patients") == "patients was written without restrictions."
-        answer = await submit_step(house, build_step_request("out/a", "patients", purpose="care"))
+        assert await get_first_line(node, "patients") == "patients was written without restrictions."
+        response = await submit_step(node, build_step_request("out/a", "patients", purpose="care"))
         permitted = "out/a was permitted without the columns in the class personal"
-        assert await first(house, "out/a") == f"{permitted}, but no write has been recorded yet: {BECAUSE}"
-        assert await first(house, "out/a.email") == (
+        assert (
+            await get_first_line(node, "out/a")
+            == f"{permitted}, but no write has been recorded yet: {BECAUSE}"
+        )
+        assert await get_first_line(node, "out/a.email") == (
             f"The permit for out/a drops the column email: {BECAUSE} No write has been recorded."
         )
-        await house.call_api(lambda client: client.start_output(StartRequest(answer.intent, "out/a")))
-        assert "its step has started, but no write has been recorded" in await first(house, "out/a")
-        written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
-        await materialize_output(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
+        await node.call_api(lambda client: client.start_output(StartRequest(response.intent, "out/a")))
+        assert "its step has started, but no write has been recorded" in await get_first_line(node, "out/a")
+        written = replace(response.outputs[0], columns=["patient_id", "ward", "days"])
+        await materialize_output(node, replace(response, outputs=[written]), b"a", withheld=["email"])
         line = f"out/a was written without the column email: {BECAUSE}"
-        lines = await why(house, "out/a")
+        lines = await run_why(node, "out/a")
         assert (lines[0], len(lines)) == (line, 9)
-        assert await first(house, answer.intent) == line
+        assert await get_first_line(node, response.intent) == line
         assert (
-            await first(house, "run-1")
+            await get_first_line(node, "run-1")
             == f"Run run-1 has recorded writes for 2 of 2 requested assets. {line}"
         )
-        assert (await why(house, "out/a", "--column", "email"))[:2] == [
+        assert (await run_why(node, "out/a", "--column", "email"))[:2] == [
             f"The column email of out/a was withheld: {BECAUSE}",
             "  The column has the class personal, inherited from column email of patients.",
         ]
-        assert await first(house, "out/a.days") == "The column days of out/a was kept."
-        assert (await first(house, "out/a", "--column", "e.mail")).startswith(
+        assert await get_first_line(node, "out/a.days") == "The column days of out/a was kept."
+        assert (await get_first_line(node, "out/a", "--column", "e.mail")).startswith(
             "out/a has no column named e.mail: no rule"
         )
 
 
-async def test_class_is_traced_through_renamed_column(place: Path) -> None:
+async def test_class_is_traced_through_renamed_column(temp_dir: Path) -> None:
     renamed = OutputSpec(
         "cleaned", columns=["contact", "days"], column_notes=[ColumnAnnotationSpec("contact", [], ["email"])]
     )
-    async with run_solo_node(place, policy=POLICY) as house:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
         await materialize_output(
-            house, await submit_step(house, build_step_request("patients", purpose="care")), b"patients"
+            node, await submit_step(node, build_step_request("patients", purpose="care")), b"patients"
         )
         await materialize_output(
-            house,
+            node,
             await submit_step(
-                house, build_step_request("cleaned", "patients", purpose="care", outputs=[renamed])
+                node, build_step_request("cleaned", "patients", purpose="care", outputs=[renamed])
             ),
             b"c",
         )
         outputs = [OutputSpec("out/b", columns=["contact", "days"])]
         await materialize_output(
-            house,
-            await submit_step(house, build_step_request("out/b", "cleaned", purpose="care", outputs=outputs)),
+            node,
+            await submit_step(node, build_step_request("out/b", "cleaned", purpose="care", outputs=outputs)),
             b"b",
         )
-        assert (await why(house, "out/b.contact"))[:2] == [
+        assert (await run_why(node, "out/b.contact"))[:2] == [
             (
                 f"The permit for out/b does not allow the column contact: {BECAUSE}"
                 " The table was written without that column."
@@ -134,15 +137,15 @@ async def test_class_is_traced_through_renamed_column(place: Path) -> None:
         ]
 
 
-async def test_each_transformed_column_shows_its_own_rule(place: Path) -> None:
+async def test_each_transformed_column_shows_its_own_rule(temp_dir: Path) -> None:
     outputs = [OutputSpec("blurred", columns=["patient_id", "ward", "days"])]
-    async with run_solo_node(place, policy=POLICY) as house:
+    async with run_solo_node(temp_dir, policy=POLICY) as node:
         await materialize_output(
-            house,
-            await submit_step(house, build_step_request("blurred", purpose="care", outputs=outputs)),
+            node,
+            await submit_step(node, build_step_request("blurred", purpose="care", outputs=outputs)),
             b"b",
         )
-        assert (await first(house, "blurred")).startswith(
+        assert (await get_first_line(node, "blurred")).startswith(
             "blurred was written with the column ward masked, with the column patient_id pseudonymized and with the"
             " column days generalized: "
         )
@@ -151,44 +154,47 @@ async def test_each_transformed_column_shows_its_own_rule(place: Path) -> None:
             ("patient_id", "pseudonymized: identifier, from the rule no-ids."),
             ("days", "generalized: too_exact, from the rule rough."),
         ):
-            assert await first(house, f"blurred.{column}") == f"The column {column} of blurred was {ending}"
+            assert (
+                await get_first_line(node, f"blurred.{column}")
+                == f"The column {column} of blurred was {ending}"
+            )
 
 
-async def test_first_line_explains_outcomes_without_new_version(place: Path) -> None:
+async def test_first_line_explains_outcomes_without_new_version(temp_dir: Path) -> None:
     async with run_solo_node(
-        place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
-    ) as house:
-        await materialize_and_invalidate(house)
-        assert await first(house, "plain/a") == (
+        temp_dir, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
+    ) as node:
+        await materialize_and_invalidate(node)
+        assert await get_first_line(node, "plain/a") == (
             f"plain/a was invalidated: {NORTH} reported that it failed verification (row_count_wrong)."
             " Generation 1 is used instead."
         )
-        await submit_step(house, build_step_request("forbidden/a", run="run-3"))
+        await submit_step(node, build_step_request("forbidden/a", run="run-3"))
         assert (
-            await first(house, "forbidden/a")
+            await get_first_line(node, "forbidden/a")
             == "forbidden/a was refused: forbidden_class, from the rule never."
         )
-        assert (await first(house, "forbidden/a.x")).startswith(
+        assert (await get_first_line(node, "forbidden/a.x")).startswith(
             "There is no record of what happened to the column x. forb"
         )
         await submit_step(
-            house, build_step_request("pooled", run="run-4", purpose="survival_study", wait_s=UNTIL_SETTLED_S)
+            node, build_step_request("pooled", run="run-4", purpose="survival_study", wait_s=UNTIL_SETTLED_S)
         )
-        assert (await first(house, "run-4")).startswith(
+        assert (await get_first_line(node, "run-4")).startswith(
             "Run run-4: pooled is deferred: it needs approval from "
         )
         await materialize_output(
-            house,
-            await submit_step(house, build_step_request("plain/b", run="run-5", purpose="survival_study")),
+            node,
+            await submit_step(node, build_step_request("plain/b", run="run-5", purpose="survival_study")),
             b"b",
         )
-        await submit_step(house, build_step_request("plain/b", run="run-6", purpose="survival_study"))
-        form = RefusalRequest("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
-        await house.call_api(partial(NodeClient.report_refusal, form=form))
-        assert await first(house, "run-6") == (
+        await submit_step(node, build_step_request("plain/b", run="run-6", purpose="survival_study"))
+        request = RefusalRequest("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
+        await node.call_api(partial(NodeClient.report_refusal, form=request))
+        assert await get_first_line(node, "run-6") == (
             "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
         )
-        assert (await first(house, "plain/b")).endswith(
+        assert (await get_first_line(node, "plain/b")).endswith(
             "The latest recorded version comes from an earlier request."
         )
 

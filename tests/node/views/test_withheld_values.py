@@ -11,13 +11,13 @@ from virtual_time_nodes import create_standalone_core
 
 def test_pagination_skips_no_entries_and_old_values_are_erased() -> None:
     core = create_standalone_core(MemoryCoalition((NORTH,)), NORTH)
-    long = tuple(str(number) * 60_000 for number in range(10))
+    long_values = tuple(str(number) * 60_000 for number in range(10))
     for number in range(PAGE_ROWS + 5):
         intent = sha256(str(number).encode())
         core.store.save_intent(
             IntentRow(intent, "run", "step", b"", "permitted", b"", START - number * DAY_S)
         )
-        values = long if number < 20 else ("1",)
+        values = long_values if number < 20 else ("1",)
         core.store.save_withheld([WithheldRow(intent, f"{NORTH}/monthly", "min_count", "persons", 3, values)])
     pages = [get_withheld_values_page(core, 30, "monthly")]
     while pages[-1]["next"]:
@@ -27,5 +27,5 @@ def test_pagination_skips_no_entries_and_old_values_are_erased() -> None:
     assert len(pages[0]["withheld"]) < 20
     assert get_withheld_values_page(core, 30, "other")["withheld"] == []
     core.store.erase_withheld_values(core.clock.now() - 30 * DAY_S)
-    kept = [row["values"] != [] for row in get_withheld_values_page(core, 30, skip=20)["withheld"]]
-    assert kept == [True] * 11 + [False] * (PAGE_ROWS + 5 - 31)
+    has_values = [row["values"] != [] for row in get_withheld_values_page(core, 30, skip=20)["withheld"]]
+    assert has_values == [True] * 11 + [False] * (PAGE_ROWS + 5 - 31)

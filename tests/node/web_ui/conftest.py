@@ -19,36 +19,36 @@ from web_ui_actions import (
 
 
 @pytest.fixture(scope="session")
-def at() -> Iterator[SharedBrowser]:
-    with launch_browser() as started:
-        yield started
+def shared_browser() -> Iterator[SharedBrowser]:
+    with launch_browser() as browser:
+        yield browser
 
 
 @pytest.fixture
-def screen(at):
-    with at.open_session() as opened:
-        yield opened
+def browser_session(shared_browser):
+    with shared_browser.open_session() as session:
+        yield session
 
 
 @pytest.fixture
-async def houses(place):
-    async with run_members_with_web_ui(place) as running:
-        yield running
+async def web_ui_nodes(temp_dir):
+    async with run_members_with_web_ui(temp_dir) as nodes:
+        yield nodes
 
 
 @pytest.fixture
-async def alone(place):
+async def solo_web_ui_node(temp_dir):
     """Yield the node of a single-member coalition, with the web UI enabled."""
-    homes = create_coalition(place, (NORTH,))
-    enable_web_ui(homes[NORTH])
-    async with run_connected_nodes(homes) as running:
-        yield running[NORTH]
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    enable_web_ui(node_dirs[NORTH])
+    async with run_connected_nodes(node_dirs) as nodes:
+        yield nodes[NORTH]
 
 
 @pytest.fixture
-async def asked(place, screen, houses):
+async def deferred_step(temp_dir, browser_session, web_ui_nodes):
     """Submit a deferred step from `NORTH`, and log in to the web UI as an officer of `SOUTH`."""
-    answer = await submit_deferred_step(houses[NORTH])
-    await log_in(screen, houses[SOUTH])
-    await set_up_officer(screen, houses[SOUTH], place)
-    return answer
+    response = await submit_deferred_step(web_ui_nodes[NORTH])
+    await log_in(browser_session, web_ui_nodes[SOUTH])
+    await set_up_officer(browser_session, web_ui_nodes[SOUTH], temp_dir)
+    return response

@@ -19,7 +19,7 @@ from memory_coalition import NORTH, MemoryCoalition
 from virtual_time_nodes import run_virtual_nodes
 
 
-def told(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int]]:
+def list_daily_counts(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int]]:
     """The permits, and those for a part, of the days that have any. The oldest day is the first."""
     for _ in days.read_new_permits(core):
         pass
@@ -30,30 +30,32 @@ async def test_restricted_permits_are_counted_per_day(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(daily_decisions, "PERMITS_PER_REQUEST", 4)
-    world = MemoryCoalition()
-    async with run_virtual_nodes(world) as nodes:
+    coalition = MemoryCoalition()
+    async with run_virtual_nodes(coalition) as nodes:
         north = nodes[NORTH]
-        await submit_and_wait(north, world, build_step_request("plain/a"))
+        await submit_and_wait(north, coalition, build_step_request("plain/a"))
         (first,) = north.store.find_by_kind("permit")
-        held: Any = north.core.record_set.get(first.id)
-        part = replace(held.body, claims=(replace(held.body.claims[0], mode=OutcomeKind.RESTRICT),))
+        stored_record: Any = north.core.record_set.get(first.id)
+        part = replace(
+            stored_record.body, claims=(replace(stored_record.body.claims[0], mode=OutcomeKind.RESTRICT),)
+        )
 
-        def permit(body: Any, at: int) -> SignedRecord:
-            return world[NORTH].node.create_record(
-                "permit", replace(body, t=at), at, subject=first.header.subject
+        def create_permit(body: Any, timestamp: int) -> SignedRecord:
+            return coalition[NORTH].node.create_record(
+                "permit", replace(body, t=timestamp), timestamp, subject=first.header.subject
             )
 
         now = first.header.at
         days = DailyDecisionCounter()
-        assert told(days, north.core) == [(1, 0)]
-        north.store.put([permit(part, now + 1), permit(held.body, now + 2)])
-        assert told(days, north.core) == [(3, 1)]
+        assert list_daily_counts(days, north.core) == [(1, 0)]
+        north.store.put([create_permit(part, now + 1), create_permit(stored_record.body, now + 2)])
+        assert list_daily_counts(days, north.core) == [(3, 1)]
         # One arrives late, and is older than those that were read.
-        north.store.put([permit(part, now - 1), permit(held.body, now + 3)])
-        assert told(days, north.core) == [(5, 2)]
-        north.store.put([permit(part, now - DAY_S * day - n) for day in (1, 2) for n in range(5)])
+        north.store.put([create_permit(part, now - 1), create_permit(stored_record.body, now + 3)])
+        assert list_daily_counts(days, north.core) == [(5, 2)]
+        north.store.put([create_permit(part, now - DAY_S * day - n) for day in (1, 2) for n in range(5)])
         # One request reads the permits of some days only, and says so.
-        assert told(days, north.core) == [(5, 0), (5, 5), (5, 2)]
+        assert list_daily_counts(days, north.core) == [(5, 0), (5, 5), (5, 2)]
         assert days.build_chart_data(north.core)["parts_since"] == (now // DAY_S - 1) * DAY_S
-        assert told(days, north.core) == [(5, 5), (5, 5), (5, 2)]
+        assert list_daily_counts(days, north.core) == [(5, 5), (5, 5), (5, 2)]
         assert days.build_chart_data(north.core)["parts_since"] == 0

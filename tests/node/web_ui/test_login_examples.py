@@ -22,40 +22,42 @@ listen = "127.0.0.1:8410"
 """
 
 
-def load_example(place: Path, vendor: str) -> Config:
+def load_example(directory: Path, vendor: str) -> Config:
     section = (ROOT / "docs/node-reference.md").read_text().split(f"### Logins with {vendor}\n")[1]
-    write_file(place / "node.toml", (BASE_SETTINGS + section.split("```")[1].removeprefix("toml")).encode())
-    write_file(place / "login.secret", SECRET.encode())
-    return read_config(place / "node.toml")
+    write_file(
+        directory / "node.toml", (BASE_SETTINGS + section.split("```")[1].removeprefix("toml")).encode()
+    )
+    write_file(directory / "login.secret", SECRET.encode())
+    return read_config(directory / "node.toml")
 
 
-def set_membership(fake: FakeOidcProvider, vendor: str, scopes: list[str], team: str) -> None:
+def set_membership(fake_provider: FakeOidcProvider, vendor: str, scopes: list[str], team: str) -> None:
     if vendor == "Keycloak":
-        fake.claims["groups"] = [f"/{team}", "/contractors/data-protection"]
+        fake_provider.claims["groups"] = [f"/{team}", "/contractors/data-protection"]
     elif vendor == "Okta":
         # The org authorization server issues a thin ID token, and lists the groups only in UserInfo.
-        fake.claims["groups"] = None
+        fake_provider.claims["groups"] = None
         if "groups" in scopes:
-            fake.user["groups"] = ["Everyone", team]
+            fake_provider.user["groups"] = ["Everyone", team]
     else:
         # This user is in more than 200 groups.
-        fake.claims |= {"roles": [team], "groups": None, "_claim_names": {"groups": "src1"}}
+        fake_provider.claims |= {"roles": [team], "groups": None, "_claim_names": {"groups": "src1"}}
 
 
 @pytest.mark.parametrize("vendor", ["Keycloak", "Okta", "Microsoft Entra"])
-def test_example_admits_only_members_of_the_team(place: Path, vendor: str) -> None:
-    config = load_example(place, vendor)
-    with run_fake_provider() as fake:
-        fake.claims["aud"] = config.login_client_id
-        provider = OidcProvider(place, replace(config, login_issuer=fake.issuer))
+def test_example_admits_only_members_of_the_team(temp_dir: Path, vendor: str) -> None:
+    config = load_example(temp_dir, vendor)
+    with run_fake_provider() as fake_provider:
+        fake_provider.claims["aud"] = config.login_client_id
+        provider = OidcProvider(temp_dir, replace(config, login_issuer=fake_provider.issuer))
         scopes = parse_qs(urlsplit(provider.build_login_url({})).query)["scope"][0].split()
         login = ("nonce", "verifier", "https://comity.clinic.example/login", "nonce")
 
-        set_membership(fake, vendor, scopes, "data-protection")
+        set_membership(fake_provider, vendor, scopes, "data-protection")
         user = provider.log_in(*login)
         provider.recheck_access(user)
 
-        set_membership(fake, vendor, scopes, "sales")
+        set_membership(fake_provider, vendor, scopes, "sales")
         with pytest.raises(LoginNotAllowedError):
             provider.recheck_access(user)
         with pytest.raises(LoginNotAllowedError):

@@ -43,7 +43,7 @@ from web_ui_actions import build_pooled_step_request, enable_web_ui, log_in, run
 
 
 @dataclass
-class Times:
+class FakeClockAndSecrets:
     now: float = 1_000.0
     drawn: int = 0
 
@@ -55,76 +55,76 @@ class Times:
         return f"secret {self.drawn}"
 
 
-def sessions(hours: int = DEFAULT_SESSION_HOURS) -> tuple[SessionStore, Times]:
-    times = Times()
-    return SessionStore(times.clock, times.draw, hours), times
+def create_session_store(hours: int = DEFAULT_SESSION_HOURS) -> tuple[SessionStore, FakeClockAndSecrets]:
+    fakes = FakeClockAndSecrets()
+    return SessionStore(fakes.clock, fakes.draw, hours), fakes
 
 
 def test_login_code_is_single_use_and_expires() -> None:
-    held, times = sessions()
-    code = held.create_login_code("operator")
-    assert held.redeem_login_code("secret 7") is None
-    session = held.redeem_login_code(code)
+    store, fakes = create_session_store()
+    code = store.create_login_code("operator")
+    assert store.redeem_login_code("secret 7") is None
+    session = store.redeem_login_code(code)
     assert session is not None
     assert session.role == "operator"
-    assert held.redeem_login_code(code) is None
-    late = held.create_login_code("reader")
-    times.now += SIGN_IN_LINK_LIFETIME_S
-    assert held.redeem_login_code(late) is None
+    assert store.redeem_login_code(code) is None
+    late_code = store.create_login_code("reader")
+    fakes.now += SIGN_IN_LINK_LIFETIME_S
+    assert store.redeem_login_code(late_code) is None
 
 
 @pytest.mark.parametrize("hours", [DEFAULT_SESSION_HOURS, 7 * 24])
 def test_session_requires_cookie_and_key_and_expires(hours: int) -> None:
-    held, times = sessions(hours)
-    session = held.redeem_login_code(held.create_login_code("reader"))
+    store, fakes = create_session_store(hours)
+    session = store.redeem_login_code(store.create_login_code("reader"))
     assert session is not None
-    assert held.find(session.cookie, session.key) is session
-    assert held.find(session.cookie, "") is None
-    assert held.find(session.cookie, session.cookie) is None
-    assert held.find(session.key, session.key) is None
-    times.now += hours * HOUR_S - 1
-    assert held.get_seconds_left(session) == 1.0
-    times.now += 1
-    assert held.find(session.cookie, session.key) is None
-    assert held.get_seconds_left(session) == 0.0
+    assert store.find(session.cookie, session.key) is session
+    assert store.find(session.cookie, "") is None
+    assert store.find(session.cookie, session.cookie) is None
+    assert store.find(session.key, session.key) is None
+    fakes.now += hours * HOUR_S - 1
+    assert store.get_seconds_left(session) == 1.0
+    fakes.now += 1
+    assert store.find(session.cookie, session.key) is None
+    assert store.get_seconds_left(session) == 0.0
 
 
 def test_codes_and_sessions_are_bounded() -> None:
-    held, _ = sessions()
-    codes = [held.create_login_code("reader") for _ in range(CODES_MAX + 1)]
-    assert held.redeem_login_code(codes[0]) is None
-    assert held.redeem_login_code(codes[1]) is not None
+    store, _ = create_session_store()
+    codes = [store.create_login_code("reader") for _ in range(CODES_MAX + 1)]
+    assert store.redeem_login_code(codes[0]) is None
+    assert store.redeem_login_code(codes[1]) is not None
     opened: list[Any] = [
-        held.redeem_login_code(held.create_login_code("reader")) for _ in range(SESSIONS_MAX + 1)
+        store.redeem_login_code(store.create_login_code("reader")) for _ in range(SESSIONS_MAX + 1)
     ]
-    assert held.get_seconds_left(opened[0]) == 0.0
-    assert held.get_seconds_left(opened[1]) > 0
-    held.close_session(opened[1])
-    assert held.find(opened[1].cookie, opened[1].key) is None
+    assert store.get_seconds_left(opened[0]) == 0.0
+    assert store.get_seconds_left(opened[1]) > 0
+    store.close_session(opened[1])
+    assert store.find(opened[1].cookie, opened[1].key) is None
 
 
 def test_reader_sessions_do_not_evict_operator_sessions() -> None:
-    held, _ = sessions()
-    session = held.redeem_login_code(held.create_login_code("operator"))
-    code = held.create_login_code("operator")
+    store, _ = create_session_store()
+    session = store.redeem_login_code(store.create_login_code("operator"))
+    code = store.create_login_code("operator")
     assert session is not None
     for _ in range(SESSIONS_MAX + 1):
-        held.redeem_login_code(held.create_login_code("reader"))
+        store.redeem_login_code(store.create_login_code("reader"))
     for _ in range(CODES_MAX + 1):
-        held.create_login_code("reader")
-    assert held.get_seconds_left(session) > 0
-    assert held.redeem_login_code(code) is not None
+        store.create_login_code("reader")
+    assert store.get_seconds_left(session) > 0
+    assert store.redeem_login_code(code) is not None
 
 
 def test_number_of_event_streams_is_bounded() -> None:
     watch = ChangeWatcher(None)  # nothing is looked at here
-    held = [watch.subscribe() for _ in range(STREAMS_MAX)]
-    for stream in held:
+    subscriptions = [watch.subscribe() for _ in range(STREAMS_MAX)]
+    for stream in subscriptions:
         watch.require_stream_capacity()
         stream.__enter__()
     with pytest.raises(RequestRefusedError, match="already open in"):
         watch.require_stream_capacity()
-    held[0].__exit__(None, None, None)
+    subscriptions[0].__exit__(None, None, None)
     watch.require_stream_capacity()
 
 
@@ -143,20 +143,20 @@ async def test_slow_browser_receives_change_that_occurred_during_send(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     watch = FedWatch()
-    heard = list[tuple[float, bytes]]()
+    events = list[tuple[float, bytes]]()
 
     async def send(message: dict[str, Any]) -> None:
         body = message.get("body", b"")
         if body.startswith(b"event: begun"):
             watch.tell()
         if body:
-            heard.append((trio.current_time() - began, body.partition(b"\n")[0]))
+            events.append((trio.current_time() - start_time, body.partition(b"\n")[0]))
 
-    began = trio.current_time()
-    await EventStream(lambda: [FedWatch(), watch], lambda: began + 10 - trio.current_time())(
+    start_time = trio.current_time()
+    await EventStream(lambda: [FedWatch(), watch], lambda: start_time + 10 - trio.current_time())(
         {}, trio.sleep_forever, send
     )
-    assert heard == [
+    assert events == [
         (0.0, b"event: begun"),
         (0.0, b"event: changed"),
         (10.0, b": still here"),
@@ -168,7 +168,7 @@ async def test_slow_browser_receives_change_that_occurred_during_send(
 
 
 @dataclass
-class Visitor:
+class WebClient:
     """A program that speaks HTTP with the page's port, and sets whatever headers it likes."""
 
     port: int
@@ -177,52 +177,62 @@ class Visitor:
     headers: dict[str, str] = field(default_factory=dict[str, str])
 
     def ask(self, method: str, path: str, body: Any = None, **changes: str | None) -> tuple[int, Any, Any]:
-        own = {"Host": f"127.0.0.1:{self.port}", "Cookie": self.cookie, "X-Comity-Page-Key": self.key}
+        default_headers = {
+            "Host": f"127.0.0.1:{self.port}",
+            "Cookie": self.cookie,
+            "X-Comity-Page-Key": self.key,
+        }
         if method != "GET":
-            own |= {"Origin": f"http://127.0.0.1:{self.port}", "Content-Type": "application/json"}
-        named = {name.replace("_", "-"): value for name, value in changes.items()}
-        sent = {name: value for name, value in {**own, **self.headers, **named}.items() if value}
+            default_headers |= {"Origin": f"http://127.0.0.1:{self.port}", "Content-Type": "application/json"}
+        header_overrides = {name.replace("_", "-"): value for name, value in changes.items()}
+        headers = {
+            name: value
+            for name, value in {**default_headers, **self.headers, **header_overrides}.items()
+            if value
+        }
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=10)
         try:
             data = (
                 body if isinstance(body, bytes) else json.dumps(body).encode() if body is not None else None
             )
-            connection.request(method, path, data, sent)
-            answer = connection.getresponse()
-            said = answer.read()
+            connection.request(method, path, data, headers)
+            response = connection.getresponse()
+            raw_body = response.read()
         finally:
             connection.close()
-        known = json.loads(said) if answer.headers["content-type"] == "application/json" else said
-        return answer.status, known, answer.headers
+        parsed_body = (
+            json.loads(raw_body) if response.headers["content-type"] == "application/json" else raw_body
+        )
+        return response.status, parsed_body, response.headers
 
     async def refusal(self, method: str, path: str, body: Any = None, **changes: str | None):
         """The status and the error code of an answer."""
-        status, error, _ = await off(lambda: self.ask(method, path, body, **changes))
+        status, error, _ = await run_in_thread(lambda: self.ask(method, path, body, **changes))
         return status, error["code"]
 
 
-async def visit(house: InProcessNode, role: WebUiRole = "operator") -> Visitor:
+async def open_session(node: InProcessNode, role: WebUiRole = "operator") -> WebClient:
     """Come in."""
-    link = str((await house.call_api(lambda client: client.create_web_ui_link(), role))["link"])
+    link = str((await node.call_api(lambda client: client.create_web_ui_link(), role))["link"])
     address, _, code = link.partition("#code=")
-    visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
-    status, said, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
-    assert status == 200, said
-    visitor.cookie = headers["set-cookie"].partition(";")[0]
-    visitor.key = said["key"]
-    return visitor
+    client = WebClient(int(address.rsplit(":", 1)[1].rstrip("/")))
+    status, body, headers = await run_in_thread(lambda: client.ask("POST", "/api/login", {"code": code}))
+    assert status == 200, body
+    client.cookie = headers["set-cookie"].partition(";")[0]
+    client.key = body["key"]
+    return client
 
 
-async def off(work: Any) -> Any:
+async def run_in_thread(work: Any) -> Any:
     return await trio.to_thread.run_sync(work)
 
 
-async def test_rejects_cross_origin_and_wrong_host_requests(alone):
+async def test_rejects_cross_origin_and_wrong_host_requests(solo_web_ui_node):
     """DNS rebinding, another origin, another port of this machine, a page that embeds ours: each by its sign."""
-    visitor = await visit(alone)
-    port = visitor.port
-    cookie = visitor.cookie
-    form = {"record": ""}
+    client = await open_session(solo_web_ui_node)
+    port = client.port
+    cookie = client.cookie
+    request_body = {"record": ""}
     cases: list[tuple[str, str, dict[str, str | None], int, str]] = [
         ("GET", "/api/people", {}, 200, ""),
         ("GET", "/api/people", {"Host": f"localhost:{port}"}, 200, ""),
@@ -252,49 +262,60 @@ async def test_rejects_cross_origin_and_wrong_host_requests(alone):
         ("POST", "/api/login", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
     ]
     for method, path, changes, status, code in cases:
-        body = form if method == "POST" else None
-        said = await off(lambda m=method, p=path, b=body, c=changes: visitor.ask(m, p, b, **c))
-        assert said[0] == status, (method, path, changes, said[1])
-        assert not code or said[1]["code"] == code, (path, changes)
+        body = request_body if method == "POST" else None
+        response = await run_in_thread(lambda m=method, p=path, b=body, c=changes: client.ask(m, p, b, **c))
+        assert response[0] == status, (method, path, changes, response[1])
+        assert not code or response[1]["code"] == code, (path, changes)
 
 
-async def test_only_configured_public_address_is_accepted_behind_proxy(place: Path) -> None:
+async def test_only_configured_public_address_is_accepted_behind_proxy(temp_dir: Path) -> None:
     """Behind a proxy the browser names the stated host, and the cookie of a session is bound to it."""
-    home = create_coalition(place, (NORTH,))[NORTH]
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     public = "https://comity.clinic-north.example"
     (port,) = find_free_ports(1)
     enable_web_ui(home, f"127.0.0.1:{port}", page_address=public, page_session_hours=168)
-    async with run_connected_nodes({NORTH: home}) as houses:
+    async with run_connected_nodes({NORTH: home}) as nodes:
         link = str(
-            (await houses[NORTH].call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
+            (await nodes[NORTH].call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
         )
         address, _, code = link.partition("#code=")
         assert address == f"{public}/"
-        here = Visitor(port)
-        there = Visitor(port, headers={"Host": "comity.clinic-north.example", "Origin": public})
+        local_client = WebClient(port)
+        proxied_client = WebClient(port, headers={"Host": "comity.clinic-north.example", "Origin": public})
         # nginx names itself to the node if nobody tells it otherwise.
-        said = await off(lambda: there.ask("POST", LOGIN_PATH, {"code": code}, Host=f"127.0.0.1:{port}"))
-        assert (said[0], said[1]["code"]) == (403, "host_wrong")
-        assert "proxy_set_header Host" in said[1]["hint"]
+        body = await run_in_thread(
+            lambda: proxied_client.ask("POST", LOGIN_PATH, {"code": code}, Host=f"127.0.0.1:{port}")
+        )
+        assert (body[0], body[1]["code"]) == (403, "host_wrong")
+        assert "proxy_set_header Host" in body[1]["hint"]
         for changes in ({"Host": "clinic-north.example"}, {"Host": "comity.clinic-north.example:8443"}):
-            assert (await off(lambda c=changes: there.ask("GET", "/", **c)))[1]["code"] == "host_wrong"
+            assert (await run_in_thread(lambda c=changes: proxied_client.ask("GET", "/", **c)))[1][
+                "code"
+            ] == "host_wrong"
         # The same name without TLS is another origin.
-        unsafe = "http://comity.clinic-north.example"
-        assert await there.refusal("POST", LOGIN_PATH, {"code": code}, Origin=unsafe) == (403, "origin_wrong")
-        status, said, headers = await off(lambda: there.ask("POST", LOGIN_PATH, {"code": code}))
+        insecure_origin = "http://comity.clinic-north.example"
+        assert await proxied_client.refusal("POST", LOGIN_PATH, {"code": code}, Origin=insecure_origin) == (
+            403,
+            "origin_wrong",
+        )
+        status, body, headers = await run_in_thread(
+            lambda: proxied_client.ask("POST", LOGIN_PATH, {"code": code})
+        )
         assert status == 200
-        kept = headers["set-cookie"].split("; ")
-        assert kept[0].startswith(f"__Host-comity_page_{port}=")
-        assert {"Secure", "HttpOnly", "SameSite=Strict", "Path=/", f"Max-Age={7 * 86_400}"} <= set(kept)
-        here.cookie, here.key = kept[0], said["key"]
-        there.cookie, there.key = kept[0], said["key"]
-        assert (await off(lambda: there.ask("GET", "/api/people")))[0] == 200
-        assert (await off(lambda: here.ask("GET", "/api/people")))[0] == 401
+        cookie_attributes = headers["set-cookie"].split("; ")
+        assert cookie_attributes[0].startswith(f"__Host-comity_page_{port}=")
+        assert {"Secure", "HttpOnly", "SameSite=Strict", "Path=/", f"Max-Age={7 * 86_400}"} <= set(
+            cookie_attributes
+        )
+        local_client.cookie, local_client.key = cookie_attributes[0], body["key"]
+        proxied_client.cookie, proxied_client.key = cookie_attributes[0], body["key"]
+        assert (await run_in_thread(lambda: proxied_client.ask("GET", "/api/people")))[0] == 200
+        assert (await run_in_thread(lambda: local_client.ask("GET", "/api/people")))[0] == 401
 
 
 @pytest.mark.slow
-async def test_api_requires_session(alone):
-    visitor = await visit(alone)
+async def test_api_requires_session(solo_web_ui_node):
+    client = await open_session(solo_web_ui_node)
     for path in (
         "/api/people",
         "/api/waiting",
@@ -307,32 +328,34 @@ async def test_api_requires_session(alone):
         "/api/nothing",
     ):
         for changes in ({"Cookie": None}, {"X_Comity_Page_Key": None}, {"X_Comity_Page_Key": "x"}):
-            assert await visitor.refusal("GET", path, **changes) == (401, "session_ended"), path
-    said = await off(lambda: visitor.ask("POST", "/api/records", {"record": ""}, Cookie=None))
-    assert said[0] == 401
-    assert await visitor.refusal("POST", "/api/login", {"code": "guessed"}) == (403, "login_wrong")
+            assert await client.refusal("GET", path, **changes) == (401, "session_ended"), path
+    response = await run_in_thread(lambda: client.ask("POST", "/api/records", {"record": ""}, Cookie=None))
+    assert response[0] == 401
+    assert await client.refusal("POST", "/api/login", {"code": "guessed"}) == (403, "login_wrong")
     # The tokens of the local API open nothing here, and the page's document is nowhere.
-    token = alone.home.get_token_path("operator").read_text().strip()
-    stranger = Visitor(visitor.port, headers={"Authorization": f"Bearer {token}"})
-    assert (await off(lambda: stranger.ask("GET", "/api/people")))[0] == 401
+    token = solo_web_ui_node.home.get_token_path("operator").read_text().strip()
+    token_client = WebClient(client.port, headers={"Authorization": f"Bearer {token}"})
+    assert (await run_in_thread(lambda: token_client.ask("GET", "/api/people")))[0] == 401
     for path in ("/openapi.json", "/docs", "/files/../page.py", "/files/page.py", "/v1/status"):
-        assert (await off(lambda p=path: visitor.ask("GET", p)))[0] == 404, path
-    assert (await off(lambda: visitor.ask("POST", "/api/logout", {})))[0] == 200
-    assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 401
+        assert (await run_in_thread(lambda p=path: client.ask("GET", p)))[0] == 404, path
+    assert (await run_in_thread(lambda: client.ask("POST", "/api/logout", {})))[0] == 200
+    assert (await run_in_thread(lambda: client.ask("GET", "/api/people")))[0] == 401
 
 
 @pytest.mark.slow
-async def test_every_response_sets_security_headers(alone):
-    link = str((await alone.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"])
+async def test_every_response_sets_security_headers(solo_web_ui_node):
+    link = str(
+        (await solo_web_ui_node.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
+    )
     address, _, code = link.partition("#code=")
-    visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
-    _, _, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
+    client = WebClient(int(address.rsplit(":", 1)[1].rstrip("/")))
+    _, _, headers = await run_in_thread(lambda: client.ask("POST", "/api/login", {"code": code}))
     name, _, rest = headers["set-cookie"].partition("=")
-    assert name == f"comity_page_{visitor.port}"
+    assert name == f"comity_page_{client.port}"
     assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= set(rest.split("; "))
     for path, status in (("/", 200), ("/files/app.js", 200), ("/api/people", 401), ("/nothing", 404)):
-        answered, _, headers = await off(lambda p=path: visitor.ask("GET", p))
-        assert answered == status
+        actual_status, _, headers = await run_in_thread(lambda p=path: client.ask("GET", p))
+        assert actual_status == status
         policy = headers["content-security-policy"]
         assert "default-src 'none'" in policy
         assert "frame-ancestors 'none'" in policy
@@ -343,76 +366,85 @@ async def test_every_response_sets_security_headers(alone):
         assert headers["cache-control"] == "no-store"
 
 
-async def test_rejects_oversized_and_malformed_requests(alone):
-    visitor = await visit(alone)
-    long = {"record": "A" * BODY_BYTES_MAX}
-    assert await visitor.refusal("POST", "/api/records", long) == (413, "body_too_large")
+async def test_rejects_oversized_and_malformed_requests(solo_web_ui_node):
+    client = await open_session(solo_web_ui_node)
+    oversized_body = {"record": "A" * BODY_BYTES_MAX}
+    assert await client.refusal("POST", "/api/records", oversized_body) == (413, "body_too_large")
     for path in ("/api/intents/zz", "/api/key?key=zz", f"/api/why?name={'x' * 2_000}", "/api/why"):
-        assert (await off(lambda p=path: visitor.ask("GET", p)))[0] == 422, path
+        assert (await run_in_thread(lambda p=path: client.ask("GET", p)))[0] == 422, path
     for body in (b"\xff", b"[]", b'{"record": 3}', b""):
-        said = await off(lambda b=body: visitor.ask("POST", "/api/records", b))
-        assert said[0] == 422, body
+        response = await run_in_thread(lambda b=body: client.ask("POST", "/api/records", b))
+        assert response[0] == 422, body
 
 
 @pytest.mark.slow
-async def test_incomplete_unauthenticated_requests_do_not_block_other_users(alone):
+async def test_incomplete_unauthenticated_requests_do_not_block_other_users(solo_web_ui_node):
     """Any program of this machine reaches the port."""
-    visitor = await visit(alone)
-    where = f"127.0.0.1:{visitor.port}"
+    client = await open_session(solo_web_ui_node)
+    where = f"127.0.0.1:{client.port}"
     for begin in (f"POST {LOGIN_PATH}", "GET /"):
         head = f"{begin} HTTP/1.1\r\nHost: {where}\r\nOrigin: http://{where}\r\nContent-Length: 9\r\n\r\n{{"
-        half = [await trio.open_tcp_stream("127.0.0.1", visitor.port) for _ in range(CONNECTIONS_MAX + 16)]
-        for stream in half:
+        idle_streams = [
+            await trio.open_tcp_stream("127.0.0.1", client.port) for _ in range(CONNECTIONS_MAX + 16)
+        ]
+        for stream in idle_streams:
             await stream.send_all(head.encode())
         with trio.fail_after(BODY_TIMEOUT_S / 2):
-            assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 200
-            assert (await off(lambda: visitor.ask("GET", "/", Cookie=None)))[0] == 200
-            await visit(alone)
-        for stream in half:
+            assert (await run_in_thread(lambda: client.ask("GET", "/api/people")))[0] == 200
+            assert (await run_in_thread(lambda: client.ask("GET", "/", Cookie=None)))[0] == 200
+            await open_session(solo_web_ui_node)
+        for stream in idle_streams:
             await stream.aclose()
 
 
 @pytest.mark.slow
-async def test_accepts_only_record_kinds_that_people_sign(houses):
-    visitor = await visit(houses[SOUTH])
-    genesis = await houses[SOUTH].call_api(
+async def test_accepts_only_record_kinds_that_people_sign(web_ui_nodes):
+    client = await open_session(web_ui_nodes[SOUTH])
+    genesis = await web_ui_nodes[SOUTH].call_api(
         lambda client: client.get_record(client.get_coalition()["epoch_id"]), "reader"
     )
-    form = {"record": genesis["record"]}
-    assert await visitor.refusal("POST", "/api/records", form) == (422, "kind_not_taken")
-    reader = await visit(houses[SOUTH], "reader")
-    assert await reader.refusal("POST", "/api/records", form) == (403, "role_forbidden")
+    body = {"record": genesis["record"]}
+    assert await client.refusal("POST", "/api/records", body) == (422, "kind_not_taken")
+    reader = await open_session(web_ui_nodes[SOUTH], "reader")
+    assert await reader.refusal("POST", "/api/records", body) == (403, "role_forbidden")
     # A record whose signature is not that of its key is refused as everywhere.
-    asked = await submit_step(houses[NORTH], build_pooled_step_request(inputs=[], purpose="care"))
-    intent = await houses[SOUTH].call_api(lambda client: client.get_record(asked.intent), "reader")
-    broken = base64.b64encode(base64.b64decode(intent["record"])[:-1]).decode()
-    assert await visitor.refusal("POST", "/api/records", {"record": broken}) == (422, "record_unreadable")
+    step = await submit_step(web_ui_nodes[NORTH], build_pooled_step_request(inputs=[], purpose="care"))
+    intent = await web_ui_nodes[SOUTH].call_api(lambda client: client.get_record(step.intent), "reader")
+    truncated_record = base64.b64encode(base64.b64decode(intent["record"])[:-1]).decode()
+    assert await client.refusal("POST", "/api/records", {"record": truncated_record}) == (
+        422,
+        "record_unreadable",
+    )
 
 
 # Settings and the command
 
 
 @pytest.mark.slow
-async def test_page_command_prints_login_link_for_role(alone):
-    home = alone.home.path
-    said = await off(lambda: run_comity("page", "--home", home))
-    assert "http://127.0.0.1:" in said.output
-    assert "#code=" in said.output
-    assert "submit records signed in the browser" in said.output
-    made = (await off(lambda: run_comity("page", "--read-only", "--json", "--home", home))).json
-    assert (made["role"], made["seconds"]) == ("reader", 120)
+async def test_page_command_prints_login_link_for_role(solo_web_ui_node):
+    home = solo_web_ui_node.home.path
+    result = await run_in_thread(lambda: run_comity("page", "--home", home))
+    assert "http://127.0.0.1:" in result.output
+    assert "#code=" in result.output
+    assert "submit records signed in the browser" in result.output
+    link_response = (
+        await run_in_thread(lambda: run_comity("page", "--read-only", "--json", "--home", home))
+    ).json
+    assert (link_response["role"], link_response["seconds"]) == ("reader", 120)
 
 
-async def test_page_command_explains_how_to_enable_web_ui(place: Path) -> None:
-    async with run_connected_nodes(create_coalition(place, (NORTH,))) as houses:
-        said = await off(lambda: run_comity("page", "--home", houses[NORTH].home.path, status=None))
-        assert said.status == 1
-        assert "web UI is not enabled" in said.errors
-        assert "[page]" in said.errors
+async def test_page_command_explains_how_to_enable_web_ui(temp_dir: Path) -> None:
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH,))) as nodes:
+        result = await run_in_thread(
+            lambda: run_comity("page", "--home", nodes[NORTH].home.path, status=None)
+        )
+        assert result.status == 1
+        assert "web UI is not enabled" in result.errors
+        assert "[page]" in result.errors
 
 
-def test_non_loopback_web_ui_requires_public_address(place: Path) -> None:
-    home: NodeDirectory = create_coalition(place, (NORTH,))[NORTH]
+def test_non_loopback_web_ui_requires_public_address(temp_dir: Path) -> None:
+    home: NodeDirectory = create_coalition(temp_dir, (NORTH,))[NORTH]
     text = home.config.read_text()
     assert '# listen = "127.0.0.1:8410"' in text
     home.config.write_text(text.replace('# listen = "127.0.0.1:8410"', 'listen = "0.0.0.0:8410"'))
@@ -420,15 +452,15 @@ def test_non_loopback_web_ui_requires_public_address(place: Path) -> None:
         read_config(home.config)
 
 
-async def test_port_in_use_stops_node_with_config_error(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        enable_web_ui(home, f"127.0.0.1:{taken.getsockname()[1]}")
+async def test_port_in_use_stops_node_with_config_error(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
+    with socket.socket() as occupied_socket:
+        occupied_socket.bind(("127.0.0.1", 0))
+        occupied_socket.listen()
+        enable_web_ui(home, f"127.0.0.1:{occupied_socket.getsockname()[1]}")
         with pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match="page.listen"), flatten_subgroups=True):
-            async with open_node_group() as here:
-                await here.start(home)
+            async with open_node_group() as group:
+                await group.start(home)
 
 
 # Another page, in a real browser
@@ -455,12 +487,14 @@ EMBEDS = """async (address) => {
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("browser")
-async def test_page_from_other_origin_cannot_access_web_ui(place: Path, at: SharedBrowser) -> None:
+async def test_page_from_other_origin_cannot_access_web_ui(
+    temp_dir: Path, shared_browser: SharedBrowser
+) -> None:
     """Another program of this machine serves a page to the same browser, which sends our cookie along."""
     import threading
     from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-    class Elsewhere(BaseHTTPRequestHandler):
+    class OtherSiteHandler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)
             self.send_header("content-type", "text/html")
@@ -470,24 +504,24 @@ async def test_page_from_other_origin_cannot_access_web_ui(place: Path, at: Shar
         def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
             del code, size
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Elsewhere)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), OtherSiteHandler)
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
     try:
-        with at.open_session() as screen:
-            async with run_members_with_web_ui(place) as houses:
-                address = await log_in(screen, houses[SOUTH])
+        with shared_browser.open_session() as browser_session:
+            async with run_members_with_web_ui(temp_dir) as nodes:
+                address = await log_in(browser_session, nodes[SOUTH])
 
-                def visit_it(page: Page) -> Any:
+                def visit_other_site(page: Page) -> Any:
                     page.goto(f"http://127.0.0.1:{server.server_port}/")
                     outcomes = page.evaluate(EMBEDS, address)
                     return outcomes, page.frames[1].url
 
-                outcomes, framed = await screen.run_in_first_tab(visit_it)
+                outcomes, frame_url = await browser_session.run_in_first_tab(visit_other_site)
                 assert outcomes == dict.fromkeys(("read", "unseen", "write"), "TypeError")
-                assert framed.startswith("chrome-error:")
+                assert frame_url.startswith("chrome-error:")
                 # They came, with the cookie, and were refused before anything was looked at.
-                text = await houses[SOUTH].call_api(
+                text = await nodes[SOUTH].call_api(
                     lambda client: client._request_bytes("GET", "/metrics", None), "reader"
                 )
                 assert 'comity_api_requests_total{role="page",status="403"} 3.0' in text.decode()

@@ -77,7 +77,7 @@ def write(
     return ids[-1]
 
 
-def why(member: StudyMember, name: str) -> Any:
+def get_explanation(member: StudyMember, name: str) -> Any:
     url, _, code = member.reader().create_web_ui_link()["link"].partition("/#code=")
     with httpx.Client(base_url=url, headers={"origin": url}, trust_env=False, timeout=DEADLINE_S) as client:
         client.headers["x-comity-page-key"] = client.post("/api/login", json={"code": code}).json()["key"]
@@ -86,7 +86,7 @@ def why(member: StudyMember, name: str) -> Any:
 
 def trace(member: StudyMember, name: str) -> dict[str, list[str]]:
     """Return the edges and stop codes of each column on a path."""
-    columns = why(member, name)["columns"]
+    columns = get_explanation(member, name)["columns"]
     names = [f"{entry['asset'].partition('/')[2]}.{entry['column']}" for entry in columns]
     return {
         name: sorted(f"{source['kind']} {names[source['index']]}" for source in entry["sources"])
@@ -130,7 +130,7 @@ def test_withheld_column_is_traced_through_rename(north):
         "patients.email": ["no_inputs"],
         "patients.phone": ["no_inputs"],
     }
-    columns = why(north, "released.CONTACT")["columns"]
+    columns = get_explanation(north, "released.CONTACT")["columns"]
     assert [entry["status"] for entry in columns] == ["withheld", "stored", "stored", "stored"]
     assert [entry["classes"] for entry in columns] == [["personal"]] * 4
 
@@ -138,20 +138,20 @@ def test_withheld_column_is_traced_through_rename(north):
 def test_unclassified_column_is_matched_only_by_name(north):
     assert trace(north, "cleaned.days_x")["cleaned.DAYS_x"] == ["name patients.days"]
     assert trace(north, "cleaned.score") == {"cleaned.score": ["no_source"]}
-    assert why(north, "cleaned.score")["columns"][0]["classes"] == []
-    (absent,) = why(north, "cleaned.email")["columns"]
+    assert get_explanation(north, "cleaned.score")["columns"][0]["classes"] == []
+    (absent,) = get_explanation(north, "cleaned.email")["columns"]
     assert (absent["status"], absent["classes"]) == ("absent", None)
 
 
 def test_only_the_writer_follows_a_path_into_its_other_coalition(study):
     _, north, institute = study
-    wait_until_truthy(lambda: why(north, f"{INSTITUTE}/pooled.days").get("columns"))
+    wait_until_truthy(lambda: get_explanation(north, f"{INSTITUTE}/pooled.days").get("columns"))
     assert trace(north, f"{INSTITUTE}/pooled.days")["cleaned.days"] == ["name patients.days"]
     assert trace(institute, "pooled.days") == {
         "pooled.days": ["name released.days"],
         "released.days": ["partner_private"],
     }
-    columns = why(north, f"{NORTH}/released.days")["columns"]
+    columns = get_explanation(north, f"{NORTH}/released.days")["columns"]
     assert [entry["mask"] and entry["mask"]["label"] for entry in columns] == ["generalized", None, None]
 
 
@@ -159,18 +159,18 @@ def test_mask_and_drop_are_claimed_only_if_recorded(north):
     checked = {"media_type": build_engine_media_type("duckdb", is_applied=False), "bound_by": "table"}
     for columns, record, is_applied in ((["days"], {}, True), (["days"], checked, False), ([], {}, False)):
         write(north, "rough", columns, record=record)
-        assert why(north, "rough.days")["columns"][0]["mask"]["is_applied"] is is_applied
+        assert get_explanation(north, "rough.days")["columns"][0]["mask"]["is_applied"] is is_applied
     write(north, "pooled", ["days"], "patients")
-    assert why(north, "pooled.email")["columns"][0]["status"] == "not_allowed"
+    assert get_explanation(north, "pooled.email")["columns"][0]["status"] == "not_allowed"
 
 
 def test_records_decide_where_a_name_is_split(north):
     write(north, "v1", ["b.c"])
     write(north, "v1.b", ["d"])
-    assert [why(north, name)["column"] for name in ("v1.b.c", "v1.b.d")] == ["b.c", "d"]
-    assert why(north, f"{NORTH}/v1.b")["what"] == "asset"
+    assert [get_explanation(north, name)["column"] for name in ("v1.b.c", "v1.b.d")] == ["b.c", "d"]
+    assert get_explanation(north, f"{NORTH}/v1.b")["what"] == "asset"
     north.step("unwritten")
-    assert why(north, "unwritten.a")["columns"] == []
+    assert get_explanation(north, "unwritten.a")["columns"] == []
 
 
 def test_path_stops_at_version_without_columns(north):
@@ -190,11 +190,11 @@ def test_output_of_multi_asset_step_has_only_its_own_inputs(north):
 def test_partitions_share_an_entry_and_each_limit_is_reported(north, monkeypatch):
     write(north, [OutputSpec("daily", "b.1")], ["days"], "patients")
     write(north, [OutputSpec("daily", "a.2")], ["days"], "daily@b.1")
-    latest = why(north, "daily.days")
+    latest = get_explanation(north, "daily.days")
     assert (latest["partition"], latest["partitions"], latest["columns"][0]["versions"]) == ("a.2", 2, 2)
     assert trace(north, "daily.days")["daily.days"] == ["name daily.days", "name patients.days"]
     assert trace(north, "daily.days@b.1")["daily.days"] == ["name patients.days"]
-    assert why(north, "daily.days@c")["columns"] == []
+    assert get_explanation(north, "daily.days@c")["columns"] == []
     for limit, value in (("EXTRA_VERSIONS_MAX", 0), ("COLUMN_VERSIONS_MAX", 1), ("INPUTS_MAX", 0)):
         with monkeypatch.context() as patch:
             patch.setattr(column_paths, limit, value)
@@ -208,11 +208,11 @@ def test_later_mask_is_a_warning_until_the_asset_is_rewritten(study):
     write(north, "late", ["days"])
     write(north, "later", ["days"], "late")
     harness.change_policy("home", [north], POLICY, RULES + build_asset_rule("late", MASK))
-    source = why(north, "later.days")["columns"][1]
+    source = get_explanation(north, "later.days")["columns"][1]
     assert (source["mask"], [warning["code"] for warning in source["warnings"]]) == (None, ["stricter_rules"])
     write(north, "late", ["days"])
-    assert why(north, "late.days")["columns"][0]["mask"]["is_applied"]
-    source = why(north, "later.days")["columns"][1]
+    assert get_explanation(north, "late.days")["columns"][0]["mask"]["is_applied"]
+    source = get_explanation(north, "later.days")["columns"][1]
     assert (source["generation"], source["mask"], source["warnings"]) == (1, None, [])
 
 
@@ -226,21 +226,21 @@ def test_missing_record_is_reported_and_fetched_from_partner(study):
 
     lost = write(north, "lost", ["days"])
     write(north, "orphan", ["days"], "lost")
-    released = why(institute, "pooled.days")["columns"][1]["actuation"]
-    for member, record_id in ((north, lost), (institute, released)):
+    released_version = get_explanation(institute, "pooled.days")["columns"][1]["actuation"]
+    for member, record_id in ((north, lost), (institute, released_version)):
         member.stop()
         remove_record(member, record_id)
     harness.start(institute)
-    offline = trace(institute, "pooled.days")
+    offline_trace = trace(institute, "pooled.days")
     harness.start(north)
     for member in (north, institute):
         harness.wait_until_connected(member, "study")
-    assert offline == {"pooled.days": ["partner_missing"]}
+    assert offline_trace == {"pooled.days": ["partner_missing"]}
     assert trace(institute, "pooled.days")["pooled.days"] == ["name released.days"]
     assert trace(north, "orphan.days") == {"orphan.days": ["removed"]}
 
 
-async def test_why_tab_draws_and_lists_the_path(north, screen):
+async def test_why_tab_draws_and_lists_the_path(north, browser_session):
     def browse(page: Page) -> None:
         page.goto(north.reader().create_web_ui_link()["link"])
         page.locator("nav a[aria-current]").wait_for()
@@ -263,8 +263,8 @@ async def test_why_tab_draws_and_lists_the_path(north, screen):
         assert page.evaluate("document.documentElement.scrollWidth") <= 360
         assert find_accessibility_violations(page) == []
 
-    await screen.run_in_first_tab(browse)
-    assert screen.errors == []
+    await browser_session.run_in_first_tab(browse)
+    assert browser_session.errors == []
 
 
 def test_filter_list_is_a_source_only_if_the_step_loads_it(tmp_path, monkeypatch):

@@ -42,39 +42,43 @@ def decline(page: Page, reason: str) -> str:
     return question
 
 
-async def test_officer_declines_and_requester_sees_reason(place: Path, at: SharedBrowser) -> None:
-    with at.open_session() as screen, at.open_session() as requester:
-        async with run_members_with_web_ui(place) as houses:
-            north = houses[NORTH]
-            south = houses[SOUTH]
-            asked = await submit_deferred_step(north)
+async def test_officer_declines_and_requester_sees_reason(
+    temp_dir: Path, shared_browser: SharedBrowser
+) -> None:
+    with shared_browser.open_session() as browser_session, shared_browser.open_session() as requester:
+        async with run_members_with_web_ui(temp_dir) as nodes:
+            north = nodes[NORTH]
+            south = nodes[SOUTH]
+            step = await submit_deferred_step(north)
             await log_in(requester, north)
-            await log_in(screen, south)
-            await set_up_officer(screen, south, place)
-            await screen.run_in_first_tab(lambda page: open_intent(page, asked.intent))
-            question = await screen.run_in_first_tab(partial(decline, reason=f"no{HIDDEN}{HOSTILE}"))
+            await log_in(browser_session, south)
+            await set_up_officer(browser_session, south, temp_dir)
+            await browser_session.run_in_first_tab(lambda page: open_intent(page, step.intent))
+            question = await browser_session.run_in_first_tab(partial(decline, reason=f"no{HIDDEN}{HOSTILE}"))
             assert f"you decline the request from {NORTH} to create" in question
             assert f"no {HOSTILE}" in question
-            outcome = await screen.run_in_first_tab(lambda page: page.locator("#outcome").inner_text())
+            outcome = await browser_session.run_in_first_tab(
+                lambda page: page.locator("#outcome").inner_text()
+            )
             assert outcome == f"Your decision to decline was submitted and sent to {NORTH}."
-            assert HOSTILE in await screen.run_in_first_tab(
+            assert HOSTILE in await browser_session.run_in_first_tab(
                 lambda page: page.locator("#declined").inner_text()
             )
 
             # The request no longer waits for this person, who can still read it and approve.
-            def listed(page: Page) -> str:
+            def read_list(page: Page) -> str:
                 page.evaluate("location.hash = '#/waiting'")
                 page.locator("h1", has_text="Waiting").wait_for()
                 return page.locator("main").inner_text()
 
-            said = await screen.run_in_first_tab(listed)
-            assert "One request is waiting for" in said
-            assert "for your response" not in said
-            assert "View details" in said
-            assert f"operator/7f3a at {SOUTH} declined this request: no " in said
+            text = await browser_session.run_in_first_tab(read_list)
+            assert "One request is waiting for" in text
+            assert "for your response" not in text
+            assert "View details" in text
+            assert f"operator/7f3a at {SOUTH} declined this request: no " in text
 
             # It appears where whoever asked is looking, by itself.
-            def told(page: Page, view: str, title: str) -> str:
+            def read_view(page: Page, view: str, title: str) -> str:
                 page.evaluate("view => { location.hash = view }", view)
                 page.wait_for_function("title => document.title === title", arg=title)
                 page.locator("summary", has_text="declined by").first.wait_for(state="attached")
@@ -87,47 +91,49 @@ async def test_officer_declines_and_requester_sees_reason(place: Path, at: Share
             sentence = f"declined by spiffe://{SOUTH}/operator/7f3a ({OFFICER} at {SOUTH}): "
             views = {
                 "Waiting": "#/waiting",
-                "Request": f"#/intent/{asked.intent}",
-                "Why": f"#/why/{asked.intent}",
+                "Request": f"#/intent/{step.intent}",
+                "Why": f"#/why/{step.intent}",
             }
             for title, view in views.items():
-                said = await requester.run_in_first_tab(partial(told, view=view, title=f"{title} - Comity"))
-                assert sentence in said, title
-                assert "<img src=x" in said, title
-            assert screen.errors == []
+                text = await requester.run_in_first_tab(
+                    partial(read_view, view=view, title=f"{title} - Comity")
+                )
+                assert sentence in text, title
+                assert "<img src=x" in text, title
+            assert browser_session.errors == []
             assert requester.errors == []
 
 
-async def test_officer_can_withdraw_decline_or_approve_later(screen, houses, asked):
-    north = houses[NORTH]
+async def test_officer_can_withdraw_decline_or_approve_later(browser_session, web_ui_nodes, deferred_step):
+    north = web_ui_nodes[NORTH]
 
-    def taken_back(page: Page) -> None:
-        open_intent(page, asked.intent)
+    def withdraw_decline(page: Page) -> None:
+        open_intent(page, deferred_step.intent)
         decline(page, "too early")
         page.locator("#declined button", has_text="Withdraw").click()
         page.locator("#outcome", has_text="was withdrawn").wait_for()
         page.locator("#declined").wait_for(state="detached")
 
-    await screen.run_in_first_tab(taken_back)
-    await screen.run_in_first_tab(partial(decline, reason="still too early"))
-    await screen.run_in_first_tab(approve_open_intent)
-    said: Any = await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
-    assert said.outcome == "execute"
-    await screen.run_in_first_tab(lambda page: page.locator("#declined").wait_for(state="detached"))
-    assert screen.errors == []
+    await browser_session.run_in_first_tab(withdraw_decline)
+    await browser_session.run_in_first_tab(partial(decline, reason="still too early"))
+    await browser_session.run_in_first_tab(approve_open_intent)
+    step_status: Any = await north.call_api(lambda client: client.get_step(deferred_step.intent, 10.0))
+    assert step_status.outcome == "execute"
+    await browser_session.run_in_first_tab(lambda page: page.locator("#declined").wait_for(state="detached"))
+    assert browser_session.errors == []
 
 
-async def test_form_input_survives_live_updates(place, screen, houses):
-    north = houses[NORTH]
-    south = houses[SOUTH]
-    asked = await submit_deferred_step(north)
-    await log_in(screen, south)
-    public = await generate_browser_key(screen)
+async def test_form_input_survives_live_updates(temp_dir, browser_session, web_ui_nodes):
+    north = web_ui_nodes[NORTH]
+    south = web_ui_nodes[SOUTH]
+    step = await submit_deferred_step(north)
+    await log_in(browser_session, south)
+    public = await generate_browser_key(browser_session)
     for number in range(2):
-        await issue_browser_credential(south, place, public, subject=f"operator/{number}")
+        await issue_browser_credential(south, temp_dir, public, subject=f"operator/{number}")
 
-    def written(page: Page) -> list[str]:
-        open_intent(page, asked.intent)
+    def fill_in_form(page: Page) -> list[str]:
+        open_intent(page, step.intent)
         page.locator("#credential").select_option(index=1)
         chosen = page.locator("#credential").input_value()
         page.locator("#approve").click()
@@ -140,7 +146,7 @@ async def test_form_input_survives_live_updates(place, screen, houses):
         page.locator("summary", has_text="approval_missing").focus()
         return [chosen, tomorrow, "no dates"]
 
-    def kept(page: Page) -> list[str]:
+    def read_form_values(page: Page) -> list[str]:
         # A credential more is a line more for each that cannot be used, and an option for each that can.
         assert "approval_missing" in page.locator("summary:focus").inner_text()
         reason = page.locator("#reason").input_value()
@@ -150,19 +156,21 @@ async def test_form_input_survives_live_updates(place, screen, houses):
         page.locator("#approve").click()
         return [chosen, page.locator("#until").input_value(), reason]
 
-    before = await screen.run_in_first_tab(written)
-    await issue_browser_credential(south, place, public, subject="operator/2")
-    assert await screen.run_in_first_tab(kept) == before
+    before = await browser_session.run_in_first_tab(fill_in_form)
+    await issue_browser_credential(south, temp_dir, public, subject="operator/2")
+    assert await browser_session.run_in_first_tab(read_form_values) == before
 
-    def asks_why(page: Page) -> None:
-        page.evaluate("intent => { location.hash = `#/why/${intent}` }", asked.intent)
+    def request_explanation(page: Page) -> None:
+        page.evaluate("intent => { location.hash = `#/why/${intent}` }", step.intent)
         page.locator("summary", has_text="Requires: approval").first.wait_for(state="attached")
         page.locator("#why-name").fill("pat")
 
-    await screen.run_in_first_tab(asks_why)
-    await north.call_api(lambda client: client.withdraw_intent(WithdrawalRequest(asked.intent)), "operator")
-    await screen.run_in_first_tab(
+    await browser_session.run_in_first_tab(request_explanation)
+    await north.call_api(lambda client: client.withdraw_intent(WithdrawalRequest(step.intent)), "operator")
+    await browser_session.run_in_first_tab(
         lambda page: page.locator("summary", has_text="Required: approval").first.wait_for(state="attached")
     )
-    assert await screen.run_in_first_tab(lambda page: page.locator("#why-name").input_value()) == "pat"
-    assert screen.errors == []
+    assert (
+        await browser_session.run_in_first_tab(lambda page: page.locator("#why-name").input_value()) == "pat"
+    )
+    assert browser_session.errors == []

@@ -23,11 +23,11 @@ ROUTE = ExportRoute("/data/<img src=x>.csv", "s3://outbound/<img src=y>/" + "k" 
 
 @pytest.fixture
 def north():
-    with run_study_harness() as here:
-        member = here.member(NORTH)
+    with run_study_harness() as harness:
+        member = harness.member(NORTH)
         enable_web_ui(NodeDirectory(member.home))
         rule = build_asset_rule("vendor", DEFERRED, APPROVED)
-        here.create_coalition("home", [member], build_policy_toml({"*/**": "internal"}), rule)
+        harness.create_coalition("home", [member], build_policy_toml({"*/**": "internal"}), rule)
         yield member
 
 
@@ -38,7 +38,7 @@ def check_route_is_shown(page):
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
-async def test_route_is_shown_from_the_request_to_the_delivery(north, screen):
+async def test_route_is_shown_from_the_request_to_the_delivery(north, browser_session):
     def visit(page):
         options = {"orchestrator": EXPORT_ORCHESTRATOR, "route": ROUTE}
         intent = north.step("vendor", wait_s=0, **options).intent
@@ -64,4 +64,4 @@ async def test_route_is_shown_from_the_request_to_the_delivery(north, screen):
         page.locator(".disclosure", has_text=ROUTE.destination).locator("a").click()
         page.locator("#deliveries", has_text=ROUTE.destination).wait_for()
 
-    await screen.run_in_first_tab(visit)
+    await browser_session.run_in_first_tab(visit)

@@ -27,11 +27,11 @@ FITS = "document.documentElement.scrollHeight <= innerHeight"
 @pytest.fixture(scope="module", params=[2, 200])
 def exporter(request):
     """Yield a member with this many exports, one of which has a declared recipient, and their number."""
-    with run_study_harness() as here:
-        north = here.member(NORTH)
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
         enable_web_ui(NodeDirectory(north.home))
         entries = {"*/survey": f"outgoing\ndeclared_recipient = '{FORMULA}'", "*/out/*": "outgoing"}
-        here.create_coalition("home", [north], build_policy_toml(entries))
+        harness.create_coalition("home", [north], build_policy_toml(entries))
         north.make("survey", columns=COLUMNS)
         for number in range(1, request.param):
             north.make(f"out/table_{number}", columns=COLUMNS)
@@ -60,7 +60,7 @@ def download_lines(page):
     return text.removeprefix(UTF8_BOM).splitlines(keepends=True)
 
 
-async def test_overview_fits_on_one_screen_and_counts_what_it_omits(exporter, screen):
+async def test_overview_fits_on_one_screen_and_counts_what_it_omits(exporter, browser_session):
     north, count = exporter
 
     def visit(page):
@@ -80,11 +80,11 @@ async def test_overview_fits_on_one_screen_and_counts_what_it_omits(exporter, sc
         page.press("#find", "Enter")
         page.wait_for_url("**/#/why/survey")
 
-    await screen.run_in_first_tab(visit)
-    assert screen.errors == []
+    await browser_session.run_in_first_tab(visit)
+    assert browser_session.errors == []
 
 
-async def test_exports_are_paged_and_searched_and_lead_to_their_columns(exporter, screen):
+async def test_exports_are_paged_and_searched_and_lead_to_their_columns(exporter, browser_session):
     north, count = exporter
 
     def visit(page):
@@ -108,13 +108,13 @@ async def test_exports_are_paged_and_searched_and_lead_to_their_columns(exporter
         page.locator("h1", has_text="missing").wait_for()
         assert page.locator("#export-columns").count() == 0
 
-    await screen.run_in_first_tab(visit)
-    assert screen.errors == []
+    await browser_session.run_in_first_tab(visit)
+    assert browser_session.errors == []
 
 
-async def test_forward_is_drawn_first_and_found_by_our_own_asset(exporter, screen):
+async def test_forward_is_drawn_first_and_found_by_our_own_asset(exporter, browser_session):
     north, _ = exporter
-    forward = {
+    forwarded_row = {
         "recipient": "insurer.example",
         "asset": "carrier.example/routes",
         "how": ["forward"],
@@ -126,7 +126,7 @@ async def test_forward_is_drawn_first_and_found_by_our_own_asset(exporter, scree
 
     def add_forward(route):
         data = route.fetch(headers=route.request.all_headers()).json()
-        data["disclosures"].append(data["disclosures"][0] | forward)
+        data["disclosures"].append(data["disclosures"][0] | forwarded_row)
         data["disclosures_count"] += 1
         route.fulfill(json=data)
 
@@ -138,10 +138,10 @@ async def test_forward_is_drawn_first_and_found_by_our_own_asset(exporter, scree
         page.locator(".disclosure", has_text="insurer.example").wait_for()
         assert page.locator(".disclosure").count() == 2
 
-    await screen.run_in_first_tab(visit)
+    await browser_session.run_in_first_tab(visit)
 
 
-async def test_destination_and_declared_recipient_of_one_export_count_once(exporter, screen):
+async def test_destination_and_declared_recipient_of_one_export_count_once(exporter, browser_session):
     north, _ = exporter
 
     def add_deliveries(route):
@@ -156,10 +156,10 @@ async def test_destination_and_declared_recipient_of_one_export_count_once(expor
         open_overview(page, north)
         assert page.inner_text("#total-recipients b") == "2"
 
-    await screen.run_in_first_tab(visit)
+    await browser_session.run_in_first_tab(visit)
 
 
-async def test_disclosures_are_paged_filtered_and_downloaded_as_text(exporter, screen):
+async def test_disclosures_are_paged_filtered_and_downloaded_as_text(exporter, browser_session):
     north, count = exporter
 
     def visit(page):
@@ -186,5 +186,5 @@ async def test_disclosures_are_paged_filtered_and_downloaded_as_text(exporter, s
         page.go_back()
         page.locator("#range", has_text=f"of {count}").wait_for()
 
-    await screen.run_in_first_tab(visit)
-    assert screen.errors == []
+    await browser_session.run_in_first_tab(visit)
+    assert browser_session.errors == []

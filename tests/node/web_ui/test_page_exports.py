@@ -32,15 +32,15 @@ def read_export(page, name):
 
 @pytest.fixture
 def north():
-    with run_study_harness() as here:
-        study = SharedStudy(here, here.member(NORTH), here.member(INSTITUTE))
+    with run_study_harness() as harness:
+        study = SharedStudy(harness, harness.member(NORTH), harness.member(INSTITUTE))
         enable_web_ui(NodeDirectory(study.north.home))
-        own = 'outgoing\nkeep = ["ward", "price"]\npseudonymize = ["code"]'
+        export_entry = 'outgoing\nkeep = ["ward", "price"]\npseudonymize = ["code"]'
         shared = 'outgoing\nkeep = ["ward", "code", "notes"]\nwithhold = ["price"]'
-        here.create_coalition(
-            "home", [study.north], build_policy_toml({"*/released": own, "*/**": "internal"})
+        harness.create_coalition(
+            "home", [study.north], build_policy_toml({"*/released": export_entry, "*/**": "internal"})
         )
-        here.create_coalition(
+        harness.create_coalition(
             "study", [study.north, study.institute], build_policy_toml({"*/released": shared})
         )
         study.north.comity("share", "released", "--to", INSTITUTE)
@@ -48,7 +48,7 @@ def north():
         yield study.north
 
 
-async def test_strictest_policy_decides_each_column(north, screen):
+async def test_strictest_policy_decides_each_column(north, browser_session):
     def visit(page):
         page.goto(north.comity("page")["link"])
         read_export(page, "released")
@@ -61,50 +61,60 @@ async def test_strictest_policy_decides_each_column(north, screen):
         }
         assert find_accessibility_violations(page, (*PHONE_SCREENS, (1280, "light"))) == []
 
-    await screen.run_in_first_tab(visit)
-    assert screen.errors == []
+    await browser_session.run_in_first_tab(visit)
+    assert browser_session.errors == []
 
 
-async def test_export_page_shows_state_of_each_column(place, screen):
+async def test_export_page_shows_state_of_each_column(temp_dir, browser_session):
     export = Export(False, ("email", *MEASURES), replaced=("email",), withheld=("notes",))
     entries = (AssetRule("*/closed", "outgoing", export=export), AssetRule("*/open", "outgoing"))
-    homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
-    enable_web_ui(homes[NORTH])
-    async with run_connected_nodes(homes) as houses:
-        for note in (
+    node_dirs = create_coalition(
+        temp_dir, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",))
+    )
+    enable_web_ui(node_dirs[NORTH])
+    async with run_connected_nodes(node_dirs) as nodes:
+        for returned_columns in (
             ReturnedColumns("closed", [*MEASURES, "email", "notes", HOSTILE]),
             ReturnedColumns("open", ["ward"], own_writes=["to_csv in job.py:7"]),
         ):
-            await houses[NORTH].call_api(lambda client, note=note: client.report_returned_columns(note))
-        await publish_automation_credential(houses[NORTH])
+            await nodes[NORTH].call_api(
+                lambda client, returned_columns=returned_columns: client.report_returned_columns(
+                    returned_columns
+                )
+            )
+        await publish_automation_credential(nodes[NORTH])
         await materialize_output(
-            houses[NORTH],
-            await submit_step(houses[NORTH], build_step_request("open", purpose="survival_study")),
+            nodes[NORTH],
+            await submit_step(nodes[NORTH], build_step_request("open", purpose="survival_study")),
             b"rows",
         )
-        await log_in(screen, houses[NORTH], "reader")
+        await log_in(browser_session, nodes[NORTH], "reader")
 
-        closed = await screen.run_in_first_tab(lambda page: read_export(page, "closed"))
-        opened = await screen.run_in_first_tab(lambda page: read_export(page, "open"))
+        closed = await browser_session.run_in_first_tab(lambda page: read_export(page, "closed"))
+        opened = await browser_session.run_in_first_tab(lambda page: read_export(page, "open"))
         assert f"{HOSTILE}UnknownUnknownWithheld until reviewed" in closed
         assert "emailUnknownUnknownReplaced may be stored" in closed
         assert "notesUnknownUnknownWithheld may be stored" in closed
         assert "comity policy review" in closed
         assert "Open export" in opened
         assert "to_csv in job.py:7" in opened
-        assert screen.errors == []
+        assert browser_session.errors == []
         assert (
-            await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS))
+            await browser_session.run_in_first_tab(
+                lambda page: find_accessibility_violations(page, PHONE_SCREENS)
+            )
             == []
         )
 
 
-async def test_column_is_called_withheld_only_while_nothing_contradicts_the_record(place, screen):
+async def test_column_is_called_withheld_only_while_nothing_contradicts_the_record(temp_dir, browser_session):
     entries = (AssetRule("*/closed", "outgoing", export=Export(False, ("days",), withheld=("name",))),)
-    homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
-    enable_web_ui(homes[NORTH])
-    async with run_connected_nodes(homes) as houses:
-        node = houses[NORTH]
+    node_dirs = create_coalition(
+        temp_dir, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",))
+    )
+    enable_web_ui(node_dirs[NORTH])
+    async with run_connected_nodes(node_dirs) as nodes:
+        node = nodes[NORTH]
         await publish_automation_credential(node)
         await node.call_api(
             lambda client: client.report_returned_columns(ReturnedColumns("closed", ["days", "name"]))
@@ -115,7 +125,7 @@ async def test_column_is_called_withheld_only_while_nothing_contradicts_the_reco
         version = (await node.call_api(lambda client: client.get_explanation("closed"), "reader"))[
             "actuation"
         ]
-        await log_in(screen, node, "reader")
+        await log_in(browser_session, node, "reader")
 
         def read_export_row(page):
             page.reload()
@@ -125,43 +135,51 @@ async def test_column_is_called_withheld_only_while_nothing_contradicts_the_reco
             page.evaluate("location.hash = '#/why/closed'")
             return page.inner_text("#stored-data")
 
-        before = await screen.run_in_first_tab(read_export_row)
+        before = await browser_session.run_in_first_tab(read_export_row)
         assert ("not inspected" in before, "may be stored" in before) == (True, False)
         result = InspectionResult("closed", "violates", "", version, HOSTILE, ["list filters"], ["name"])
         await node.call_api(lambda client: StoredDataClient(client).report_inspections([result]))
-        after = await screen.run_in_first_tab(read_export_row)
+        after = await browser_session.run_in_first_tab(read_export_row)
         assert "Withheld may be stored" in after
         assert "violates the current policy" in after
-        card = await screen.run_in_first_tab(read_why_card)
+        card = await browser_session.run_in_first_tab(read_why_card)
         assert "violates the current policy less than a minute ago" in card
         assert "<img src=x" in card
-        assert screen.errors == []
+        assert browser_session.errors == []
         assert (
-            await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS))
+            await browser_session.run_in_first_tab(
+                lambda page: find_accessibility_violations(page, PHONE_SCREENS)
+            )
             == []
         )
 
 
-async def test_large_node_shows_its_previous_overview_while_it_updates(screen, alone, monkeypatch):
+async def test_large_node_shows_its_previous_overview_while_it_updates(
+    browser_session, solo_web_ui_node, monkeypatch
+):
     async def write(asset):
         await materialize_output(
-            alone, await submit_step(alone, build_step_request(asset, purpose="care")), b"rows"
+            solo_web_ui_node,
+            await submit_step(solo_web_ui_node, build_step_request(asset, purpose="care")),
+            b"rows",
         )
 
     monkeypatch.setattr("comity.node.web_ui.overview.ASSETS_PER_SECOND", 1)
-    await publish_automation_credential(alone)
+    await publish_automation_credential(solo_web_ui_node)
     await write("plain/first")
-    await log_in(screen, alone, "reader")
-    await screen.run_in_first_tab(
+    await log_in(browser_session, solo_web_ui_node, "reader")
+    await browser_session.run_in_first_tab(
         lambda page: (navigate_to(page, "Overview"), page.wait_for_selector("#as-of"))
     )
     await write("plain/second")
 
-    def shows_update(page):
+    def has_update_badge(page):
         page.reload()
         page.wait_for_selector("#as-of")
         return page.locator("#as-of .badge").count() == 1
 
-    await screen.wait_until(shows_update)
-    await screen.run_in_first_tab(lambda page: page.locator("#total-assets b", has_text="2").wait_for())
-    assert screen.errors == []
+    await browser_session.wait_until(has_update_badge)
+    await browser_session.run_in_first_tab(
+        lambda page: page.locator("#total-assets b", has_text="2").wait_for()
+    )
+    assert browser_session.errors == []

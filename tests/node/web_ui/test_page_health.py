@@ -14,16 +14,16 @@ from web_ui_actions import enable_web_ui, log_in, navigate_to
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
-async def test_long_expired_token_is_shown_as_problem_with_renew_command(place, screen):
-    homes = create_coalition(place, (NORTH,))
-    enable_web_ui(homes[NORTH])
+async def test_long_expired_token_is_shown_as_problem_with_renew_command(temp_dir, browser_session):
+    node_dirs = create_coalition(temp_dir, (NORTH,))
+    enable_web_ui(node_dirs[NORTH])
     issue_worker_token(
-        homes[NORTH], "etl-1", ("*/**",), "production", now() - 200 * DAY_S, now() - 100 * DAY_S
+        node_dirs[NORTH], "etl-1", ("*/**",), "production", now() - 200 * DAY_S, now() - 100 * DAY_S
     )
-    async with run_connected_nodes(homes) as houses:
-        await log_in(screen, houses[NORTH], "reader")
+    async with run_connected_nodes(node_dirs) as nodes:
+        await log_in(browser_session, nodes[NORTH], "reader")
 
-        def overview(page):
+        def read_overview(page):
             navigate_to(page, "Overview")
             page.get_by_text("the token for worker etl-1 expired on").wait_for()
             assert "Healthy" not in page.inner_text("#total-node")
@@ -31,5 +31,5 @@ async def test_long_expired_token_is_shown_as_problem_with_renew_command(place, 
             page.locator("#attention li", has_text="etl-1").locator("summary").click()
             return page.inner_text("main")
 
-        text = await screen.run_in_first_tab(overview)
+        text = await browser_session.run_in_first_tab(read_overview)
     assert "comity renew " in text

@@ -56,68 +56,72 @@ CLICKED = LaunchRequest(
 )
 
 
-async def launch(house: InProcessNode, **changes: Any) -> LaunchResponse:
-    return await house.call_api(lambda client: client.submit_launch(dataclasses.replace(CLICKED, **changes)))
+async def launch(node: InProcessNode, **changes: Any) -> LaunchResponse:
+    return await node.call_api(lambda client: client.submit_launch(dataclasses.replace(CLICKED, **changes)))
 
 
-async def standing(house: InProcessNode) -> HeldRunStatus:
-    (said,) = await house.call_api(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
-    return said
+async def get_run_status(node: InProcessNode) -> HeldRunStatus:
+    (status,) = await node.call_api(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
+    return status
 
 
-def signed(page: Page) -> str:
+def review_and_sign(page: Page) -> str:
     """Read what is signed, and sign it."""
-    form = page.locator("section", has=page.locator("#naming"))
-    shown = form.inner_text()
+    section = page.locator("section", has=page.locator("#naming"))
+    text = section.inner_text()
     page.locator("#name-run").click()
     page.locator("#named").wait_for()
-    return f"{shown}\n{page.locator('#named').inner_text()}"
+    return f"{text}\n{page.locator('#named').inner_text()}"
 
 
-async def test_person_signs_launch_ticket_for_manually_launched_run(place, screen):
-    homes = create_coalition(place, (NORTH,), policy=build_policy_body(RULES + TICKETED))
-    enable_web_ui(homes[NORTH])
-    async with run_connected_nodes(homes) as houses:
-        north = houses[NORTH]
+async def test_person_signs_launch_ticket_for_manually_launched_run(temp_dir, browser_session):
+    node_dirs = create_coalition(temp_dir, (NORTH,), policy=build_policy_body(RULES + TICKETED))
+    enable_web_ui(node_dirs[NORTH])
+    async with run_connected_nodes(node_dirs) as nodes:
+        north = nodes[NORTH]
         await publish_automation_credential(north)
-        (held,) = (await launch(north, wait_s=UNTIL_SETTLED_S)).steps
-        assert (held.outcome, [need.code for need in held.needs]) == ("defer", ["launch_ticket"])
-        assert (await standing(north)).standing == "waits"
+        (held_step,) = (await launch(north, wait_s=UNTIL_SETTLED_S)).steps
+        assert (held_step.outcome, [need.code for need in held_step.needs]) == ("defer", ["launch_ticket"])
+        assert (await get_run_status(north)).standing == "waits"
 
         # A ticket that does not cover the run would end it, so it is not kept.
-        create_key(place / "other.pem")
-        wish = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
-        wish = dataclasses.replace(wish, public=get_public_key_path(place / "other.pem"))
-        credential, _ = sign_credential(create_signing_context(north.home), wish)
+        create_key(temp_dir / "other.pem")
+        options = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
+        options = dataclasses.replace(options, public=get_public_key_path(temp_dir / "other.pem"))
+        credential, _ = sign_credential(create_signing_context(north.home), options)
         await submit_record(north, credential)
-        other = create_signing_context(north.home).load_holder_identity(place / "other.pem", credential)
+        other = create_signing_context(north.home).load_holder_identity(temp_dir / "other.pem", credential)
         with pytest.raises(NodeError, match="Run run-1 would be refused with this ticket"):
             await submit_record(north, sign_launch_ticket(other, TicketOptions("run-1", "study", ("**",))))
-        assert (await standing(north)).standing == "waits"
+        assert (await get_run_status(north)).standing == "waits"
 
-        await log_in(screen, north)
-        public = await generate_browser_key(screen)
+        await log_in(browser_session, north)
+        public = await generate_browser_key(browser_session)
         # Somebody who may approve, but may not make anything.
-        await issue_browser_credential(north, place, public, subject="operator/looks")
-        await screen.run_in_first_tab(lambda page: open_intent(page, held.intent))
-        why_not = await screen.run_in_first_tab(lambda page: page.locator("#naming-why-not").inner_text())
+        await issue_browser_credential(north, temp_dir, public, subject="operator/looks")
+        await browser_session.run_in_first_tab(lambda page: open_intent(page, held_step.intent))
+        why_not = await browser_session.run_in_first_tab(
+            lambda page: page.locator("#naming-why-not").inner_text()
+        )
         assert "operator/looks" in why_not
 
         rights = {"classes": ("data-steward",), "actions": ("materialize",), "assets": ("survival",)}
-        await issue_browser_credential(north, place, public, subject="operator/clicks", **rights)
-        await screen.run_in_first_tab(lambda page: page.locator("#name-run").wait_for())
-        said = await screen.run_in_first_tab(signed)
+        await issue_browser_credential(north, temp_dir, public, subject="operator/clicks", **rights)
+        await browser_session.run_in_first_tab(lambda page: page.locator("#name-run").wait_for())
+        text = await browser_session.run_in_first_tab(review_and_sign)
         for word in ("operator/clicks", "run-1", "study", f"{NORTH}/survival", f"{NORTH}/plain/report"):
-            assert word in said, word
-        assert "You signed the run" in said
+            assert word in text, word
+        assert "You signed the run" in text
 
         # Its queue is told, and asks again with the ticket: the run goes on under the person's credential.
-        ready = await standing(north)
+        ready = await get_run_status(north)
         assert ready.standing == "ready"
         ticket = decode_record(base64.b64decode(ready.ticket))
         assert ticket.header.kind == "launch_ticket"
-        (made,) = (await launch(north, ticket=ready.ticket)).steps
-        assert made.outcome == "execute"
-        shown = await north.call_api(lambda client: client.get_intent(made.intent), "reader")
-        assert shown["requester"] == f"spiffe://{NORTH}/operator/clicks"
-        assert screen.errors == []
+        (launched_step,) = (await launch(north, ticket=ready.ticket)).steps
+        assert launched_step.outcome == "execute"
+        intent_details = await north.call_api(
+            lambda client: client.get_intent(launched_step.intent), "reader"
+        )
+        assert intent_details["requester"] == f"spiffe://{NORTH}/operator/clicks"
+        assert browser_session.errors == []

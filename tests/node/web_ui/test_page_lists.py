@@ -29,36 +29,44 @@ LIMITS = {
 }
 
 
-async def test_truncated_lists_show_notice(place, monkeypatch, screen):
-    for name, most in LIMITS.items():
-        monkeypatch.setattr(f"comity.node.{name}", most)
+async def test_truncated_lists_show_notice(temp_dir, monkeypatch, browser_session):
+    for name, limit in LIMITS.items():
+        monkeypatch.setattr(f"comity.node.{name}", limit)
 
-    def says(words: str, view: str = "") -> Callable[[Page], None]:
-        def look(page: Page) -> None:
+    def build_text_waiter(text: str, view: str = "") -> Callable[[Page], None]:
+        def wait_for_text(page: Page) -> None:
             if view:
                 navigate_to(page, view)
-            page.locator("main p", has_text=words).wait_for()
+            page.locator("main p", has_text=text).wait_for()
 
-        return look
+        return wait_for_text
 
     async with run_members_with_web_ui(
-        place, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
-    ) as houses:
-        north = houses[NORTH]
-        south = houses[SOUTH]
+        temp_dir, policy=build_policy_body(purposes=PURPOSES_WITH_EXECUTION_MODES)
+    ) as nodes:
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
         await materialize_and_invalidate(north)
-        await log_in(screen, north)
-        await screen.run_in_first_tab(says("Additional assets with problems not shown: 1."))
-        await screen.run_in_first_tab(says("Older decisions are not listed.", "Decisions"))
-        asked = await submit_deferred_step(north)
+        await log_in(browser_session, north)
+        await browser_session.run_in_first_tab(
+            build_text_waiter("Additional assets with problems not shown: 1.")
+        )
+        await browser_session.run_in_first_tab(
+            build_text_waiter("Older decisions are not listed.", "Decisions")
+        )
+        step = await submit_deferred_step(north)
         assert (
             await submit_step(north, build_pooled_step_request(run="run-2", inputs=[]))
         ).outcome == "defer"
-        await screen.run_in_first_tab(says("Additional waiting requests not shown: 1.", "Waiting"))
-        await screen.run_in_first_tab(lambda page: page.locator("#count", has_text="2").wait_for())
-        await log_in(screen, south)
-        await set_up_officer(screen, south, place)
-        await screen.run_in_first_tab(lambda page: open_intent(page, asked.intent))
-        await screen.run_in_first_tab(approve_open_intent)
-        await screen.run_in_first_tab(says("Older approvals are not listed.", "Your key"))
-        assert screen.errors == []
+        await browser_session.run_in_first_tab(
+            build_text_waiter("Additional waiting requests not shown: 1.", "Waiting")
+        )
+        await browser_session.run_in_first_tab(lambda page: page.locator("#count", has_text="2").wait_for())
+        await log_in(browser_session, south)
+        await set_up_officer(browser_session, south, temp_dir)
+        await browser_session.run_in_first_tab(lambda page: open_intent(page, step.intent))
+        await browser_session.run_in_first_tab(approve_open_intent)
+        await browser_session.run_in_first_tab(
+            build_text_waiter("Older approvals are not listed.", "Your key")
+        )
+        assert browser_session.errors == []

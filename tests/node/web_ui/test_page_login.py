@@ -62,9 +62,9 @@ RECHECK_S = 300
 LOGIN: dict[str, Any] = {"login_client_id": "comity", "login_groups": ("officers",)}
 
 
-def settings(issuer: str, **changes: Any) -> Config:
-    given = {"page_listen": "127.0.0.1:8410", "login_issuer": issuer, **LOGIN, **changes}
-    return Config(NORTH, f"spiffe://{NORTH}/node/n1", **given)
+def build_config(issuer: str, **changes: Any) -> Config:
+    options = {"page_listen": "127.0.0.1:8410", "login_issuer": issuer, **LOGIN, **changes}
+    return Config(NORTH, f"spiffe://{NORTH}/node/n1", **options)
 
 
 def with_login(home: NodeDirectory, issuer: str, listen: str = "127.0.0.1:8410", **changes: Any) -> None:
@@ -73,13 +73,13 @@ def with_login(home: NodeDirectory, issuer: str, listen: str = "127.0.0.1:8410",
 
 
 @pytest.fixture
-def small() -> Iterator[FakeOidcProvider]:
+def fake_provider() -> Iterator[FakeOidcProvider]:
     with run_fake_provider() as provider:
         yield provider
 
 
 @dataclass
-class Desk:
+class LoginHarness:
     """The logins of a page, with a clock that moves only when the test says so."""
 
     logins: OidcLoginFlow
@@ -87,20 +87,20 @@ class Desk:
     clock: MockClock
 
     async def begin(self) -> tuple[str, dict[str, str]]:
-        said = await self.logins.begin(ORIGIN, silent=False)
-        return said["ticket"], dict(parse_qsl(urlsplit(said["url"]).query))
+        response = await self.logins.begin(ORIGIN, silent=False)
+        return response["ticket"], dict(parse_qsl(urlsplit(response["url"]).query))
 
     async def log_in(self) -> Session:
-        ticket, asked = await self.begin()
-        return await self.logins.finish(ORIGIN, ticket, asked["state"], asked["nonce"])
+        ticket, query = await self.begin()
+        return await self.logins.finish(ORIGIN, ticket, query["state"], query["nonce"])
 
     async def after(self, seconds: float, condition: Callable[[], Any] = lambda: True) -> None:
         await wait_all_tasks_blocked()
         self.clock.jump(seconds)
-        await until(condition)
+        await wait_for_condition(condition)
 
 
-async def until(condition: Callable[[], Any]) -> None:
+async def wait_for_condition(condition: Callable[[], Any]) -> None:
     limit = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < limit
@@ -108,11 +108,15 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 @asynccontextmanager
-async def desk(small: FakeOidcProvider, clock: MockClock, **changes: Any) -> AsyncGenerator[Desk]:
+async def run_login_harness(
+    fake_provider: FakeOidcProvider, clock: MockClock, **changes: Any
+) -> AsyncGenerator[LoginHarness]:
     sessions = SessionStore(trio.current_time, hours=1)
     async with trio.open_nursery() as nursery:
-        yield Desk(
-            OidcLoginFlow(OidcProvider(Path(), settings(small.issuer, **changes)), sessions, nursery),
+        yield LoginHarness(
+            OidcLoginFlow(
+                OidcProvider(Path(), build_config(fake_provider.issuer, **changes)), sessions, nursery
+            ),
             sessions,
             clock,
         )
@@ -122,16 +126,16 @@ async def desk(small: FakeOidcProvider, clock: MockClock, **changes: Any) -> Asy
 # Tokens
 
 
-def unsigned(claims: dict[str, Any]) -> str:
-    parts = (base64.urlsafe_b64encode(json.dumps(each).encode()) for each in ({"alg": "none"}, claims))
-    return ".".join(each.rstrip(b"=").decode() for each in parts) + "."
+def build_unsigned_token(claims: dict[str, Any]) -> str:
+    parts = (base64.urlsafe_b64encode(json.dumps(part).encode()) for part in ({"alg": "none"}, claims))
+    return ".".join(part.rstrip(b"=").decode() for part in parts) + "."
 
 
-def test_login_requires_valid_id_token(small: FakeOidcProvider) -> None:
-    provider = OidcProvider(Path(), settings(small.issuer))
-    kid = small.key.kid
-    shared = OctKey.import_key(small.key.as_dict(private=False)["x"])
-    bad: list[tuple[str, Any, str]] = [
+def test_login_requires_valid_id_token(fake_provider: FakeOidcProvider) -> None:
+    provider = OidcProvider(Path(), build_config(fake_provider.issuer))
+    kid = fake_provider.key.kid
+    shared = OctKey.import_key(fake_provider.key.as_dict(private=False)["x"])
+    invalid_cases: list[tuple[str, Any, str]] = [
         ("claims", {"iss": "https://other.example"}, "iss"),
         ("claims", {"aud": "other"}, "aud"),
         ("claims", {"aud": ["comity", "other"]}, "azp"),
@@ -140,7 +144,7 @@ def test_login_requires_valid_id_token(small: FakeOidcProvider) -> None:
         ("claims", {"nonce": "other"}, "nonce"),
         *(("claims", {name: None}, name) for name in ("iss", "aud", "sub", "exp", "nonce")),
         ("claims", {"sub": ""}, "sub"),
-        ("sign", unsigned, "ID token is invalid"),
+        ("sign", build_unsigned_token, "ID token is invalid"),
         ("sign", lambda claims: jwt.encode({"alg": "HS256", "kid": kid}, claims, shared), "Algorithm"),
         (
             "sign",
@@ -151,23 +155,23 @@ def test_login_requires_valid_id_token(small: FakeOidcProvider) -> None:
         ("tokens", {"id_token": None}, "did not return an ID token"),
         ("tokens", {"more": "x" * RESPONSE_BYTES_MAX}, "not a valid OpenID Connect response"),
     ]
-    for name, value, why in bad:
+    for name, value, why in invalid_cases:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(small, name, value)
+            patch.setattr(fake_provider, name, value)
             with pytest.raises(ProviderError, match=why):
                 provider.log_in("nonce", "verifier", ORIGIN, "nonce")
     person = provider.log_in("nonce", "verifier", ORIGIN, "nonce")
     assert person.subject == "anna"
-    small.key = generate_key()
-    small.claims = {"aud": ["comity", "other"], "azp": "comity"}
+    fake_provider.key = generate_key()
+    fake_provider.claims = {"aud": ["comity", "other"], "azp": "comity"}
     provider.recheck_access(person)
-    small.claims = {"sub": "ben"}
+    fake_provider.claims = {"sub": "ben"}
     with pytest.raises(ProviderError, match="sub"):
         provider.recheck_access(person)
 
 
 async def test_only_configured_groups_and_subjects_can_log_in(
-    small: FakeOidcProvider, mock_clock: MockClock
+    fake_provider: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
     listed = {"login_groups": (), "login_subjects": ("ben", "anna@clinic.example")}
     cases: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any], bool]] = [
@@ -182,33 +186,36 @@ async def test_only_configured_groups_and_subjects_can_log_in(
         (listed, {"sub": "ben"}, {}, True),
         ({"login_groups": (), "login_everybody": True}, {"groups": None}, {}, True),
     ]
-    for changes, small.claims, user, gets_in in cases:
-        small.user = {"sub": "anna"} | user
-        async with desk(small, mock_clock, **changes) as here:
+    for changes, fake_provider.claims, user, is_admitted in cases:
+        fake_provider.user = {"sub": "anna"} | user
+        async with run_login_harness(fake_provider, mock_clock, **changes) as harness:
             try:
-                session = await here.log_in()
+                session = await harness.log_in()
             except RequestRefusedError:
                 session = None
-            assert (session is not None) == gets_in, (changes, small.claims, user)
+            assert (session is not None) == is_admitted, (changes, fake_provider.claims, user)
 
 
 async def test_error_explains_groups_claim_omitted_by_provider(
-    small: FakeOidcProvider, mock_clock: MockClock
+    fake_provider: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
-    small.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
-    async with desk(small, mock_clock) as here:
+    fake_provider.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
+    async with run_login_harness(fake_provider, mock_clock) as harness:
         with pytest.raises(RequestRefusedError, match="omitted the groups"):
-            await here.log_in()
-        small.user |= {"groups": ["officers"]}
-        assert await here.log_in()
+            await harness.log_in()
+        fake_provider.user |= {"groups": ["officers"]}
+        assert await harness.log_in()
 
 
-def test_login_url_follows_provider_metadata(small: FakeOidcProvider) -> None:
-    provider = OidcProvider(Path(), settings(small.issuer))
+def test_login_url_follows_provider_metadata(fake_provider: FakeOidcProvider) -> None:
+    provider = OidcProvider(Path(), build_config(fake_provider.issuer))
     assert "scope=openid+profile+offline_access" in provider.build_login_url({})
-    small.metadata = {"scopes_supported": ["openid"], "authorization_endpoint": f"{small.issuer}/in?p=1"}
+    fake_provider.metadata = {
+        "scopes_supported": ["openid"],
+        "authorization_endpoint": f"{fake_provider.issuer}/in?p=1",
+    }
     assert re.search(r"/in\?p=1&.*scope=openid\+profile$", provider.build_login_url({}))
-    for small.metadata, why in (
+    for fake_provider.metadata, why in (
         ({"issuer": "https://other.example"}, "issuer as 'https://other.example'"),
         ({"authorization_endpoint": "javascript:alert(1)"}, "lists an invalid endpoint"),
     ):
@@ -217,15 +224,18 @@ def test_login_url_follows_provider_metadata(small: FakeOidcProvider) -> None:
 
 
 @pytest.mark.slow
-def test_provider_is_reachable_through_proxy_with_private_ca(place: Path) -> None:
+def test_provider_is_reachable_through_proxy_with_private_ca(temp_dir: Path) -> None:
     with (
-        run_fake_provider("login.example", place) as small,
-        run_proxy({"login.example:443": small.port}) as way,
+        run_fake_provider("login.example", temp_dir) as fake_provider,
+        run_proxy({"login.example:443": fake_provider.port}) as proxy,
     ):
-        provider = OidcProvider(Path(), settings(small.issuer))
-        with use_proxy_environment(way.url), pytest.raises(ProviderError, match="CERTIFICATE_VERIFY_FAILED"):
+        provider = OidcProvider(Path(), build_config(fake_provider.issuer))
+        with (
+            use_proxy_environment(proxy.url),
+            pytest.raises(ProviderError, match="CERTIFICATE_VERIFY_FAILED"),
+        ):
             provider.discover_endpoints()
-        with use_proxy_environment(way.url, SSL_CERT_FILE=str(small.certificate)):
+        with use_proxy_environment(proxy.url, SSL_CERT_FILE=str(fake_provider.certificate)):
             assert provider.log_in("nonce", "verifier", ORIGIN, "nonce").subject == "anna"
 
 
@@ -233,24 +243,24 @@ def test_provider_is_reachable_through_proxy_with_private_ca(place: Path) -> Non
 
 
 async def test_login_completes_only_in_browser_that_started_it(
-    small: FakeOidcProvider, mock_clock: MockClock
+    fake_provider: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
-    async with desk(small, mock_clock) as here:
-        ticket, asked = await here.begin()
-        other, _ = await here.begin()
-        assert (asked["redirect_uri"], asked["code_challenge_method"]) == (f"{ORIGIN}/login", "S256")
-        for origin, held in (
+    async with run_login_harness(fake_provider, mock_clock) as harness:
+        ticket, query = await harness.begin()
+        other, _ = await harness.begin()
+        assert (query["redirect_uri"], query["code_challenge_method"]) == (f"{ORIGIN}/login", "S256")
+        for origin, candidate_ticket in (
             (ORIGIN, other),
             (ORIGIN, ""),
             (ORIGIN, f"9{ticket}"),
             ("http://localhost", ticket),
         ):
             with pytest.raises(RequestRefusedError, match="was not started from this web UI"):
-                await here.logins.finish(origin, held, asked["state"], asked["nonce"])
-        await here.after(TICKET_S + 1)
+                await harness.logins.finish(origin, candidate_ticket, query["state"], query["nonce"])
+        await harness.after(TICKET_S + 1)
         with pytest.raises(RequestRefusedError, match="has expired"):
-            await here.logins.finish(ORIGIN, ticket, asked["state"], asked["nonce"])
-        assert small.forms == []
+            await harness.logins.finish(ORIGIN, ticket, query["state"], query["nonce"])
+        assert fake_provider.forms == []
 
 
 @pytest.mark.parametrize(
@@ -263,66 +273,82 @@ async def test_login_completes_only_in_browser_that_started_it(
     ids=["disabled", "left the group", "left the group, without an ID token"],
 )
 async def test_session_ends_when_provider_rejects_user(
-    small: FakeOidcProvider, mock_clock: MockClock, change: dict[str, Any]
+    fake_provider: FakeOidcProvider, mock_clock: MockClock, change: dict[str, Any]
 ) -> None:
-    async with desk(small, mock_clock) as here:
-        session = await here.log_in()
+    async with run_login_harness(fake_provider, mock_clock) as harness:
+        session = await harness.log_in()
         for _ in range(2):
-            await here.after(RECHECK_S / 2, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
-        assert [form.get("refresh_token") for form in small.forms] == [None, "refresh 1", "refresh 2"]
-        vars(small).update(change)
-        await here.after(RECHECK_S / 2, lambda: here.sessions.find(session.cookie, session.key) is None)
+            await harness.after(
+                RECHECK_S / 2, lambda: harness.sessions.get_seconds_left(session) == RECHECK_S
+            )
+        assert [token_request.get("refresh_token") for token_request in fake_provider.forms] == [
+            None,
+            "refresh 1",
+            "refresh 2",
+        ]
+        vars(fake_provider).update(change)
+        await harness.after(RECHECK_S / 2, lambda: harness.sessions.find(session.cookie, session.key) is None)
 
 
 async def test_session_survives_short_provider_outage_but_not_long_one(
-    small: FakeOidcProvider, mock_clock: MockClock
+    fake_provider: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
-    async with desk(small, mock_clock) as here:
-        session = await here.log_in()
+    async with run_login_harness(fake_provider, mock_clock) as harness:
+        session = await harness.log_in()
         with capture_logs() as lines:
-            small.refusal = (503, "temporarily_unavailable")
-            await here.after(RECHECK_S / 2, lambda: len(lines) == 1)
-            small.refusal = None
-            await here.after(RECHECK_S / 4, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
-            small.refusal = (503, "temporarily_unavailable")
-            await here.after(RECHECK_S - 1, lambda: len(lines) == 2)
-        assert here.sessions.get_seconds_left(session) == 1
-        await here.after(1)
-        assert here.sessions.find(session.cookie, session.key) is None
+            fake_provider.refusal = (503, "temporarily_unavailable")
+            await harness.after(RECHECK_S / 2, lambda: len(lines) == 1)
+            fake_provider.refusal = None
+            await harness.after(
+                RECHECK_S / 4, lambda: harness.sessions.get_seconds_left(session) == RECHECK_S
+            )
+            fake_provider.refusal = (503, "temporarily_unavailable")
+            await harness.after(RECHECK_S - 1, lambda: len(lines) == 2)
+        assert harness.sessions.get_seconds_left(session) == 1
+        await harness.after(1)
+        assert harness.sessions.find(session.cookie, session.key) is None
         assert SECRET not in str(lines)
 
 
 @pytest.mark.slow
 async def test_pending_logins_do_not_block_session_rechecks(
-    small: FakeOidcProvider, mock_clock: MockClock
+    fake_provider: FakeOidcProvider, mock_clock: MockClock
 ) -> None:
-    async with desk(small, mock_clock) as here:
-        session = await here.log_in()
-        ticket, asked = await here.begin()
-        small.takes_codes.clear()
+    async with run_login_harness(fake_provider, mock_clock) as harness:
+        session = await harness.log_in()
+        ticket, query = await harness.begin()
+        fake_provider.takes_codes.clear()
         async with trio.open_nursery() as nursery:
             for _ in range(THREADS_MAX):
-                nursery.start_soon(here.logins.finish, ORIGIN, ticket, asked["state"], asked["nonce"])
-            await until(lambda: len(small.forms) > THREADS_MAX)
+                nursery.start_soon(harness.logins.finish, ORIGIN, ticket, query["state"], query["nonce"])
+            await wait_for_condition(lambda: len(fake_provider.forms) > THREADS_MAX)
             with pytest.raises(RequestRefusedError, match="Too many"):
-                await here.begin()
-            await here.after(RECHECK_S / 2, lambda: here.sessions.get_seconds_left(session) == RECHECK_S)
-            small.takes_codes.set()
+                await harness.begin()
+            await harness.after(
+                RECHECK_S / 2, lambda: harness.sessions.get_seconds_left(session) == RECHECK_S
+            )
+            fake_provider.takes_codes.set()
 
 
 @pytest.mark.slow
 def test_login_sessions_are_bounded_and_do_not_evict_link_sessions() -> None:
-    held = SessionStore(lambda: 0.0, hours=1)
-    link = held.redeem_login_code(held.create_login_code("operator"))
-    other = held.open_provider_session("ben", 2 * HOUR_S)
-    own = [held.open_provider_session("anna", 1.0) for _ in range(SESSIONS_PER_USER_MAX + 1)]
-    assert [held.get_seconds_left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
-    held.set_expiry(own[0], 1.0)
-    assert not held.get_seconds_left(own[0])
+    session_store = SessionStore(lambda: 0.0, hours=1)
+    link = session_store.redeem_login_code(session_store.create_login_code("operator"))
+    other = session_store.open_provider_session("ben", 2 * HOUR_S)
+    user_sessions = [
+        session_store.open_provider_session("anna", 1.0) for _ in range(SESSIONS_PER_USER_MAX + 1)
+    ]
+    assert [session_store.get_seconds_left(session) for session in (other, *user_sessions[:2])] == [
+        HOUR_S,
+        0.0,
+        1.0,
+    ]
+    session_store.set_expiry(user_sessions[0], 1.0)
+    assert not session_store.get_seconds_left(user_sessions[0])
     for number in range(PROVIDER_SESSIONS_MAX):
-        held.open_provider_session(str(number), 1.0)
+        session_store.open_provider_session(str(number), 1.0)
     assert link is not None
-    assert (held.get_seconds_left(other), held.get_seconds_left(link)) == (0.0, HOUR_S)
+    assert (session_store.get_seconds_left(other), session_store.get_seconds_left(link)) == (0.0, HOUR_S)
 
 
 # Settings
@@ -345,55 +371,55 @@ def test_login_sessions_are_bounded_and_do_not_evict_link_sessions() -> None:
 )
 def test_rejects_login_settings_that_admit_too_many_or_nobody(changes: dict[str, Any], why: str) -> None:
     with pytest.raises(ConfigError, match=why):
-        settings("https://login.example", **changes)
+        build_config("https://login.example", **changes)
 
 
-def test_config_check_and_doctor_probe_provider(small: FakeOidcProvider, place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
-    with_login(home, small.issuer)
+def test_config_check_and_doctor_probe_provider(fake_provider: FakeOidcProvider, temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
+    with_login(home, fake_provider.issuer)
 
-    def finding() -> tuple[str, str]:
-        said = run_comity("node", "doctor", "--home", home.path, "--json", status=None).json
+    def get_login_finding() -> tuple[str, str]:
+        report = run_comity("node", "doctor", "--home", home.path, "--json", status=None).json
         return next(
-            (each["verdict"], each["sentence"]) for each in said["checks"] if each["check"] == "login"
+            (check["verdict"], check["sentence"]) for check in report["checks"] if check["check"] == "login"
         )
 
-    small.refusal = (400, "invalid_grant")
-    assert finding() == (
+    fake_provider.refusal = (400, "invalid_grant")
+    assert get_login_finding() == (
         "ok",
         (
-            f"The login provider {small.issuer} is responding. Users who are disabled at the provider lose access"
+            f"The login provider {fake_provider.issuer} is responding. Users who are disabled at the provider lose access"
             " to the web UI within 300 seconds, if the provider rejects their refresh tokens."
         ),
     )
-    small.refusal = (401, "invalid_client")
+    fake_provider.refusal = (401, "invalid_client")
     (warning,) = run_comity("config", "check", "--home", home.path, "--json").json["warnings"]
     assert "Check `client_id` and `secret_file`" in warning
     assert SECRET not in warning
-    assert finding()[0] == "warning"
+    assert get_login_finding()[0] == "warning"
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "joserfc", None)
-        assert finding() == (
+        assert get_login_finding() == (
             "wrong",
             "The [login] settings require the joserfc package. Install Comity with the `node` extra.",
         )
 
 
 @pytest.mark.slow
-def test_backup_omits_client_secret_and_restore_resets_its_path(place: Path) -> None:
-    home = create_coalition(place, (NORTH,))[NORTH]
+def test_backup_omits_client_secret_and_restore_resets_its_path(temp_dir: Path) -> None:
+    home = create_coalition(temp_dir, (NORTH,))[NORTH]
     with_login(home, "https://login.example")
-    run_comity("node", "backup", place / "backup", "--home", home.path)
-    assert SECRET.encode() not in (place / "backup").read_bytes()
+    run_comity("node", "backup", temp_dir / "backup", "--home", home.path)
+    assert SECRET.encode() not in (temp_dir / "backup").read_bytes()
     run_comity(
         "node",
         "restore",
-        place / "backup",
-        place / "new",
+        temp_dir / "backup",
+        temp_dir / "new",
         "--organization-key",
         home.get_key_path("organization"),
     )
-    assert read_config(NodeDirectory(place / "new").config).login_secret_file == "login.secret"
+    assert read_config(NodeDirectory(temp_dir / "new").config).login_secret_file == "login.secret"
 
 
 # The real provider, and a real browser
@@ -416,7 +442,7 @@ def log_in_as_anna(page: Page) -> None:
 @pytest.mark.slow
 @pytest.mark.xdist_group("browser")
 async def test_officer_logs_in_approves_and_loses_access_when_disabled(
-    place: Path, at: SharedBrowser, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    temp_dir: Path, shared_browser: SharedBrowser, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Behind the manual's nginx. The provider is another site, and states groups only in its user information."""
     mock_clock.rate = 1.0
@@ -425,61 +451,70 @@ async def test_officer_logs_in_approves_and_loses_access_when_disabled(
     server = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/operate.md").read_text(), re.DOTALL)[0]
     server = server.replace("8410", str(page_port)).replace("listen 443", f"listen 127.0.0.1:{port}")
     server = re.sub(
-        r"(ssl_certificate(?:_key)?) .*;", rf"\1 {write_self_signed_certificate(place, HOST)};", server
+        r"(ssl_certificate(?:_key)?) .*;", rf"\1 {write_self_signed_certificate(temp_dir, HOST)};", server
     )
-    homes = create_coalition(place, (NORTH,))
+    node_dirs = create_coalition(temp_dir, (NORTH,))
     with (
         run_real_provider(f"{ORIGIN}/login") as issuer,
-        run_nginx(server, place),
+        run_nginx(server, temp_dir),
         run_proxy({f"{HOST}:443": port}) as out,
     ):
-        with_login(homes[NORTH], issuer, f"127.0.0.1:{page_port}", page_address=ORIGIN)
-        OidcProvider(homes[NORTH].path, read_config(homes[NORTH].config)).check_client_config()
+        with_login(node_dirs[NORTH], issuer, f"127.0.0.1:{page_port}", page_address=ORIGIN)
+        OidcProvider(node_dirs[NORTH].path, read_config(node_dirs[NORTH].config)).check_client_config()
         route = {"server": out.url.replace("user:p%40ss@", ""), "bypass": "127.0.0.1"}
-        async with run_connected_nodes(homes) as houses:
-            north = houses[NORTH]
+        async with run_connected_nodes(node_dirs) as nodes:
+            north = nodes[NORTH]
             await publish_automation_credential(north)
-            asked = await submit_deferred_step(north)
-            with at.open_session(ignore_https_errors=True, proxy=route) as screen, capture_logs() as lines:
+            step = await submit_deferred_step(north)
+            with (
+                shared_browser.open_session(ignore_https_errors=True, proxy=route) as browser_session,
+                capture_logs() as lines,
+            ):
 
-                def begin_to_decline(page: Page) -> None:
-                    open_intent(page, asked.intent)
+                def start_decline(page: Page) -> None:
+                    open_intent(page, step.intent)
                     page.locator("#decline").click()
                     page.locator("#reason").fill("half a reas")
                     page.evaluate("window.loaded = 'once'")
 
-                await screen.run_in_first_tab(log_in_as_anna)
-                await set_up_officer(screen, north, place)
-                await screen.run_in_first_tab(begin_to_decline)
-                assert screen.errors == []
+                await browser_session.run_in_first_tab(log_in_as_anna)
+                await set_up_officer(browser_session, north, temp_dir)
+                await browser_session.run_in_first_tab(start_decline)
+                assert browser_session.errors == []
                 # Without a refresh token, the browser goes to the provider and comes back to its draft.
                 mock_clock.jump(RECHECK_S)
-                await screen.run_in_first_tab(lambda page: page.wait_for_function("() => !window.loaded"))
+                await browser_session.run_in_first_tab(
+                    lambda page: page.wait_for_function("() => !window.loaded")
+                )
                 assert (
-                    await screen.run_in_first_tab(lambda page: page.locator("#reason").input_value())
+                    await browser_session.run_in_first_tab(lambda page: page.locator("#reason").input_value())
                     == "half a reas"
                 )
                 mock_clock.jump(RECHECK_S / 2)
                 await fetch(f"{issuer}/refreshed")
-                await screen.run_in_first_tab(lambda page: page.locator("#back").click())
-                await screen.run_in_first_tab(approve_open_intent)
+                await browser_session.run_in_first_tab(lambda page: page.locator("#back").click())
+                await browser_session.run_in_first_tab(approve_open_intent)
                 assert (
-                    await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
+                    await north.call_api(lambda client: client.get_step(step.intent, 10.0))
                 ).outcome == "execute"
 
                 await fetch(f"{issuer}/disable?sub=anna")
                 mock_clock.jump(RECHECK_S / 2)
                 # The open page goes to the provider by itself, which answers with an error page.
-                await screen.run_in_first_tab(lambda page: page.wait_for_url(re.compile(f"^{issuer}/auth")))
-                await screen.run_in_first_tab(lambda page: page.goto(ORIGIN))
+                await browser_session.run_in_first_tab(
+                    lambda page: page.wait_for_url(re.compile(f"^{issuer}/auth"))
+                )
+                await browser_session.run_in_first_tab(lambda page: page.goto(ORIGIN))
                 assert (
-                    await screen.run_in_first_tab(lambda page: page.locator("h1").inner_text())
+                    await browser_session.run_in_first_tab(lambda page: page.locator("h1").inner_text())
                     == "Signed out"
                 )
 
                 link = (await north.call_api(lambda client: client.create_web_ui_link(), "operator"))["link"]
-                await screen.run_in_first_tab(lambda page: page.goto(link))
-                await screen.run_in_first_tab(lambda page: page.locator("h1", has_text="Overview").wait_for())
-    logins = [(each["issuer"], each["subject"]) for each in lines if each["event"] == "page_login"]
+                await browser_session.run_in_first_tab(lambda page: page.goto(link))
+                await browser_session.run_in_first_tab(
+                    lambda page: page.locator("h1", has_text="Overview").wait_for()
+                )
+    logins = [(line["issuer"], line["subject"]) for line in lines if line["event"] == "page_login"]
     assert logins == [(issuer, "anna")] * 2
     assert SECRET not in str(lines)

@@ -38,20 +38,22 @@ FULL_MENU = """() => {
   choice.hidden = document.getElementById("to-questions").hidden = false;
   document.getElementById("count").textContent = "12 for you";
 }"""
-ASK = """async (forms) => {
+REQUEST_REPORTS = """async (forms) => {
   const { file } = await import("/files/server.js");
   return Promise.all(forms.map((form) => file("/api/reports", form).then((zip) => zip.type, (error) => error.code)));
 }"""
 
 
-async def test_shows_why_write_was_blocked_for_its_values(place: Path, screen) -> None:
+async def test_shows_why_write_was_blocked_for_its_values(temp_dir: Path, browser_session) -> None:
     entries = (AssetRule("*/closed", "outgoing", export=Export(False, ("time",))),)
-    homes = create_coalition(place, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",)))
-    enable_web_ui(homes[NORTH])
+    node_dirs = create_coalition(
+        temp_dir, (NORTH,), policy=build_policy_body(assets=entries, critical=("closed",))
+    )
+    enable_web_ui(node_dirs[NORTH])
 
     def write() -> None:
-        store = comity.Files(place / "stored")
-        home = homes[NORTH].path
+        store = comity.Files(temp_dir / "stored")
+        home = node_dirs[NORTH].path
         with comity.step(outputs=["closed"], purpose="survival_study", store=store, home=home) as work:
             work.write("closed", pd.DataFrame({"time": [ADDRESS]}))
 
@@ -61,21 +63,21 @@ async def test_shows_why_write_was_blocked_for_its_values(place: Path, screen) -
         expand_all_sections(page)
         return page.inner_text("main")
 
-    async with run_connected_nodes(homes) as houses:
-        await publish_automation_credential(houses[NORTH])
+    async with run_connected_nodes(node_dirs) as nodes:
+        await publish_automation_credential(nodes[NORTH])
         with pytest.raises(comity.WriteRefused):
             await trio.to_thread.run_sync(write)
-        await log_in(screen, houses[NORTH], "reader")
-        text = await screen.run_in_first_tab(read)
+        await log_in(browser_session, nodes[NORTH], "reader")
+        text = await browser_session.run_in_first_tab(read)
         assert "column `time` contains 1 email address" in text
         assert "Who can fix it" in text
         assert "No result was recorded, because the step was stopped" in text
-        assert ADDRESS not in await screen.run_in_first_tab(lambda page: page.content())
-        assert screen.errors == []
+        assert ADDRESS not in await browser_session.run_in_first_tab(lambda page: page.content())
+        assert browser_session.errors == []
 
 
-async def test_menu_fits_in_the_sidebar_at_laptop_width(screen, alone) -> None:
-    await log_in(screen, alone)
+async def test_menu_fits_in_the_sidebar_at_laptop_width(browser_session, solo_web_ui_node) -> None:
+    await log_in(browser_session, solo_web_ui_node)
 
     def measure(page: Page) -> list[list[bool]]:
         page.set_viewport_size({"width": 1_280, "height": 720})
@@ -83,16 +85,20 @@ async def test_menu_fits_in_the_sidebar_at_laptop_width(screen, alone) -> None:
         page.evaluate(FULL_MENU)
         return [plain, page.evaluate(MENU)]
 
-    assert await screen.run_in_first_tab(measure) == [[True, True], [True, True]]
+    assert await browser_session.run_in_first_tab(measure) == [[True, True], [True, True]]
 
 
-async def test_reader_downloads_verifiable_audit_report(place: Path, screen, alone, monkeypatch) -> None:
-    await publish_automation_credential(alone)
+async def test_reader_downloads_verifiable_audit_report(
+    temp_dir: Path, browser_session, solo_web_ui_node, monkeypatch
+) -> None:
+    await publish_automation_credential(solo_web_ui_node)
     await materialize_output(
-        alone, await submit_step(alone, build_step_request("patients", purpose="survival_study")), b"rows"
+        solo_web_ui_node,
+        await submit_step(solo_web_ui_node, build_step_request("patients", purpose="survival_study")),
+        b"rows",
     )
-    await log_in(screen, alone, "reader")
-    zipped = place / "report.zip"
+    await log_in(browser_session, solo_web_ui_node, "reader")
+    zip_path = temp_dir / "report.zip"
     today = datetime.now(UTC).date().isoformat()
     period = {"since": today, "until": today}
 
@@ -102,43 +108,50 @@ async def test_reader_downloads_verifiable_audit_report(place: Path, screen, alo
         with page.expect_download() as started:
             page.click("#report")
             page.locator("#outcome", has_text="is generating the report").wait_for()
-        started.value.save_as(zipped)
+        started.value.save_as(zip_path)
 
-    await screen.run_in_first_tab(download)
-    verified = await trio.to_thread.run_sync(command, "verify", zipped, "--roots", alone.home.roots)
+    await browser_session.run_in_first_tab(download)
+    verified = await trio.to_thread.run_sync(
+        command, "verify", zip_path, "--roots", solo_web_ui_node.home.roots
+    )
     assert "Level: re-judged" in verified.output
-    with ZipFile(zipped) as archive:
+    with ZipFile(zip_path) as archive:
         assert b"/patients" in archive.read("report/decisions.csv")
         assert not json.loads(archive.read("report/statement.json"))["question"].get("names")
-    assert screen.errors == []
+    assert browser_session.errors == []
     # One report at a time, within its time, and only for a period.
     monkeypatch.setattr(reports, "REPORT_TIMEOUT_S", 0.3)
-    wrong = [{"since": "--names", "until": today}, {"since": today, "until": "2020-01-01"}]
-    codes = await screen.run_in_first_tab(lambda page: page.evaluate(ASK, [period, period, *wrong]))
+    invalid_requests = [{"since": "--names", "until": today}, {"since": today, "until": "2020-01-01"}]
+    codes = await browser_session.run_in_first_tab(
+        lambda page: page.evaluate(REQUEST_REPORTS, [period, period, *invalid_requests])
+    )
     assert sorted(codes) == ["busy", "form_invalid", "form_invalid", "node_timeout"]
-    assert not (alone.home.path / reports.DRAFT_FOLDER).exists()
+    assert not (solo_web_ui_node.home.path / reports.DRAFT_FOLDER).exists()
     assert (
-        await screen.run_in_first_tab(lambda page: find_accessibility_violations(page, PHONE_SCREENS)) == []
+        await browser_session.run_in_first_tab(
+            lambda page: find_accessibility_violations(page, PHONE_SCREENS)
+        )
+        == []
     )
 
 
 @pytest.fixture(scope="module")
-def in_two_coalitions():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
+def two_coalition_member():
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
         enable_web_ui(NodeDirectory(north.home))
         texts = {
             "home": build_policy_toml({"*/private": "internal"}),
             "study": build_policy_toml({"*/shared": "shared"}),
         }
-        coalitions = {name: here.create_coalition(name, [north], text) for name, text in texts.items()}
+        coalitions = {name: harness.create_coalition(name, [north], text) for name, text in texts.items()}
         north.make("private")
         north.make("shared")
         yield north, coalitions
 
 
-async def test_downloaded_report_covers_selected_coalition(in_two_coalitions, screen) -> None:
-    north, coalitions = in_two_coalitions
+async def test_downloaded_report_covers_selected_coalition(two_coalition_member, browser_session) -> None:
+    north, coalitions = two_coalition_member
 
     def download(page: Page, coalition: str) -> bytes:
         with page.expect_event("load"):
@@ -154,9 +167,9 @@ async def test_downloaded_report_covers_selected_coalition(in_two_coalitions, sc
     def visit(page: Page) -> None:
         page.goto(north.comity("page")["link"])
         page.locator("nav a[aria-current]").wait_for()
-        in_study = download(page, "study")
-        at_home = download(page, "home")
-        assert (b"/shared" in in_study, b"/private" in in_study) == (True, False)
-        assert (b"/shared" in at_home, b"/private" in at_home) == (False, True)
+        study_report = download(page, "study")
+        home_report = download(page, "home")
+        assert (b"/shared" in study_report, b"/private" in study_report) == (True, False)
+        assert (b"/shared" in home_report, b"/private" in home_report) == (False, True)
 
-    await screen.run_in_first_tab(visit)
+    await browser_session.run_in_first_tab(visit)

@@ -39,9 +39,9 @@ def press(page: Page, selector: str) -> None:
     """Go to a control with the Tab key, see the focus at each stop, and press Enter."""
     page.locator(selector).first.wait_for()
     for _ in range(80):
-        is_there, is_seen = page.evaluate(FOCUS, selector)
-        assert is_seen
-        if is_there:
+        is_focused, is_visible = page.evaluate(FOCUS, selector)
+        assert is_visible
+        if is_focused:
             page.keyboard.press("Enter")
             return
         page.keyboard.press("Tab")
@@ -53,11 +53,11 @@ class Visit:
     """The parts of a visit, and the faults of the views that it has seen."""
 
     screens: Sequence[tuple[int, str]]
-    found: list[str] = field(default_factory=list[str])
+    violations: list[str] = field(default_factory=list[str])
 
-    def check(self, page: Page, shown: str) -> None:
-        page.locator(shown).first.wait_for()
-        self.found += find_accessibility_violations(page, self.screens)
+    def check(self, page: Page, selector: str) -> None:
+        page.locator(selector).first.wait_for()
+        self.violations += find_accessibility_violations(page, self.screens)
 
     def follow(self, page: Page, link: str, title: str) -> None:
         page.locator(link).first.press("Enter")
@@ -69,7 +69,7 @@ class Visit:
         assert "1 step." in page.inner_text("#state")
         page.locator("#to-disclosures").focus()
 
-    def go_on(self, page: Page) -> None:
+    def continue_tour(self, page: Page) -> None:
         page.locator("#total-stops", has_text="1 refused").wait_for()
         assert page.locator("#to-disclosures:focus").count() == 1, "an update has taken the focus"
         self.follow(page, "#total-stops", "Blocked")
@@ -117,37 +117,37 @@ class Visit:
 
 
 async def test_all_views_work_on_a_phone_and_by_keyboard(
-    place: Path, at: SharedBrowser, *, thorough: bool
+    temp_dir: Path, shared_browser: SharedBrowser, *, thorough: bool
 ) -> None:
     visit = Visit(ALL_SCREENS if thorough else PHONE_SCREENS)
-    with at.open_session(viewport={"width": 360, "height": 740}) as screen:
-        async with run_members_with_web_ui(place) as houses:
-            north = houses[NORTH]
+    with shared_browser.open_session(viewport={"width": 360, "height": 740}) as browser_session:
+        async with run_members_with_web_ui(temp_dir) as nodes:
+            north = nodes[NORTH]
             version = decode_sidecar(b64decode(await materialize_released_asset(north))).actuation.hex()
             await north.call_api(
                 lambda client: client.check_release(ReleaseRequest(version, SOUTH, copying=True))
             )
             await submit_step(north, build_pooled_step_request())
-            await log_in(screen, north)
-            await screen.run_in_first_tab(visit.read)
+            await log_in(browser_session, north)
+            await browser_session.run_in_first_tab(visit.read)
             await submit_step(
                 north,
                 build_step_request("forbidden/" + "long-name-" * 10 + "x", run="run-2", context=CONTEXT),
             )
-            create_key(place / "agent.pem")
-            public = json.loads((place / "agent.pub.json").read_text())
+            create_key(temp_dir / "agent.pem")
+            public = json.loads((temp_dir / "agent.pub.json").read_text())
             await issue_browser_credential(
                 north,
-                place,
+                temp_dir,
                 public,
                 subject="agent/helper",
                 kind="agent",
                 classes=("agent",),
                 actions=("materialize",),
             )
-            await screen.run_in_first_tab(visit.go_on)
-            await issue_browser_credential(north, place, await generate_browser_key(screen))
-            await screen.run_in_first_tab(visit.answer)
-            await houses[SOUTH].shut_down()
-            await screen.run_in_first_tab(visit.leave)
-    assert not visit.found, "\n".join(visit.found)
+            await browser_session.run_in_first_tab(visit.continue_tour)
+            await issue_browser_credential(north, temp_dir, await generate_browser_key(browser_session))
+            await browser_session.run_in_first_tab(visit.answer)
+            await nodes[SOUTH].shut_down()
+            await browser_session.run_in_first_tab(visit.leave)
+    assert not visit.violations, "\n".join(visit.violations)

@@ -58,53 +58,55 @@ MAKER, FREIGHT, INSURER, REPAIR = (f"{name}.example" for name in ("maker", "frei
 
 
 @dataclass
-class Album:
+class ScreenshotCollector:
     """Where the pictures go: into a folder of the test, or into the one that `COMITY_PICTURES` names."""
 
     folder: Path
-    aside: Path
+    scratch_dir: Path
     taken: set[str] = field(default_factory=set[str])
 
     def place(self, name: str) -> Path:
         """The file of a picture; what the page of officers does not show is looked at and left aside."""
         self.taken.add(name)
-        return (self.folder if name in shown_in_page() else self.aside) / f"{name}.png"
+        return (self.folder if name in list_documented_screenshots() else self.scratch_dir) / f"{name}.png"
 
 
-def shown_in_page() -> set[str]:
+def list_documented_screenshots() -> set[str]:
     text = PAGE.read_text() + PAGE.with_name("privacy-officer.md").read_text()
     return set(re.findall(r"\(pictures/([a-z-]+)\.png\)", text))
 
 
 @pytest.fixture
-def album(tmp_path: Path) -> Album:
-    return Album(Path(os.environ.get("COMITY_PICTURES") or tmp_path), tmp_path)
+def screenshots(tmp_path: Path) -> ScreenshotCollector:
+    return ScreenshotCollector(Path(os.environ.get("COMITY_PICTURES") or tmp_path), tmp_path)
 
 
-async def take(screen: BrowserSession, album: Album, name: str, **size: Any) -> None:
+async def take_screenshot(
+    browser_session: BrowserSession, screenshots: ScreenshotCollector, name: str, **size: Any
+) -> None:
     """A picture of what is shown, which fits its window and is small."""
-    file = album.place(name)
+    file = screenshots.place(name)
 
-    def taken(page: Page) -> None:
+    def capture(page: Page) -> None:
         if size:
             page.set_viewport_size(size["viewport"])
         page.mouse.move(0, 0)
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
         # The sidebar is only as tall as the window.
-        window = page.viewport_size
-        assert window is not None
-        page.set_viewport_size({**window, "height": page.evaluate("document.documentElement.scrollHeight")})
+        viewport = page.viewport_size
+        assert viewport is not None
+        page.set_viewport_size({**viewport, "height": page.evaluate("document.documentElement.scrollHeight")})
         page.screenshot(path=file)
-        page.set_viewport_size(window)
+        page.set_viewport_size(viewport)
 
-    await screen.run_in_first_tab(taken)
+    await browser_session.run_in_first_tab(capture)
     shrink(file)
 
 
 def shrink(file: Path) -> None:
     with Image.open(file) as picture:
-        few = picture.convert("RGB").quantize(COLOURS)
-    few.save(file, optimize=True)
+        quantized_image = picture.convert("RGB").quantize(COLOURS)
+    quantized_image.save(file, optimize=True)
     assert 5_000 < file.stat().st_size < BYTES_MAX, file.name
 
 
@@ -121,67 +123,75 @@ async def materialize_patients(north) -> list[str]:
     return columns
 
 
-async def test_captures_approval_screenshots(place: Path, at: SharedBrowser, album: Album) -> None:
-    with at.open_session(color_scheme="light", **WIDE) as screen:
-        async with run_four_members(place) as houses:
-            columns = await materialize_patients(houses[NORTH])
-            asked = await submit_step(
-                houses[NORTH], build_pooled_step_request(outputs=[OutputSpec("pooled", columns=columns)])
+async def test_captures_approval_screenshots(
+    temp_dir: Path, shared_browser: SharedBrowser, screenshots: ScreenshotCollector
+) -> None:
+    with shared_browser.open_session(color_scheme="light", **WIDE) as browser_session:
+        async with run_four_members(temp_dir) as nodes:
+            columns = await materialize_patients(nodes[NORTH])
+            step = await submit_step(
+                nodes[NORTH], build_pooled_step_request(outputs=[OutputSpec("pooled", columns=columns)])
             )
-            await submit_step(houses[NORTH], build_step_request("forbidden/list", run="run-2"))
-            await log_in(screen, houses[SOUTH])
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Your key"))
-            await set_up_officer(screen, houses[SOUTH], place)
-            await screen.run_in_first_tab(lambda page: page.locator(".badge", has_text="active").wait_for())
-            await take(screen, album, "page-key")
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
-            await screen.run_in_first_tab(lambda page: page.locator("text=Review and respond").wait_for())
-            await take(screen, album, "page-waiting")
-            await screen.run_in_first_tab(lambda page: open_intent(page, asked.intent))
-            await take(screen, album, "page-intent")
-            await screen.run_in_first_tab(lambda page: page.locator("#approve").click())
-            await screen.run_in_first_tab(lambda page: page.locator("#sign").wait_for())
-            await take(screen, album, "page-sign", **NARROW)
-            await screen.run_in_first_tab(lambda page: page.locator("#back").click())
-            await screen.run_in_first_tab(approve_open_intent)
-            await screen.run_in_first_tab(lambda page: page.emulate_media(color_scheme="dark"))
-            await take(screen, album, "page-approved", **WIDE)
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Members"))
-            await take(screen, album, "page-connected", **NARROW)
-            decided = await houses[NORTH].call_api(lambda client: client.get_step(asked.intent, 10.0))
-            await houses[SOUTH].call_api(lambda client: client.get_record(decided.permit), "reader")
-            await screen.run_in_first_tab(lambda page: page.emulate_media(color_scheme="light"))
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
-            await screen.run_in_first_tab(lambda page: page.locator("main h2 a").first.click())
-            await screen.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
-            await take(screen, album, "page-why", **WIDE)
-            await log_in(screen, houses[NORTH])
-            await screen.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
-            await take(screen, album, "page-decided", **WIDE)
-            await screen.run_in_first_tab(
+            await submit_step(nodes[NORTH], build_step_request("forbidden/list", run="run-2"))
+            await log_in(browser_session, nodes[SOUTH])
+            await browser_session.run_in_first_tab(lambda page: navigate_to(page, "Your key"))
+            await set_up_officer(browser_session, nodes[SOUTH], temp_dir)
+            await browser_session.run_in_first_tab(
+                lambda page: page.locator(".badge", has_text="active").wait_for()
+            )
+            await take_screenshot(browser_session, screenshots, "page-key")
+            await browser_session.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
+            await browser_session.run_in_first_tab(
+                lambda page: page.locator("text=Review and respond").wait_for()
+            )
+            await take_screenshot(browser_session, screenshots, "page-waiting")
+            await browser_session.run_in_first_tab(lambda page: open_intent(page, step.intent))
+            await take_screenshot(browser_session, screenshots, "page-intent")
+            await browser_session.run_in_first_tab(lambda page: page.locator("#approve").click())
+            await browser_session.run_in_first_tab(lambda page: page.locator("#sign").wait_for())
+            await take_screenshot(browser_session, screenshots, "page-sign", **NARROW)
+            await browser_session.run_in_first_tab(lambda page: page.locator("#back").click())
+            await browser_session.run_in_first_tab(approve_open_intent)
+            await browser_session.run_in_first_tab(lambda page: page.emulate_media(color_scheme="dark"))
+            await take_screenshot(browser_session, screenshots, "page-approved", **WIDE)
+            await browser_session.run_in_first_tab(lambda page: navigate_to(page, "Members"))
+            await take_screenshot(browser_session, screenshots, "page-connected", **NARROW)
+            decided = await nodes[NORTH].call_api(lambda client: client.get_step(step.intent, 10.0))
+            await nodes[SOUTH].call_api(lambda client: client.get_record(decided.permit), "reader")
+            await browser_session.run_in_first_tab(lambda page: page.emulate_media(color_scheme="light"))
+            await browser_session.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
+            await browser_session.run_in_first_tab(lambda page: page.locator("main h2 a").first.click())
+            await browser_session.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
+            await take_screenshot(browser_session, screenshots, "page-why", **WIDE)
+            await log_in(browser_session, nodes[NORTH])
+            await browser_session.run_in_first_tab(lambda page: navigate_to(page, "Decisions"))
+            await take_screenshot(browser_session, screenshots, "page-decided", **WIDE)
+            await browser_session.run_in_first_tab(
                 lambda page: page.locator("main h2 a", has_text="forbidden").click()
             )
-            await screen.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
-            await screen.run_in_first_tab(lambda page: page.locator("summary").first.click())
-            await take(screen, album, "page-refused", **WIDE)
-            assert screen.errors == []
-            assert shown_in_page() - OFFICER_PICTURES <= album.taken
+            await browser_session.run_in_first_tab(lambda page: page.locator("text=View request").wait_for())
+            await browser_session.run_in_first_tab(lambda page: page.locator("summary").first.click())
+            await take_screenshot(browser_session, screenshots, "page-refused", **WIDE)
+            assert browser_session.errors == []
+            assert list_documented_screenshots() - OFFICER_PICTURES <= screenshots.taken
 
 
-async def test_captures_lineage_screenshot(place: Path, at: SharedBrowser, album: Album) -> None:
+async def test_captures_lineage_screenshot(
+    temp_dir: Path, shared_browser: SharedBrowser, screenshots: ScreenshotCollector
+) -> None:
     columns = {"name": "quasi_identifier", "email": "quasi_identifier", "time": "plain", "status": "plain"}
     export = AssetRule(
         "*/partner_export", "health", columns=tuple(ColumnClass(*column) for column in columns.items())
     )
-    homes = create_coalition(
-        place, (NORTH, INSTITUTE), policy=build_policy_body(assets=(*build_policy_body().assets, export))
+    node_dirs = create_coalition(
+        temp_dir, (NORTH, INSTITUTE), policy=build_policy_body(assets=(*build_policy_body().assets, export))
     )
-    enable_web_ui(homes[INSTITUTE])
-    file = album.folder / "page-lineage.png"
-    with at.open_session(color_scheme="light", device_scale_factor=2, **WIDE) as screen:
-        async with run_connected_nodes(homes) as houses:
-            clinic = houses[NORTH]
-            institute = houses[INSTITUTE]
+    enable_web_ui(node_dirs[INSTITUTE])
+    file = screenshots.folder / "page-lineage.png"
+    with shared_browser.open_session(color_scheme="light", device_scale_factor=2, **WIDE) as browser_session:
+        async with run_connected_nodes(node_dirs) as nodes:
+            clinic = nodes[NORTH]
+            institute = nodes[INSTITUTE]
             await publish_automation_credential(clinic)
             await publish_automation_credential(institute)
             await materialize_output(
@@ -189,36 +199,38 @@ async def test_captures_lineage_screenshot(place: Path, at: SharedBrowser, album
                 await submit_step(clinic, build_step_request("patients", purpose="survival_study")),
                 b"p",
             )
-            answer = await submit_step(
+            response = await submit_step(
                 clinic, build_step_request("partner_export", "patients", purpose="survival_study")
             )
-            sidecar = await materialize_output(clinic, answer, b"e", withheld=["email", "name"])
+            sidecar = await materialize_output(clinic, response, b"e", withheld=["email", "name"])
             read = InputSpec(f"{NORTH}/partner_export", sidecar=sidecar)
             await materialize_output(
                 institute, await submit_step(institute, build_step_request("survival", inputs=[read])), b"s"
             )
-            await log_in(screen, institute)
-            await screen.run_in_first_tab(lambda page: page.evaluate("location.hash = '#/lineage/survival'"))
-            await screen.run_in_first_tab(
+            await log_in(browser_session, institute)
+            await browser_session.run_in_first_tab(
+                lambda page: page.evaluate("location.hash = '#/lineage/survival'")
+            )
+            await browser_session.run_in_first_tab(
                 lambda page: page.locator("#drawing svg", has_text="withheld").screenshot(path=file)
             )
-            assert screen.errors == []
+            assert browser_session.errors == []
     shrink(file)
 
 
-def run_supply_chain(here: StudyHarness) -> StudyMember:
+def run_supply_chain(harness: StudyHarness) -> StudyMember:
     """Send a manufacturer's orders to three partners and a vendor, and return the manufacturer."""
     maker, freight, insurer, repair = members = [
-        here.member(name) for name in (MAKER, FREIGHT, INSURER, REPAIR)
+        harness.member(name) for name in (MAKER, FREIGHT, INSURER, REPAIR)
     ]
     enable_web_ui(NodeDirectory(maker.home))
-    study = SharedStudy(here, maker, freight)
+    study = SharedStudy(harness, maker, freight)
 
     def derive(member: StudyMember, asset: str, source: str) -> None:
         with comity.step(inputs=[source], outputs=[asset], **study.build_step_options(member)) as step:
             step.write(asset, step.read(source))
 
-    own = {
+    own_entries = {
         "*/orders": 'internal\ncolumn_classes = { personal = ["customer_id", "email"] }',
         "*/shipments": 'outgoing\nkeep = ["city"]\nkeep_personal = ["email"]\n'
         'withhold = ["customer_id", "product", "price", "notes"]',
@@ -231,8 +243,8 @@ def run_supply_chain(here: StudyHarness) -> StudyMember:
     shared["*/warranties"] = (
         'outgoing\nkeep = ["city", "product", "notes"]\npseudonymize = ["customer_id"]\nwithhold = ["email", "price"]'
     )
-    here.create_coalition("home", [maker], build_policy_toml({**own, "*/**": "internal"}))
-    here.create_coalition("chain", members, build_policy_toml(shared))
+    harness.create_coalition("home", [maker], build_policy_toml({**own_entries, "*/**": "internal"}))
+    harness.create_coalition("chain", members, build_policy_toml(shared))
     maker.comity("share", "shipments", "--to", FREIGHT)
     maker.comity("share", "warranties", "--to", INSURER, "--to", REPAIR)
     freight.comity("share", "routes", "--to", INSURER)
@@ -251,11 +263,13 @@ def run_supply_chain(here: StudyHarness) -> StudyMember:
 
 @pytest.fixture
 def maker() -> Iterator[StudyMember]:
-    with run_study_harness() as here:
-        yield run_supply_chain(here)
+    with run_study_harness() as harness:
+        yield run_supply_chain(harness)
 
 
-async def test_captures_officer_screenshots(maker: StudyMember, at: SharedBrowser, album: Album) -> None:
+async def test_captures_officer_screenshots(
+    maker: StudyMember, shared_browser: SharedBrowser, screenshots: ScreenshotCollector
+) -> None:
     def open_overview(page: Page) -> None:
         page.goto(maker.comity("page")["link"])
         page.locator("#flows svg", has_text=f"Forwarded by {FREIGHT}").wait_for()
@@ -276,14 +290,14 @@ async def test_captures_officer_screenshots(maker: StudyMember, at: SharedBrowse
         page.locator("#exports a", has_text="warranties").click()
         page.locator("#export-columns").wait_for()
 
-    with at.open_session(color_scheme="light", **DESKTOP) as screen:
+    with shared_browser.open_session(color_scheme="light", **DESKTOP) as browser_session:
         for name, visit in (
             ("overview", open_overview),
             ("disclosures", expand_disclosure),
             ("export", open_export),
         ):
-            await screen.run_in_first_tab(visit)
-            await take(screen, album, f"page-{name}")
-        await screen.run_in_first_tab(follow_forward)
-        assert [error for error in screen.errors if "409" not in error] == []
-    assert album.taken == OFFICER_PICTURES
+            await browser_session.run_in_first_tab(visit)
+            await take_screenshot(browser_session, screenshots, f"page-{name}")
+        await browser_session.run_in_first_tab(follow_forward)
+        assert [error for error in browser_session.errors if "409" not in error] == []
+    assert screenshots.taken == OFFICER_PICTURES

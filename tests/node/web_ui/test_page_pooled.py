@@ -38,12 +38,12 @@ def notifications():
 @pytest.fixture(scope="module")
 def study(notifications):
     """The institute, the north, and the officer who approves each answer of the north."""
-    with run_study_harness() as here:
-        members = institute, north, south = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
+    with run_study_harness() as harness:
+        members = institute, north, south = [harness.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
         enable_web_ui(NodeDirectory(institute.home))
         enable_web_ui(NodeDirectory(north.home), notify_webhook="http://127.0.0.1:9/never-called")
-        here.create_coalition("home", [north], HOME_POLICY)
-        here.create_coalition("study", members, build_pooling_policy("visits"))
+        harness.create_coalition("home", [north], HOME_POLICY)
+        harness.create_coalition("study", members, build_pooling_policy("visits"))
         offer_table(
             north,
             institute,
@@ -68,7 +68,7 @@ def open_question(page):
     page.locator("#sql").wait_for()
 
 
-def judge(page, north, key):
+def review_request(page, north, key):
     enter(page, north)
     assert page.locator("#to-questions").is_hidden(), "the coalition at home has no tables"
     navigate_to(page, "Your key")
@@ -80,30 +80,30 @@ def judge(page, north, key):
     assert MARKUP in page.inner_text("#table-rows")
     facts = page.inner_text(".labelled")
     assert all(
-        words in facts
-        for words in (*SQL.split("\n"), f"{INSTITUTE} is querying", "at least 5 people", "study")
+        phrase in facts
+        for phrase in (*SQL.split("\n"), f"{INSTITUTE} is querying", "at least 5 people", "study")
     )
     page.click("#approve-0")
     page.click("#sign")
     page.locator("#outcome", has_text="was submitted").wait_for()
 
 
-def turn_many_rows(page):
-    def enlarge(route):
+def page_through_rows(page):
+    def serve_large_table(route):
         rows = [
             [{"text": text, "low": number, "high": number} for text in [str(number)] * 6 + ["yes"]]
             for number in range(10_000)
         ]
         route.fulfill(json={"headings": list("abcdefg"), "rows": rows, "notes": []})
 
-    page.route("**/api/figures/*", enlarge, times=1)
+    page.route("**/api/figures/*", serve_large_table, times=1)
     open_question(page)
     page.press("#table-pooled-Next", "Enter")
     page.locator(":focus", has_text="Rows 201 to 400 of 10,000").wait_for()
     assert page.locator("tbody tr").count() == 200
 
 
-async def test_officer_reviews_site_response_and_requester_sees_bar_chart(study, at):
+async def test_officer_reviews_site_response_and_requester_sees_bar_chart(study, shared_browser):
     institute, north, person = study
 
     def visit(page):
@@ -113,7 +113,7 @@ async def test_officer_reviews_site_response_and_requester_sees_bar_chart(study,
         assert f"do not include a response from {NORTH}" in page.inner_text("#pooled")
         assert page.locator("td:has-text('at least 20') .open").count() == 1
 
-        judge(page, north, person[1])
+        review_request(page, north, person[1])
         version = institute.comity("pool", SQL)["version"]
         with page.expect_response("**/api/questions/*") as details:
             open_question(page)
@@ -130,19 +130,19 @@ async def test_officer_reviews_site_response_and_requester_sees_bar_chart(study,
         assert page.locator("tr:has-text('icu') .partial").count() == 3
         assert page.locator("tr:has-text('east') :is(.range, .partial), main img").count() == 0
         assert find_accessibility_violations(page) == []
-        turn_many_rows(page)
+        page_through_rows(page)
         institute.comity("invalidate", version)
         page.locator("#pooled", has_text="can no longer be displayed").wait_for()
 
         enter(page, institute, "--read-only")
-        fetch = "async path => (await import('/files/server.js')).get(path).catch(error => error.code)"
-        assert page.evaluate(fetch, f"/api/figures/{version}") == "role_forbidden"
+        fetch_script = "async path => (await import('/files/server.js')).get(path).catch(error => error.code)"
+        assert page.evaluate(fetch_script, f"/api/figures/{version}") == "role_forbidden"
 
-    with at.open_session(viewport={"width": 960, "height": 600}) as screen:
-        await screen.run_in_first_tab(visit)
+    with shared_browser.open_session(viewport={"width": 960, "height": 600}) as browser_session:
+        await browser_session.run_in_first_tab(visit)
 
 
-async def test_table_one_shows_bars_only_for_percentages(study, at):
+async def test_table_one_shows_bars_only_for_percentages(study, shared_browser):
     def visit(page):
         study[0].comity("pool", "--describe", "visits", "--columns", "ward,days", "--sites", SOUTH)
         enter(page, study[0])
@@ -153,8 +153,8 @@ async def test_table_one_shows_bars_only_for_percentages(study, at):
         assert page.locator("tr:has-text('days, mean (SD)')").locator(".bar").count() == 0
         assert find_accessibility_violations(page) == []
 
-    with at.open_session(viewport={"width": 960, "height": 600}) as screen:
-        await screen.run_in_first_tab(visit)
+    with shared_browser.open_session(viewport={"width": 960, "height": 600}) as browser_session:
+        await browser_session.run_in_first_tab(visit)
 
 
 def test_commands_do_not_report_padded_sizes_or_false_failures(study, notifications, tmp_path):
@@ -162,26 +162,29 @@ def test_commands_do_not_report_padded_sizes_or_false_failures(study, notificati
     sql = TOTAL_SQL.format("visits")
     institute.comity("pool", sql, status=WAITS)
     question = next(entry for entry in north.comity("offer")["questions"] if entry["sql"] == sql)
-    answer = question["answer_asset"]
-    in_study = ("--coalition", "study")
+    response_asset = question["answer_asset"]
+    coalition_option = ("--coalition", "study")
     wait_until_truthy(
         lambda: any(body["page"].endswith(f"#/result/{question['answer']}") for body in notifications)
     )
     assert f"the response to a query from {INSTITUTE}" in north.run_for_output("waiting")
     outputs = [
-        north.run_for_output("release", "show", answer, *person),
-        north.run_for_output("release", "approve", answer, "--yes", *person),
+        north.run_for_output("release", "show", response_asset, *person),
+        north.run_for_output("release", "approve", response_asset, "--yes", *person),
     ]
     assert sql in outputs[0]
     outputs += [
         north.run_for_output("release", "list"),
-        north.run_for_output("why", answer),
+        north.run_for_output("why", response_asset),
         north.run_for_output("why", "visits"),
     ]
     pooled = institute.comity("pool", sql)["version"]
-    outputs += [institute.run_for_output("lineage", "show", pooled), north.run_for_output("usage", *in_study)]
-    untrue = (" 0 rows", "1,048,576", "1048576", "sensor", "failed", "discarded", "agent")
-    assert [(words, output) for output in outputs for words in untrue if words in output] == []
+    outputs += [
+        institute.run_for_output("lineage", "show", pooled),
+        north.run_for_output("usage", *coalition_option),
+    ]
+    misleading_phrases = (" 0 rows", "1,048,576", "1048576", "sensor", "failed", "discarded", "agent")
+    assert [(phrase, output) for output in outputs for phrase in misleading_phrases if phrase in output] == []
 
     summary = north.comity("audit", "--out", tmp_path / "report", "--coalition", "home")
     assert [(other["name"], other["problem"]) for other in summary["other_coalitions"]] == [("study", "")]

@@ -44,56 +44,56 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 HOSTILE = "<img src=x>"
 
 
-def drafted(house: InProcessNode, **changes: Any) -> CoalitionFile:
+def draft_epoch(node: InProcessNode, **changes: Any) -> CoalitionFile:
     """The next epoch with these changes, signed by the member of a house alone."""
-    held = read_coalition_file(house.home.coalition)
-    author = create_signing_context(house.home).load_organization_identity(None, held.coalition)
-    return draft_next_epoch(held, author, int(time.time()), **changes)
+    coalition_file = read_coalition_file(node.home.coalition)
+    author = create_signing_context(node.home).load_organization_identity(None, coalition_file.coalition)
+    return draft_next_epoch(coalition_file, author, int(time.time()), **changes)
 
 
-def propose(house: InProcessNode, file: CoalitionFile) -> str:
+def propose(node: InProcessNode, file: CoalitionFile) -> str:
     """Propose a draft as the command does. Answers with its id."""
-    return submit_draft(create_signing_context(house.home), file, reason="study_grows")["draft"]
+    return submit_draft(create_signing_context(node.home), file, reason="study_grows")["draft"]
 
 
-async def test_proposal_shows_its_changes_and_signers(place, monkeypatch, screen):
-    async with run_members_with_web_ui(place) as houses:
-        north = houses[NORTH]
-        south = houses[SOUTH]
-        newcomer = create_member(place, EAST)
+async def test_proposal_shows_its_changes_and_signers(temp_dir, monkeypatch, browser_session):
+    async with run_members_with_web_ui(temp_dir) as nodes:
+        north = nodes[NORTH]
+        south = nodes[SOUTH]
+        invitee = create_member(temp_dir, EAST)
         file = sign_coalition_file(
-            drafted(north, publishers=(NORTH,), cards=[read_node_card(newcomer)]), newcomer
+            draft_epoch(north, publishers=(NORTH,), cards=[read_node_card(invitee)]), invitee
         )
-        made = await trio.to_thread.run_sync(propose, north, file)
-        await log_in(screen, south)
+        proposal_id = await trio.to_thread.run_sync(propose, north, file)
+        await log_in(browser_session, south)
 
-        def look(page: Page) -> str:
+        def read_proposal(page: Page) -> str:
             navigate_to(page, "Waiting")
             page.get_by_text("Proposed coalition changes").wait_for(timeout=1000 * DEADLINE_S)
             return page.locator("main").inner_text()
 
-        said = await screen.run_in_first_tab(look)
-        assert f"{NORTH} proposes: {EAST} joins" in said
-        assert "; the set of members that can publish reference values changes." in said
-        assert f"Signatures from these invitees do not count toward that number: {EAST}" in said
-        assert "study_grows" in said
-        assert "comity coalition proposals" in said
+        text = await browser_session.run_in_first_tab(read_proposal)
+        assert f"{NORTH} proposes: {EAST} joins" in text
+        assert "; the set of members that can publish reference values changes." in text
+        assert f"Signatures from these invitees do not count toward that number: {EAST}" in text
+        assert "study_grows" in text
+        assert "comity coalition proposals" in text
 
         # A member may run a node that signs free text.
         monkeypatch.setattr(epoch_proposals, "_require_reason_code", lambda _: None)
-        declining = ProposalWithdrawalRequest(made, HOSTILE)
-        await south.call_api(lambda client: client.withdraw_proposal(declining), "operator")
+        withdrawal_request = ProposalWithdrawalRequest(proposal_id, HOSTILE)
+        await south.call_api(lambda client: client.withdraw_proposal(withdrawal_request), "operator")
 
-        def look_again(page: Page) -> str:
+        def reread_proposal(page: Page) -> str:
             page.get_by_text("Declined by").wait_for(timeout=1000 * DEADLINE_S)
             assert page.locator("main img").count() == 0
             return page.locator("main").inner_text()
 
-        said = await screen.run_in_first_tab(look_again)
-        assert f"{SOUTH} ({HOSTILE})" in said
-        assert "Only one of these proposals" not in said
-        await trio.to_thread.run_sync(propose, south, drafted(south, publishers=(NORTH,)))
-        await screen.run_in_first_tab(
+        text = await browser_session.run_in_first_tab(reread_proposal)
+        assert f"{SOUTH} ({HOSTILE})" in text
+        assert "Only one of these proposals" not in text
+        await trio.to_thread.run_sync(propose, south, draft_epoch(south, publishers=(NORTH,)))
+        await browser_session.run_in_first_tab(
             lambda page: page.get_by_text("Only one of these proposals").wait_for(timeout=1000 * DEADLINE_S)
         )
 
@@ -102,17 +102,17 @@ async def test_proposal_shows_its_changes_and_signers(place, monkeypatch, screen
         await materialize_output(
             north, await submit_step(north, build_step_request("patients", purpose="care")), b"p"
         )
-        asked = await submit_step(
+        step = await submit_step(
             south, build_pooled_step_request(inputs=[InputSpec(f"{NORTH}/patients")], purpose="care")
         )
-        left = sign_coalition_file(drafted(north, without=NORTH), south.home)
+        left = sign_coalition_file(draft_epoch(north, without=NORTH), south.home)
         await submit_record(south, left.epochs[-1])
 
-        def against(page: Page) -> str:
-            open_intent(page, asked.intent)
+        def read_warnings(page: Page) -> str:
+            open_intent(page, step.intent)
             page.locator("#warnings", has_text="has left the coalition").wait_for()
             return page.locator("#warnings").inner_text()
 
-        said = await screen.run_in_first_tab(against)
-        assert f"{NORTH} owns an input and must consent to its use, but has left the coalition." in said
-        assert screen.errors == []
+        text = await browser_session.run_in_first_tab(read_warnings)
+        assert f"{NORTH} owns an input and must consent to its use, but has left the coalition." in text
+        assert browser_session.errors == []

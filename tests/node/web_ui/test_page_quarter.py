@@ -60,7 +60,7 @@ def build_own_policy(newsletter):
 
 
 def run_quarter(study, go_back_days):
-    here = study.here
+    harness = study.here
     north = study.north
 
     def derive(asset, transform=lambda rows: rows, source="patients", **options):
@@ -81,8 +81,8 @@ def run_quarter(study, go_back_days):
     first_policy = build_own_policy(
         f'keep = ["ward"]\nkeep_personal = ["contact"]\ndeclared_recipient = "{VENDOR}"'
     )
-    here.create_coalition("home", [north], first_policy, RULES)
-    here.create_coalition(
+    harness.create_coalition("home", [north], first_policy, RULES)
+    harness.create_coalition(
         "study", [north, study.institute], build_policy_toml({"*/released": "open", "*/pooled": "open"})
     )
     approve = create_approver(north, "home")
@@ -110,7 +110,7 @@ def run_quarter(study, go_back_days):
     second_policy = build_own_policy(
         'keep = ["ward", "contact"]\nmask = { "class:personal" = "hidden" }\ndeclared_recipient = "Survey Ltd"'
     )
-    here.change_policy("home", [north], second_policy, RULES)
+    harness.change_policy("home", [north], second_policy, RULES)
     send_newsletter()
     derive("released")
     assert len(study.read()) == len(PATIENTS) - 2
@@ -125,23 +125,23 @@ def north():
     clock = time.time_ns
 
     def go_back_days(days):
-        running = [member for member in members if member.stop]
-        for member in running:
+        running_members = [member for member in members if member.stop]
+        for member in running_members:
             member.stop()
-        patched.setattr(time, "time_ns", lambda: clock() - days * DAY_S * 10**9)
-        patched.setattr(time, "time", lambda: time.time_ns() / 10**9)
-        for member in running:
-            here.start(member)
-        for member in running:
-            here.wait_until_connected(member, "study")
+        patch.setattr(time, "time_ns", lambda: clock() - days * DAY_S * 10**9)
+        patch.setattr(time, "time", lambda: time.time_ns() / 10**9)
+        for member in running_members:
+            harness.start(member)
+        for member in running_members:
+            harness.wait_until_connected(member, "study")
 
-    with run_study_harness() as here:
-        with pytest.MonkeyPatch.context() as patched:
+    with run_study_harness() as harness:
+        with pytest.MonkeyPatch.context() as patch:
             members = []
             go_back_days(80)
-            members += [here.member(NORTH), here.member(INSTITUTE)]
+            members += [harness.member(NORTH), harness.member(INSTITUTE)]
             enable_web_ui(NodeDirectory(members[0].home))
-            run_quarter(SharedStudy(here, *members), go_back_days)
+            run_quarter(SharedStudy(harness, *members), go_back_days)
         yield members[0]
 
 
@@ -206,16 +206,20 @@ def check_exports(page):
 def check_stops(page):
     page.click("#total-stops")
     page.locator("#refused").wait_for()
-    ((_, blocked, cause),), ((_, failed, _),) = (
+    ((_, blocked_text, cause),), ((_, failed, _),) = (
         read_rows(page, "#refused", name) for name in ("feedback", "forecast")
     )
-    assert (blocked.split()[0], cause.split()[0], failed.split()[0]) == ("blocked", "personal_kept", "failed")
+    assert (blocked_text.split()[0], cause.split()[0], failed.split()[0]) == (
+        "blocked",
+        "personal_kept",
+        "failed",
+    )
     assert "ad_audience" in page.inner_text("#refused ul")
-    ((_, waited, cause),) = read_rows(page, "#refused", "newsletter")
-    assert ("gave up waiting" in waited, cause.split()[0]) == (True, "gave_up_waiting")
+    ((_, timeout_text, cause),) = read_rows(page, "#refused", "newsletter")
+    assert ("gave up waiting" in timeout_text, cause.split()[0]) == (True, "gave_up_waiting")
     assert page.locator("#refused tbody tr").count() == 3
     capture(page, "stops")
-    page.evaluate("run => { location.hash = `#/why/${run}` }", waited.split()[-1])
+    page.evaluate("run => { location.hash = `#/why/${run}` }", timeout_text.split()[-1])
     page.locator(".stopped h2", has_text="gave up waiting").wait_for()
 
 
@@ -230,7 +234,7 @@ def check_column_path(page):
     capture(page, "column")
 
 
-async def test_officer_answers_four_questions_within_two_clicks(north, screen):
+async def test_officer_answers_four_questions_within_two_clicks(north, browser_session):
     def visit(page):
         page.goto(north.comity("page")["link"])
         page.locator("#flows").wait_for()
@@ -245,5 +249,5 @@ async def test_officer_answers_four_questions_within_two_clicks(north, screen):
             page.locator("#flows").wait_for()
         assert find_accessibility_violations(page, PHONE_SCREENS) == []
 
-    await screen.run_in_first_tab(visit)
-    assert [error for error in screen.errors if "409" not in error] == []
+    await browser_session.run_in_first_tab(visit)
+    assert [error for error in browser_session.errors if "409" not in error] == []

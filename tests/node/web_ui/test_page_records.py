@@ -94,76 +94,78 @@ pnQUBARATI7GEhOO0dF4VLsh8DZrVx94b+giuDS7eTtB1jRvuA9dYS91BTBRXiBP
 """
 
 
-def vector(kind: str) -> Any:
+def load_vector(kind: str) -> Any:
     return json.loads((VECTORS / f"records/{kind}.json").read_text())
 
 
 @pytest.mark.slow
-async def test_browser_decoding_encoding_and_signing_match_vectors(screen, alone):
+async def test_browser_decoding_encoding_and_signing_match_vectors(browser_session, solo_web_ui_node):
     known = json.loads((VECTORS / "encoding.json").read_text())
     assert len(known["accepted"]) > 30
     assert len(known["rejected"]) > 40
     vectors = [json.loads(path.read_text()) for path in sorted((VECTORS / "records").glob("*.json"))]
     assert len(vectors) > 30
-    signed = [vector(kind) for kind in ("observation", "revocation")]
+    signed = [load_vector(kind) for kind in ("observation", "revocation")]
 
-    def work(page: Page) -> tuple[Any, ...]:
-        wrong = page.evaluate(SPELL, [known["accepted"], known["rejected"]])
+    def run_in_browser(page: Page) -> tuple[Any, ...]:
+        mismatches = page.evaluate(SPELL, [known["accepted"], known["rejected"]])
         return (
-            wrong,
-            [page.evaluate(READ, each) for each in vectors],
+            mismatches,
+            [page.evaluate(READ, vector) for vector in vectors],
             [page.evaluate(SIGN, x) for x in signed],
         )
 
-    await log_in(screen, alone)
-    wrong, read, made = await screen.run_in_first_tab(work)
-    assert wrong == []
+    await log_in(browser_session, solo_web_ui_node)
+    mismatches, read, created_records = await browser_session.run_in_first_tab(run_in_browser)
+    assert mismatches == []
     for actual, expected in zip(read, vectors, strict=True):
         assert actual == {name: expected[name] for name in actual}, expected["kind"]
-    assert made == [{"id": each["id"], "record": each["record"]} for each in signed]
+    assert created_records == [{"id": record["id"], "record": record["record"]} for record in signed]
 
 
 @pytest.mark.slow
-async def test_key_import_accepts_cli_pem_and_rejects_invalid_files(place, screen, alone):
+async def test_key_import_accepts_cli_pem_and_rejects_invalid_files(
+    temp_dir, browser_session, solo_web_ui_node
+):
     """A PEM that a command made is imported, and what is no such file is refused with a sentence."""
-    create_key(place / "own.pem")
-    create_key(place / "locked.pem", passphrase=b"secret")
-    (place / "none.pem").write_text("nothing")
-    (place / "padded.pem").write_text(PADDED)
+    create_key(temp_dir / "own.pem")
+    create_key(temp_dir / "locked.pem", passphrase=b"secret")
+    (temp_dir / "none.pem").write_text("nothing")
+    (temp_dir / "padded.pem").write_text(PADDED)
     # Of another length of key: AES-192 in the place of AES-256.
-    text = (place / "locked.pem").read_text()
+    text = (temp_dir / "locked.pem").read_text()
     der = bytearray(base64.b64decode("".join(text.splitlines()[1:-1])))
-    cipher = der.index(bytes.fromhex("60864801650304012a"))
-    der[cipher + 8] = 0x16
+    cipher_offset = der.index(bytes.fromhex("60864801650304012a"))
+    der[cipher_offset + 8] = 0x16
     lines = base64.encodebytes(bytes(der)).decode()
     other = f"-----BEGIN ENCRYPTED PRIVATE KEY-----\n{lines}-----END ENCRYPTED PRIVATE KEY-----\n"
-    (place / "other.pem").write_text(other)
-    (place / "no.pem").write_text("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
-    expected = json.loads((place / "own.pub.json").read_text())
+    (temp_dir / "other.pem").write_text(other)
+    (temp_dir / "no.pem").write_text("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
+    expected = json.loads((temp_dir / "own.pub.json").read_text())
 
-    def imported(page: Page) -> Any:
+    def import_keys(page: Page) -> Any:
         navigate_to(page, "Your key")
 
-        def refused(name: str, passphrase: str, words: str) -> None:
-            import_key(page, place / name, passphrase)
-            page.locator("#outcome", has_text=words).wait_for()
+        def assert_rejected(name: str, passphrase: str, message: str) -> None:
+            import_key(page, temp_dir / name, passphrase)
+            page.locator("#outcome", has_text=message).wait_for()
             assert page.locator("#companion").count() == 0
 
-        refused("locked.pem", "", "Enter its passphrase")
-        refused("locked.pem", "guessed", "The passphrase is incorrect")
-        refused("other.pem", "secret", "an encryption scheme that the web UI does not support")
-        refused("padded.pem", "guess 219", "The passphrase is incorrect")
-        refused("no.pem", "", "does not contain an Ed25519 key")
-        refused("none.pem", "", "does not contain a private key in PEM format")
-        import_key(page, place / "locked.pem", "secret")
-        locked = json.loads(page.locator("#companion").inner_text())
+        assert_rejected("locked.pem", "", "Enter its passphrase")
+        assert_rejected("locked.pem", "guessed", "The passphrase is incorrect")
+        assert_rejected("other.pem", "secret", "an encryption scheme that the web UI does not support")
+        assert_rejected("padded.pem", "guess 219", "The passphrase is incorrect")
+        assert_rejected("no.pem", "", "does not contain an Ed25519 key")
+        assert_rejected("none.pem", "", "does not contain a private key in PEM format")
+        import_key(page, temp_dir / "locked.pem", "secret")
+        encrypted_key_info = json.loads(page.locator("#companion").inner_text())
         page.locator("#forget").click()
         page.locator("#forget-yes").click()
         page.locator("#make").wait_for()
-        import_key(page, place / "own.pem")
-        said = json.loads(page.locator("#companion").inner_text())
+        import_key(page, temp_dir / "own.pem")
+        key_info = json.loads(page.locator("#companion").inner_text())
         # Nobody reads it out again, whatever script runs here.
-        kept = page.evaluate(
+        stored_key = page.evaluate(
             """async () => {
               const opening = indexedDB.open("comity", 1);
               await new Promise((done) => { opening.onsuccess = done; });
@@ -179,29 +181,29 @@ async def test_key_import_accepts_cli_pem_and_rejects_invalid_files(place, scree
         page.locator("#forget").click()
         page.locator("#forget-yes").click()
         page.locator("#make").wait_for()
-        return said, kept, locked
+        return key_info, stored_key, encrypted_key_info
 
-    await log_in(screen, alone)
-    said, kept, locked = await screen.run_in_first_tab(imported)
-    assert said == expected
-    assert locked == json.loads((place / "locked.pub.json").read_text())
-    assert kept == [False, "InvalidAccessError"]
+    await log_in(browser_session, solo_web_ui_node)
+    key_info, stored_key, encrypted_key_info = await browser_session.run_in_first_tab(import_keys)
+    assert key_info == expected
+    assert encrypted_key_info == json.loads((temp_dir / "locked.pub.json").read_text())
+    assert stored_key == [False, "InvalidAccessError"]
 
 
 def test_approval_view_shows_every_intent_field() -> None:
     """What is added to an intent is added to what an approver is shown."""
     text = (Path(page_views.__file__).parent / "static/approve.js").read_text()
     listed = dict(re.findall(r'^  (\w+): "([a-z_ ]+)",$', text, re.MULTILINE))
-    forms: dict[str, type[msgspec.Struct]] = {
+    structs: dict[str, type[msgspec.Struct]] = {
         "body": Intent,
         "class": PartitionGroup,
         "item": OutputPartition,
         "code": CodeReference,
         "run": RunReference,
     }
-    assert listed.keys() == forms.keys()
-    for name, form in forms.items():
-        fields = {field.name for field in msgspec.structs.fields(form)} - {"critical"}
+    assert listed.keys() == structs.keys()
+    for name, struct in structs.items():
+        fields = {field.name for field in msgspec.structs.fields(struct)} - {"critical"}
         assert set(listed[name].split()) == fields, name
         # Named is not yet shown: each is used, but for the salt, which says nothing.
         for field in fields - {"salt"}:

@@ -72,30 +72,30 @@ class Clinic:
         store = comity.Files(self.place / "own", exchange=exchange, publish=["visits"])
         table = pd.DataFrame(rows, columns=["patient", "ward", "note"] if name == "visits" else ["patient"])
 
-        def made() -> None:
+        def write_table() -> None:
             output = comity.Asset(name, subject="patient")
             home = self.north.home.path
             with comity.step(outputs=[output], purpose="care", store=store, home=home) as step:
                 step.write(name, table)
 
-        await trio.to_thread.run_sync(made)
+        await trio.to_thread.run_sync(write_table)
 
-    async def type(self, *words: object, status: int = 0) -> CommandResult:
-        return await run_cli(self.north, *words, status=status)
+    async def type(self, *arguments: object, status: int = 0) -> CommandResult:
+        return await run_cli(self.north, *arguments, status=status)
 
-    async def show(self, *words: object, status: int = 0) -> CommandResult:
-        own = ("--key", self.place / "dpo.pem", "--credential", self.credential)
-        return await self.type("release", "show", *words, *own, status=status)
+    async def show(self, *arguments: object, status: int = 0) -> CommandResult:
+        key_options = ("--key", self.place / "dpo.pem", "--credential", self.credential)
+        return await self.type("release", "show", *arguments, *key_options, status=status)
 
-    async def holder(self, name: str, house: InProcessNode, **changes: Any) -> SigningIdentity:
+    async def holder(self, name: str, node: InProcessNode, **changes: Any) -> SigningIdentity:
         create_key(key := self.place / f"{name}.pem")
-        wish = CredentialOptions(
+        options = CredentialOptions(
             name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
         )
-        record, _ = sign_credential(create_signing_context(house.home), replace(wish, **changes))
-        for recipient in (house, self.north):
+        record, _ = sign_credential(create_signing_context(node.home), replace(options, **changes))
+        for recipient in (node, self.north):
             await submit_record(recipient, record)
-        return create_signing_context(house.home).load_holder_identity(key, record)
+        return create_signing_context(node.home).load_holder_identity(key, record)
 
     async def refusal(self, record: SignedRecord | bytes) -> str:
         data = record if isinstance(record, bytes) else record.to_bytes()
@@ -105,32 +105,38 @@ class Clinic:
 
 
 @asynccontextmanager
-async def clinic(place: Path, *data: str) -> AsyncGenerator[Clinic]:
-    homes = create_coalition(place, (NORTH, SOUTH), policy=POLICY)
-    enable_web_ui(homes[NORTH], results_data=data)
-    async with run_connected_nodes(homes) as houses:
-        await publish_automation_credential(houses[NORTH])
-        made = Clinic(
-            place,
-            houses[NORTH],
-            houses[SOUTH],
-            await create_approver(houses[NORTH], place / "dpo.pem", OFFICER),
+async def run_clinic(directory: Path, *data: str) -> AsyncGenerator[Clinic]:
+    node_dirs = create_coalition(directory, (NORTH, SOUTH), policy=POLICY)
+    enable_web_ui(node_dirs[NORTH], results_data=data)
+    async with run_connected_nodes(node_dirs) as nodes:
+        await publish_automation_credential(nodes[NORTH])
+        clinic = Clinic(
+            directory,
+            nodes[NORTH],
+            nodes[SOUTH],
+            await create_approver(nodes[NORTH], directory / "dpo.pem", OFFICER),
         )
-        await made.make("withdrawals", [9])
-        await made.make("visits", FIRST)
-        yield made
+        await clinic.make("withdrawals", [9])
+        await clinic.make("visits", FIRST)
+        yield clinic
 
 
-def request(author: SigningIdentity, result: Any, late_s: int = 0, **changes: Any) -> SignedRecord:
+def build_preview_request(
+    author: SigningIdentity, result: Any, late_s: int = 0, **changes: Any
+) -> SignedRecord:
     body = {
         "claim": PREVIEW_CLAIM,
         "shown": bytes.fromhex(result["digest"]),
         "parameters": {"n": secrets.token_hex()},
     }
     version = bytes.fromhex(result["version"])
-    at = int(time.time()) - late_s
+    timestamp = int(time.time()) - late_s
     return author.create_record(
-        "observation", Observation(NO_SALT, **body | changes), at, subject=(version,), outcome="observed"
+        "observation",
+        Observation(NO_SALT, **body | changes),
+        timestamp,
+        subject=(version,),
+        outcome="observed",
     )
 
 
@@ -140,64 +146,64 @@ def open_result(page: Page, version: str) -> str:
     return page.locator("main").inner_text()
 
 
-def with_key(page: Page, place: Path, version: str) -> str:
+def import_key_and_open_result(page: Page, directory: Path, version: str) -> str:
     navigate_to(page, "Your key")
-    import_key(page, place / "dpo.pem")
+    import_key(page, directory / "dpo.pem")
     page.locator("#companion").wait_for(state="attached")
     return open_result(page, version)
 
 
-def answer(page: Page, button: str, then: str, reason: str = "") -> None:
+def submit_review(page: Page, button: str, expected_text: str, reason: str = "") -> None:
     page.locator("button", has_text=button).click()
     if reason:
         page.locator("#reason").fill(reason)
     if button != "Withdraw":
         page.locator("#sign").click()
-    page.locator(".labelled", has_text=then).wait_for()
+    page.locator(".labelled", has_text=expected_text).wait_for()
 
 
-def cells(page: Page, part: str) -> list[list[str]]:
+def read_cells(page: Page, part: str) -> list[list[str]]:
     rows = page.locator(f"#table-{part} tbody tr")
     return list(rows.evaluate_all("all => all.map((row) => [...row.cells].map((cell) => cell.textContent))"))
 
 
-async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(place, screen):
-    async with clinic(place, str(place / "own")) as here:
-        first = (await here.type("release", "show", "visits", "--json")).json
+async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(temp_dir, browser_session):
+    async with run_clinic(temp_dir, str(temp_dir / "own")) as clinic:
+        first = (await clinic.type("release", "show", "visits", "--json")).json
         assert first["parts"] == []
-        assert TOTALS in " ".join((await here.type("release", "show", "visits")).output.split())
-        await log_in(screen, here.north)
-        assert "does not have the required credential" in await screen.run_in_first_tab(
+        assert TOTALS in " ".join((await clinic.type("release", "show", "visits")).output.split())
+        await log_in(browser_session, clinic.north)
+        assert "does not have the required credential" in await browser_session.run_in_first_tab(
             lambda page: open_result(page, first["version"])
         )
 
-        def answers(page: Page) -> None:
-            facts = with_key(page, place, first["version"])
+        def review_result(page: Page) -> None:
+            facts = import_key_and_open_result(page, temp_dir, first["version"])
             assert f"{SOUTH} will receive a copy after approval" in facts
             assert TOTALS in facts
-            answer(page, "Decline", "declined it", "too early")
-            answer(page, "Withdraw", "will receive a copy after")
-            answer(page, "Approve", "which has been approved")
+            submit_review(page, "Decline", "declined it", "too early")
+            submit_review(page, "Withdraw", "will receive a copy after")
+            submit_review(page, "Approve", "which has been approved")
 
-        await screen.run_in_first_tab(answers)
+        await browser_session.run_in_first_tab(review_result)
         copy = ReleaseRequest(first["version"], SOUTH, copying=True)
-        assert (await here.north.call_api(lambda client: client.check_release(copy))).allowed
-        await here.make("visits", SECOND)
-        second = (await here.show("visits", "--json")).json
-        parts = {each["name"]: each for each in second["parts"]}
+        assert (await clinic.north.call_api(lambda client: client.check_release(copy))).allowed
+        await clinic.make("visits", SECOND)
+        second = (await clinic.show("visits", "--json")).json
+        parts = {part["name"]: part for part in second["parts"]}
         assert parts["changes"]["counts"] == {"added": 2, "removed": 1}
         assert parts["changes"]["rows"][0] == ["3", "south", HOSTILE]
 
-        def looks(page: Page) -> str:
+        def read_result(page: Page) -> str:
             navigate_to(page, "Waiting")
             page.locator("main h2", has_text="created version 2 of").wait_for()
             open_result(page, second["version"])
             page.locator("h1 + .labelled", has_text="Version 2").wait_for()
             page.locator("#look").click()
             page.locator("#part-0").wait_for()
-            assert cells(page, "columns")[1][::2] == ["ward", "quasi_identifier"]
-            assert cells(page, "groups") == [["1", "2", "south"], ["2", "2", "north"]]
-            assert cells(page, "rows")[2:] == [
+            assert read_cells(page, "columns")[1][::2] == ["ward", "quasi_identifier"]
+            assert read_cells(page, "groups") == [["1", "2", "south"], ["2", "2", "north"]]
+            assert read_cells(page, "rows")[2:] == [
                 ["3", "south", HOSTILE.replace("\x1b", "\\u{1b}")],
                 [str(2**62 + 1), "north", "canary-7f3a"],
             ]
@@ -205,55 +211,69 @@ async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(p
             assert find_accessibility_violations(page) == []
             return page.locator("main").inner_text()
 
-        shown = await screen.run_in_first_tab(looks)
-        printed = (await here.show(second["version"][:12])).output
-        assert "left since" not in shown + printed + str(second)
+        page_text = await browser_session.run_in_first_tab(read_result)
+        cli_output = (await clinic.show(second["version"][:12])).output
+        assert "left since" not in page_text + cli_output + str(second)
         assert all(
-            each in printed for each in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
+            phrase in cli_output
+            for phrase in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
         )
-        assert (await here.type("uses", "visits")).output.count("person/dpo viewed the rows") == 3
-        await only_the_officer_gets_rows(here, second)
-        stored = b"".join(each.read_bytes() for each in here.north.home.path.rglob("*") if each.is_file())
+        assert (await clinic.type("uses", "visits")).output.count("person/dpo viewed the rows") == 3
+        await assert_only_officer_gets_rows(clinic, second)
+        stored = b"".join(path.read_bytes() for path in clinic.north.home.path.rglob("*") if path.is_file())
         assert b"canary-7f3a" not in stored
 
-        await here.make("withdrawals", [9, 3])
-        assert "the list withdrawals has changed" in (await here.show("visits", status=1)).errors
-        await screen.run_in_first_tab(lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))"))
-        await screen.run_in_first_tab(
+        await clinic.make("withdrawals", [9, 3])
+        assert "the list withdrawals has changed" in (await clinic.show("visits", status=1)).errors
+        await browser_session.run_in_first_tab(
+            lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))")
+        )
+        await browser_session.run_in_first_tab(
             lambda page: page.locator("#no-look", has_text="has changed").wait_for()
         )
         assert (
-            await screen.run_in_first_tab(lambda page: page.locator("main table, main button").count()) == 0
+            await browser_session.run_in_first_tab(
+                lambda page: page.locator("main table, main button").count()
+            )
+            == 0
         )
-        assert screen.errors == []
+        assert browser_session.errors == []
 
 
-async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
-    north = here.north
-    before = (await here.type("uses", "visits", "--json")).json["looks"]
+async def assert_only_officer_gets_rows(clinic: Clinic, result: Any) -> None:
+    north = clinic.north
+    before = (await clinic.type("uses", "visits", "--json")).json["looks"]
     others = [
-        await here.holder("partner", here.south),
-        await here.holder("agent", north, kind="agent"),
-        await here.holder("steward", north, classes=("data-steward",)),
-        await here.holder("elsewhere", north, assets=("*/withdrawals",)),
-        await here.holder("reader", north, actions=("materialize",)),
+        await clinic.holder("partner", clinic.south),
+        await clinic.holder("agent", north, kind="agent"),
+        await clinic.holder("steward", north, classes=("data-steward",)),
+        await clinic.holder("elsewhere", north, assets=("*/withdrawals",)),
+        await clinic.holder("reader", north, actions=("materialize",)),
     ]
     organization = create_signing_context(north.home).load_organization_identity(None, others[0].coalition)
     for author in (*others, organization):
-        assert "who can approve this result can view its rows" in await here.refusal(request(author, result))
-    officer = await here.holder("deputy", north)
-    good = request(officer, result)
-    assert "Cannot verify the preview request" in await here.refusal(
-        good.to_bytes().replace(good.signatures[0].value, bytes(64))
+        assert "who can approve this result can view its rows" in await clinic.refusal(
+            build_preview_request(author, result)
+        )
+    officer = await clinic.holder("deputy", north)
+    valid_request = build_preview_request(officer, result)
+    assert "Cannot verify the preview request" in await clinic.refusal(
+        valid_request.to_bytes().replace(valid_request.signatures[0].value, bytes(64))
     )
-    assert "not a request to preview" in await here.refusal(request(officer, result, claim="approval"))
-    assert "does not match the version" in await here.refusal(request(officer, result, shown=bytes(32)))
-    assert "node's clock" in await here.refusal(request(officer, result, REQUEST_AGE_S_MAX + 1))
+    assert "not a request to preview" in await clinic.refusal(
+        build_preview_request(officer, result, claim="approval")
+    )
+    assert "does not match the version" in await clinic.refusal(
+        build_preview_request(officer, result, shown=bytes(32))
+    )
+    assert "node's clock" in await clinic.refusal(
+        build_preview_request(officer, result, REQUEST_AGE_S_MAX + 1)
+    )
     with pytest.raises(NodeError, match="only when the rows are displayed"):
-        await submit_record(north, good)
-    assert (await here.type("uses", "visits", "--json")).json["looks"] == before
-    assert await north.call_api(lambda client: client.preview_result(good.to_bytes()), "operator")
-    assert "already used" in await here.refusal(good)
+        await submit_record(north, valid_request)
+    assert (await clinic.type("uses", "visits", "--json")).json["looks"] == before
+    assert await north.call_api(lambda client: client.preview_result(valid_request.to_bytes()), "operator")
+    assert "already used" in await clinic.refusal(valid_request)
     revoked = Revocation(NO_SALT, reason="withdrawn")
     await submit_record(
         north,
@@ -261,25 +281,29 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
             "revocation", revoked, int(time.time()), subject=(officer.authority or b"",)
         ),
     )
-    assert "who can approve this result can view its rows" in await here.refusal(request(officer, result))
+    assert "who can approve this result can view its rows" in await clinic.refusal(
+        build_preview_request(officer, result)
+    )
 
 
-async def test_without_runner_shows_metadata_and_setup_hint(place: Path, at: SharedBrowser) -> None:
-    async with clinic(place) as here:
-        said = await here.show("visits", status=1)
-        assert 'data = ["DATA DIRECTORY"]' in said.errors
-        assert all(each in said.output for each in ("3 rows", "quasi_identifier", "withdrawals"))
-        version = (await here.type("release", "show", "visits", "--json")).json["version"]
-        with at.open_session() as screen:
-            await log_in(screen, here.north)
-            assert "not set up to display rows" in await screen.run_in_first_tab(
-                lambda page: with_key(page, place, version)
+async def test_without_runner_shows_metadata_and_setup_hint(
+    temp_dir: Path, shared_browser: SharedBrowser
+) -> None:
+    async with run_clinic(temp_dir) as clinic:
+        show_result = await clinic.show("visits", status=1)
+        assert 'data = ["DATA DIRECTORY"]' in show_result.errors
+        assert all(phrase in show_result.output for phrase in ("3 rows", "quasi_identifier", "withdrawals"))
+        version = (await clinic.type("release", "show", "visits", "--json")).json["version"]
+        with shared_browser.open_session() as browser_session:
+            await log_in(browser_session, clinic.north)
+            assert "not set up to display rows" in await browser_session.run_in_first_tab(
+                lambda page: import_key_and_open_result(page, temp_dir, version)
             )
-        with at.open_session() as screen:
-            await log_in(screen, here.north, "reader")
-            assert "session is read-only" in await screen.run_in_first_tab(
-                lambda page: with_key(page, place, version)
+        with shared_browser.open_session() as browser_session:
+            await log_in(browser_session, clinic.north, "reader")
+            assert "session is read-only" in await browser_session.run_in_first_tab(
+                lambda page: import_key_and_open_result(page, temp_dir, version)
             )
-        await here.type("verification", "publish", version, "--failed", "--check", "wrong")
-        assert "it is no longer valid" in (await here.show(version, status=1)).errors
-        assert (await here.type("uses", "visits", "--json")).json["looks"] == []
+        await clinic.type("verification", "publish", version, "--failed", "--check", "wrong")
+        assert "it is no longer valid" in (await clinic.show(version, status=1)).errors
+        assert (await clinic.type("uses", "visits", "--json")).json["looks"] == []

@@ -18,16 +18,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
 async def test_html_report_is_self_contained_fits_page_and_has_no_scripts(
-    place: Path, tmp_path: Path, at
+    temp_dir: Path, tmp_path: Path, shared_browser
 ) -> None:
-    async with run_audit_scenario(place) as m:
+    async with run_audit_scenario(temp_dir) as m:
         folder, _ = await m.generate_report("--names", "--template", "gdpr-30")
         plain, _ = await m.generate_report()
-    pictures = Path(os.environ.get("COMITY_PICTURES") or tmp_path)
-    asked = []
+    screenshot_dir = Path(os.environ.get("COMITY_PICTURES") or tmp_path)
+    requests = []
 
-    def look(page) -> None:
-        page.on("request", lambda request: asked.append(request.url))
+    def inspect_report(page) -> None:
+        page.on("request", lambda request: requests.append(request.url))
         page.goto((folder / "report.html").as_uri())
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
         assert page.locator("script").count() == 0
@@ -38,10 +38,10 @@ async def test_html_report_is_self_contained_fits_page_and_has_no_scripts(
         page.goto((plain / "report.html").as_uri())
         assert page.evaluate("document.querySelector('header').getBoundingClientRect().bottom < innerHeight")
         for name, top in (("totals", 0), ("decisions", page.locator("h2").last.bounding_box()["y"] - 10)):
-            file = pictures / f"audit-{name}.png"
+            file = screenshot_dir / f"audit-{name}.png"
             page.screenshot(path=file, full_page=True, clip={"x": 0, "y": top, "width": 900, "height": 1_000})
             Image.open(file).convert("RGB").quantize(256, Image.Quantize.FASTOCTREE).save(file, optimize=True)
 
-    with at.open_session(viewport={"width": 900, "height": 600}) as screen:
-        await screen.run_in_first_tab(look)
-    assert (len(asked), screen.errors) == (2, [])
+    with shared_browser.open_session(viewport={"width": 900, "height": 600}) as browser_session:
+        await browser_session.run_in_first_tab(inspect_report)
+    assert (len(requests), browser_session.errors) == (2, [])

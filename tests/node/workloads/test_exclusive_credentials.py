@@ -73,10 +73,10 @@ class Callers:
 
 
 @pytest.fixture
-async def run_with_callers(place):
+async def run_with_callers(temp_dir):
     with run_workload_issuer() as issuer:
-        async with run_worker_host(place) as host:
-            yield lambda test: trio.to_thread.run_sync(lambda: test(Callers(host.house.home.path, issuer)))
+        async with run_worker_host(temp_dir) as host:
+            yield lambda test: trio.to_thread.run_sync(lambda: test(Callers(host.node.home.path, issuer)))
 
 
 def get_error_code(call, *arguments):
@@ -87,19 +87,19 @@ def get_error_code(call, *arguments):
 
 async def test_workload_credential_is_never_the_default_and_cannot_be_named(run_with_callers):
     def check(callers):
-        own, *others = [callers.get_intent(client) for client in (callers.prod, *callers.others)]
-        assert own["requester"] == f"spiffe://{NORTH}/trusted-workload/prod"
+        own_intent, *others = [callers.get_intent(client) for client in (callers.prod, *callers.others)]
+        assert own_intent["requester"] == f"spiffe://{NORTH}/trusted-workload/prod"
         assert [intent["requester"].rpartition("/")[2] for intent in others] == ["n1", "n1", "staging"]
         as_default = build_step_request("plain/b", credential=others[0]["credential"])
         assert get_error_code(callers.prod.submit_step, as_default) == "outside_of_token"
 
-        as_prod = build_step_request("plain/b", credential=own["credential"])
+        as_prod = build_step_request("plain/b", credential=own_intent["credential"])
         assert callers.prod.submit_step(as_prod).outcome == "execute"
         callers.run("worker", "revoke", "prod")
         assert get_error_code(callers.prod.submit_step, as_prod) == "token_wrong"
         for client in callers.others:
             assert get_error_code(client.submit_step, as_prod) == "outside_of_token"
-            (step,) = client.submit_launch(replace(LAUNCH, credential=own["credential"])).steps
+            (step,) = client.submit_launch(replace(LAUNCH, credential=own_intent["credential"])).steps
             assert (step.intent, step.outcome) == ("", "refuse")
 
     await run_with_callers(check)
@@ -130,23 +130,23 @@ async def test_no_other_caller_can_use_a_workloads_intent(run_with_callers):
 
 async def test_launcher_can_only_manage_its_own_launches(run_with_callers):
     def check(callers):
-        (held,) = callers.launcher.submit_launch(LAUNCH).steps
-        assert callers.prod.get_step(held.intent).outcome == "defer"
+        (held_step,) = callers.launcher.submit_launch(LAUNCH).steps
+        assert callers.prod.get_step(held_step.intent).outcome == "defer"
         for client in callers.others:
             assert client.list_held_runs() == []
             assert client.get_run_statuses(RunStatusRequest(["run-1"]))[0].standing == "unknown"
             assert get_error_code(client.abandon_run, AbandonRunRequest("run-1")) == "outside_of_token"
             assert get_error_code(client.submit_launch, LAUNCH) == "outside_of_token"
-        assert callers.launcher.abandon_run(AbandonRunRequest("run-1")).withdrawn == [held.intent]
+        assert callers.launcher.abandon_run(AbandonRunRequest("run-1")).withdrawn == [held_step.intent]
 
         paths = build_api_document()["paths"]
         assert paths.keys() > LAUNCHER_PATHS
         for path in paths.keys() - LAUNCHER_PATHS:
             for method in paths[path]:
-                url = re.sub(r"{.*?}", held.intent, path)
+                url = re.sub(r"{.*?}", held_step.intent, path)
                 code = get_error_code(callers.launcher._request_bytes, method.upper(), url, b"{}")
                 assert code in ("role_forbidden", "not_found", "method_not_allowed"), path
-        assert get_error_code(callers.launcher.get_step, held.intent) == "role_forbidden"
+        assert get_error_code(callers.launcher.get_step, held_step.intent) == "role_forbidden"
 
     await run_with_callers(check)
 

@@ -151,8 +151,8 @@ async def test_rejects_deleted_finished_and_debugged_pods_once_the_cache_expires
     Pod(api, name=recreated.name).report()
     terminating.delete(120)
     finished.report("Succeeded")
-    debug = {"spec": {"ephemeralContainers": [{"name": "debug", "image": "shell"}]}}
-    api.request("PATCH", f"{PODS}/{debugged.name}/ephemeralcontainers", debug)
+    debug_patch = {"spec": {"ephemeralContainers": [{"name": "debug", "image": "shell"}]}}
+    api.request("PATCH", f"{PODS}/{debugged.name}/ephemeralcontainers", debug_patch)
     assert await verifier.check(deleted.token) == IMAGE
 
     verifier.clock.advance(CACHE_S)
@@ -169,19 +169,19 @@ async def test_reports_missing_permission_to_read_pods(api):
     assert "permission to get pods in the namespace dagster" in result
 
 
-async def test_pod_submits_a_step_after_one_trust_command(api, place):
+async def test_pod_submits_a_step_after_one_trust_command(api, temp_dir):
     def trust_and_submit(home):
-        trusted = run_comity(
+        trust_result = run_comity(
             *("worker", "trust", "prod", "--issuer", ISSUER, "--subject", SUBJECT, "--image", IMAGE),
             *("--api-server", api.url, "--api-token-file", api.directory / "node", "--ca-file", api.ca_file),
             *("--class", "data-steward", "--asset", "**", "--home", home, "--json"),
         )
-        (place / "token").write_text(Pod(api).report().token)
-        access = replace(read_worker_access(trusted.json["variables"]), token=f"file:{place}/token")
+        (temp_dir / "token").write_text(Pod(api).report().token)
+        access = replace(read_worker_access(trust_result.json["variables"]), token=f"file:{temp_dir}/token")
         return NodeClient.from_worker_access(access).submit_step(build_step_request("plain/a"))
 
-    async with run_worker_host(place) as host:
-        assert (await trio.to_thread.run_sync(trust_and_submit, host.house.home.path)).outcome == "execute"
+    async with run_worker_host(temp_dir) as host:
+        assert (await trio.to_thread.run_sync(trust_and_submit, host.node.home.path)).outcome == "execute"
 
 
 async def test_survives_an_outage_and_picks_up_a_rotated_key(api):

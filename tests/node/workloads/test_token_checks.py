@@ -69,7 +69,7 @@ async def test_identifies_workload_and_launcher(verifier):
 async def test_rejects_each_invalid_token_with_its_reason(verifier):
     header, claims, signature = verifier.issue().split(".")
     other_claims = verifier.issue(jti="other").split(".")[1]
-    symmetric = jwt.encode({"alg": "HS256"}, {}, jwk.OctKey.generate_key()).split(".")
+    symmetric_token_parts = jwt.encode({"alg": "HS256"}, {}, jwk.OctKey.generate_key()).split(".")
     for token, reason in (
         (verifier.issue(aud=AUDIENCE + "0"), "wrong audience"),
         (verifier.issue(aud=[]), "wrong audience"),
@@ -81,7 +81,7 @@ async def test_rejects_each_invalid_token_with_its_reason(verifier):
         (f"{encode_part({'alg': 'none'})}.{claims}.", "unsigned"),
         (f"{header}.{claims}.", "unsigned"),
         (f"{header}.{other_claims}.{signature}", "signature is invalid"),
-        (f"{symmetric[0]}.{claims}.{symmetric[2]}", "'HS256' is not supported"),
+        (f"{symmetric_token_parts[0]}.{claims}.{symmetric_token_parts[2]}", "'HS256' is not supported"),
         ("a.b.c", "not a valid OpenID Connect token"),
     ):
         assert reason in await verifier.reject(token)
@@ -101,8 +101,8 @@ async def test_accepts_header_with_certificate_chain_up_to_the_token_limit(verif
 async def test_never_contacts_an_issuer_that_is_not_configured(verifier):
     with run_workload_issuer() as other:
         assert "trusts no workload from" in await verifier.reject(other.issue(JOB_SUBJECT, AUDIENCE))
-        foreign = other.issue(JOB_SUBJECT, AUDIENCE, iss=verifier.issuer.url)
-        assert "not signed with any current key" in await verifier.reject(foreign)
+        foreign_token = other.issue(JOB_SUBJECT, AUDIENCE, iss=verifier.issuer.url)
+        assert "not signed with any current key" in await verifier.reject(foreign_token)
         assert other.requests == []
 
 
@@ -111,9 +111,9 @@ async def test_damaged_tokens_are_always_rejected_cleanly(verifier):
     token = verifier.issue()
     for _ in range(500):
         index = rng.randrange(len(token) - 2)
-        damaged = token[:index] + rng.choice(("", "..", "\xff", "AAAA", "{", "=")) + token[index + 1 :]
+        damaged_token = token[:index] + rng.choice(("", "..", "\xff", "AAAA", "{", "=")) + token[index + 1 :]
         with pytest.raises(RequestRefusedError):
-            await verifier.accept(damaged)
+            await verifier.accept(damaged_token)
 
 
 async def test_follows_key_rotation_without_flooding_the_issuer(verifier):
@@ -155,13 +155,13 @@ def test_overlap_check_agrees_with_matching():
         ]
 
     subjects = list_strings("[?", 6)
-    matched = {
+    matches = {
         pattern: {subject for subject in subjects if matches_subject(pattern, subject)}
         for pattern in list_strings("[?*", 4)
     }
-    assert matched["?["] == {"?["}
-    for first, second in itertools.product(matched, repeat=2):
-        assert has_common_subject(first, second) == bool(matched[first] & matched[second]), (first, second)
+    assert matches["?["] == {"?["}
+    for first, second in itertools.product(matches, repeat=2):
+        assert has_common_subject(first, second) == bool(matches[first] & matches[second]), (first, second)
 
 
 def test_job_token_is_reused_until_shortly_before_it_expires(verifier, monkeypatch):
@@ -179,11 +179,11 @@ def test_job_token_is_reused_until_shortly_before_it_expires(verifier, monkeypat
 
     issuer.is_down = False
     issuer.lifetime_s = 30
-    expiring = resolve_token(f"github:{AUDIENCE}")
+    expiring_token = resolve_token(f"github:{AUDIENCE}")
     issuer.lifetime_s = 300
-    renewed = resolve_token(f"github:{AUDIENCE}")
-    assert expiring != renewed == resolve_token(f"github:{AUDIENCE}")
-    assert trio.run(verifier.accept, renewed).subject == JOB_SUBJECT
+    renewed_token = resolve_token(f"github:{AUDIENCE}")
+    assert expiring_token != renewed_token == resolve_token(f"github:{AUDIENCE}")
+    assert trio.run(verifier.accept, renewed_token).subject == JOB_SUBJECT
 
 
 @pytest.mark.parametrize(

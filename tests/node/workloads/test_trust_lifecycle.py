@@ -102,8 +102,10 @@ def test_recipe_admits_only_the_workload_in_own_and_shared_policies(harness, nor
     assert get_credentials(north)["home"] == before
     assert "workload prod" not in run_doctor(north)
     assert (submit(north, workload, "shared").outcome, north.step("shared").outcome) == ("execute", "refuse")
-    own = [row["assets"] for row in north.reader("study").list_credentials() if row["member"] == NORTH]
-    assert own == [[f"{NORTH}/**"]] * 2
+    credential_assets = [
+        row["assets"] for row in north.reader("study").list_credentials() if row["member"] == NORTH
+    ]
+    assert credential_assets == [[f"{NORTH}/**"]] * 2
 
 
 def test_coalition_with_an_older_taxonomy(harness, north, workload, monkeypatch):
@@ -218,17 +220,17 @@ def test_workload_without_credential_cannot_attach_another_intent_to_its_own(har
         return start(asset, run=asset, ticket=base64.b64encode(file.read_bytes()).decode())
 
     # Intent IDs are random, so several pairs are needed to cover both orders.
-    own = start("own")
+    own_request = start("own")
     others = [start_as_person(f"other_{number}") for number in range(6)]
     north.comity("credential", "revoke", get_credentials(north)["home"]["credential"])
     for other in others:
-        with pytest.raises(NodeError) as mixed:
-            client.record_materialization(replace(own, also=[other]))
-        assert mixed.value.code == "credential_missing"
+        with pytest.raises(NodeError) as mixed_error:
+            client.record_materialization(replace(own_request, also=[other]))
+        assert mixed_error.value.code == "credential_missing"
     # The workload's own intent passes the scope check, and is refused because the revocation invalidates its permit.
-    with pytest.raises(NodeError) as alone:
-        client.record_materialization(own)
-    assert alone.value.code == "adverse_held"
+    with pytest.raises(NodeError) as single_error:
+        client.record_materialization(own_request)
+    assert single_error.value.code == "adverse_held"
 
 
 def test_default_and_workload_credentials_are_independent(north, workload, clock):

@@ -82,9 +82,16 @@ def test_invalid_settings_change_nothing(home, issuer, offline):
     trust(home, *valid, "--subject", "repo:clinic/*", "--launcher", DAEMON, name="other")
     run_comity("worker", "issue", "etl", "--asset", "**", "--home", home.path)
     before = read_files()
-    broad = ("*", "repo:*", "repo:acme*", "repo:*/etl:*", "environment:prod:*", "system:serviceaccount:*:x")
+    broad_subjects = (
+        "*",
+        "repo:*",
+        "repo:acme*",
+        "repo:*/etl:*",
+        "environment:prod:*",
+        "system:serviceaccount:*:x",
+    )
     for option, value, message in (
-        *(("--subject", pattern, "other people's") for pattern in broad),
+        *(("--subject", pattern, "other people's") for pattern in broad_subjects),
         ("--launcher", "*", "other people's"),
         ("--launcher", "two\nlines", "Invalid subject"),
         ("--launcher", RUNS, "in the workload prod"),
@@ -125,8 +132,8 @@ def test_update_keeps_omitted_options_and_needs_no_organization_key(home, issuer
     assert updated["credentials"] == first.json["credentials"]
     assert "--image requires" in trust(home, "--issuer", f"{issuer.url}/other", status=2).errors
     assert "organization key" in trust(home, "--class", "agent", status=2).errors
-    cleared = trust(home, "--any-image", "--no-launchers").json["trust"]
-    assert cleared == updated["trust"] | {"images": [], "launchers": []}
+    cleared_trust = trust(home, "--any-image", "--no-launchers").json["trust"]
+    assert cleared_trust == updated["trust"] | {"images": [], "launchers": []}
 
 
 @pytest.mark.parametrize("new_terms", [(), ("--days", 30)])

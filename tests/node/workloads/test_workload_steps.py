@@ -85,8 +85,8 @@ def test_step_waits_for_the_platform_to_renew_an_expired_token(north, monkeypatc
             assert (raised.value.codes, raised.value.retryable) == (["workload_unverified"], True)
 
             monkeypatch.setenv("COMITY_OUTAGE_WAIT_S", "60")
-            literal = {"COMITY_TOKEN": workload.get_token_file().read_text()}
-            with override_environment(literal), pytest.raises(comity.StepRefused):
+            token_environment = {"COMITY_TOKEN": workload.get_token_file().read_text()}
+            with override_environment(token_environment), pytest.raises(comity.StepRefused):
                 run_python_step()
 
             monkeypatch.setattr(RetryingClient, "warn", lambda *_: workload.rotate_tokens())
@@ -103,11 +103,11 @@ def test_manual_trusts_an_issuer_with_a_private_ca(north, tmp_path):
         del options["--ca-file"]
         command = (*arguments[:3], *(f"{name}={value}" for name, value in options.items()))
         assert "CERTIFICATE_VERIFY_FAILED" in north.comity(*command)["warnings"][0]
-        trusted = north.comity(*command, "--ca-file", issuer.ca_file)
-        assert trusted["warnings"] == []
+        trust_result = north.comity(*command, "--ca-file", issuer.ca_file)
+        assert trust_result["warnings"] == []
 
         Path("token").write_text(issuer.issue(options["--subject"], options["--audience"]))
-        with override_environment(trusted["variables"] | {"COMITY_TOKEN": f"file:{tmp_path}/token"}):
+        with override_environment(trust_result["variables"] | {"COMITY_TOKEN": f"file:{tmp_path}/token"}):
             assert "active credential" in run_comity(*check.splitlines()[-1].split()[1:]).output
             run_python_step()
     assert options["--subject"] in north.run_for_output("why", "visits")

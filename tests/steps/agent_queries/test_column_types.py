@@ -34,9 +34,9 @@ from study_coalitions import run_study_harness
 
 ALL = PermittedOutput("a.example/t", "", "execute", [], True, [])
 RISKS = ["low", "medium", "high"]
-WAITS = [timedelta(hours=26, microseconds=1), None, timedelta(hours=-1)]
+DURATIONS = [timedelta(hours=26, microseconds=1), None, timedelta(hours=-1)]
 ID = uuid.UUID(int=4711)
-SHOWN = "SELECT typeof(x), x::VARCHAR FROM t ORDER BY x"
+TYPE_AND_TEXT_SQL = "SELECT typeof(x), x::VARCHAR FROM t ORDER BY x"
 
 
 class Extract:
@@ -49,11 +49,11 @@ class Extract:
         types = ExtractTypeConverter(permitted)
         for partition in map(types.normalize_input, partitions):
             self.files.append(str(self.folder / f"{len(self.files)}.parquet"))
-            kept = restrict_table(
+            restriction = restrict_table(
                 to_batch_reader(partition) if isinstance(partition, ParquetTable) else partition, permitted
             )
             with Path(self.files[-1]).open("xb") as file:
-                write_large_parquet(types.convert_for_parquet(kept.table), file)
+                write_large_parquet(types.convert_for_parquet(restriction.table), file)
         types.write_view_casts(self.files)
         self.sandbox = Sandbox(self.folder, 200, 1)
 
@@ -62,7 +62,7 @@ class Extract:
 
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
         rows = self.answer(sql, rows=100)["rows"]
-        return [tuple(each["cell"] if isinstance(each, dict) else each for each in row) for row in rows]
+        return [tuple(value["cell"] if isinstance(value, dict) else value for value in row) for row in rows]
 
     def made(self, sql: str) -> pa.Table:
         self.answer(sql, keep=True)
@@ -71,7 +71,7 @@ class Extract:
         ).table
 
 
-def stored(value: object) -> ParquetTable:
+def store_as_parquet(value: object) -> ParquetTable:
     """A value as Comity's IO manager keeps it."""
     return ParquetTable(
         serialize_table(with_table_kind(convert_to_arrow(value), get_default_table_kind(value)), "parquet")
@@ -79,12 +79,12 @@ def stored(value: object) -> ParquetTable:
 
 
 @pytest.fixture(scope="module")
-def plain() -> duckdb.DuckDBPyConnection:
+def plain_connection() -> duckdb.DuckDBPyConnection:
     return duckdb.connect().execute("SET TimeZone = 'UTC'")
 
 
 TABLES = {
-    "durations": pd.DataFrame({"x": pd.to_timedelta(WAITS)}),
+    "durations": pd.DataFrame({"x": pd.to_timedelta(DURATIONS)}),
     "ordered": pd.DataFrame({"x": pd.Categorical(["high", None, "low", "medium"], RISKS, ordered=True)}),
     "own order": pd.DataFrame({"x": pd.Categorical(["high", "it's"], ["it's", "high"])}),
     "zone": pd.DataFrame(
@@ -92,11 +92,11 @@ TABLES = {
     ),
     "unsigned": pd.DataFrame({"x": pd.array([2**64 - 1, None], "UInt64")}),
     "uuid": pd.DataFrame({"x": [ID, None]}),
-    "polars": pl.DataFrame({"x": [{"waits": WAITS, "day": date(2026, 1, 2)}, None]}),
+    "polars": pl.DataFrame({"x": [{"waits": DURATIONS, "day": date(2026, 1, 2)}, None]}),
     **{
         str(kind): pa.table({"x": pa.array([None, *values, None], kind).slice(1)})
         for kind, values in (
-            (pa.duration("us"), WAITS),
+            (pa.duration("us"), DURATIONS),
             (pa.duration("s"), [timedelta(days=4_000)]),
             (pa.map_(pa.string(), pa.duration("ms")), [[("a", timedelta(1)), ("b", None)], []]),
             (pa.list_(pa.duration("s"), 1), [[timedelta(1)]]),
@@ -113,10 +113,10 @@ TABLES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
-def test_query_results_match_plain_duckdb(tmp_path: Path, plain: Any, table: Any) -> None:
-    expected = plain.register("t", table).sql(SHOWN).fetchall()
-    assert Extract(tmp_path, table).rows(SHOWN) == expected
-    assert Extract(tmp_path, stored(table)).rows(SHOWN) == expected
+def test_query_results_match_plain_duckdb(tmp_path: Path, plain_connection: Any, table: Any) -> None:
+    expected = plain_connection.register("t", table).sql(TYPE_AND_TEXT_SQL).fetchall()
+    assert Extract(tmp_path, table).rows(TYPE_AND_TEXT_SQL) == expected
+    assert Extract(tmp_path, store_as_parquet(table)).rows(TYPE_AND_TEXT_SQL) == expected
 
 
 VALUES = {
@@ -136,16 +136,24 @@ LOST_IN_ARROW = {"'01:00:00+02'::TIMETZ": pa.string(), "'101'::BIT": pa.string()
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(("value", "kind"), (VALUES | LOST_IN_ARROW).items(), ids=str)
 def test_duckdb_types_survive_materialization_and_storage(
-    tmp_path: Path, plain: Any, value: str, kind: Any
+    tmp_path: Path, plain_connection: Any, value: str, kind: Any
 ) -> None:
     sql = f"SELECT unnest([{value}, NULL]) AS x"
-    expected = plain.sql(f"WITH t AS ({sql}) {SHOWN}").fetchall()
-    made = Extract(tmp_path, pa.table({"n": [1]})).made(sql)
-    assert kind in (None, made.schema.field("x").type)
-    assert Extract(tmp_path, ParquetTable(serialize_table(made, "parquet"))).rows(SHOWN) == expected
+    expected = plain_connection.sql(f"WITH t AS ({sql}) {TYPE_AND_TEXT_SQL}").fetchall()
+    result_table = Extract(tmp_path, pa.table({"n": [1]})).made(sql)
+    assert kind in (None, result_table.schema.field("x").type)
+    assert (
+        Extract(tmp_path, ParquetTable(serialize_table(result_table, "parquet"))).rows(TYPE_AND_TEXT_SQL)
+        == expected
+    )
     if value in VALUES:
-        table = plain.sql(sql)
-        assert Extract(tmp_path, table if "INTERVAL" in value else stored(table)).rows(SHOWN) == expected
+        table = plain_connection.sql(sql)
+        assert (
+            Extract(tmp_path, table if "INTERVAL" in value else store_as_parquet(table)).rows(
+                TYPE_AND_TEXT_SQL
+            )
+            == expected
+        )
 
 
 def test_materialization_stores_arrays_as_lists_and_rejects_unions(tmp_path: Path) -> None:
@@ -163,7 +171,9 @@ def test_periods_and_bins_become_ordered_strings(tmp_path: Path) -> None:
         ("2026-01", "(18, 99]"),
         ("2026-02", "(99, 120]"),
     ]
-    assert Extract(tmp_path, stored(frame[["month"]])).rows("SELECT min(month) FROM t") == [("2026-01",)]
+    assert Extract(tmp_path, store_as_parquet(frame[["month"]])).rows("SELECT min(month) FROM t") == [
+        ("2026-01",)
+    ]
 
 
 @pytest.mark.slow
@@ -188,31 +198,41 @@ def test_polars_only_type_raises_error_with_column_name(kind: Any) -> None:
         convert_to_arrow(pl.DataFrame({"odd": pl.Series([1], dtype=kind)}))
 
 
-def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
+def build_risk_frame(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
     return pd.DataFrame({"x": pd.Categorical(values, order, ordered=True), "name": "Ada"})
 
 
 @pytest.mark.slow
 def test_partitions_must_share_one_category_order(tmp_path: Path) -> None:
     without_name = build_permitted_output(ALL.asset, ["x"], [])
-    extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)
+    extract = Extract(
+        tmp_path,
+        build_risk_frame("high"),
+        build_risk_frame(),
+        build_risk_frame("low"),
+        permitted=without_name,
+    )
     assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'x'\. .* a single order"):
-        Extract(tmp_path, risks("high", "low"), risks("low", order=RISKS[::-1])).rows("FROM t")
+        Extract(tmp_path, build_risk_frame("high", "low"), build_risk_frame("low", order=RISKS[::-1])).rows(
+            "FROM t"
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("test", ["x >= 'medium'", "x > 'low'", "x = 'medium'", "x IN ('medium', 'low')"])
-def test_unused_category_does_not_affect_comparisons(tmp_path: Path, plain: Any, test: str) -> None:
-    table = risks("high", "low")
+def test_unused_category_does_not_affect_comparisons(
+    tmp_path: Path, plain_connection: Any, test: str
+) -> None:
+    table = build_risk_frame("high", "low")
     sql = f"SELECT x FROM t WHERE {test} ORDER BY x"
-    assert Extract(tmp_path, table).rows(sql) == plain.register("t", table).sql(sql).fetchall()
+    assert Extract(tmp_path, table).rows(sql) == plain_connection.register("t", table).sql(sql).fetchall()
 
 
 def test_enum_type_omits_categories_of_filtered_rows(tmp_path: Path) -> None:
-    flagged = [CodedReason("without_flagged", {"column": "gone"})]
-    table = risks(*RISKS).assign(gone=[False, True, False])
-    extract = Extract(tmp_path, table, permitted=build_permitted_output(ALL.asset, [], flagged))
+    flag_obligations = [CodedReason("without_flagged", {"column": "gone"})]
+    table = build_risk_frame(*RISKS).assign(gone=[False, True, False])
+    extract = Extract(tmp_path, table, permitted=build_permitted_output(ALL.asset, [], flag_obligations))
     assert extract.rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
     assert extract.answer("SELECT [x] AS x FROM t", rows=1)["columns"] == [("x", "ENUM[]")]
     assert extract.made("SELECT x FROM t WHERE x = 'low'")["x"].combine_chunks().dictionary.to_pylist() == [
@@ -220,11 +240,15 @@ def test_enum_type_omits_categories_of_filtered_rows(tmp_path: Path) -> None:
     ]
 
 
-def test_pseudonymized_uuid_is_string(tmp_path: Path, plain: Any) -> None:
+def test_pseudonymized_uuid_is_string(tmp_path: Path, plain_connection: Any) -> None:
     terms = [CodedReason("pseudonym", {"column": "x", "key": "own"})]
     values = PermitValues({"own": bytes(32)})
     permitted = build_permitted_output(ALL.asset, [], terms, values=values)
-    extract = Extract(tmp_path, stored(plain.sql("SELECT uuid() AS x, uuid() AS y")), permitted=permitted)
+    extract = Extract(
+        tmp_path,
+        store_as_parquet(plain_connection.sql("SELECT uuid() AS x, uuid() AS y")),
+        permitted=permitted,
+    )
     assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
 
 
@@ -242,7 +266,7 @@ def test_csv_column_types_are_inferred_from_quoting(tmp_path: Path) -> None:
             "code": ["250.1", "250.10"],
             "day": ["2026-01-02", None],
             "paid": [Decimal("1.10"), None],
-            "wait": WAITS[:2],
+            "wait": DURATIONS[:2],
             "ok": [True, None],
             "id": pa.array([2**64 - 1, None], pa.uint64()),
         }
@@ -267,8 +291,8 @@ def test_duckdb_table_is_found_under_alias_with_types_preserved(tmp_path: Path) 
         )
         recorded = compute_content_digest(database.table("its_alias")).digest
     asset = ExtractTableSpec("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
-    wanted = PartitionLookup(asset, "", "staged", lambda digest, _: ReadResponse(digest == recorded))
-    extract = Extract(tmp_path, create_sources([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
+    lookup = PartitionLookup(asset, "", "staged", lambda digest, _: ReadResponse(digest == recorded))
+    extract = Extract(tmp_path, create_sources([str(tmp_path / "dbt.duckdb")])[0].read(lookup))
     assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'bits'\. Its type, BIT"):
         extract.rows("SELECT bits FROM t")
@@ -276,14 +300,14 @@ def test_duckdb_table_is_found_under_alias_with_types_preserved(tmp_path: Path) 
 
 @pytest.mark.slow
 def test_agent_reads_its_own_result_with_same_types() -> None:
-    with run_study_harness() as here:
-        member = create_query_member(here)
-        here.create_coalition("own", [member], POLICY, RULES)
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition("own", [member], POLICY, RULES)
         write_asset_version(
             member, "beds", {"beds": [10, 20], "waited": [timedelta(hours=1), timedelta(hours=2)]}
         )
-        one = create_agent(member)
-        one.call_tool(
+        agent = create_agent(member)
+        agent.call_tool(
             "make", sql="SELECT sum(beds) AS beds, avg(waited) AS waited FROM beds", asset="drafts/sums"
         )
-        assert one.query_rows("SELECT beds // 7, waited FROM drafts.sums") == [(4, "01:30:00")]
+        assert agent.query_rows("SELECT beds // 7, waited FROM drafts.sums") == [(4, "01:30:00")]

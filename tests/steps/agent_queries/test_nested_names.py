@@ -20,7 +20,7 @@ DOCUMENT = '{"email": 1}'
 MAP = pa.map_(pa.string(), pa.string())
 
 
-def search(table):
+def search_names(table):
     names = NestedNames()
     names.add_table(table, table.schema.names)
     return names
@@ -49,7 +49,7 @@ def search(table):
     ids=range(16),
 )
 def test_names_are_found(values):
-    names = search(pa.table({"x": values}))
+    names = search_names(pa.table({"x": values}))
 
     assert (names.by_column["x"], names.problems) == ({"email"}, {})
 
@@ -57,7 +57,7 @@ def test_names_are_found(values):
 def test_values_and_prose_are_not_names():
     texts = ['{"a": "email", "b": ["email", "c"]}', 'Dear {name}, email: "x"', 'so, "email": no', None]
 
-    assert search(pa.table({"x": texts})).by_column["x"] == {"a", "b"}
+    assert search_names(pa.table({"x": texts})).by_column["x"] == {"a", "b"}
 
 
 @pytest.mark.slow
@@ -65,7 +65,7 @@ def test_the_last_row_of_a_streamed_file_is_searched():
     sink = io.BytesIO()
     pq.write_table(pa.table({"x": ["text"] * 200_000 + [DOCUMENT]}), sink)
 
-    assert search(ParquetTable(sink.getvalue())).by_column["x"] == {"email"}
+    assert search_names(ParquetTable(sink.getvalue())).by_column["x"] == {"email"}
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_the_last_row_of_a_streamed_file_is_searched():
     ids=["many", "long", "escaped", "variant"],
 )
 def test_columns_that_cannot_be_searched_are_reported(value):
-    assert list(search(pa.table({"x": [value]})).problems) == ["x"]
+    assert list(search_names(pa.table({"x": [value]})).problems) == ["x"]
 
 
 @pytest.mark.slow
@@ -103,9 +103,14 @@ def test_postgresql_types_can_be_queried_unless_their_fields_are_opaque(tmp_path
         "tsvector": "'a'",
         "jsonb": "[1]",
     }
-    opaque = {"{s}.person": "(a)", "{s}.person[]": "[(a)]", "xml": "<email/>", "{s}.hstore": "email=>a"}
+    opaque_values = {
+        "{s}.person": "(a)",
+        "{s}.person[]": "[(a)]",
+        "xml": "<email/>",
+        "{s}.hstore": "email=>a",
+    }
     casts = []
-    for number, (kind, text) in enumerate((readable | opaque).items()):
+    for number, (kind, text) in enumerate((readable | opaque_values).items()):
         literal = "{" + text[1:-1] + "}" if kind.endswith("[]") else text
         casts.append(f"$q${literal}$q$::{kind} as c{number}")
     warehouse = create_warehouse("postgresql")
@@ -132,4 +137,4 @@ def test_postgresql_types_can_be_queried_unless_their_fields_are_opaque(tmp_path
 
     assert [value["cell"] for value in rows[0][: len(readable)]] == list(readable.values())
     assert [json.loads(row[-1]["cell"]) for row in rows] == [1, "a", [1, "b"], {"a": 1}, {"a": "x"}, None]
-    assert list(search(table).problems) == table.column_names[len(readable) : -1]
+    assert list(search_names(table).problems) == table.column_names[len(readable) : -1]

@@ -16,12 +16,14 @@ from comity.steps.agent_queries.approver_preview import CELL_CHARS, COLUMNS_SHOW
 from comity.steps.tables.arrow import pa, pq
 from comity.steps.tables.formats import MEDIA_TYPES
 
-KEPT = ".versions/visits.parquet.0000000000000001"
+RETAINED_VERSION = ".versions/visits.parquet.0000000000000001"
 
 
-def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: str = "") -> VersionContent:
+def write_version(
+    directory: Path, content: Any, name: str = "visits.parquet", media_type: str = ""
+) -> VersionContent:
     """Write a version: bytes, or the columns of a table."""
-    file = place / name
+    file = directory / name
     file.parent.mkdir(exist_ok=True)
     if isinstance(content, bytes):
         file.write_bytes(content)
@@ -37,18 +39,20 @@ def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: 
     )
 
 
-def answer(
-    place: Path, version: VersionContent, seconds: int = 600, memory_mb: int = 64, **changes: Any
+def run_preview(
+    directory: Path, version: VersionContent, seconds: int = 600, memory_mb: int = 64, **changes: Any
 ) -> JobResult:
     job = ResultPreviewJob("clinic.example/visits", "", version, None, {"ward": ["quasi_identifier"]}, [], "")
-    settings = RunnerSettings("", "", [str(place)], "", seconds, memory_mb)
+    settings = RunnerSettings("", "", [str(directory)], "", seconds, memory_mb)
     return preview_result(msgspec.structs.replace(job, **changes), settings)
 
 
-def look(place: Path, version: VersionContent, **changes: Any) -> dict[str, ResultPreviewSection]:
-    done = answer(place, version, **changes)
-    assert not done.code, done
-    return {each.name: each for each in done.parts}
+def get_preview_sections(
+    directory: Path, version: VersionContent, **changes: Any
+) -> dict[str, ResultPreviewSection]:
+    result = run_preview(directory, version, **changes)
+    assert not result.code, result
+    return {section.name: section for section in result.parts}
 
 
 VALUES: list[tuple[Any, Any, str]] = [
@@ -73,8 +77,10 @@ VALUES: list[tuple[Any, Any, str]] = [
 
 def test_values_of_every_type_are_shown_and_compared_exactly(tmp_path: Path) -> None:
     new = {str(n): pa.array([value, None], kind) for n, (kind, value, _) in enumerate(VALUES)}
-    before = stored(tmp_path, {name: each.take([1, 1]) for name, each in new.items()}, KEPT)
-    parts = look(tmp_path, stored(tmp_path, new), before=before)
+    before = write_version(
+        tmp_path, {name: column.take([1, 1]) for name, column in new.items()}, RETAINED_VERSION
+    )
+    parts = get_preview_sections(tmp_path, write_version(tmp_path, new), before=before)
     assert parts["rows"].rows == [[text for _, _, text in VALUES], [None] * len(VALUES)]
     assert (parts["changes"].counts, parts["changes"].rows) == (
         {"added": 1, "removed": 1},
@@ -83,8 +89,8 @@ def test_values_of_every_type_are_shown_and_compared_exactly(tmp_path: Path) -> 
 
 
 def test_empty_table_has_no_groups(tmp_path: Path) -> None:
-    version = stored(tmp_path, {"ward": pa.array([], pa.string()), "patient": pa.array([], pa.null())})
-    parts = look(tmp_path, version, grouped_by=["ward"], person="patient", before=version)
+    version = write_version(tmp_path, {"ward": pa.array([], pa.string()), "patient": pa.array([], pa.null())})
+    parts = get_preview_sections(tmp_path, version, grouped_by=["ward"], person="patient", before=version)
     assert [parts[name].counts for name in ("groups", "changes")] == [
         {"groups": 0},
         {"added": 0, "removed": 0},
@@ -92,15 +98,15 @@ def test_empty_table_has_no_groups(tmp_path: Path) -> None:
 
 
 def test_csv_cells_are_shown_verbatim_as_strings(tmp_path: Path) -> None:
-    version = stored(tmp_path, b'ward,"a\nb"\n007,""\nNA,\n', "visits.csv", "text/csv")
-    parts = look(tmp_path, version)
+    version = write_version(tmp_path, b'ward,"a\nb"\n007,""\nNA,\n', "visits.csv", "text/csv")
+    parts = get_preview_sections(tmp_path, version)
     assert parts["rows"].rows == [["007", ""], ["NA", None]]
     assert parts["columns"].rows == [["ward", "string", "quasi_identifier"], ["a\nb", "string", ""]]
 
 
 def test_truncated_rows_columns_and_cells_are_indicated(tmp_path: Path) -> None:
-    wide = {str(n): ["x" * (CELL_CHARS + 7)] * 25 for n in range(COLUMNS_SHOWN + 1)}
-    parts = look(tmp_path, stored(tmp_path, wide))
+    wide_columns = {str(n): ["x" * (CELL_CHARS + 7)] * 25 for n in range(COLUMNS_SHOWN + 1)}
+    parts = get_preview_sections(tmp_path, write_version(tmp_path, wide_columns))
     first = parts["rows"]
     assert (len(first.rows), len(first.rows[0]), len(parts["columns"].rows)) == (ROWS_SHOWN, 100, 101)
     assert first.notes == ["Showing 20 of 25 rows.", "Showing the first 100 of 101 columns."]
@@ -109,32 +115,34 @@ def test_truncated_rows_columns_and_cells_are_indicated(tmp_path: Path) -> None:
 
 def test_groups_are_ranked_by_distinct_persons_instead_of_rows(tmp_path: Path) -> None:
     visits = {"ward": ["a"] * 2 + ["b"] * 5 + [None], "patient": ["1", "2", "3", " 3", "3", "", None, None]}
-    version = stored(tmp_path, visits)
-    persons = look(tmp_path, version, grouped_by=["ward"], person="patient")["groups"]
+    version = write_version(tmp_path, visits)
+    persons = get_preview_sections(tmp_path, version, grouped_by=["ward"], person="patient")["groups"]
     assert persons.columns == ["persons", "rows", "ward"]
     assert persons.rows == [["0", "1", None], ["1", "5", "b"], ["2", "2", "a"]]
-    assert look(tmp_path, version, grouped_by=["ward"])["groups"].rows == [
+    assert get_preview_sections(tmp_path, version, grouped_by=["ward"])["groups"].rows == [
         ["1", None],
         ["2", "a"],
         ["5", "b"],
     ]
-    assert "No groups are shown" in look(tmp_path, version)["groups"].notes[0]
+    assert "No groups are shown" in get_preview_sections(tmp_path, version)["groups"].notes[0]
 
 
 def test_diff_counts_removed_rows_without_showing_them(tmp_path: Path) -> None:
-    before = stored(
-        tmp_path, {"name": ["withdrawn", "a", "b"], "n": pa.array([1, 2, 3], pa.int32()), "x": [0] * 3}, KEPT
+    before = write_version(
+        tmp_path,
+        {"name": ["withdrawn", "a", "b"], "n": pa.array([1, 2, 3], pa.int32()), "x": [0] * 3},
+        RETAINED_VERSION,
     )
-    version = stored(tmp_path, {"name": ["b", "a", "a", "c"], "n": [3, 2, 2, 4], "y": [0] * 4})
-    parts = look(tmp_path, version, before=before)
+    version = write_version(tmp_path, {"name": ["b", "a", "a", "c"], "n": [3, 2, 2, 4], "y": [0] * 4})
+    parts = get_preview_sections(tmp_path, version, before=before)
     changes = parts["changes"]
     assert (changes.counts, changes.rows) == ({"added": 2, "removed": 1}, [["a", "2", "0"], ["c", "4", "0"]])
     assert changes.notes[1:4] == ["New columns: y.", "Removed columns: x.", "Columns whose type changed: n."]
     assert "withdrawn" not in str(parts)
-    (tmp_path / KEPT).unlink()
-    gone = look(tmp_path, version, before=before)["changes"]
-    assert (gone.counts, gone.rows) == ({}, [])
-    assert gone.notes[1:] == [
+    (tmp_path / RETAINED_VERSION).unlink()
+    change_section = get_preview_sections(tmp_path, version, before=before)["changes"]
+    assert (change_section.counts, change_section.rows) == ({}, [])
+    assert change_section.notes[1:] == [
         *changes.notes[1:3],
         "The rows cannot be compared, because the file for the earlier version is no longer available.",
     ]
@@ -144,8 +152,8 @@ def test_diff_counts_removed_rows_without_showing_them(tmp_path: Path) -> None:
 def test_table_over_resource_limit_shows_first_rows_and_setting_to_increase(
     tmp_path: Path, bound: str
 ) -> None:
-    version = stored(tmp_path, {"ward": [1]})
-    parts = look(tmp_path, version, grouped_by=["ward"], before=version, **{bound: -1})
+    version = write_version(tmp_path, {"ward": [1]})
+    parts = get_preview_sections(tmp_path, version, grouped_by=["ward"], before=version, **{bound: -1})
     assert parts["rows"].rows == [["1"]]
     for name in ("groups", "changes"):
         assert not parts[name].counts
@@ -153,15 +161,17 @@ def test_table_over_resource_limit_shows_first_rows_and_setting_to_increase(
 
 
 def test_file_that_differs_from_record_is_not_shown(tmp_path: Path) -> None:
-    version = stored(tmp_path, b"ward\nnorth\n", "visits.csv", "text/csv")
+    version = write_version(tmp_path, b"ward\nnorth\n", "visits.csv", "text/csv")
     (tmp_path / "visits.csv").write_bytes(b"ward\nsouth\n")
-    done = answer(tmp_path, version)
-    assert (done.code, done.parts) == ("data_unreadable", [])
+    result = run_preview(tmp_path, version)
+    assert (result.code, result.parts) == ("data_unreadable", [])
 
 
 def test_parse_error_leaks_no_values_and_non_table_file_is_reported(tmp_path: Path) -> None:
-    done = answer(tmp_path, stored(tmp_path, b"a,b\nsecret\n", "visits.csv", "text/csv"))
-    assert done.code == "data_unreadable"
-    assert "secret" not in str(done)
-    (note,) = look(tmp_path, stored(tmp_path, b"%PDF\n", "visits.csv", "application/pdf"))["file"].notes
+    result = run_preview(tmp_path, write_version(tmp_path, b"a,b\nsecret\n", "visits.csv", "text/csv"))
+    assert result.code == "data_unreadable"
+    assert "secret" not in str(result)
+    (note,) = get_preview_sections(
+        tmp_path, write_version(tmp_path, b"%PDF\n", "visits.csv", "application/pdf")
+    )["file"].notes
     assert note.startswith("The file is not a table")

@@ -19,7 +19,7 @@ from comity.steps.agent_queries.confinement import _SYSTEM_CALLS
 from comity.steps.agent_queries.sandbox import Sandbox
 from comity.steps.agent_queries.statement import trace_statement_sources
 
-TAKEN_OVER = """
+COMPROMISED_SCRIPT = """
 import json, os, resource, socket, subprocess, sys, threading
 from pathlib import Path
 from comity.steps.agent_queries.confinement import confine_process
@@ -62,12 +62,14 @@ def test_sandbox_confines_arbitrary_code(tmp_path: Path) -> None:
     for name in ("tables/extract", "key"):
         (tmp_path / name).write_text("text")
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as runner:
-        said = subprocess.check_output([sys.executable, "-P", "-c", TAKEN_OVER, tmp_path, str(runner.pid)])
-    walls, done = json.loads(said)
-    if "landlock" not in walls:
+        output = subprocess.check_output(
+            [sys.executable, "-P", "-c", COMPROMISED_SCRIPT, tmp_path, str(runner.pid)]
+        )
+    protections, successful_actions = json.loads(output)
+    if "landlock" not in protections:
         pytest.skip("this kernel has no Landlock")
-    assert walls == ["limits", "landlock", "seccomp"]
-    assert done == ["reads its extract", "writes its result", "starts a thread"]
+    assert protections == ["limits", "landlock", "seccomp"]
+    assert successful_actions == ["reads its extract", "writes its result", "starts a thread"]
 
 
 @pytest.mark.slow
@@ -82,24 +84,26 @@ def test_every_sandbox_thread_is_confined(tmp_path: Path, before: str) -> None:
     for file in files:
         Path(file).hardlink_to(tmp_path / "tables/t")
     program = f"{before}\nimport runpy; runpy.run_module({Sandbox.__module__!r}, run_name='__main__')"
-    words = [sys.executable, "-P", "-c", program, tmp_path, "256", "30"]
-    with subprocess.Popen(words, stdin=-1, stdout=-1, text=True) as sandbox:
+    arguments = [sys.executable, "-P", "-c", program, tmp_path, "256", "30"]
+    with subprocess.Popen(arguments, stdin=-1, stdout=-1, text=True) as sandbox:
         job = {"sql": "SELECT sum(a) FROM t", "views": [[["t"], files]], "rows": 1}
         print(json.dumps(job), file=sandbox.stdin, flush=True)
-        said = json.loads(sandbox.stdout.readline())
-        threads = [(each / "status").read_text() for each in Path(f"/proc/{sandbox.pid}/task").iterdir()]
-    assert said.get("rows") == [[1_100]], said
-    assert all("Seccomp:\t2" in each and "NoNewPrivs:\t1" in each for each in threads)
+        response = json.loads(sandbox.stdout.readline())
+        thread_statuses = [
+            (task_dir / "status").read_text() for task_dir in Path(f"/proc/{sandbox.pid}/task").iterdir()
+        ]
+    assert response.get("rows") == [[1_100]], response
+    assert all("Seccomp:\t2" in status and "NoNewPrivs:\t1" in status for status in thread_statuses)
     has_landlock = ctypes.CDLL(None).syscall(444, None, 0, 1) >= 1
-    assert said["walls"] == ["limits", *["landlock"] * has_landlock, "seccomp"]
+    assert response["walls"] == ["limits", *["landlock"] * has_landlock, "seccomp"]
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
 def test_sandbox_refuses_to_start_in_multithreaded_process(tmp_path: Path) -> None:
-    program = f"import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n{TAKEN_OVER}"
-    said = subprocess.run([sys.executable, "-P", "-c", program, tmp_path], capture_output=True, check=False)
-    assert (said.stdout, b"cannot be confined" in said.stderr) == (b"", True)
+    program = f"import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n{COMPROMISED_SCRIPT}"
+    result = subprocess.run([sys.executable, "-P", "-c", program, tmp_path], capture_output=True, check=False)
+    assert (result.stdout, b"cannot be confined" in result.stderr) == (b"", True)
 
 
 @pytest.mark.parametrize(
@@ -110,15 +114,15 @@ def test_syscall_numbers_match_kernel_headers(column: int, header: str) -> None:
     if not path.exists() or platform.system() != "Linux":
         pytest.skip("this machine lacks the headers of the kernel")
     lines = (line.split() for line in path.read_text().replace("__NR3264_", "__NR_").splitlines())
-    known = {words[1]: words[2] for words in lines if len(words) == 3 and words[2].isdigit()}
+    known = {fields[1]: fields[2] for fields in lines if len(fields) == 3 and fields[2].isdigit()}
     known.setdefault("__NR_newfstatat", known.get("__NR_fstatat", ""))
-    words = _SYSTEM_CALLS.split()
-    ours = {
+    tokens = _SYSTEM_CALLS.split()
+    declared_calls = {
         f"__NR_{name}": number
-        for name, number in zip(words[::3], words[column::3], strict=True)
+        for name, number in zip(tokens[::3], tokens[column::3], strict=True)
         if number != "-"
     }
-    assert ours == {name: known.get(name) for name in ours}
+    assert declared_calls == {name: known.get(name) for name in declared_calls}
 
 
 TABLE = {"a": [1, 2, 3], "b": [10, 20, 30], "c": [100, 200, 300]}
@@ -144,7 +148,7 @@ ITEMS += [
     "t.c.abs()",
     "t.to_json()",
 ]
-FORMS = [
+QUERY_TEMPLATES = [
     "SELECT {} FROM t",
     "SELECT {} FROM t AS t(b, a)",
     "SELECT {} FROM (SELECT c AS a, a AS b, b AS c FROM t) t",
@@ -158,28 +162,33 @@ FORMS = [
 
 
 @pytest.fixture(scope="module")
-def answer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., dict]]:
+def query_runner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., dict]]:
     """Answers a statement over the table `t`, or over the same with other values in one column."""
-    place = tmp_path_factory.mktemp("sandbox")
-    sandboxes = {name: Sandbox(place, 256, 1) for name in ("", *TABLE)}
+    directory = tmp_path_factory.mktemp("sandbox")
+    sandboxes = {name: Sandbox(directory, 256, 1) for name in ("", *TABLE)}
     for name in sandboxes:
-        pq.write_table(pa.table({**TABLE, name: [7, 8, 9]} if name else TABLE), place / f"t{name}.parquet")
+        pq.write_table(
+            pa.table({**TABLE, name: [7, 8, 9]} if name else TABLE), directory / f"t{name}.parquet"
+        )
     return lambda sql, changed="", **job: sandboxes[changed].run_job(
-        sql, [[["t"], [str(place / f"t{changed}.parquet")]]], **job
+        sql, [[["t"], [str(directory / f"t{changed}.parquet")]]], **job
     )
 
 
 @pytest.mark.slow
-def test_column_sources_include_every_input_that_affects_values(answer: Callable[..., dict]) -> None:
-    statements = {form.replace("{0!r}", "'x'").format(item) for form, item in itertools.product(FORMS, ITEMS)}
+def test_column_sources_include_every_input_that_affects_values(query_runner: Callable[..., dict]) -> None:
+    statements = {
+        template.replace("{0!r}", "'x'").format(item)
+        for template, item in itertools.product(QUERY_TEMPLATES, ITEMS)
+    }
     for sql in sorted(statements):
-        notes, rows = answer(sql)["notes"], answer(sql, rows=99)["rows"]
+        notes, rows = query_runner(sql)["notes"], query_runner(sql, rows=99)["rows"]
         for name in TABLE:
             if all(name in note["sources"] for note in notes):
                 continue
-            other = answer(sql, name, rows=99)["rows"]
-            for place, note in enumerate(notes):
-                if sorted(repr(row[place]) for row in rows) != sorted(repr(row[place]) for row in other):
+            other = query_runner(sql, name, rows=99)["rows"]
+            for index, note in enumerate(notes):
+                if sorted(repr(row[index]) for row in rows) != sorted(repr(row[index]) for row in other):
                     assert name in note["sources"], (sql, note)
 
 
@@ -201,7 +210,7 @@ def test_sources_are_traced_when_output_column_names_collide(tmp_path: Path, sql
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("sql", "wanted"),
+    ("sql", "expected"),
     [
         ("SELECT A, sum(b) AS total, count(*) FROM t GROUP BY 1", [["a"], ["b"], []]),
         ("SELECT b.abs(), [a] FROM t", [["b"], ["a"]]),
@@ -210,8 +219,10 @@ def test_sources_are_traced_when_output_column_names_collide(tmp_path: Path, sql
         ("WITH u AS (SELECT a, b FROM t) SELECT a, b FROM u", [["a"], ["b"]]),
     ],
 )
-def test_simple_statement_has_no_extra_sources(answer: Callable[..., dict], sql: str, wanted: list) -> None:
-    assert [note["sources"] for note in answer(sql)["notes"]] == wanted
+def test_simple_statement_has_no_extra_sources(
+    query_runner: Callable[..., dict], sql: str, expected: list
+) -> None:
+    assert [note["sources"] for note in query_runner(sql)["notes"]] == expected
 
 
 @pytest.mark.slow

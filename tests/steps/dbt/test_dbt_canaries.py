@@ -32,13 +32,13 @@ def test_incompatible_dbt_error_lists_supported_versions(
     monkeypatch.setitem(internals.REQUIRED_DBT_APIS, "dbt.task.run", (use,))
     with pytest.raises(ConfigError) as refused:
         internals.require_supported_dbt()
-    said = str(refused.value)
-    assert f"dbt-core {version('dbt-core')} is not supported" in said
-    assert problem in said
-    assert "Install a dbt-core version from 1.9.3 to 1.12" in said
+    message = str(refused.value)
+    assert f"dbt-core {version('dbt-core')} is not supported" in message
+    assert problem in message
+    assert "Install a dbt-core version from 1.9.3 to 1.12" in message
 
 
-def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
+def reinstall_hooks(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
     """Replace the methods of dbt as they are, and restore them after the test."""
     from dbt.graph.selector import NodeSelector
     from dbt.task import run
@@ -52,60 +52,60 @@ def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
         (run.MicrobatchModelRunner, "execute"),
     ):
         monkeypatch.setattr(owner, name, getattr(owner, name))
-    internals.install_enforcement_hooks(Heard(calls))
+    internals.install_enforcement_hooks(RecordingEnforcer(calls))
 
 
 def test_model_hooks_run_when_dbt_passes_extra_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     from dbt.clients.jinja import MacroStack
     from dbt.task.run import ModelRunner
 
-    def newer(
+    def execute_newer_model(
         self: Any, hook_ctx: Any, context_config: Any, model: Any, context: Any, macro: Any, manifest: Any
     ) -> Any:
         """As dbt 1.12 builds a model."""
-        said.append(model.unique_id)
+        calls.append(model.unique_id)
         context["context_macro_stack"].push("macro.dbt.materialization_table_default")
         return manifest
 
-    said: list[str] = []
-    monkeypatch.setattr(ModelRunner, "_execute_model", newer)
-    replace_again(monkeypatch, said)
+    calls: list[str] = []
+    monkeypatch.setattr(ModelRunner, "_execute_model", execute_newer_model)
+    reinstall_hooks(monkeypatch, calls)
     runner = SimpleNamespace(adapter=None)
     node = SimpleNamespace(unique_id="model.a.b", get_materialization=lambda: "table")
     context = {"context_macro_stack": MacroStack()}
     assert ModelRunner._execute_model(runner, None, None, node, context, None, "manifest") == "manifest"
-    assert said == ["before", "model.a.b", "after"]
+    assert calls == ["before", "model.a.b", "after"]
 
 
 def test_latest_version_pointer_view_cannot_replace_another_model(monkeypatch: pytest.MonkeyPatch) -> None:
     from dbt.task.run import ModelRunner
     from dbt_common.exceptions import DbtRuntimeError
 
-    def pointer(self: Any, model: Any, manifest: Any, context: Any) -> str:
+    def get_view_name(self: Any, model: Any, manifest: Any, context: Any) -> str:
         """As dbt 1.12 names the view."""
         return "Visits"
 
-    monkeypatch.setattr(ModelRunner, "_latest_version_pointer_identifier", pointer, raising=False)
-    replace_again(monkeypatch, [])
+    monkeypatch.setattr(ModelRunner, "_latest_version_pointer_identifier", get_view_name, raising=False)
+    reinstall_hooks(monkeypatch, [])
 
-    def node(name: str, alias: str) -> SimpleNamespace:
-        place = {"database": "shop", "schema": "main", "alias": alias}
+    def build_node(name: str, alias: str) -> SimpleNamespace:
+        location = {"database": "shop", "schema": "main", "alias": alias}
         return SimpleNamespace(
-            name=name, unique_id=f"model.a.{name}", is_relational=True, is_ephemeral_model=False, **place
+            name=name, unique_id=f"model.a.{name}", is_relational=True, is_ephemeral_model=False, **location
         )
 
-    latest = node("visits.v2", "visits_v2")
+    latest = build_node("visits.v2", "visits_v2")
     for alias in ("visits_v1", "visits"):
-        nodes = {each.unique_id: each for each in (latest, node("visits.v1", alias))}
-        given = (None, latest, SimpleNamespace(nodes=nodes), {})
+        nodes = {model.unique_id: model for model in (latest, build_node("visits.v1", alias))}
+        arguments = (None, latest, SimpleNamespace(nodes=nodes), {})
         if alias == "visits":
             with pytest.raises(DbtRuntimeError, match=r"would replace model\.a\.visits\.v1"):
-                ModelRunner._latest_version_pointer_identifier(*given)
+                ModelRunner._latest_version_pointer_identifier(*arguments)
         else:
-            assert ModelRunner._latest_version_pointer_identifier(*given) == "Visits"
+            assert ModelRunner._latest_version_pointer_identifier(*arguments) == "Visits"
 
 
-class Heard:
+class RecordingEnforcer:
     """Writes down when a model is held."""
 
     excluded_nodes: frozenset[str] = frozenset()

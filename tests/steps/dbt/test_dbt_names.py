@@ -10,7 +10,7 @@ import pytest
 from comity.steps.dbt.model import DbtModel
 
 
-def keys(database: str, **settings: Any) -> set[str]:
+def get_key_columns(database: str, **settings: Any) -> set[str]:
     connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: None))
     connections = SimpleNamespace(get_thread_connection=lambda: connection)
     adapter = SimpleNamespace(type=lambda: database, connections=connections)
@@ -41,16 +41,18 @@ def keys(database: str, **settings: Any) -> set[str]:
     ],
 )
 def test_unique_keys_are_parsed_as_sql(database: str, key: Any, expected: str) -> None:
-    found = keys(database, unique_key=key)
-    assert found == ({'a "b"'} if '"b"' in expected else set(expected.split()))
+    key_columns = get_key_columns(database, unique_key=key)
+    assert key_columns == ({'a "b"'} if '"b"' in expected else set(expected.split()))
 
 
 def test_quoted_identifier_is_case_sensitive_only_in_postgresql() -> None:
-    assert keys("postgres", unique_key='"PATIENT"') == {"PATIENT"}
-    assert keys("duckdb", unique_key='"PATIENT"') == {"patient"}
-    assert keys("postgres", unique_key="p" * 70) == {"p" * 63}
+    assert get_key_columns("postgres", unique_key='"PATIENT"') == {"PATIENT"}
+    assert get_key_columns("duckdb", unique_key='"PATIENT"') == {"patient"}
+    assert get_key_columns("postgres", unique_key="p" * 70) == {"p" * 63}
 
 
 def test_columns_in_incremental_predicates_count_as_keys() -> None:
-    found = keys("postgres", incremental_predicates=["DBT_INTERNAL_DEST.Day > current_date - 7"])
-    assert "day" in found
+    key_columns = get_key_columns(
+        "postgres", incremental_predicates=["DBT_INTERNAL_DEST.Day > current_date - 7"]
+    )
+    assert "day" in key_columns

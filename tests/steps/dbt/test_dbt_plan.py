@@ -31,7 +31,7 @@ def test_results_are_read_incrementally_and_last_line_per_model_wins(tmp_path: P
     results = ModelResultsFile(path)
     assert results.read_latest() == {}
     last = replace(BUILT, rows=2)
-    first, second = (msgspec.json.encode(each) + b"\n" for each in (BUILT, last))
+    first, second = (msgspec.json.encode(result) + b"\n" for result in (BUILT, last))
     # dbt is still writing the second line.
     path.write_bytes(first + second[:9])
     assert results.read_latest() == {"model.a.b": BUILT}
@@ -43,9 +43,9 @@ def test_results_are_read_incrementally_and_last_line_per_model_wins(tmp_path: P
 def test_invalid_plan_exits_before_dbt_starts(tmp_path: Path, text: str | None) -> None:
     if text is not None:
         (tmp_path / "plan").write_text(text)
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         main([str(tmp_path / "plan"), "build"])
     # As an error in dbt's log, which `dagster-dbt` shows.
-    said = msgspec.json.decode(str(ended.value))["info"]
-    assert said["level"] == "error"
-    assert f"Cannot read the dbt plan file {tmp_path / 'plan'}" in said["msg"]
+    log_info = msgspec.json.decode(str(exit_info.value))["info"]
+    assert log_info["level"] == "error"
+    assert f"Cannot read the dbt plan file {tmp_path / 'plan'}" in log_info["msg"]

@@ -47,7 +47,7 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
         for name in MODELS
     }
     write_plan(tmp_path / "plan", DbtPlan(permits, [], str(tmp_path / "results")))
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, str(Path(dbt_projects.__file__).with_name("dbt_on_spark.py")), "plan", *BEFORE],
         cwd=tmp_path,
         env=os.environ | {"DBT_SEND_ANONYMOUS_USAGE_STATS": "false"},
@@ -55,13 +55,13 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     tables, digest = json.loads((tmp_path / "found.json").read_text())
     built = {
-        name.rpartition(".")[2]: each
-        for name, each in ModelResultsFile(tmp_path / "results").read_latest().items()
+        name.rpartition(".")[2]: model_result
+        for name, model_result in ModelResultsFile(tmp_path / "results").read_latest().items()
     }
-    assert built.keys() == MODELS.keys(), done.stdout
+    assert built.keys() == MODELS.keys(), result.stdout
 
     assert tables["visits"] == [{"id": 1, "ward": "A"}, {"id": 2, "ward": "A"}, {"id": 3, "ward": "B"}]
     assert (built["visits"].digest, built["visits"].columns_withheld) == (digest, ["name"])

@@ -36,7 +36,7 @@ with open("result.json", "w") as file:
 """
 
 
-def target_of(adapter):
+def build_target(adapter):
     if adapter == "postgres":
         with create_warehouse("postgresql").connection() as connection:
             info = connection.info
@@ -49,8 +49,8 @@ def target_of(adapter):
     "adapter", ["duckdb", pytest.param("postgres", marks=pytest.mark.xdist_group("postgresql")), "spark"]
 )
 def test_adapter_scans_for_contacts_and_profiles_columns(adapter, tmp_path):
-    dbt_projects.write_project(tmp_path, {"type": adapter, "schema": "shop", **target_of(adapter)}, {})
-    done = subprocess.run(
+    dbt_projects.write_project(tmp_path, {"type": adapter, "schema": "shop", **build_target(adapter)}, {})
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, adapter],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": os.path.dirname(dbt_projects.__file__)},  # noqa: PTH120
@@ -58,7 +58,7 @@ def test_adapter_scans_for_contacts_and_profiles_columns(adapter, tmp_path):
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     assert json.loads((tmp_path / "result.json").read_text()) == [
         [{"note": {"telephone numbers": 1}}, {}],
         [["text", 2, 0], ["text", 2, 0], ["whole", 2, 8]],

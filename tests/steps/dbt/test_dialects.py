@@ -146,12 +146,18 @@ def create_parsing_engine(adapter, types):
 
 @pytest.mark.parametrize("adapter", ["redshift", "athena", "databricks"])
 def test_generated_sql_parses_and_checks_in_one_query(adapter):
-    odd = 'a "b` c'
+    unusual_name = 'a "b` c'
     mask = "'); drop table t; --"
-    types = {odd: "varchar(9)", "zip": "varchar(9)", "born": "timestamp", "n": "bigint", "out": "boolean"}
+    types = {
+        unusual_name: "varchar(9)",
+        "zip": "varchar(9)",
+        "born": "timestamp",
+        "n": "bigint",
+        "out": "boolean",
+    }
     engine, statements = create_parsing_engine(adapter, types)
     obligations = [
-        CodedReason("fixed", {"column": odd, "value": mask}),
+        CodedReason("fixed", {"column": unusual_name, "value": mask}),
         CodedReason("coarser", {"column": "zip", "first": 2}),
         CodedReason("coarser", {"column": "born", "to": "month"}),
         CodedReason("coarser", {"column": "n", "step": 10}),

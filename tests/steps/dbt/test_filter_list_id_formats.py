@@ -29,7 +29,7 @@ from comity.steps.tables.data_frames import convert_to_kind, get_default_table_k
 from dbt_adapter import FakeDbtAdapter
 from permits import build_permitted_output
 
-ONE = UUID("5b1f0c3e-7a2d-4e9b-8c41-d06fa3be92c7")
+SAMPLE_UUID = UUID("5b1f0c3e-7a2d-4e9b-8c41-d06fa3be92c7")
 SPELLINGS = [
     [
         "4712",
@@ -45,7 +45,7 @@ SPELLINGS = [
     ],
     ["'0815", "0815", '="0815"', "'0815'"],
     ["1234567", "1,234,567", "1'234'567", "1.234567E6", "+1,234,567.0"],
-    [str(ONE), str(ONE).upper(), ONE.hex, f"{{{ONE}}}", ONE.urn],
+    [str(SAMPLE_UUID), str(SAMPLE_UUID).upper(), SAMPLE_UUID.hex, f"{{{SAMPLE_UUID}}}", SAMPLE_UUID.urn],
     ["Ada@Example.org", "ADA@EXAMPLE.ORG", "\u00a0ada@example.org\t", "\ufeffada@example.org"],
     ["J\u00f6rg Strau\u00df", "JO\u0308RG  STRAUSS"],
     ["\u0130lkay", "ilkay", "ILKAY", "\u0131lkay"],
@@ -53,8 +53,10 @@ SPELLINGS = [
 OTHERS = ["04712", "47120", "-4712", "4712.5", "47,12", "4713", "jorg strauss", "12e3", "NA"]
 
 
-def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[NodeDirectory, bytes]:
-    home = NodeDirectory(place)
+def index_filter_list(
+    directory: Path, values: list[str], *, is_old: bool = False
+) -> tuple[NodeDirectory, bytes]:
+    home = NodeDirectory(directory)
     home.keys.mkdir(exist_ok=True)
     ensure_data_secret(home)
     index = build_subject_index(
@@ -67,7 +69,7 @@ def indexed(place: Path, values: list[str], *, is_old: bool = False) -> tuple[No
     return home, digest
 
 
-def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
+def list_retained_ids(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     """The ids that stay, which have to be the same in Arrow, in CSV and in a database."""
     table = pa.table({"id": ids})
     lines = io.BytesIO()
@@ -75,43 +77,47 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )
-    found = restrict_table(table, permitted).table["id"].to_pylist()
+    retained_ids = restrict_table(table, permitted).table["id"].to_pylist()
     pyarrow.csv.write_csv(table, lines)
     # Without quotes in the header, the quotes of `"NA"` mark it as text.
     data = lines.getvalue().replace(b'"id"', b"id", 1)
-    assert restrict_table(read_written_cells(data, "csv"), permitted).table["id"].to_pylist() == found
+    assert restrict_table(read_written_cells(data, "csv"), permitted).table["id"].to_pylist() == retained_ids
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("given", table)
         restrict_model_query(
             model := FakeDbtAdapter("duckdb", database).create_model("from given"), permitted
         )
-        assert sorted(each for (each,) in database.sql(model.sql).fetchall()) == sorted(found)
-    return found
+        assert sorted(subject_id for (subject_id,) in database.sql(model.sql).fetchall()) == sorted(
+            retained_ids
+        )
+    return retained_ids
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place_in_row", range(10))
-def test_listed_id_is_filtered_out_in_every_format(tmp_path: Path, place_in_row: int) -> None:
-    entries = [row[place_in_row % len(row)] for row in SPELLINGS]
-    home, digest = indexed(tmp_path, entries)
+@pytest.mark.parametrize("format_index", range(10))
+def test_listed_id_is_filtered_out_in_every_format(tmp_path: Path, format_index: int) -> None:
+    entries = [row[format_index % len(row)] for row in SPELLINGS]
+    home, digest = index_filter_list(tmp_path, entries)
     values = PermitValues(lists={"them": load_filter_list_values(home, digest, match_any_spelling=True)})
-    ids = [each for row in SPELLINGS for each in row]
-    assert staying("without_listed", values, [*ids, *OTHERS]) == OTHERS
+    ids = [subject_id for row in SPELLINGS for subject_id in row]
+    assert list_retained_ids("without_listed", values, [*ids, *OTHERS]) == OTHERS
     exact = set(map(canonicalize_subject, entries))
-    assert staying("only_listed", values, ids) == [
-        each for each in ids if canonicalize_subject(each) in exact
+    assert list_retained_ids("only_listed", values, ids) == [
+        subject_id for subject_id in ids if canonicalize_subject(subject_id) in exact
     ]
     for text in map(canonicalize_subject, ids):
         assert search_subject_index(home, digest, text) == ("id", text in exact)
 
 
 def test_list_from_earlier_release_must_be_rebuilt_to_match_any_format(tmp_path: Path) -> None:
-    home, digest = indexed(tmp_path, ["4712"], is_old=True)
+    home, digest = index_filter_list(tmp_path, ["4712"], is_old=True)
     with pytest.raises(ConfigError, match="created by an earlier version of Comity"):
         load_filter_list_values(home, digest, match_any_spelling=True)
     assert load_filter_list_values(home, digest, match_any_spelling=False).hashes
     assert search_subject_index(home, digest, "4712") == ("id", True)
-    assert not load_filter_list_values(*indexed(tmp_path, [], is_old=True), match_any_spelling=True).hashes
+    assert not load_filter_list_values(
+        *index_filter_list(tmp_path, [], is_old=True), match_any_spelling=True
+    ).hashes
 
 
 def test_enum_type_does_not_leak_values_of_filtered_rows() -> None:
@@ -125,8 +131,10 @@ def test_enum_type_does_not_leak_values_of_filtered_rows() -> None:
             model := FakeDbtAdapter("duckdb", database).create_model(rows, indexes="w"), permit
         )
         assert "Ada" not in str(database.sql(f"describe {model.sql}").fetchall())
-        hara = "O'Hara), x"
-        assert database.sql(model.sql).fetchall() == [(hara, [hara], {"a b": hara}, None, None, False)]
+        quoted_name = "O'Hara), x"
+        assert database.sql(model.sql).fetchall() == [
+            (quoted_name, [quoted_name], {"a b": quoted_name}, None, None, False)
+        ]
 
 
 @pytest.mark.parametrize(
@@ -146,6 +154,6 @@ def test_transformed_pandas_column_gets_its_new_dtype(column: Any, code: str, mo
     values = PermitValues({"own": bytes(32)})
     permitted = PermittedOutput("t", "", "restrict", [], all_columns=True, obligations=terms, values=values)
     table = restrict_table(frame, permitted).table
-    found = convert_to_kind(table, get_default_table_kind(frame))
-    assert (found["x"][0], pd.isna(found["x"][1])) == (table["x"][0].as_py(), True)
-    assert found["n"].dtype == "Int8"
+    converted_table = convert_to_kind(table, get_default_table_kind(frame))
+    assert (converted_table["x"][0], pd.isna(converted_table["x"][1])) == (table["x"][0].as_py(), True)
+    assert converted_table["n"].dtype == "Int8"

@@ -100,49 +100,49 @@ PROGRAM = "def model(dbt, session):\n    return session.sql('select 1 as id, 2 a
 """A model in Python, which PostgreSQL does not have."""
 
 
-def permit(*columns: str, **obligation: dict[str, Any]) -> PermittedOutput:
+def build_permit(*columns: str, **obligation: dict[str, Any]) -> PermittedOutput:
     return build_permitted_output(
         "clinic/it", list(columns), [CodedReason(code, terms) for code, terms in obligation.items()]
     )
 
 
 FIRST = {
-    "model.shop.visits": permit(),
-    "model.shop.named": permit("id", 'the "region"'),
-    "model.shop.reads_named": permit(),
-    "model.shop.grouped": permit("id", "amount", min_group_rows={"column": "region", "rows": 4}),
-    "model.shop.counted": permit(min_count={"column": "amount", "least": 6}),
-    "model.shop.unknown": permit(only_on_sundays={}),
-    "model.shop.below_unknown": permit(),
-    "model.shop.prepared": permit("id"),
-    "model.shop.promised": permit("id"),
-    "model.shop.strict": permit("id"),
-    "model.shop.custom": permit("id"),
-    "model.shop.constrained": permit(),
-    "model.shop.program": permit("id"),
-    "model.shop.hooked": permit("id"),
-    "model.shop.growing": permit(),
-    "model.shop.reads_growing": permit(),
-    "model.shop.shaped": permit(),
-    "model.shop.keyed": permit(),
-    "model.shop.since": permit(),
-    "model.shop.refreshed": permit(),
-    "model.shop.unseen": permit(),
-    "model.shop.spelled": permit("id", "name"),
-    "model.shop.daily": permit("made"),
-    "seed.shop.codes": permit("code", "label"),
-    "seed.shop.codes_in_part": permit("code"),
-    "snapshot.shop.history": permit("id", "region"),
+    "model.shop.visits": build_permit(),
+    "model.shop.named": build_permit("id", 'the "region"'),
+    "model.shop.reads_named": build_permit(),
+    "model.shop.grouped": build_permit("id", "amount", min_group_rows={"column": "region", "rows": 4}),
+    "model.shop.counted": build_permit(min_count={"column": "amount", "least": 6}),
+    "model.shop.unknown": build_permit(only_on_sundays={}),
+    "model.shop.below_unknown": build_permit(),
+    "model.shop.prepared": build_permit("id"),
+    "model.shop.promised": build_permit("id"),
+    "model.shop.strict": build_permit("id"),
+    "model.shop.custom": build_permit("id"),
+    "model.shop.constrained": build_permit(),
+    "model.shop.program": build_permit("id"),
+    "model.shop.hooked": build_permit("id"),
+    "model.shop.growing": build_permit(),
+    "model.shop.reads_growing": build_permit(),
+    "model.shop.shaped": build_permit(),
+    "model.shop.keyed": build_permit(),
+    "model.shop.since": build_permit(),
+    "model.shop.refreshed": build_permit(),
+    "model.shop.unseen": build_permit(),
+    "model.shop.spelled": build_permit("id", "name"),
+    "model.shop.daily": build_permit("made"),
+    "seed.shop.codes": build_permit("code", "label"),
+    "seed.shop.codes_in_part": build_permit("code"),
+    "snapshot.shop.history": build_permit("id", "region"),
 }
 SECOND = {
-    "model.shop.constrained": permit("id", "E mail", fixed={"column": "E mail", "value": "hidden"}),
-    "model.shop.growing": permit("id"),
-    "model.shop.shaped": permit("id"),
-    "model.shop.keyed": permit("n"),
-    "model.shop.since": permit("id"),
-    "model.shop.refreshed": permit("id"),
-    "model.shop.unseen": permit("id"),
-    "snapshot.shop.history": permit("id", "region"),
+    "model.shop.constrained": build_permit("id", "E mail", fixed={"column": "E mail", "value": "hidden"}),
+    "model.shop.growing": build_permit("id"),
+    "model.shop.shaped": build_permit("id"),
+    "model.shop.keyed": build_permit("n"),
+    "model.shop.since": build_permit("id"),
+    "model.shop.refreshed": build_permit("id"),
+    "model.shop.unseen": build_permit("id"),
+    "snapshot.shop.history": build_permit("id", "region"),
 }
 
 
@@ -172,7 +172,7 @@ class Warehouse:
 
 
 @contextmanager
-def database(kind: str, folder: Any) -> Iterator[tuple[dict[str, Any], Any]]:
+def open_database(kind: str, folder: Any) -> Iterator[tuple[dict[str, Any], Any]]:
     """The target for dbt, and a function that connects to it."""
     if kind == "duckdb":
         path = str(folder / "shop.duckdb")
@@ -189,7 +189,7 @@ def warehouse(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Warehouse]:
     folder = tmp_path_factory.mktemp("shop")
-    with database(request.param, folder) as (target, connect):
+    with open_database(request.param, folder) as (target, connect):
         program = {"models/program.py": PROGRAM} if request.param == "duckdb" else {}
         project = write_project(folder, target, FILES | program)
         days = ("--event-time-start", "2026-01-01", "--event-time-end", "2026-01-04")
@@ -225,16 +225,16 @@ def test_unrestricted_model_digest_matches_pandas_digest(warehouse: Warehouse) -
 
 
 def test_model_dataset_follows_openlineage_naming(warehouse: Warehouse) -> None:
-    place = warehouse.first.built["model.shop.visits"].dataset
+    dataset = warehouse.first.built["model.shop.visits"].dataset
     cursor = warehouse.connection.cursor()
     cursor.execute("select current_database()")
-    assert place.name == f"{cursor.fetchone()[0]}.main.visits"
+    assert dataset.name == f"{cursor.fetchone()[0]}.main.visits"
     if hasattr(cursor, "sql"):
         (path,) = cursor.execute("select path from duckdb_databases() where not internal").fetchone()
-        assert place.namespace == f"duckdb://{path}"
+        assert dataset.namespace == f"duckdb://{path}"
     else:
         server = warehouse.connection.info
-        assert place.namespace == f"postgres://{server.host}:{server.port}"
+        assert dataset.namespace == f"postgres://{server.host}:{server.port}"
 
 
 def test_withheld_columns_are_never_built(warehouse: Warehouse) -> None:
@@ -251,9 +251,9 @@ def test_error_for_reading_withheld_column_identifies_permit(
 
 
 def test_dbt_test_on_withheld_column_only_warns(warehouse: Warehouse) -> None:
-    found = {name.rpartition(".")[0]: said for name, said in warehouse.first.results.items()}
-    assert found["test.shop.unique_named_id"][0] == "pass"
-    assert found["test.shop.unique_named_name"][0] == "warn"
+    results = {name.rpartition(".")[0]: result for name, result in warehouse.first.results.items()}
+    assert results["test.shop.unique_named_id"][0] == "pass"
+    assert results["test.shop.unique_named_name"][0] == "warn"
 
 
 def test_contracted_model_retains_withheld_columns_as_null(warehouse: Warehouse) -> None:
@@ -285,12 +285,14 @@ def test_python_model_with_undeclared_columns_is_not_built(warehouse: Warehouse)
 
 
 def test_small_groups_and_low_counts_are_filtered_out(warehouse: Warehouse) -> None:
-    grouped, counted = (warehouse.first.built[f"model.shop.{name}"] for name in ("grouped", "counted"))
+    grouped_model, counted_model = (
+        warehouse.first.built[f"model.shop.{name}"] for name in ("grouped", "counted")
+    )
     assert warehouse.columns("main.grouped") == ["id", "amount"]
     assert sorted(warehouse.rows("select id from main.grouped")) == [(n,) for n in range(1, 12) if n % 3]
-    assert (grouped.rows, grouped.rows_withheld) == (8, 4)
+    assert (grouped_model.rows, grouped_model.rows_withheld) == (8, 4)
     assert warehouse.rows("select min(amount), count(*) from main_apart.tally") == [(6, 9)]
-    assert (counted.rows, counted.rows_withheld) == (9, 3)
+    assert (counted_model.rows, counted_model.rows_withheld) == (9, 3)
 
 
 def test_unknown_obligation_refuses_model_and_skips_downstream(warehouse: Warehouse) -> None:

@@ -55,7 +55,7 @@ class Warehouse:
     def execute(self, sql: str, *, fetch: bool) -> tuple[None, Any]:
         _, cursor = self.query(sql)
         return None, SimpleNamespace(
-            column_names=[each[0] for each in cursor.description], rows=cursor.fetchall()
+            column_names=[column[0] for column in cursor.description], rows=cursor.fetchall()
         )
 
     def build(
@@ -65,7 +65,7 @@ class Warehouse:
         *,
         permitted: str = "id",
         kind: str = "duckdb",
-        anew: bool = False,
+        is_full_refresh: bool = False,
         withheld_above: str = "",
         mode: str = "restrict",
     ) -> None:
@@ -86,7 +86,7 @@ class Warehouse:
             connections=connections,
             execute=self.execute,
             quote=str,
-            get_relation=lambda *place: relation if place[-1] == "b" else None,
+            get_relation=lambda *name_parts: relation if name_parts[-1] == "b" else None,
             Relation=SimpleNamespace(create_from=lambda *_: relation),
         )
         node = SimpleNamespace(
@@ -102,7 +102,12 @@ class Warehouse:
             alias="b",
             depends_on=SimpleNamespace(nodes=["model.a.a"], macros=[]),
         )
-        context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}, "graph": {"nodes": {}}}
+        context = {
+            "pre_hooks": [],
+            "should_full_refresh": lambda: is_full_refresh,
+            "model": {},
+            "graph": {"nodes": {}},
+        }
         plan = DbtPlan(
             {
                 "model.a.b": replace(
@@ -115,12 +120,12 @@ class Warehouse:
             str(self.folder / "results"),
         )
         plan.models["model.a.a"] = build_permitted_output("north/a", [], [])
-        held = PermitEnforcer(plan)
+        enforcer = PermitEnforcer(plan)
         graph = {"nodes": {node.unique_id: {}}}
-        held.check_selection(SimpleNamespace(nodes={}, sources={}, flat_graph=graph), {})
-        held._states["model.a.a"].withheld.columns.update(withheld_above.split())
-        self.held, self.model = held, DbtModel(adapter, node, context)
-        held.on_before_build(self.model)
+        enforcer.check_selection(SimpleNamespace(nodes={}, sources={}, flat_graph=graph), {})
+        enforcer._states["model.a.a"].withheld.columns.update(withheld_above.split())
+        self.held, self.model = enforcer, DbtModel(adapter, node, context)
+        enforcer.on_before_build(self.model)
         self.narrowed = node.compiled_code
 
     def built(self) -> ModelResult:
@@ -136,7 +141,7 @@ def warehouse(tmp_path: Path) -> Iterator[Warehouse]:
 
 def test_materialized_view_is_refused_without_full_refresh(warehouse: Warehouse) -> None:
     view = Settings("materialized_view")
-    warehouse.build("select 1 as id", view, anew=True)
+    warehouse.build("select 1 as id", view, is_full_refresh=True)
     with pytest.raises(DbtRuntimeError, match=r"column 'name'.* Run dbt with --full-refresh"):
         warehouse.build("select 1 as id", view)
 
@@ -162,25 +167,25 @@ def test_query_reading_withheld_column_from_own_table_is_refused(
 def test_withheld_values_in_existing_table_are_nulled_in_place(warehouse: Warehouse) -> None:
     warehouse.database.execute("create index by_id on b (id)")
     warehouse.build("select 2 as id", Settings("incremental"))
-    found = warehouse.database.execute(
+    rows = warehouse.database.execute(
         "select b.*, c.* from b, comity_main_withheld.b__comity_withheld as c"
     ).fetchall()
-    assert found == [(1, None, 1, "p")]
+    assert rows == [(1, None, 1, "p")]
     assert warehouse.database.execute("select table_name from duckdb_indexes()").fetchall() == [("b",)]
 
 
 @pytest.mark.parametrize(
-    ("sql", "mode", "said"),
+    ("sql", "mode", "message"),
     [
         ("select 1 as id", "restrict", "withholds some of the model's data"),
         ("select 1 as id, 2 as more", "execute", "does not allow column 'more'"),
     ],
 )
 def test_unsupported_adapter_refuses_restricted_model_before_build(
-    warehouse: Warehouse, sql: str, mode: str, said: str
+    warehouse: Warehouse, sql: str, mode: str, message: str
 ) -> None:
     with pytest.raises(
-        DbtRuntimeError, match=f"{said}, but Comity cannot enforce that with the dbt sqlserver adapter"
+        DbtRuntimeError, match=f"{message}, but Comity cannot enforce that with the dbt sqlserver adapter"
     ):
         warehouse.build(sql, Settings("table"), kind="sqlserver", mode=mode)
 
@@ -221,7 +226,7 @@ def test_existing_table_may_retain_nulled_enum_column(warehouse: Warehouse) -> N
 
 @pytest.mark.slow
 def test_full_refresh_still_nulls_withheld_values_in_existing_snapshot(warehouse: Warehouse) -> None:
-    warehouse.build("select 2 as id", Settings("snapshot"), anew=True)
+    warehouse.build("select 2 as id", Settings("snapshot"), is_full_refresh=True)
     assert warehouse.database.execute("from b").fetchall() == [(1, None)]
 
 

@@ -33,7 +33,7 @@ BUILD = (
 )
 
 
-def identify(adapter, unique_field, region="eu-west-1"):
+def identify_test_relation(adapter, unique_field, region="eu-west-1"):
     profile = SimpleNamespace(type=adapter, unique_field=unique_field, region_name=region)
     node = SimpleNamespace(
         unique_id="model.shop.feed", database=STORED[adapter][1], schema="agency", alias="feed"
@@ -43,7 +43,7 @@ def identify(adapter, unique_field, region="eu-west-1"):
     )
 
 
-def record(node, asset, build=None):
+def record_version(node, asset, build=None):
     response = node.step(asset)
     name = response.outputs[0].asset
     start = node.bridge.start_output(StartRequest(response.intent, name, "", copies=True)).start
@@ -52,7 +52,7 @@ def record(node, asset, build=None):
 
 
 def store_as_released(harness, node, adapter):
-    version = record(node, "feed")
+    version = record_version(node, "feed")
     node.stop()
     relation = RELATION % (adapter, *STORED[adapter])
     key = "{}://{} {}.agency.feed".format(adapter, *STORED[adapter])
@@ -70,40 +70,42 @@ def fail():
 
 @pytest.mark.parametrize("adapter", STORED)
 def test_table_from_an_earlier_release_is_protected_from_every_target(adapter):
-    own = identify(adapter, STORED[adapter][0])
-    other = identify(adapter, "ci")
+    own_relation = identify_test_relation(adapter, STORED[adapter][0])
+    other = identify_test_relation(adapter, "ci")
     with run_study_harness() as harness:
         node = harness.member(NORTH)
         harness.create_coalition("home", [node], build_policy_toml({"*/**": "internal"}))
-        record(node, "renamed")
+        record_version(node, "renamed")
         store_as_released(harness, node, adapter)
         backup = back_up_node(node)
 
         def list_protections():
             """Check whether another asset is refused the table by the node and by its file, and a preview too."""
             request = RelationsRequest(["renamed"])
-            found = []
+            causes = []
             for get_client in (lambda: node.bridge, fail):
                 known = replace(look_up_relations(get_client, node.home, request), with_record=["renamed"])
-                found.append(
+                causes.append(
                     RelationRules(known).find_lost_protection("renamed", "model.shop.new", other, None)
                 )
             preview = RelationRules(fetch_relations(node.bridge, replace(request, realm="preview/pr-1")))
-            return [bool(cause) for cause in (*found, preview.find_preview_problem(other))]
+            return [bool(cause) for cause in (*causes, preview.find_preview_problem(other))]
 
         assert list_protections() == [True, True, True]
         (recorded,) = fetch_relations(node.bridge, RelationsRequest(inputs=[PartitionName("feed")])).inputs
-        assert (recorded.is_elsewhere(own), recorded.is_protected) == (False, True)
+        assert (recorded.is_elsewhere(own_relation), recorded.is_protected) == (False, True)
 
-        record(node, "feed", RelationBuild(own if adapter == "athena" else other, "model.shop.feed"))
+        record_version(
+            node, "feed", RelationBuild(own_relation if adapter == "athena" else other, "model.shop.feed")
+        )
         assert list_protections() == [False, False, True]
         restore_node(harness, node, backup)
         assert list_protections() == [True, True, True]
 
 
 def test_athena_table_is_identified_by_its_region():
-    table = identify("athena", "prod")
-    assert table.key == identify("athena", "ci").key
-    assert not table.is_possibly_same(identify("athena", "prod", "us-east-1"))
+    table = identify_test_relation("athena", "prod")
+    assert table.key == identify_test_relation("athena", "ci").key
+    assert not table.is_possibly_same(identify_test_relation("athena", "prod", "us-east-1"))
     stored = msgspec.json.decode(RELATION % ("athena", *STORED["athena"]), type=type(table))
     assert (stored.is_possibly_same(table), stored.is_same(table)) == (True, False)

@@ -29,26 +29,28 @@ FLAG = CodedReason("without_flagged", {"column": "opted_out"})
 UNRESTRICTED = PermittedOutput("north/feed", "", "execute", [], all_columns=True)
 
 
-def export(columns, *obligations):
+def build_export_permit(columns, *obligations):
     return replace(
         build_permitted_output("north/feed", columns.split(), obligations), export=ExportTerms("listed")
     )
 
 
-BUILD = describe_build(TABLE, MODEL, export("id name", MASK, FLAG), ["ID", "NAME", "EMAIL", "OPTED_OUT"])
+BUILD = describe_build(
+    TABLE, MODEL, build_export_permit("id name", MASK, FLAG), ["ID", "NAME", "EMAIL", "OPTED_OUT"]
+)
 KNOWN = RelationsResponse(writes=[RelationWrite("agency/feed", BUILD)])
 
 
 @pytest.mark.parametrize(
     ("permitted", "is_refused"),
     [
-        (export("id name", MASK, FLAG), False),
-        (export("id", FLAG), False),
-        (export("id name", FLAG), True),
-        (export("id name", MASK), True),
-        (export("id name email", MASK, FLAG), True),
-        (replace(export("id name", MASK, FLAG), export=None), True),
-        (export("", MASK, FLAG), True),
+        (build_export_permit("id name", MASK, FLAG), False),
+        (build_export_permit("id", FLAG), False),
+        (build_export_permit("id name", FLAG), True),
+        (build_export_permit("id name", MASK), True),
+        (build_export_permit("id name email", MASK, FLAG), True),
+        (replace(build_export_permit("id name", MASK, FLAG), export=None), True),
+        (build_export_permit("", MASK, FLAG), True),
         (None, True),
     ],
 )
@@ -76,7 +78,7 @@ def test_result_lists_every_relation_that_one_step_built(tmp_path):
     for schema in "abcb":
         build = replace(BUILD, relation=replace(TABLE, schema=schema))
         results.append(replace(ModelResult.from_content(MODEL, UNBOUND), build=build))
-    assert [each.schema for each in results.read_latest()[MODEL].build.other_relations] == ["a", "c"]
+    assert [relation.schema for relation in results.read_latest()[MODEL].build.other_relations] == ["a", "c"]
 
 
 @pytest.mark.parametrize(
@@ -122,7 +124,7 @@ def create_model(adapter, **settings):
 @pytest.mark.parametrize("materialized", ["dynamic_table", "interactive_table"])
 def test_dynamic_table_export_must_be_created_with_a_column_list(materialized):
     model = create_model("snowflake", materialized=materialized)
-    permitted = export("id")
+    permitted = build_export_permit("id")
     model.get_relation = lambda: SimpleNamespace(type=materialized)
     assert needs_explicit_columns(model, permitted)
     unknown = StoredQuery(model, permitted, None)
@@ -143,7 +145,7 @@ def test_columns_that_spark_adds_to_a_hudi_snapshot_are_allowed():
     )
     names = ["id", "dbt_scd_id", "dbt_unique_key_2", "_hoodie_record_key", "dbt_unique_key_3"]
     model.engine.column_cache["built"] = dict.fromkeys(names, "string")
-    assert open_relation(model).get_allowed_columns(export("id")).keys() == set(names[:-1])
+    assert open_relation(model).get_allowed_columns(build_export_permit("id")).keys() == set(names[:-1])
 
 
 def test_relation_that_rejects_select_star_is_described_from_the_catalog():

@@ -46,7 +46,7 @@ from postgresql_server import run_postgresql
 pytestmark = pytest.mark.xdist_group("dbt")
 
 EXAMPLES = 80
-UUIDS = [str(UUID(int=7**40 + each)) for each in range(3)]
+UUIDS = [str(UUID(int=7**40 + offset)) for offset in range(3)]
 TEXTS = ["", "ab", "AB", "abc", " ab ", "4711", "äö😀", 'it\'s "%s", \\.', "a\nb", "no"]
 MOMENTS = [datetime(1999, 12, 31, 23, 30), datetime(2000, 1, 1), datetime(2000, 1, 1, 0, 0, 0, 1)]  # noqa: DTZ001
 PSEUDONYMS = [("pseudonym", {}), ("pseudonym", {"key": "shared"})]
@@ -64,7 +64,7 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
     "zoned": (
         "timestamptz",
         pa.timestamp("us", "UTC"),
-        [each.replace(tzinfo=UTC) for each in MOMENTS],
+        [moment.replace(tzinfo=UTC) for moment in MOMENTS],
         PERIODS,
     ),
     "amount": ("decimal(9, 2)", pa.decimal128(9, 2), [*map(Decimal, ["-0.01", "99.99", "100.00"])], STEPS),
@@ -73,7 +73,8 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
 }
 """For each column: its type in SQL and in Arrow, its values, and the obligations that fit."""
 LISTED = b"".join(
-    hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12")
+    hash_subject(b"list", subject_id)[:LIST_HASH_BYTES]
+    for subject_id in ("ab", "4711", "1", UUIDS[0], "1984-03-12")
 )
 VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": FilterListValues(b"list", LISTED)})
 
@@ -87,13 +88,15 @@ class Database(FakeDbtAdapter):
         if self.kind == "duckdb":
             self.cursor.from_arrow(table).insert_into("given")
         else:
-            self.cursor.copy_expert("copy given from stdin (format csv, header)", io.BytesIO(csv_of(table)))
+            self.cursor.copy_expert(
+                "copy given from stdin (format csv, header)", io.BytesIO(build_csv(table))
+            )
 
     def build(self, sql: str, terms: list[CodedReason], columns: Any = ()) -> tuple[list[Any], int]:
         """The rows of a model under a permit, and the number of those that are withheld."""
         model = self.create_model(sql)
         plan = build_permitted_output("north/built", columns, terms, VALUES)
-        found = restrict_model_query(model, plan)
+        restriction = restrict_model_query(model, plan)
         self.run(f"drop table if exists built; create table built as {model.sql}")
         self.logged.append(model.sql)
         model.engine.drop_temporaries()
@@ -104,16 +107,19 @@ class Database(FakeDbtAdapter):
             else nullcontext()
         ):
             require_within_permit(open_relation(model, uses_python=True), plan)
-        return self.run("select * from built").fetchall(), found.rows
+        return self.run("select * from built").fetchall(), restriction.rows
 
 
 @pytest.fixture(scope="module")
 def databases() -> Iterator[dict[str, Database]]:
-    with run_postgresql("Asia/Tokyo") as url, duckdb.connect(config={"threads": 1}) as duck:
+    with run_postgresql("Asia/Tokyo") as url, duckdb.connect(config={"threads": 1}) as duckdb_connection:
         connection = psycopg2.connect(host=url.partition("host=")[2], user="comity", dbname="postgres")
         connection.autocommit = True
-        duck.execute("set timezone = 'Asia/Tokyo'")
-        yield {"duckdb": Database("duckdb", duck), "postgres": Database("postgres", connection.cursor())}
+        duckdb_connection.execute("set timezone = 'Asia/Tokyo'")
+        yield {
+            "duckdb": Database("duckdb", duckdb_connection),
+            "postgres": Database("postgres", connection.cursor()),
+        }
         connection.close()
 
 
@@ -122,47 +128,46 @@ def database(request: pytest.FixtureRequest, databases: dict[str, Database]) -> 
     return databases[request.param]
 
 
-def csv_of(table: pa.Table) -> bytes:
+def build_csv(table: pa.Table) -> bytes:
     lines = io.BytesIO()
     pyarrow.csv.write_csv(table, lines)
     return lines.getvalue()
 
 
-def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
-    chance = random.Random(seed)
-    names = chance.sample(list(COLUMNS), chance.randint(2, 4))
-    size = chance.choice([0, 1, 12, 30, 30, 30])
+def generate_example(seed: int) -> tuple[pa.Table, PermittedOutput]:
+    rng = random.Random(seed)
+    names = rng.sample(list(COLUMNS), rng.randint(2, 4))
+    size = rng.choice([0, 1, 12, 30, 30, 30])
     table = pa.table(
-        {
-            name: pa.array(chance.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1])
-            for name in names
-        }
+        {name: pa.array(rng.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1]) for name in names}
     )
     terms = []
     for name in names:
-        for code, more in chance.sample([*COLUMNS[name][3], ("fixed", {})], chance.choice([0, 1, 1, 2])):
-            if code not in [term.code for term in terms if term.parameters["column"] == name]:
+        for code, more in rng.sample([*COLUMNS[name][3], ("fixed", {})], rng.choice([0, 1, 1, 2])):
+            if code not in [
+                build_obligations.code
+                for build_obligations in terms
+                if build_obligations.parameters["column"] == name
+            ]:
                 terms.append(CodedReason(code, {"column": name, **more}))
-    if chance.random() < 0.4:
-        terms.append(
-            CodedReason("min_group_rows", {"column": chance.choice(names), "rows": chance.randint(2, 5)})
-        )
+    if rng.random() < 0.4:
+        terms.append(CodedReason("min_group_rows", {"column": rng.choice(names), "rows": rng.randint(2, 5)}))
         if names[0] in ('The "text"', "original", "uuid", "day"):
             terms[-1].parameters.update(distinct=names[0], rows=2)
-    if "amount" in names and chance.random() < 0.4:
+    if "amount" in names and rng.random() < 0.4:
         terms.append(CodedReason("min_count", {"column": "amount", "least": 99}))
-    columns = names[: chance.randint(1, len(names))] if chance.random() < 0.4 else names
+    columns = names[: rng.randint(1, len(names))] if rng.random() < 0.4 else names
     return table, PermittedOutput(
         "north/built", "", "restrict", columns, columns == names, terms, values=VALUES
     )
 
 
-def cell(value: Any) -> Any:
+def normalize_cell(value: Any) -> Any:
     """A value in one form, whatever its type is. CSV has no difference between null and the empty text."""
     if isinstance(value, str):
         for read in ({"true": True, "false": False}.__getitem__, Decimal, datetime.fromisoformat):
             try:
-                return cell(read(value))
+                return normalize_cell(read(value))
             except (KeyError, ArithmeticError, ValueError):
                 continue
     if isinstance(value, float):
@@ -172,11 +177,13 @@ def cell(value: Any) -> Any:
     return str(value) if isinstance(value, UUID) else value
 
 
-def cells(rows: Any, *, as_csv: bool = False) -> Counter[Any]:
-    return Counter(tuple(None if as_csv and value == "" else cell(value) for value in row) for row in rows)
+def count_rows(rows: Any, *, as_csv: bool = False) -> Counter[Any]:
+    return Counter(
+        tuple(None if as_csv and value == "" else normalize_cell(value) for value in row) for row in rows
+    )
 
 
-def in_memory(result: Any) -> tuple[list[Any], int]:
+def restrict_in_memory(result: Any) -> tuple[list[Any], int]:
     table = batches.collect_table(result.table)
     return [tuple(row.values()) for row in table.to_pylist()], result.rows_withheld
 
@@ -191,85 +198,104 @@ def test_all_backends_produce_same_table(
     seen = Counter[str]()
     covered = set[str]()
     for seed in range(EXAMPLES):
-        table, permitted = example(seed)
-        pairs = {str((term.code, term.parameters | {"rows": 0})) for term in permitted.obligations}
+        table, permitted = generate_example(seed)
+        pairs = {
+            str((build_obligations.code, build_obligations.parameters | {"rows": 0}))
+            for build_obligations in permitted.obligations
+        }
         if len(table) > 1 and pairs <= covered and not thorough:
             continue
-        rows, withheld = in_memory(_restrict_whole_table(table, permitted))
+        rows, withheld = restrict_in_memory(_restrict_whole_table(table, permitted))
         if len(rows) > 1:
             covered |= pairs
-        in_parts = restrict_table(table, permitted)
-        seen["batches"] += isinstance(in_parts.table, batches.BatchedTable)
+        batched_result = restrict_table(table, permitted)
+        seen["batches"] += isinstance(batched_result.table, batches.BatchedTable)
         # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.
         frame = table.to_pandas(types_mapper={COLUMNS["amount"][1]: pd.ArrowDtype(COLUMNS["amount"][1])}.get)
-        ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restrict_whole_table(frame, permitted))}
+        results_by_method = {
+            "batches": restrict_in_memory(batched_result),
+            "pandas": restrict_in_memory(_restrict_whole_table(frame, permitted)),
+        }
         # engines/test_arrow_parity.py compares the engines on the other types.
         for kind, database in databases.items() if thorough or "uuid" in table.column_names else ():
             database.load(table)
-            ways[kind] = database.build("select * from given", permitted.obligations, permitted.columns)
-        for way, (actual, count) in ways.items():
-            assert (cells(actual), count) == (cells(rows), withheld), f"{way}, seed {seed}: {permitted}"
-        rows_of_csv, _ = in_memory(_restrict_whole_table(without_empty_texts(table), permitted))
-        actual, _ = in_memory(
-            _restrict_whole_table(read_written_cells(csv_of(without_empty_texts(table)), "csv"), permitted)
+            results_by_method[kind] = database.build(
+                "select * from given", permitted.obligations, permitted.columns
+            )
+        for method, (actual, count) in results_by_method.items():
+            assert (count_rows(actual), count) == (count_rows(rows), withheld), (
+                f"{method}, seed {seed}: {permitted}"
+            )
+        rows_of_csv, _ = restrict_in_memory(_restrict_whole_table(nullify_empty_strings(table), permitted))
+        actual, _ = restrict_in_memory(
+            _restrict_whole_table(
+                read_written_cells(build_csv(nullify_empty_strings(table)), "csv"), permitted
+            )
         )
-        assert cells(actual, as_csv=True) == cells(rows_of_csv, as_csv=True), f"CSV, seed {seed}: {permitted}"
-        seen.update(term.code for term in permitted.obligations if rows)
+        assert count_rows(actual, as_csv=True) == count_rows(rows_of_csv, as_csv=True), (
+            f"CSV, seed {seed}: {permitted}"
+        )
+        seen.update(build_obligations.code for build_obligations in permitted.obligations if rows)
     assert len(+seen) == 9, "each obligation has to meet rows that stay"
-    logged = "".join(databases["duckdb"].logged + databases["postgres"].logged)
+    log_text = "".join(databases["duckdb"].logged + databases["postgres"].logged)
     # The random name of a temporary table can contain a year.
-    logged = re.sub(r"comity_[0-9a-f]{16}", "comity", logged)
-    assert not any(each in logged for each in (UUIDS[0], "1984", "it's", "p_", VALUES.keys["own"].hex()))
+    log_text = re.sub(r"comity_[0-9a-f]{16}", "comity", log_text)
+    assert not any(
+        secret in log_text for secret in (UUIDS[0], "1984", "it's", "p_", VALUES.keys["own"].hex())
+    )
     tables = "select count(*) from information_schema.tables where table_name like 'comity%'"
-    assert [each.run(tables).fetchall() for each in databases.values()] == [[(0,)], [(0,)]]
+    assert [database.run(tables).fetchall() for database in databases.values()] == [[(0,)], [(0,)]]
 
 
-def without_empty_texts(table: pa.Table) -> pa.Table:
+def nullify_empty_strings(table: pa.Table) -> pa.Table:
     rows = [
         {name: None if value == "" else value for name, value in row.items()} for row in table.to_pylist()
     ]
     return pa.Table.from_pylist(rows, table.schema)
 
 
-def term(code: str, **more: Any) -> list[CodedReason]:
+def build_obligations(code: str, **more: Any) -> list[CodedReason]:
     return [CodedReason(code, {"column": "a", **more})]
 
 
 @pytest.mark.slow
 def test_nondeterministic_query_loses_no_rows(database: Database) -> None:
     rows, withheld = database.build(
-        "select random() as a from generate_series(1, 9)", term("coarser", step=5)
+        "select random() as a from generate_series(1, 9)", build_obligations("coarser", step=5)
     )
     assert (rows, withheld) == ([(0.0,)] * 9, 0)
 
 
 def test_filter_list_ignores_case_insensitive_collation(databases: dict[str, Database]) -> None:
     sql = "select a collate nocase as a from (values ('ab'), ('AB')) as given(a)"
-    assert databases["duckdb"].build(sql, term("only_listed", list="them")) == ([("ab",)], 1)
+    assert databases["duckdb"].build(sql, build_obligations("only_listed", list="them")) == ([("ab",)], 1)
 
 
 def test_rounding_overflow_is_refused_or_widens_type(database: Database) -> None:
-    given = "select cast(-9.1234 as decimal(5, 4)) as a", term("coarser", step=100)
+    arguments = "select cast(-9.1234 as decimal(5, 4)) as a", build_obligations("coarser", step=100)
     if database.kind == "postgres":
-        assert database.build(*given) == ([(-100,)], 0)
+        assert database.build(*arguments) == ([(-100,)], 0)
         return
     with pytest.raises(UnwritableError, match="column 'a'") as refused:
-        database.build(*given)
+        database.build(*arguments)
     assert "1234" not in str(refused.value)
 
 
 def test_enum_is_treated_as_string(database: Database) -> None:
     database.run("create type mood as enum ('glad', 'sad')")
-    assert database.build("select cast('sad' as mood) as a", term("coarser", first=1)) == ([("s",)], 0)
+    assert database.build("select cast('sad' as mood) as a", build_obligations("coarser", first=1)) == (
+        [("s",)],
+        0,
+    )
 
 
 @pytest.mark.parametrize(
-    ("value", "terms", "said"),
+    ("value", "terms", "message"),
     [
-        ("cast('12:34' as time)", term("pseudonym"), "column 'a', but its type is time"),
-        ("1234", term("coarser", first=2), "column 'a', but .* leading zeros"),
-        ("'1234 secret'", term("coarser", to="year"), "column 'a', but .* not a date"),
-        ("cast(n || '1234 secret' as integer)", term("pseudonym"), "The model's query failed: "),
+        ("cast('12:34' as time)", build_obligations("pseudonym"), "column 'a', but its type is time"),
+        ("1234", build_obligations("coarser", first=2), "column 'a', but .* leading zeros"),
+        ("'1234 secret'", build_obligations("coarser", to="year"), "column 'a', but .* not a date"),
+        ("cast(n || '1234 secret' as integer)", build_obligations("pseudonym"), "The model's query failed: "),
         (
             "1234",
             [CodedReason("without_flagged", {"column": "b"})],
@@ -278,12 +304,12 @@ def test_enum_is_treated_as_string(database: Database) -> None:
     ],
 )
 def test_refusal_reports_column_without_leaking_values(
-    database: Database, value: str, terms: Any, said: str, tmp_path: Path
+    database: Database, value: str, terms: Any, message: str, tmp_path: Path
 ) -> None:
     plan = DbtPlan(
         {"model": build_permitted_output("north/built", [], terms)}, [], str(tmp_path / "results"), VALUES
     )
-    with pytest.raises(DbtRuntimeError, match=f"north/built: .*{said}") as refused:
+    with pytest.raises(DbtRuntimeError, match=f"north/built: .*{message}") as refused:
         PermitEnforcer(plan).on_before_build(
             database.create_model(f"select {value} as a from generate_series(1, 2) as g(n)")
         )
@@ -291,7 +317,7 @@ def test_refusal_reports_column_without_leaking_values(
 
 
 @pytest.mark.parametrize(
-    ("sql", "settings", "cure"),
+    ("sql", "settings", "advice"),
     [
         ("select 1 as a", {"materialized": "view"}, "as view. Set materialized='table'"),
         ("select 1 as a", {"materialized": "materialized_view"}, "Set materialized='table'"),
@@ -306,17 +332,25 @@ def test_refusal_reports_column_without_leaking_values(
         ("select 1 as a", {"sql_header": "set timezone = 'UTC';"}, "pre_hook"),
     ],
 )
-def test_pseudonymized_model_must_be_fully_rebuilt(sql: str, settings: Any, cure: str) -> None:
+def test_pseudonymized_model_must_be_fully_rebuilt(sql: str, settings: Any, advice: str) -> None:
     model = Database("duckdb", None).create_model(sql, exists=True, **settings)
     with pytest.raises(
-        UnwritableError, match=f"pseudonymize, so the table must be fully rebuilt.*{cure}.*remains unchanged"
+        UnwritableError,
+        match=f"pseudonymize, so the table must be fully rebuilt.*{advice}.*remains unchanged",
     ):
-        restrict_model_query(model, build_permitted_output("north/built", [], term("pseudonym"), VALUES))
+        restrict_model_query(
+            model, build_permitted_output("north/built", [], build_obligations("pseudonym"), VALUES)
+        )
 
 
 @pytest.mark.parametrize(
     "terms",
-    [term("pseudonym"), term("coarser", first=1), term("fixed"), term("without_listed", list="them")],
+    [
+        build_obligations("pseudonym"),
+        build_obligations("coarser", first=1),
+        build_obligations("fixed"),
+        build_obligations("without_listed", list="them"),
+    ],
 )
 def test_untransformed_values_in_built_table_are_detected(database: Database, terms: Any) -> None:
     database.run("drop table if exists built; create table built as select cast('ab' as text) as a")
@@ -351,13 +385,13 @@ def test_mask_changes_only_the_enums_that_list_masked_values(database: Database,
     database.run("drop table if exists built; drop type if exists rank; drop type if exists login")
     database.run("create type rank as enum ('low', 'high'); create type login as enum ('ab', 'cd')")
     rows = "select cast('ab' as login) as a, cast('cd' as login) as b, cast('low' as rank) as c"
-    database.build(rows, term(mask[0], **mask[1]))
+    database.build(rows, build_obligations(mask[0], **mask[1]))
     assert database.create_model(rows).engine.get_enum_replacement_types("built").keys() == {"c"}
 
 
 def test_enum_that_becomes_text_gets_a_warning(databases: dict[str, Database]) -> None:
     model = databases["duckdb"].create_model("select false as a, cast('low' as enum('low', 'high')) as b")
-    permitted = build_permitted_output("north/built", [], term("without_flagged"))
+    permitted = build_permitted_output("north/built", [], build_obligations("without_flagged"))
     assert len(restrict_model_query(model, permitted).warnings) == 1
 
 
@@ -371,27 +405,31 @@ def test_enum_type_does_not_leak_small_group(databases: dict[str, Database]) -> 
 @pytest.mark.slow
 def test_keyed_sql_functions_are_removed_after_model_build(databases: dict[str, Database]) -> None:
     database = databases["duckdb"]
-    database.build("select 'ab' as a", term("pseudonym"))
+    database.build("select 'ab' as a", build_obligations("pseudonym"))
     with pytest.raises(UnwritableError):
-        database.build("select 'no date' as a", term("coarser", to="year"))
+        database.build("select 'no date' as a", build_obligations("coarser", to="year"))
     assert not database.run("from duckdb_functions() where function_name like 'comity%'").fetchall()
 
 
-@pytest.mark.parametrize(("bound", "most"), [("ROWS_MAX", 3), ("BYTES_MAX", 300)])
+@pytest.mark.parametrize(("bound", "limit"), [("ROWS_MAX", 3), ("BYTES_MAX", 300)])
 def test_large_model_digest_is_computed_in_database(
-    database: Database, bound: str, most: int, monkeypatch: pytest.MonkeyPatch
+    database: Database, bound: str, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relation_content, bound, most)
+    monkeypatch.setattr(relation_content, bound, limit)
     rows = "select repeat('a', 100) as a from generate_series(1, {})"
-    found = []
+    measurements = []
     engine = database.create_model("").engine
     for count in (3, 4):
         database.run(f"drop table if exists built; create table built as {rows.format(count)}")
         with engine.open_transaction(writes=False):
-            found.append(relation_content.measure_relation(engine, "built", should_hash=True))
-    small, large = found
-    assert small == compute_content_digest(pa.table({"a": ["a" * 100] * 3}))
-    assert (large.rows, large.bound_by, is_engine_table(large.media_type)) == (4, "table", True)
+            measurements.append(relation_content.measure_relation(engine, "built", should_hash=True))
+    small_measurement, large_measurement = measurements
+    assert small_measurement == compute_content_digest(pa.table({"a": ["a" * 100] * 3}))
+    assert (
+        large_measurement.rows,
+        large_measurement.bound_by,
+        is_engine_table(large_measurement.media_type),
+    ) == (4, "table", True)
 
 
 @pytest.mark.parametrize(("limit", "is_loaded"), [(29, False), (38, False), (39, True), (150, True)])
@@ -426,19 +464,22 @@ def test_model_reading_own_pseudonyms_through_view_is_refused() -> None:
 def test_plain_sql_matches_python(database: Database) -> None:
     compared = 0
     for seed in range(EXAMPLES):
-        table, permitted = example(seed)
+        table, permitted = generate_example(seed)
         terms = [
-            term
-            for term in permitted.obligations
-            if term.code != "pseudonym" and not {"list", "distinct"} & term.parameters.keys()
+            build_obligations
+            for build_obligations in permitted.obligations
+            if build_obligations.code != "pseudonym"
+            and not {"list", "distinct"} & build_obligations.parameters.keys()
         ]
         permitted = replace(permitted, obligations=terms)
-        expected, _ = in_memory(_restrict_whole_table(table, permitted))
+        expected, _ = restrict_in_memory(_restrict_whole_table(table, permitted))
         database.load(table)
         model = database.create_model("")
         query = model.plain_sql.restrict_query("given", permitted).build_select()
         database.run(f"drop table if exists built; create table built as {query}")
-        assert cells(database.run("select * from built").fetchall()) == cells(expected), f"seed {seed}"
+        assert count_rows(database.run("select * from built").fetchall()) == count_rows(expected), (
+            f"seed {seed}"
+        )
         assert open_relation(model).find_violation(permitted) is None, f"seed {seed}"
         compared += bool(terms and expected)
     assert compared > EXAMPLES // 3

@@ -62,32 +62,32 @@ ROWS = "with source as (select * from planted.people) select * from source -- a 
 HIDDEN = "it's \\ hidden; -- {{ 1 }} %s"
 
 
-def oblige(code, column, **options):
+def build_obligation(code, column, **options):
     return CodedReason(code, {"column": column, **options})
 
 
-def permit(columns, *obligations):
+def build_permit(columns, *obligations):
     return build_permitted_output("north/model", columns.split(), obligations)
 
 
-def export(columns, *obligations):
-    return replace(permit(columns, *obligations), export=ExportTerms("listed"))
+def build_export_permit(columns, *obligations):
+    return replace(build_permit(columns, *obligations), export=ExportTerms("listed"))
 
 
-def model(materialized, sql=ROWS, **config):
+def build_model(materialized, sql=ROWS, **config):
     options = "".join(f", {name}={value!r}" for name, value in config.items())
     return f"{{{{ config(materialized={materialized!r}{options}) }}}}\n{sql}"
 
 
-def snapshot(name, sql=ROWS):
-    query = model("snapshot", sql, unique_key="id", strategy="check", check_cols=["ward", "email"])
+def build_snapshot(name, sql=ROWS):
+    query = build_model("snapshot", sql, unique_key="id", strategy="check", check_cols=["ward", "email"])
     return f"{{% snapshot {name} %}}\n{query}\n{{% endsnapshot %}}"
 
 
-MASK = oblige("fixed", "email", value=HIDDEN)
-FLAG = oblige("without_flagged", "refused")
-YEAR = oblige("coarser", "born", to="year")
-PREFIX = oblige("coarser", "zip", first=2)
+MASK = build_obligation("fixed", "email", value=HIDDEN)
+FLAG = build_obligation("without_flagged", "refused")
+YEAR = build_obligation("coarser", "born", to="year")
+PREFIX = build_obligation("coarser", "zip", first=2)
 UNRESTRICTED = PermittedOutput("north/model", "", "execute", [], all_columns=True)
 
 
@@ -149,7 +149,7 @@ class Project:
     def inspect(self, *requests):
         """Return the responses of a dbt process that inspects the project's tables."""
         (self.folder / "requests").write_bytes(
-            b"".join(msgspec.json.encode(each) + b"\n" for each in requests)
+            b"".join(msgspec.json.encode(request) + b"\n" for request in requests)
         )
         command = [
             str(self.warehouse.python),
@@ -174,14 +174,25 @@ class Project:
 
     def find_leaks(self):
         """Return the places that contain a withheld value, a key, or a list entry."""
-        places = {"warehouse": str(self.read()), "query log": self.read_log(), "output": self.output}
-        places |= {
+        texts_by_location = {
+            "warehouse": str(self.read()),
+            "query log": self.read_log(),
+            "output": self.output,
+        }
+        texts_by_location |= {
             str(path): path.read_text(errors="ignore") for path in self.folder.rglob("*") if path.is_file()
         }
-        assert "comity_rows" in places["query log"].lower()
-        assert {str(self.folder / "logs/dbt.log"), str(self.folder / "target/manifest.json")} <= places.keys()
+        assert "comity_rows" in texts_by_location["query log"].lower()
+        assert {
+            str(self.folder / "logs/dbt.log"),
+            str(self.folder / "target/manifest.json"),
+        } <= texts_by_location.keys()
         secrets = (MARK, KEY.hex(), base64.b64encode(KEY).decode().lower(), LISTED.hex())
-        return [place for place, text in places.items() if any(secret in text.lower() for secret in secrets)]
+        return [
+            location
+            for location, text in texts_by_location.items()
+            if any(secret in text.lower() for secret in secrets)
+        ]
 
 
 @pytest.fixture
@@ -198,29 +209,38 @@ def list_problems(built):
 def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
     project = Project(warehouse, tmp_path, "twice")
     adapter = warehouse.adapter
-    counts = oblige("min_group_rows", "ward", rows=2), oblige("min_count", "visits", least=10)
-    rounded = oblige("coarser", "visits", step=10)
-    masked = permit("id email", MASK)
+    counts = (
+        build_obligation("min_group_rows", "ward", rows=2),
+        build_obligation("min_count", "visits", least=10),
+    )
+    rounding = build_obligation("coarser", "visits", step=10)
+    mask_permit = build_permit("id email", MASK)
     newer = ROWS + "{% if is_incremental() %} where id > (select max(id) from {{ this }}) {% endif %}"
     models = {
         "as_table": (
-            model("table", pre_hook="select 4711 as hook"),
-            export(
+            build_model("table", pre_hook="select 4711 as hook"),
+            build_export_permit(
                 "id ward name email zip born visits",
                 MASK,
-                oblige("fixed", "name"),
+                build_obligation("fixed", "name"),
                 PREFIX,
                 YEAR,
-                rounded,
+                rounding,
                 FLAG,
                 *counts,
             ),
         ),
-        "again": (model("table", "select * from {{ ref('as_table') }}"), permit("id born", YEAR)),
-        "as_view": (model("view"), permit("id email born", MASK, oblige("coarser", "born", to="month"))),
-        "appended": (model("incremental"), masked),
-        "newer": (model("incremental", newer), permit("id ward email", MASK)),
-        "grouped": (model("table"), permit("id", PREFIX, counts[0], oblige("min_group_rows", "zip", rows=2))),
+        "again": (build_model("table", "select * from {{ ref('as_table') }}"), build_permit("id born", YEAR)),
+        "as_view": (
+            build_model("view"),
+            build_permit("id email born", MASK, build_obligation("coarser", "born", to="month")),
+        ),
+        "appended": (build_model("incremental"), mask_permit),
+        "newer": (build_model("incremental", newer), build_permit("id ward email", MASK)),
+        "grouped": (
+            build_model("table"),
+            build_permit("id", PREFIX, counts[0], build_obligation("min_group_rows", "zip", rows=2)),
+        ),
     }
     expected = {
         "as_table": [(1, "north", None, HIDDEN, "10", 1984, 10), (2, "north", None, HIDDEN, "10", 1990, 20)],
@@ -232,16 +252,19 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
     }
     # The test catalogs of Trino and Spark can't update rows.
     if adapter not in ("trino", "spark"):
-        models["merged"] = model("incremental", unique_key="id"), masked
+        models["merged"] = build_model("incremental", unique_key="id"), mask_permit
         expected["merged"] = [(row[0], HIDDEN) for row in PEOPLE]
     if adapter in (*LOCAL, "snowflake"):
-        keyed = oblige("pseudonym", "name"), oblige("without_listed", "name", list="optouts")
-        models["keyed"] = model("table"), export("id name", *keyed)
+        keyed_obligations = (
+            build_obligation("pseudonym", "name"),
+            build_obligation("without_listed", "name", list="optouts"),
+        )
+        models["keyed"] = build_model("table"), build_export_permit("id name", *keyed_obligations)
         expected["keyed"] = [
             (row[0], "p_" + hmac.digest(KEY, row[2].encode(), "sha256")[:16].hex()) for row in PEOPLE[:4]
         ]
     if adapter == "snowflake":
-        models["secured"] = model("view", secure=True), permit("id", FLAG)
+        models["secured"] = build_model("view", secure=True), build_permit("id", FLAG)
         expected["secured"] = [(1,), (2,), (4,), (5,)]
 
     for _ in range(2):
@@ -264,20 +287,20 @@ def test_each_materialization_builds_twice_without_leaking(warehouse, tmp_path):
 
 def build_command_cases(adapter):
     """Return the SQL, the policy entry, and the rows after two builds of each model. A refused model has no rows."""
-    masked = f'keep = ["id"]\nmask = {{ email = {json.dumps(HIDDEN)} }}'
-    hidden = [(row[0], HIDDEN) for row in PEOPLE]
+    mask_policy = f'keep = ["id"]\nmask = {{ email = {json.dumps(HIDDEN)} }}'
+    masked_rows = [(row[0], HIDDEN) for row in PEOPLE]
     filtered = 'keep = ["id"]\nwithout_flagged = ["refused"]\ngeneralize = { born = "year" }'
     cases = {
-        "as_table": (model("table"), filtered, [(1, 1984), (2, 1990), (4, 1992), (5, 1993)]),
-        "as_view": (model("view"), masked, hidden),
-        "appended": (model("incremental"), masked, sorted(hidden * 2)),
-        "with_pii": (model("table"), 'keep = ["id", "email"]', None),
-        "flagged_view": (model("view"), filtered, None),
+        "as_table": (build_model("table"), filtered, [(1, 1984), (2, 1990), (4, 1992), (5, 1993)]),
+        "as_view": (build_model("view"), mask_policy, masked_rows),
+        "appended": (build_model("incremental"), mask_policy, sorted(masked_rows * 2)),
+        "with_pii": (build_model("table"), 'keep = ["id", "email"]', None),
+        "flagged_view": (build_model("view"), filtered, None),
     }
     if adapter in (*LOCAL, "snowflake"):
-        cases["keyed"] = model("table"), 'keep = ["id"]\npseudonymize = ["name"]', ...
+        cases["keyed"] = build_model("table"), 'keep = ["id"]\npseudonymize = ["name"]', ...
     if adapter not in ("trino", "spark"):
-        cases["history"] = snapshot("history"), 'keep = ["id", "ward"]', ...
+        cases["history"] = build_snapshot("history"), 'keep = ["id", "ward"]', ...
     return cases
 
 
@@ -313,16 +336,16 @@ def test_comity_dbt_enforces_and_records_a_real_policy(warehouse, tmp_path):
 def assert_inspection_agrees(project, built):
     """Check that an inspection accepts a built table, and rejects the unmasked source in its place."""
     relation = built.build.relation
-    masked = export("id ward name email zip born visits refused", MASK)
+    mask_permit = build_export_permit("id ward name email zip born visits refused", MASK)
     source = replace(relation, schema="planted", identifier="people")
-    missing, unmasked, with_pii, measured = responses = project.inspect(
+    missing, unmasked_response, with_pii, measured = responses = project.inspect(
         TableRequest("describe", built.model, replace(relation, identifier="absent")),
-        TableRequest("check", built.model, source, masked),
-        TableRequest("check", built.model, source, replace(masked, obligations=[])),
-        TableRequest("measure", built.model, permitted=masked),
+        TableRequest("check", built.model, source, mask_permit),
+        TableRequest("check", built.model, source, replace(mask_permit, obligations=[])),
+        TableRequest("measure", built.model, permitted=mask_permit),
     )
-    assert [bool(each.error) for each in responses] == [True, False, False, False], responses
-    assert (missing.is_missing, unmasked.problem.code) == (True, "staged_values_not_permitted")
+    assert [bool(response.error) for response in responses] == [True, False, False, False], responses
+    assert (missing.is_missing, unmasked_response.problem.code) == (True, "staged_values_not_permitted")
     assert "5 email addresses" in with_pii.problem.message
     assert (measured.relation, measured.content.digest, measured.content.rows) == (relation, built.digest, 2)
 
@@ -334,7 +357,9 @@ def test_snapshot_records_changes_without_withheld_columns(warehouse, open_proje
     moved = "select id, replace(ward, 'south', 'east') as ward, name, email from planted.people"
 
     for sql, command in ((ROWS, "build"), (moved, "snapshot")):
-        built = project.run({"history": (snapshot("history", sql), export("id ward"))}, command=command)
+        built = project.run(
+            {"history": (build_snapshot("history", sql), build_export_permit("id ward"))}, command=command
+        )
         assert not list_problems(built), str(list_problems(built))
 
     rows = warehouse.execute(
@@ -351,16 +376,18 @@ def test_refusals_come_before_pre_hooks_or_say_that_they_ran(warehouse, open_pro
     if warehouse.adapter not in CI_ADAPTERS:
         pytest.skip("the other engines' test catalogs can't all delete rows")
     project = open_project("hooks")
-    reloaded = model("incremental", pre_hook="delete from {{ this }} where id > 3", unique_key="id")
-    helper = "create table hooks.helper as select * from planted.people"
+    reloaded_model = build_model(
+        "incremental", pre_hook="delete from {{ this }} where id > 3", unique_key="id"
+    )
+    helper_sql = "create table hooks.helper as select * from planted.people"
     models = {
-        "old_rows": (reloaded, permit("id email", MASK)),
-        "unlisted": (reloaded, replace(permit(""), export=ExportTerms("unlisted"))),
-        "lost_key": (reloaded, permit("ward")),
-        "new_pii": (reloaded, export("id email")),
+        "old_rows": (reloaded_model, build_permit("id email", MASK)),
+        "unlisted": (reloaded_model, replace(build_permit(""), export=ExportTerms("unlisted"))),
+        "lost_key": (reloaded_model, build_permit("ward")),
+        "new_pii": (reloaded_model, build_export_permit("id email")),
         "needs_hook": (
-            model("incremental", "select * from hooks.helper", pre_hook=helper),
-            permit("id email", MASK),
+            build_model("incremental", "select * from hooks.helper", pre_hook=helper_sql),
+            build_permit("id email", MASK),
         ),
     }
     emails = {name: "email" if name == "old_rows" else "cast(null as text)" for name in models}
@@ -396,7 +423,7 @@ def test_tests_of_withheld_columns_are_skipped_and_their_stored_failures_dropped
     )
 
     # The setting keeps the withheld column as a placeholder, as a contract does.
-    project.run({"visits": (model("table", sorted_by="ward"), permit("id"))}, files=files)
+    project.run({"visits": (build_model("table", sorted_by="ward"), build_permit("id"))}, files=files)
 
     statuses = {name.split(".")[2]: status for name, (status, _) in project.last.results.items()}
     assert statuses == {
@@ -415,7 +442,8 @@ def test_changed_materialized_view_needs_a_full_refresh(warehouse, open_project)
         pytest.skip("only the PostgreSQL server has materialized views")
     project = open_project("stored")
     models = dict.fromkeys(
-        ("same", "changed", "same_unknown", "changed_unknown"), (model("materialized_view"), permit("id"))
+        ("same", "changed", "same_unknown", "changed_unknown"),
+        (build_model("materialized_view"), build_permit("id")),
     )
     first = project.run(models)
     known = RelationsResponse(
@@ -424,7 +452,8 @@ def test_changed_materialized_view_needs_a_full_refresh(warehouse, open_project)
         ]
     )
     models |= dict.fromkeys(
-        ("changed", "changed_unknown"), (model("materialized_view", f"{ROWS} where id = 1"), permit("id"))
+        ("changed", "changed_unknown"),
+        (build_model("materialized_view", f"{ROWS} where id = 1"), build_permit("id")),
     )
 
     assert list_problems(project.run(models, relations=known)).keys() == {"changed", "changed_unknown"}
@@ -438,7 +467,7 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, open_project):
     project = open_project("batches")
     tables = [{"name": "people", "config": {"event_time": "born"}}]
     files = {"models/sources.yml": json.dumps({"sources": [{"name": "planted", "tables": tables}]})}
-    batched = model(
+    microbatch_model = build_model(
         "incremental",
         "select * from {{ source('planted', 'people') }}",
         incremental_strategy="microbatch",
@@ -450,13 +479,15 @@ def test_microbatch_model_is_masked_in_every_batch(warehouse, open_project):
     period = "--event-time-start", "1992-01-01", "--event-time-end", "1994-01-01"
 
     for keeps_rows in (False, True):
-        built = project.run({"batched": (batched, export("id email born", MASK))}, *period, files=files)
+        built = project.run(
+            {"batched": (microbatch_model, build_export_permit("id email born", MASK))}, *period, files=files
+        )
         assert (list_problems(built), project.last.status) == ({}, 0)
         assert (built["batched"].rows, built["batched"].keeps_rows) == (2, keeps_rows)
 
     if warehouse.adapter == "duckdb" and project.runner is None:
         # After a restore, a full refresh must get through every batch.
-        models = {"batched": (batched, export("id email born", MASK))}
+        models = {"batched": (microbatch_model, build_export_permit("id email born", MASK))}
         lost = ("model.shop.batched",)
         assert (
             "restored node"
@@ -485,39 +516,79 @@ def test_unsafe_models_are_refused_before_the_build(warehouse, open_project):
     }[adapter]
     select = "select id, {} as extra from planted.people".format
     cases = {
-        "flagged_view": (model("view"), permit("id", FLAG), "ordinary view can expose"),
-        "cut_view": (model("view"), permit("zip", PREFIX), "only dates and numbers"),
-        "with_pii": (model("table"), export("id email"), "contains 5 email addresses"),
-        "pii_in_array": (model("table", select(array)), export("id extra"), "contains 5 email addresses"),
-        "with_fields": (model("table", select(nested)), permit("extra"), "contains nested fields"),
-        "no_date": (model("table"), permit("name", oblige("coarser", "name", to="year")), "not a date"),
-        "lost_key": (model("incremental", unique_key="name"), permit("id"), "match existing rows"),
-        "masked_history": (snapshot("masked_history"), permit("id email", MASK), "materialized as snapshot"),
+        "flagged_view": (build_model("view"), build_permit("id", FLAG), "ordinary view can expose"),
+        "cut_view": (build_model("view"), build_permit("zip", PREFIX), "only dates and numbers"),
+        "with_pii": (build_model("table"), build_export_permit("id email"), "contains 5 email addresses"),
+        "pii_in_array": (
+            build_model("table", select(array)),
+            build_export_permit("id extra"),
+            "contains 5 email addresses",
+        ),
+        "with_fields": (
+            build_model("table", select(nested)),
+            build_permit("extra"),
+            "contains nested fields",
+        ),
+        "no_date": (
+            build_model("table"),
+            build_permit("name", build_obligation("coarser", "name", to="year")),
+            "not a date",
+        ),
+        "lost_key": (
+            build_model("incremental", unique_key="name"),
+            build_permit("id"),
+            "match existing rows",
+        ),
+        "masked_history": (
+            build_snapshot("masked_history"),
+            build_permit("id email", MASK),
+            "materialized as snapshot",
+        ),
     }
     if sketch := {"trino": "approx_set(name)", "clickhouse": "uniqState(name)"}.get(adapter):
-        cases["unlisted"] = model("table", f"{select(sketch)} group by id"), permit("extra"), "standard type"
+        cases["unlisted"] = (
+            build_model("table", f"{select(sketch)} group by id"),
+            build_permit("extra"),
+            "standard type",
+        )
     if adapter in ("bigquery", "clickhouse"):
-        nulled = permit("id extra", oblige("fixed", "extra"))
-        cases["null_array"] = model("table", select(array)), nulled, "would have to contain only nulls"
+        null_permit = build_permit("id extra", build_obligation("fixed", "extra"))
+        cases["null_array"] = (
+            build_model("table", select(array)),
+            null_permit,
+            "would have to contain only nulls",
+        )
     if adapter not in LOCAL:
-        itself = (
+        self_referencing_sql = (
             ROWS + "{% if is_incremental() %} where email not in (select email from {{ this }}) {% endif %}"
         )
         cases |= {
-            "flagged_merge": (model("incremental"), permit("id", FLAG), "opted out"),
+            "flagged_merge": (build_model("incremental"), build_permit("id", FLAG), "opted out"),
             "hidden_count": (
-                model("incremental"),
-                permit("email", MASK, oblige("min_count", "visits", least=5)),
+                build_model("incremental"),
+                build_permit("email", MASK, build_obligation("min_count", "visits", least=5)),
                 "existing rows",
             ),
-            "masked_key": (model("incremental", unique_key="email"), permit("email", MASK), "is a key"),
-            "reads_itself": (model("incremental", itself), permit("id email", MASK), "its own table"),
+            "masked_key": (
+                build_model("incremental", unique_key="email"),
+                build_permit("email", MASK),
+                "is a key",
+            ),
+            "reads_itself": (
+                build_model("incremental", self_referencing_sql),
+                build_permit("id email", MASK),
+                "its own table",
+            ),
         }
     if adapter == "snowflake":
-        dynamic = model("dynamic_table", target_lag="1 hour")
-        cases["refreshing"] = dynamic, permit("id"), "outside a governed run"
+        dynamic_model = build_model("dynamic_table", target_lag="1 hour")
+        cases["refreshing"] = dynamic_model, build_permit("id"), "outside a governed run"
     elif adapter not in LOCAL:
-        cases["keyed"] = model("table"), permit("name", oblige("pseudonym", "name")), f"dbt {adapter} adapter"
+        cases["keyed"] = (
+            build_model("table"),
+            build_permit("name", build_obligation("pseudonym", "name")),
+            f"dbt {adapter} adapter",
+        )
 
     problems = list_problems(project.run({name: case[:2] for name, case in cases.items()}))
 
@@ -529,21 +600,26 @@ def test_unsafe_models_are_refused_before_the_build(warehouse, open_project):
 
 def test_stricter_policy_requires_full_refresh_of_existing_rows(warehouse, open_project):
     project = open_project("stricter")
-    grown = model("incremental")
-    group = oblige("min_group_rows", "ward", rows=2)
-    project.run({"grown": (grown, permit("id email")), "ungrouped": (grown, permit("id email", MASK))})
+    incremental_model = build_model("incremental")
+    group = build_obligation("min_group_rows", "ward", rows=2)
+    project.run(
+        {
+            "grown": (incremental_model, build_permit("id email")),
+            "ungrouped": (incremental_model, build_permit("id email", MASK)),
+        }
+    )
     before = project.read()
-    stricter = {
-        "grown": (grown, permit("id email", MASK)),
-        "ungrouped": (grown, permit("id ward email", MASK, group)),
+    stricter_models = {
+        "grown": (incremental_model, build_permit("id email", MASK)),
+        "ungrouped": (incremental_model, build_permit("id ward email", MASK, group)),
     }
 
-    problems = list_problems(project.run(stricter))
-    assert all("--full-refresh" in problems[name] for name in stricter)
+    problems = list_problems(project.run(stricter_models))
+    assert all("--full-refresh" in problems[name] for name in stricter_models)
     assert project.read() == before
     assert project.find_leaks() == ["warehouse"]
 
-    assert list_problems(project.run(stricter, "--full-refresh")) == {}
+    assert list_problems(project.run(stricter_models, "--full-refresh")) == {}
     assert project.find_leaks() == []
 
 
@@ -552,8 +628,8 @@ def test_backup_in_the_schema_of_an_export_is_reported_and_kept(warehouse, tmp_p
     old = "feed__comity_withheld"
     built = project.run(
         {
-            old: (model("table"), UNRESTRICTED),
-            "feed": (model("table", f"{ROWS}-- {{{{ ref('{old}') }}}}"), export("id")),
+            old: (build_model("table"), UNRESTRICTED),
+            "feed": (build_model("table", f"{ROWS}-- {{{{ ref('{old}') }}}}"), build_export_permit("id")),
         }
     )
     assert [old in warning.lower() for warning in built["feed"].warnings].count(True) == 1
@@ -566,7 +642,7 @@ def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, open_proje
     if warehouse.adapter != "snowflake":
         pytest.skip("Comity queries only Snowflake for policies")
     project = open_project("policies")
-    models = {"with_row_policy": (model("incremental"), permit("id email", MASK))}
+    models = {"with_row_policy": (build_model("incremental"), build_permit("id email", MASK))}
     assert list_problems(project.run(models)) == {}
     before = project.read()
 
@@ -577,10 +653,10 @@ def test_existing_table_with_a_warehouse_policy_is_refused(warehouse, open_proje
 def test_readers_lose_rows_that_a_hook_adds(warehouse, open_project):
     project = open_project("hooked")
     hook = "insert into {{ this }} select id, email from planted.people"
-    models = {"leaky": (model("table", post_hook=hook), permit("id email", MASK))}
+    models = {"leaky": (build_model("table", post_hook=hook), build_permit("id email", MASK))}
     if warehouse.adapter == "snowflake":
         hooks = ["alter table {{ this }} add column extra int", "update {{ this }} set extra = 1"]
-        models["history"] = model("incremental", post_hook=hooks), permit("id")
+        models["history"] = build_model("incremental", post_hook=hooks), build_permit("id")
     built = project.run(models)
     if warehouse.adapter == "snowflake":
         # A column that the query didn't produce costs no rows.
@@ -610,13 +686,15 @@ def test_contracts_and_unit_tests_work_with_withheld_columns(warehouse, open_pro
         for name, more in (("sees_own_sql", {}), ("needs_withheld", {"email": "any"}))
     ]
     schema = {"models": [{"name": "agreed", "columns": columns}], "unit_tests": unit_tests}
-    agreed = model("view", "select email, name from planted.people", contract={"enforced": True})
+    contract_model = build_model(
+        "view", "select email, name from planted.people", contract={"enforced": True}
+    )
     models = {
-        "agreed": (agreed, permit("email", MASK)),
-        "narrow": (model("table"), permit("ward")),
+        "agreed": (contract_model, build_permit("email", MASK)),
+        "narrow": (build_model("table"), build_permit("ward")),
         "tested": (
-            model("table", "select ward from {{ ref('narrow') }}"),
-            permit("ward", oblige("fixed", "ward", value="x")),
+            build_model("table", "select ward from {{ ref('narrow') }}"),
+            build_permit("ward", build_obligation("fixed", "ward", value="x")),
         ),
     }
     assert list_problems(project.run(models, files={"models/schema.yml": json.dumps(schema)})) == {}
@@ -634,9 +712,9 @@ def test_unrestricted_model_needs_two_statements_and_no_scan(warehouse, tmp_path
     classified = replace(UNRESTRICTED, classed=[ClassifiedColumnKeys("personal", key, key)])
     joined = "select a.id, b.email from {{ ref('staged') }} a join {{ ref('stored') }} b on a.id = b.id"
     models = {
-        "staged": (model("view"), classified),
-        "stored": (model("incremental"), UNRESTRICTED),
-        "joined": (model("table", joined), classified),
+        "staged": (build_model("view"), classified),
+        "stored": (build_model("incremental"), UNRESTRICTED),
+        "joined": (build_model("table", joined), classified),
     }
     built = project.run(models)
     statements = [line.lower() for line in project.read_log().splitlines() if "comity_" in line]
@@ -648,7 +726,7 @@ def test_unrestricted_model_needs_two_statements_and_no_scan(warehouse, tmp_path
         assert (result.bound_by, result.media_type.endswith("; scans=none")) == ("nothing", True)
     assert list(map(str.lower, built["staged"].columns)) == list(COLUMNS)
 
-    renamed = model("view", "select upper(email) as contact from {{ ref('staged') }}"), classified
+    renamed = build_model("view", "select upper(email) as contact from {{ ref('staged') }}"), classified
     assert project.run(models | {"renamed": renamed})["renamed"].problem.code == "columns_undeclared"
 
 
@@ -663,26 +741,29 @@ def test_inputs_from_earlier_runs_are_described_in_one_statement(warehouse, tmp_
     key = compute_column_key_hex("email")
     classified = replace(UNRESTRICTED, classed=[ClassifiedColumnKeys("personal", key, key)])
     inputs = "planted.people a join planted.wards b on a.id = b.id join planted.contacts c on a.id = c.id"
-    joined = model("table", f"select b.ward as ward, c.email as email from {inputs}"), classified
+    joined = build_model("table", f"select b.ward as ward, c.email as email from {inputs}"), classified
 
     assert list_problems(project.run({"one": joined, "two": joined})) == {}
 
     statements = [line for line in project.read_log().splitlines() if "comity_" in line]
     assert len(statements) == (1 if warehouse.adapter == "bigquery" else 3), statements
     # Only the order of the second input's columns shows that `email` ends up in `ward`.
-    union = model("table", "select ward, id from planted.people union all select * from planted.contacts")
+    union_model = build_model(
+        "table", "select ward, id from planted.people union all select * from planted.contacts"
+    )
     assert (
-        project.run({"mixed": (union, classified)}, "-s", "mixed")["mixed"].problem.code
+        project.run({"mixed": (union_model, classified)}, "-s", "mixed")["mixed"].problem.code
         == "columns_undeclared"
     )
 
 
 def test_self_test_passes_and_catches_a_wrong_dialect_entry(warehouse, tmp_path):
-    moment = build_cast(warehouse.adapter, "born", "timestamptz")
-    files = {"models/years.sql": model("view", f"select {moment} as born from planted.people")}
+    timestamp_sql = build_cast(warehouse.adapter, "born", "timestamptz")
+    files = {"models/years.sql": build_model("view", f"select {timestamp_sql} as born from planted.people")}
     write_project(tmp_path, warehouse.target("wrong"), files)
     write_plan(
-        tmp_path / "plan", DbtPlan({"model.shop.years": permit("born", YEAR)}, [], str(tmp_path / "results"))
+        tmp_path / "plan",
+        DbtPlan({"model.shop.years": build_permit("born", YEAR)}, [], str(tmp_path / "results")),
     )
     script = Path(dbt_projects.__file__).with_name("dbt_self_tests.py")
 
@@ -700,21 +781,32 @@ def test_self_test_passes_and_catches_a_wrong_dialect_entry(warehouse, tmp_path)
 def test_adapter_specific_settings_and_types(warehouse, open_project):
     project = open_project("specific")
     adapter = warehouse.adapter
-    recent = ROWS + "{% if is_incremental() %} where born >= _dbt_max_partition {% endif %}"
-    enum = "select id, email, cast(ward as Enum8('north' = 1, 'south' = 2)) as ward from planted.people"
-    by_day = {"partition_by": {"field": "born", "data_type": "date"}, "require_partition_filter": True}
+    recent_rows_sql = ROWS + "{% if is_incremental() %} where born >= _dbt_max_partition {% endif %}"
+    enum_sql = "select id, email, cast(ward as Enum8('north' = 1, 'south' = 2)) as ward from planted.people"
+    daily_partitioning = {
+        "partition_by": {"field": "born", "data_type": "date"},
+        "require_partition_filter": True,
+    }
     quoted = 'select id as "Mixed ID", email as "Email", name from planted.people'
     sql, columns = {
         "bigquery": (
-            model("incremental", recent, unique_key="id", on_schema_change="fail", **by_day),
+            build_model(
+                "incremental", recent_rows_sql, unique_key="id", on_schema_change="fail", **daily_partitioning
+            ),
             ["id", "email", "born"],
         ),
-        "clickhouse": (model("table", enum, query_settings={"join_use_nulls": 1}), ["id", "email", "ward"]),
-        "spark": (model("table", partition_by="ward", file_format="parquet"), ["id", "email"]),
-    }.get(adapter, (model("view", quoted), ["mixed id", "email"]))
+        "clickhouse": (
+            build_model("table", enum_sql, query_settings={"join_use_nulls": 1}),
+            ["id", "email", "ward"],
+        ),
+        "spark": (build_model("table", partition_by="ward", file_format="parquet"), ["id", "email"]),
+    }.get(adapter, (build_model("view", quoted), ["mixed id", "email"]))
     for _ in range(2):
         assert (
-            list_problems(project.run({"special": (sql, replace(export("id", MASK), columns=columns))})) == {}
+            list_problems(
+                project.run({"special": (sql, replace(build_export_permit("id", MASK), columns=columns))})
+            )
+            == {}
         )
     assert [row[:2] for row in project.read()["special"]] == [(row[0], HIDDEN) for row in PEOPLE]
     assert project.find_leaks() == []
@@ -722,10 +814,10 @@ def test_adapter_specific_settings_and_types(warehouse, open_project):
         assert "Enum" not in str(warehouse.execute("describe specific.special"))
 
 
-def test_example_project_runs_under_dagster_and_its_records_verify(warehouse, place):
+def test_example_project_runs_under_dagster_and_its_records_verify(warehouse, temp_dir):
     if warehouse.adapter not in ("snowflake", "trino"):
         pytest.skip("one warehouse with content hashes and one without cover the records")
-    examples = shutil.copytree(Path(__file__).parents[3] / "examples", place / "examples")
+    examples = shutil.copytree(Path(__file__).parents[3] / "examples", temp_dir / "examples")
     profiles = {"clinic": {"target": "dev", "outputs": {"dev": warehouse.target("example")}}}
     (examples / "dbt/clinic/profiles.yml").write_text(json.dumps(profiles))
     script = examples / "dbt/run.sh"
@@ -738,10 +830,10 @@ def test_example_project_runs_under_dagster_and_its_records_verify(warehouse, pl
         + "comity verify report --roots $COMITY_HOME/roots.toml\n"
     )
 
-    done = warehouse.run(["bash", script], place, TMPDIR=str(place))
+    result = warehouse.run(["bash", script], temp_dir, TMPDIR=str(temp_dir))
 
-    output = " ".join(done.stdout.decode().split())
-    assert done.returncode == 0, output[-3000:]
+    output = " ".join(result.stdout.decode().split())
+    assert result.returncode == 0, output[-3000:]
     rows = warehouse.read_schema("example")["partner_export"]
     assert [list(row) for row in rows] == [["email", "ward", "days"]] * 3
     assert {row["email"] for row in rows} == {"hidden"}

@@ -31,16 +31,16 @@ def postgresql():
         with closing(psycopg2.connect(user="comity", **login)) as connection:
             connection.autocommit = True
 
-            def query(sql):
+            def run_query(sql):
                 with connection.cursor() as cursor:
                     cursor.execute(sql)
                     return sorted(cursor.fetchall()) if cursor.description else None
 
-            query(
+            run_query(
                 "create role builder login; create role vendor; grant create on database postgres to builder"
             )
             target = {"type": "postgres", "user": "builder", "password": "-", "port": 5432, "schema": "main"}
-            yield target | login | {"threads": 4}, query
+            yield target | login | {"threads": 4}, run_query
 
 
 def build_with_only_id(folder, target, models):
@@ -51,10 +51,10 @@ def build_with_only_id(folder, target, models):
     return GovernedRun(project, "run", models=permits)
 
 
-def create_feeds(query, schemas):
+def create_feeds(run_query, schemas):
     """Create a table with a withheld value for each model in `schemas`, and return the models' SQL."""
     for name, schema in schemas.items():
-        query(
+        run_query(
             f"set role builder; create schema if not exists main_{schema};"
             f"create table main_{schema}.{name} as select 0 as id, 'secret' as name; reset role"
         )
@@ -62,27 +62,27 @@ def create_feeds(query, schemas):
 
 
 def test_backups_escape_grant_hooks_and_default_privileges(postgresql, tmp_path):
-    target, query = postgresql
-    models = create_feeds(query, dict.fromkeys(("a", "b", "c", "d"), "out"))
+    target, run_query = postgresql
+    models = create_feeds(run_query, dict.fromkeys(("a", "b", "c", "d"), "out"))
     for kind in ("schemas", "tables"):
-        query(f"alter default privileges for role builder grant all on {kind} to vendor, public")
+        run_query(f"alter default privileges for role builder grant all on {kind} to vendor, public")
     assert build_with_only_id(tmp_path, target, models).status == 0
-    assert query(READABLE) == []
+    assert run_query(READABLE) == []
     for name in models:
-        assert query(f"table comity_main_out_withheld.{name}__comity_withheld") == [(0, "secret")]
-        assert query(f"set role vendor; table main_out.{name}") == [(0, None), (1, None)]
-        query("reset role")
+        assert run_query(f"table comity_main_out_withheld.{name}__comity_withheld") == [(0, "secret")]
+        assert run_query(f"set role vendor; table main_out.{name}") == [(0, None), (1, None)]
+        run_query("reset role")
 
 
 def test_model_is_refused_without_an_owner_only_schema(postgresql, tmp_path):
-    target, query = postgresql
-    models = create_feeds(query, {name: name for name in ("granted", "taken", "missing", "prepared")})
+    target, run_query = postgresql
+    models = create_feeds(run_query, {name: name for name in ("granted", "taken", "missing", "prepared")})
     hook = "post_hook='alter table {{ this }} add extra integer default 7'"
     for kind in ("table", "incremental"):
         models[f"hooked_{kind}"] = (
             f"{{{{ config(materialized='{kind}', schema='missing', {hook}) }}}} select 1 as id"
         )
-    query(
+    run_query(
         "revoke create on database postgres from builder;"
         "create schema comity_main_granted_withheld authorization builder;"
         "grant usage on schema comity_main_granted_withheld to vendor;"
@@ -94,11 +94,11 @@ def test_model_is_refused_without_an_owner_only_schema(postgresql, tmp_path):
     run = build_with_only_id(tmp_path, target, models)
     for name in ("granted", "taken", "missing"):
         assert f"comity_main_{name}_withheld" in run.built[f"model.shop.{name}"].problem.message
-        assert query(f"table main_{name}.{name}") == [(0, "secret")]
-    assert query("table comity_main_prepared_withheld.prepared__comity_withheld") == [(5,)]
-    assert query("table comity_main_prepared_withheld.prepared__comity_withheld2") == [(0, "secret")]
-    assert query(READABLE) == []
-    assert query("select tablename from pg_tables where tablename like 'hooked%'") == [
+        assert run_query(f"table main_{name}.{name}") == [(0, "secret")]
+    assert run_query("table comity_main_prepared_withheld.prepared__comity_withheld") == [(5,)]
+    assert run_query("table comity_main_prepared_withheld.prepared__comity_withheld2") == [(0, "secret")]
+    assert run_query(READABLE) == []
+    assert run_query("select tablename from pg_tables where tablename like 'hooked%'") == [
         ("hooked_incremental",)
     ]
     assert run.built["model.shop.hooked_incremental"].problem.code == "staged_column_not_permitted"
@@ -123,14 +123,14 @@ def inspect_assets(shop, status):
 
 
 def test_readable_backups_fail_the_inspection_of_an_export(shop, postgresql):
-    target, query = postgresql
+    target, run_query = postgresql
     (shop.folder / "profiles.yml").write_text(json.dumps({"shop": {"target": "t", "outputs": {"t": target}}}))
     old = "main.renamed__comity_withheld2"
     new = "comity_main_withheld.feed__comity_withheld"
-    query(
+    run_query(
         "create schema main authorization builder; create schema comity_main_withheld authorization builder"
     )
-    query(f"create table {old} as select 'secret' as name; create table {new} as table {old}")
+    run_query(f"create table {old} as select 'secret' as name; create table {new} as table {old}")
     shop.start()
     build = shop.dbt("build").expect(0)
     assert (old in build.output, new in build.output) == (True, False)
@@ -139,18 +139,18 @@ def test_readable_backups_fail_the_inspection_of_an_export(shop, postgresql):
     assert new in reason
 
     for table, privilege in ((old, "select"), (new, "select (name)")):
-        query(f"grant {privilege} on {table} to vendor")
+        run_query(f"grant {privilege} on {table} to vendor")
         assets = inspect_assets(shop, 1)
         assert (assets["customers"]["status"], assets["repeat_buyers"]["status"]) == ("matches", "violates")
         assert table in assets["repeat_buyers"]["reason"]
-        query(f"revoke all on {table} from vendor")
-    assert query(f"table {old}") == [("secret",)]
+        run_query(f"revoke all on {table} from vendor")
+    assert run_query(f"table {old}") == [("secret",)]
 
 
 def test_build_reports_the_effects_of_its_hooks_on_postgresql(shop, postgresql):
-    target, query = postgresql
+    target, run_query = postgresql
     (shop.folder / "profiles.yml").write_text(json.dumps({"shop": {"target": "t", "outputs": {"t": target}}}))
-    query(
+    run_query(
         "set role builder; create schema comity_main_withheld;"
         "create table comity_main_withheld.feed__comity_withheld as select 'secret' as name"
     )
@@ -164,7 +164,7 @@ def test_build_reports_the_effects_of_its_hooks_on_postgresql(shop, postgresql):
         file.write(f"on-run-end: {json.dumps(hooks)}\n")
     shop.start()
     assert "readable by vendor" in shop.dbt("build").expect(0).output
-    assert query("table main.run_log") == [(1,), (2,)]
+    assert run_query("table main.run_log") == [(1,), (2,)]
     assert inspect_assets(shop, 1)["run_log"]["status"] == "matches"
 
 

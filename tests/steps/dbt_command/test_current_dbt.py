@@ -66,7 +66,7 @@ def shop():
         yield Shop(harness)
 
 
-def run(shop, program, *arguments, status=0, **variables):
+def run_program(shop, program, *arguments, status=0, **variables):
     """Run a program in the project with the newest dbt, and return its standard output."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
     settings = {
@@ -75,7 +75,7 @@ def run(shop, program, *arguments, status=0, **variables):
         "PYTHONPATH": f"{PACKAGES}{os.pathsep}{shop.harness.place}",
         "DAGSTER_DISABLE_TELEMETRY": "1",
     }
-    done = subprocess.run(
+    result = subprocess.run(
         [PROGRAMS / program, *arguments],
         cwd=shop.folder,
         env=inherited | settings | variables,
@@ -83,18 +83,18 @@ def run(shop, program, *arguments, status=0, **variables):
         text=True,
         check=False,
     )
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == status, result.stdout + result.stderr
+    return result.stdout
 
 
 def test_plain_project_is_initialized_built_adopted_and_inspected(shop):
     new_home = str(shop.harness.place / "new")
-    run(shop, "comity", "init", "shop.example", "--closed", "--address", "none", COMITY_HOME=new_home)
+    run_program(shop, "comity", "init", "shop.example", "--closed", "--address", "none", COMITY_HOME=new_home)
     assert "*/repeat_buyers" in (shop.folder / "comity/policy.toml").read_text()
 
     shop.start()
     (shop.harness.place / "dbt_state.py").write_text(STATE_PLUGIN)
-    run(shop, "comity-dbt", "--warn-error", "build")
+    run_program(shop, "comity-dbt", "--warn-error", "build")
     artifact = json.loads((shop.folder / "target/run_results.json").read_text())
     assert artifact["metadata"]["dbt_version"].startswith("1.12.")
     assert shop.query("from repeat_buyers") == MASKED_ROWS
@@ -106,8 +106,8 @@ def test_plain_project_is_initialized_built_adopted_and_inspected(shop):
     (shop.folder / ".env").write_text(f"DBT_ENGINE_PROFILES_DIR={shop.harness.place}")
     shop.write(older=select("repeat_buyers"))
     shop.query("create table older as from repeat_buyers")
-    assert len(json.loads(run(shop, "comity", "adopt", "older", "--json"))["adopted"]) == 1
-    report = json.loads(run(shop, "comity", "inspect", "*", "--json"))
+    assert len(json.loads(run_program(shop, "comity", "adopt", "older", "--json"))["adopted"]) == 1
+    report = json.loads(run_program(shop, "comity", "inspect", "*", "--json"))
     assert [entry["status"] for entry in report["assets"]] == ["matches"] * 3
 
 
@@ -115,13 +115,13 @@ def test_dagster_run_masks_the_model_as_it_is_now_written(shop):
     shop.start()
     shop.write(repeat_buyers=select("customers") + " -- Repeat buyers: where orders > 1")
     (shop.folder / "definitions.py").write_text(DEFINITIONS)
-    run(shop, "dbt", "parse")
+    run_program(shop, "dbt", "parse")
     # This edit changes only whitespace, which dbt's partial parsing ignores.
     shop.write(repeat_buyers=select("customers") + " -- Repeat buyers:\nwhere orders > 1")
     (shop.harness.place / "dbt_state.py").write_text(
         STATE_PLUGIN.replace("if ", 'if "DAGSTER_DBT_CLI" in os.environ and ')
     )
-    run(shop, "dagster", "asset", "materialize", "-f", "definitions.py", "--select", "*")
+    run_program(shop, "dagster", "asset", "materialize", "-f", "definitions.py", "--select", "*")
     assert shop.query("from repeat_buyers") == MASKED_ROWS
     assert shop.node.get_latest_version("repeat_buyers")["rows"] == 2
 
@@ -131,7 +131,7 @@ def test_table_that_a_plugin_keeps_from_inside_the_hook_gets_no_record(shop):
     shop.write(kept="select now() as made", kept_batches=BATCHES, batches=BATCHES)
     shop.query("create table kept as select now() as made; create table kept_batches as from kept")
     (shop.harness.place / "dbt_skipping.py").write_text(SKIPPING_PLUGIN)
-    models = json.loads(run(shop, "comity", "dbt", "--json", "build", status=1))["models"]
+    models = json.loads(run_program(shop, "comity", "dbt", "--json", "build", status=1))["models"]
     assert {name: (model["status"], bool(model["record"])) for name, model in models.items()} == {
         **dict.fromkeys(("customers", "repeat_buyers", "batches"), ("success", True)),
         **dict.fromkeys(("kept", "kept_batches"), ("error", False)),
@@ -140,12 +140,12 @@ def test_table_that_a_plugin_keeps_from_inside_the_hook_gets_no_record(shop):
 
 def test_v2_parser_is_refused(shop):
     shop.start()
-    run(shop, "dbt", "parse")
+    run_program(shop, "dbt", "parse")
     parser = shop.harness.place / "parser"
     parser.write_text(
         '#!/bin/sh\nwhile [ "$1" != --target-path ]; do shift; done\ncp target/manifest.json "$2"\n'
     )
     parser.chmod(0o755)
-    output = run(shop, "comity", "dbt", "--use-v2-parser", "--v2-parser", parser, "build", status=2)
+    output = run_program(shop, "comity", "dbt", "--use-v2-parser", "--v2-parser", parser, "build", status=2)
     assert "--no-use-v2-parser" in output
     assert shop.query("show tables") == []

@@ -63,10 +63,10 @@ def test_model_that_a_plugin_skips_fails_without_a_record(shop, replaced):
     shop.write(reader=select("repeat_buyers"))
     if replaced.startswith("Microbatch"):
         shop.write(repeat_buyers=BATCHES)
-    done = shop.dbt("--json", "build", REPLACED=replaced)
-    done.expect(1, customers="success", repeat_buyers="error", reader="skipped")
-    assert done.report["models"]["repeat_buyers"]["status"] != "success"
-    assert not done.report["models"]["repeat_buyers"]["record"]
+    result = shop.dbt("--json", "build", REPLACED=replaced)
+    result.expect(1, customers="success", repeat_buyers="error", reader="skipped")
+    assert result.report["models"]["repeat_buyers"]["status"] != "success"
+    assert not result.report["models"]["repeat_buyers"]["record"]
 
 
 # dagster-dbt's log reader ignores the request to close when a step stops reading.
@@ -103,8 +103,8 @@ def test_model_that_a_plugin_skips_fails_in_the_process_that_dagster_starts(shop
         "seed.shop.customers": build_permitted_output("customers", [], []),
         "model.shop.repeat_buyers": build_permitted_output("repeat_buyers", [], []),
     }
-    done = GovernedRun(shop.folder, "build", models=models)
-    assert [done.results[model][0] for model in models] == ["success", "error"]
+    result = GovernedRun(shop.folder, "build", models=models)
+    assert [result.results[model][0] for model in models] == ["success", "error"]
 
 
 def test_edited_yaml_runs_although_its_timestamp_is_unchanged(shop):
@@ -128,9 +128,9 @@ def test_unchanged_project_with_a_variant_for_each_adapter_builds_twice(shop):
         "models: [{name: reader, description: '{{ doc(\"reader\") }}'}]"
     )
     shop.dbt("run", "-s", "+reader").expect(0)
-    saved = (shop.folder / "target/partial_parse.msgpack").read_bytes()
+    saved_parse_cache = (shop.folder / "target/partial_parse.msgpack").read_bytes()
     shop.dbt("run", "-s", "+reader").expect(0)
-    assert (shop.folder / "target/partial_parse.msgpack").read_bytes() == saved
+    assert (shop.folder / "target/partial_parse.msgpack").read_bytes() == saved_parse_cache
 
 
 def find_deferred_intent(shop, **variables):

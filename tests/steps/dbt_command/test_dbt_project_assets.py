@@ -9,7 +9,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt_command.project import DbtProject
 
 
-def node(unique_id, *parents, attached=None, **config):
+def build_node(unique_id, *parents, attached=None, **config):
     kind, *_, name = unique_id.split(".")
     return unique_id, {
         "resource_type": kind,
@@ -22,14 +22,18 @@ def node(unique_id, *parents, attached=None, **config):
 
 
 def build_project(*nodes):
-    return DbtProject(Path("shop"), {"nodes": dict(nodes), "sources": dict([node("source.shop.raw.people")])})
+    return DbtProject(
+        Path("shop"), {"nodes": dict(nodes), "sources": dict([build_node("source.shop.raw.people")])}
+    )
 
 
 def test_outputs_read_through_ephemeral_models_and_views_list_their_sources():
     project = build_project(
-        node("model.shop.staged", "source.shop.raw.people", materialized="view"),
-        node("model.shop.inlined", "model.shop.staged", materialized="ephemeral"),
-        node("model.shop.feed", "model.shop.inlined", materialized="view", schema="out", group="exports"),
+        build_node("model.shop.staged", "source.shop.raw.people", materialized="view"),
+        build_node("model.shop.inlined", "model.shop.staged", materialized="ephemeral"),
+        build_node(
+            "model.shop.feed", "model.shop.inlined", materialized="view", schema="out", group="exports"
+        ),
     )
     output = project.build_output_spec("out/feed")
     assert (output.reads, output.has_reader, bool(output.sign)) == (["staged"], False, True)
@@ -41,10 +45,10 @@ def test_outputs_read_through_ephemeral_models_and_views_list_their_sources():
 
 def test_name_that_stands_for_two_tables_is_refused_only_where_both_matter():
     project = build_project(
-        node("seed.shop.people", schema="raw"),
-        node("model.shop.staged", "source.shop.raw.people"),
-        node("model.shop.twice"),
-        node("model.package.twice"),
+        build_node("seed.shop.people", schema="raw"),
+        build_node("model.shop.staged", "source.shop.raw.people"),
+        build_node("model.shop.twice"),
+        build_node("model.package.twice"),
     )
     project.require_distinct_names(["seed.shop.people"])
     project.require_distinct_names(["model.shop.staged"])
@@ -65,7 +69,9 @@ def test_name_that_stands_for_two_tables_is_refused_only_where_both_matter():
 )
 def test_data_test_belongs_to_at_most_one_model(parents, options, expected):
     project = build_project(
-        node("model.shop.a"), node("model.shop.b"), node("test.shop.check", *parents, **options)
+        build_node("model.shop.a"),
+        build_node("model.shop.b"),
+        build_node("test.shop.check", *parents, **options),
     )
     assert project.find_tested_model("test.shop.check") == expected
 

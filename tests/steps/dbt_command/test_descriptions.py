@@ -40,11 +40,13 @@ DESCRIPTIONS = {
 
 
 def list_descriptions(agent):
-    found = {}
+    descriptions = {}
     for table in agent.call_tool("assets")["tables"]:
-        found[table["asset"]] = table.get("description")
-        found |= {f"{table['asset']}.{each['name']}": each.get("description") for each in table["columns"]}
-    return {name: description["cell"] for name, description in found.items() if description}
+        descriptions[table["asset"]] = table.get("description")
+        descriptions |= {
+            f"{table['asset']}.{column['name']}": column.get("description") for column in table["columns"]
+        }
+    return {name: description["cell"] for name, description in descriptions.items() if description}
 
 
 @pytest.fixture

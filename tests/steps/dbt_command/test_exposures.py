@@ -37,11 +37,11 @@ def test_build_and_review_report_an_exposure_until_it_is_removed(shop, is_closed
 
     def build_and_list_reports():
         lines = shop.dbt("build").expect(0).output.splitlines()
-        warned = [line.partition("Comity: ")[2].split()[0] for line in lines if "sync reads it" in line]
+        warned_names = [line.partition("Comity: ")[2].split()[0] for line in lines if "sync reads it" in line]
         review = shop.node.comity(
-            "policy", "review", "--check", "--policy", policy_file, status=1 if warned else 0
+            "policy", "review", "--check", "--policy", policy_file, status=1 if warned_names else 0
         )
-        return warned, [asset.partition("/")[2] for asset in review["unclassified"]]
+        return warned_names, [asset.partition("/")[2] for asset in review["unclassified"]]
 
     file.write_text(json.dumps({"exposures": [exposure]}))
     for _ in range(2):

@@ -35,7 +35,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 
-NOTHING_PERSONAL = """
+NO_PERSONAL_DATA_RULE = """
 @id("nothing-personal") @mode("restrict") @reason("personal_column")
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" };
@@ -63,7 +63,7 @@ def build_policy(personal='["email"]', **entries):
 
 
 def prepare(shop, rules="", policy=None, **settings):
-    shop.start(NOTHING_PERSONAL + rules, policy or build_policy(), **settings)
+    shop.start(NO_PERSONAL_DATA_RULE + rules, policy or build_policy(), **settings)
     shop.write("macros", columns=MACROS)
     shop.write(
         staged="select {{ first_columns() }} from {{ ref('customers') }}",
@@ -180,7 +180,7 @@ def test_deferred_follow_up_decision_is_reported_as_a_deferral(shop):
 def test_model_that_a_follow_up_decision_leaves_waiting_is_deferred(shop, monkeypatch):
     prepare(shop)
     shop.write(tail=select("repeat_buyers"))
-    rules = NOTHING_PERSONAL + build_asset_rule("staged", DEFERRED, APPROVED)
+    rules = NO_PERSONAL_DATA_RULE + build_asset_rule("staged", DEFERRED, APPROVED)
     decide_step = bridge_routes._decide_step
 
     async def change_policy_first(at, body):
@@ -270,7 +270,7 @@ def test_change_during_a_build_stops_the_model_that_needs_a_follow_up_decision(s
         if change == "key":
             (shop.node.home / "keys/data.secret").unlink()
         elif change in policies:
-            shop.harness.change_policy("home", [shop.node], policies[change], NOTHING_PERSONAL)
+            shop.harness.change_policy("home", [shop.node], policies[change], NO_PERSONAL_DATA_RULE)
         yield from start("staged").stream()
         yield from start("other").stream()
 

@@ -34,10 +34,10 @@ def build_without_follow_up(shop, asset):
 
 @pytest.mark.parametrize("origin", ["input", "earlier_rows", "policy"])
 def test_column_read_from_the_models_own_table_inherits_its_class(shop, origin):
-    own = (
+    extra_entries = (
         {"*/history": 'internal\ncolumn_classes = { personal = ["label_now"] }'} if origin == "policy" else {}
     )
-    shop.start(policy=build_policy_toml(own | ENTRIES))
+    shop.start(policy=build_policy_toml(extra_entries | ENTRIES))
     shop.write(history=HISTORY.replace("SOURCE", "'none'" if origin == "policy" else "email"))
     shop.dbt("build", "-s", "+history").expect(0)
     if origin == "earlier_rows":

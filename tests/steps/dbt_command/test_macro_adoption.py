@@ -26,8 +26,8 @@ def project(shop):
         columns="{% macro columns() %} id, email as contact {% endmacro %}",
         require_comity="{% macro require_comity() %}{% endmacro %}",
     )
-    renaming = "select {{ columns() }} from {{ ref('customers') }}"
-    shop.write(staged=renaming, unexported=renaming, joined=select("staged"), feed=select("joined"))
+    renaming_sql = "select {{ columns() }} from {{ ref('customers') }}"
+    shop.write(staged=renaming_sql, unexported=renaming_sql, joined=select("staged"), feed=select("joined"))
     return shop
 
 

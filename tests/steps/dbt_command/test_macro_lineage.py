@@ -30,7 +30,7 @@ POLICY = build_policy_toml(
         "*/**": "internal",
     }
 )
-NOTHING_PERSONAL = """
+NO_PERSONAL_DATA_RULE = """
 @id("nothing-personal") @mode("restrict") @reason("personal_column")
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" };
@@ -47,7 +47,7 @@ MODELS = {
 
 
 def prepare(shop, rules="", policy=POLICY):
-    shop.start(NOTHING_PERSONAL + rules, policy)
+    shop.start(NO_PERSONAL_DATA_RULE + rules, policy)
     shop.write("macros", columns=MACROS)
     shop.write(**MODELS)
 

@@ -120,12 +120,12 @@ def test_dagster_step_holds_its_lease_for_each_attempt(shop, monkeypatch):
     shop.start()
     shop.write(recent=select("customers", materialized="view"), reader=select("recent"))
     run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
-    observed = []
+    observations = []
 
     @dbt_assets(manifest=shop.folder / "target/manifest.json", retry_policy=dg.RetryPolicy(max_retries=1))
     def models(context, dbt: DbtCliResource):
-        observed.append(is_free(shop, "customers"))
-        if len(observed) == 1:
+        observations.append(is_free(shop, "customers"))
+        if len(observations) == 1:
             raise ValueError("The first attempt fails.")
         yield from dbt.cli(["build"], context=context).stream()
 
@@ -137,10 +137,10 @@ def test_dagster_step_holds_its_lease_for_each_attempt(shop, monkeypatch):
     )
     job = defs.resolve_implicit_global_asset_job_def()
     assert job.execute_in_process().success
-    assert observed == [False, False]
+    assert observations == [False, False]
 
     assert request_lease(shop, "customers")[0] == "held"
     result = job.execute_in_process(asset_selection=[dg.AssetKey("reader")], raise_on_error=False)
     assert not result.success
-    assert observed == [False, False]
+    assert observations == [False, False]
     assert is_free(shop, "reader")

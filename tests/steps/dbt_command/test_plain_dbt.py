@@ -175,7 +175,7 @@ def test_relation_of_an_unfinished_build_cannot_be_read(shop, kind):
         repeat_buyers=select("viewed"),
     )
     shop.dbt("build").expect(0)
-    exported = shop.query("from repeat_buyers")
+    exported_rows = shop.query("from repeat_buyers")
     hook = {"sql": "select absent", "transaction": False}
     shop.write(staged=select("customers", materialized=kind, post_hook=hook) + " limit 1")
     shop.dbt("run", "-s", "staged").expect(1, staged="error")
@@ -187,11 +187,11 @@ def test_relation_of_an_unfinished_build_cannot_be_read(shop, kind):
     run = DbtCommand(shop.folder, "--json", "run", "-s", "reader", **variables).expect(1)
     assert run.report["models"]["reader"]["causes"] == ["content_changed"]
 
-    waived = ("--json", "--unbound-reads", "allow", "run", "-s")
-    run = shop.dbt(*waived, "repeat_buyers").expect(1)
+    waiver_arguments = ("--json", "--unbound-reads", "allow", "run", "-s")
+    run = shop.dbt(*waiver_arguments, "repeat_buyers").expect(1)
     assert run.report["models"]["repeat_buyers"]["causes"] == ["content_changed"]
-    assert shop.query("from repeat_buyers") == exported
-    shop.dbt(*waived, "reader").expect(0, reader="success")
+    assert shop.query("from repeat_buyers") == exported_rows
+    shop.dbt(*waiver_arguments, "reader").expect(0, reader="success")
 
 
 @pytest.mark.parametrize("options", [(), ("--fail-fast",)])
@@ -255,7 +255,7 @@ def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop,
     monkeypatch.chdir(shop.folder)
     node = shop.node = replace(shop.node, home=shop.harness.place / "node")
     proposals = node.comity("init", NORTH, "--closed")["proposals"]
-    assert [each["asset"] for each in proposals if each["next_run"]] == ["repeat_buyers"]
+    assert [proposal["asset"] for proposal in proposals if proposal["next_run"]] == ["repeat_buyers"]
     shop.harness.start(node)
     node.comity("audit-mode", "start", "*/**")
     shop.dbt("build").expect(0)
@@ -268,7 +268,7 @@ def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop,
     node.comity("policy", "publish", "--yes")
     node.comity("audit-mode", "end", "*/**")
     report = node.comity("adopt", "+repeat_buyers")
-    assert [[each["asset"] for each in report[part]] for part in ("adopted", "left_out")] == [
+    assert [[entry["asset"] for entry in report[part]] for part in ("adopted", "left_out")] == [
         ["customers"],
         ["repeat_buyers"],
     ]

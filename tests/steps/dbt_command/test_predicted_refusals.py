@@ -49,12 +49,16 @@ REFUSALS = {
 
 
 def list_predicted_refusals(shop):
-    entries = [each for each in shop.node.comity("audit-mode", "report")["observations"] if each["in_newest"]]
-    refusals = [each for each in entries if each["outcome"] == "refuse"]
-    assert not {each["asset"] for each in refusals} & {
+    entries = [
+        observation
+        for observation in shop.node.comity("audit-mode", "report")["observations"]
+        if observation["in_newest"]
+    ]
+    refusals = [entry for entry in entries if entry["outcome"] == "refuse"]
+    assert not {refusal["asset"] for refusal in refusals} & {
         e["asset"] for e in entries if e["outcome"] == "execute"
     }
-    return sorted((each["asset"].partition("/")[2], each["code"]) for each in refusals)
+    return sorted((refusal["asset"].partition("/")[2], refusal["code"]) for refusal in refusals)
 
 
 def build(shop, runner):
@@ -107,7 +111,7 @@ def test_audit_mode_predicts_the_refusals_of_an_enforced_build(shop, runner, mon
         assert list_predicted_refusals(shop) == sorted(REFUSALS.items())
         shop.node.comity("audit-mode", "end", "*/**")
         models = shop.dbt("--json", "build").expect(1).report["models"]
-        assert {name: each["causes"][0] for name, each in models.items() if each["causes"]} == REFUSALS
+        assert {name: model["causes"][0] for name, model in models.items() if model["causes"]} == REFUSALS
 
 
 @pytest.mark.parametrize("runner", ["command", "dagster"])
@@ -151,13 +155,13 @@ def test_first_audit_build_uses_the_lineage_that_macros_hide(shop, runner, monke
     review = shop.node.reader().list_exports()
     unclassified = {asset.partition("/")[2]: columns for asset, columns in review.unclassified.items()}
     assert unclassified["summary"] == ["roster"]
-    (export,) = (each for each in review.exports if each.asset.endswith("/pivoted"))
+    (export,) = (candidate for candidate in review.exports if candidate.asset.endswith("/pivoted"))
     region, hits = export.columns
     assert (region.is_personal, hits.is_personal, hits.sources) == (False, True, ["customers.email"])
     if runner == "command":
         shop.node.comity("audit-mode", "end", "*/**")
         models = shop.dbt("--json", "build").expect(1).report["models"]
-        assert {name for name, each in models.items() if each["causes"]} == refused
+        assert {name for name, model in models.items() if model["causes"]} == refused
 
 
 def test_first_audit_build_predicts_what_a_rule_withholds_from_a_renamed_column(shop):

@@ -18,7 +18,7 @@ from study_coalitions import build_policy_toml
 pytestmark = pytest.mark.slow
 
 MASKED_ROWS = [(1, "hidden", "north"), (3, "hidden", "south")]
-NOTHING_PERSONAL = """
+NO_PERSONAL_DATA_RULE = """
 @id("nothing-personal") @mode("restrict") @reason("personal_column")
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" };
@@ -40,7 +40,7 @@ def deploy(shop, policy=POLICY):
     shop.node.comity("preview", "start", "pr-1", "--class", "data-steward")
 
 
-def preview(shop, command, target="ci", **variables):
+def run_preview(shop, command, target="ci", **variables):
     return shop.dbt(*command.split(), "--target", target, **{"COMITY_PREVIEW": "pr-1", **variables})
 
 
@@ -49,18 +49,22 @@ def test_preview_clones_only_compliant_tables_into_its_own_schema(shop):
     shop.query("create table raw as select 1 as id")
     deploy(shop)
     shop.dbt("clone", "--state", "state", "--target", "ci").expect(2)
-    preview(shop, "clone --state state", COMITY_PREVIEW="pr-2").expect(2)
-    preview(shop, "clone --state state --full-refresh", "prod").expect(
+    run_preview(shop, "clone --state state", COMITY_PREVIEW="pr-2").expect(2)
+    run_preview(shop, "clone --state state --full-refresh", "prod").expect(
         1, customers="error", repeat_buyers="error"
     )
-    preview(shop, "clone --state state").expect(0, repeat_buyers="success")
+    run_preview(shop, "clone --state state").expect(0, repeat_buyers="success")
     assert shop.query("from ci.repeat_buyers") == shop.query("from prod.repeat_buyers") == MASKED_ROWS
 
     shop.query("insert into raw values (2)")
     shop.write(mart="select id from {{ ref('customers') }} join {{ ref('orders') }} using (id)")
-    preview(shop, "build -s state:modified+ repeat_buyers --defer --state state").expect(0, mart="success")
-    preview(shop, "clone --state state").expect(0)
-    preview(shop, "clone --state state --full-refresh").expect(1, customers="success", repeat_buyers="error")
+    run_preview(shop, "build -s state:modified+ repeat_buyers --defer --state state").expect(
+        0, mart="success"
+    )
+    run_preview(shop, "clone --state state").expect(0)
+    run_preview(shop, "clone --state state --full-refresh").expect(
+        1, customers="success", repeat_buyers="error"
+    )
     shop.dbt("retry").expect(2)
 
 
@@ -68,12 +72,12 @@ def test_preview_clones_only_compliant_tables_into_its_own_schema(shop):
 def test_export_that_was_replaced_without_comity_is_not_cloned(shop, materialized):
     shop.write(repeat_buyers=select("customers", materialized=materialized))
     deploy(shop)
-    preview(shop, "clone --state state").expect(0, repeat_buyers="success")
+    run_preview(shop, "clone --state state").expect(0, repeat_buyers="success")
     shop.query("drop schema ci cascade")
     shop.query(
         f"create or replace {materialized} prod.repeat_buyers as select id, email, region from prod.customers"
     )
-    preview(shop, "clone --state state").expect(1, customers="success", repeat_buyers="error")
+    run_preview(shop, "clone --state state").expect(1, customers="success", repeat_buyers="error")
     assert shop.query("select table_name from information_schema.tables where table_schema = 'ci'") == [
         ("customers",)
     ]
@@ -82,23 +86,27 @@ def test_export_that_was_replaced_without_comity_is_not_cloned(shop, materialize
 def test_export_from_before_a_stricter_policy_is_not_cloned(shop):
     deploy(shop, build_policy_toml({"*/**": "internal"}))
     shop.harness.change_policy("home", [shop.node], POLICY)
-    preview(shop, "clone --state state").expect(1, customers="success", repeat_buyers="error")
+    run_preview(shop, "clone --state state").expect(1, customers="success", repeat_buyers="error")
 
 
 def test_preview_cites_the_version_that_it_read(shop):
     shop.write(people=select("customers"))
     deploy(shop)
     shop.write(mart=select("people"))
-    preview(shop, "run -s mart --defer --defer-state state", "apart").expect(0, mart="success")
+    run_preview(shop, "run -s mart --defer --defer-state state", "apart").expect(0, mart="success")
 
     shop.query("create schema ci; create table ci.people as from prod.people limit 1")
-    refused = preview(shop, "--json run -s mart", DBT_DEFER="true", DBT_STATE="state").expect(1, mart="error")
+    refused = run_preview(shop, "--json run -s mart", DBT_DEFER="true", DBT_STATE="state").expect(
+        1, mart="error"
+    )
     assert refused.report["models"]["mart"]["causes"] == ["relation_mismatch"]
 
-    preview(shop, "run -s people --defer --state state").expect(0, people="success")
-    built = preview(shop, "--json run -s mart --defer --favor-state --state state").expect(0, mart="success")
+    run_preview(shop, "run -s people --defer --state state").expect(0, people="success")
+    built = run_preview(shop, "--json run -s mart --defer --favor-state --state state").expect(
+        0, mart="success"
+    )
     lineage = shop.node.comity("lineage", "show", built.report["models"]["mart"]["record"])["actuations"]
-    assert [each["generation"] for each in lineage if each["asset"].endswith("/people")] == [1]
+    assert [version["generation"] for version in lineage if version["asset"].endswith("/people")] == [1]
 
 
 def test_local_node_adopts_deferred_tables_with_their_classes(shop):
@@ -112,7 +120,7 @@ def test_local_node_adopts_deferred_tables_with_their_classes(shop):
     }
     (shop.folder / "comity/policy.toml").write_text(build_policy_toml(entries))
     with (shop.folder / "comity/policy.cedar").open("a") as rules:
-        rules.write(NOTHING_PERSONAL)
+        rules.write(NO_PERSONAL_DATA_RULE)
     local = {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(shop.harness.place / "state")}
 
     def build(*options):
@@ -154,9 +162,9 @@ def test_hook_cannot_write_to_production_through_a_clone(shop):
         shutil.copytree(shop.folder / "target", shop.folder / "state")
         shop.node.comity("preview", "start", "pr-1", "--class", "data-steward")
 
-        preview(shop, "clone --state state -s log").expect(0)
-        preview(shop, "run -s report").expect(1, report="error")
-        preview(shop, "run -s log").expect(0)
-        preview(shop, "run -s report").expect(0)
+        run_preview(shop, "clone --state state -s log").expect(0)
+        run_preview(shop, "run -s report").expect(1, report="error")
+        run_preview(shop, "run -s log").expect(0)
+        run_preview(shop, "run -s report").expect(0)
         report = shop.node.comity("inspect", "log", "--dbt", shop.folder)
     assert [entry["status"] for entry in report["assets"]] == ["matches"]

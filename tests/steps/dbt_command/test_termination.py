@@ -43,28 +43,28 @@ def is_query_running(shop):
 
 
 @pytest.fixture
-def temporary(tmp_path, monkeypatch, is_query_running):
+def temp_dir(tmp_path, monkeypatch, is_query_running):
     """The directory for temporary files, in this process and in those that it starts."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
 
-def test_command_cleans_up_although_sigterm_is_repeated(shop, is_query_running, temporary):
+def test_command_cleans_up_although_sigterm_is_repeated(shop, is_query_running, temp_dir):
     variables = os.environ | {"COMITY_HOME": str(shop.node.home)}
     process = DbtProcess(["comity", "dbt", "run", "-s", "slow"], env=variables, cwd=shop.folder)
     wait_until_truthy(is_query_running)
-    assert list(temporary.glob("comity-dbt-*"))
+    assert list(temp_dir.glob("comity-dbt-*"))
     process.send_signal(signal.SIGTERM)
     for _ in process.stdout:
         process.send_signal(signal.SIGTERM)
     assert process.read_result().returncode != 0
     assert not is_query_running()
-    assert not list(temporary.glob("comity-dbt-*"))
+    assert not list(temp_dir.glob("comity-dbt-*"))
 
 
 @pytest.mark.parametrize("error", [dg.DagsterExecutionInterruptedError, dg.RetryRequested, None])
-def test_dagster_step_stops_dbt_before_it_ends(shop, is_query_running, temporary, error):
+def test_dagster_step_stops_dbt_before_it_ends(shop, is_query_running, temp_dir, error):
     run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
     processes = []
 
@@ -84,7 +84,7 @@ def test_dagster_step_stops_dbt_before_it_ends(shop, is_query_running, temporary
     job = shop.govern(dg.Definitions([models], resources=resources))
     assert not job.execute_in_process(raise_on_error=False).success
     assert not is_query_running()
-    assert not list(temporary.glob("comity-dbt-*"))
+    assert not list(temp_dir.glob("comity-dbt-*"))
     (process,) = processes
     assert process.poll() is not None
     process.stdout.close()

@@ -50,32 +50,32 @@ PEOPLE = pd.DataFrame(
         "diagnosis": RANDOM.choice(["diabetes", "hypertension", "asthma"], N),
     }
 )
-SOME = PEOPLE.sample(60, random_state=1)
+PEOPLE_SAMPLE = PEOPLE.sample(60, random_state=1)
 
 
-def compared(output, classed=PEOPLE, *plain):
+def find_copies(output, classified_table=PEOPLE, *plain):
     loaded = LoadedColumns()
-    for number, table in enumerate((*plain, classed)):
+    for number, table in enumerate((*plain, classified_table)):
         loaded.add_table(
             str(number),
             iter_in_memory_columns(table, snapshot=True),
-            lambda _, is_classed=table is classed: is_classed,
+            lambda _, is_classed=table is classified_table: is_classed,
         )
     columns = list(loaded.columns.values())
-    sources = [column for column in columns if column.asset == str(len(plain))]
+    sources = [build_column for build_column in columns if build_column.asset == str(len(plain))]
     return {
         (match.source.name, match.extent)
         for match in find_copied_columns(iter_computed_columns(output), columns, lambda _: sources)
     }
 
 
-def column(values):
+def build_column(values):
     return pd.DataFrame({"x": values if isinstance(values, pd.Series) else list(values)})
 
 
 COPIES = {
     **{
-        f"{name}, filtered": (name, SOME[name])
+        f"{name}, filtered": (name, PEOPLE_SAMPLE[name])
         for name in ["email", "name", "token", "phone", "mobile", "zip", "balance", "born", "diagnosis"]
     },
     **{
@@ -85,21 +85,21 @@ COPIES = {
     "ages, filtered in order": ("age", PEOPLE.age[PEOPLE.smoker]),
     "salaries, repeated in order": ("salary", PEOPLE.salary[50:].repeat(3)),
     "ages, sorted": ("age", PEOPLE.age.sort_values()),
-    "one row": ("email", SOME.email[:1]),
-    "capitals and blanks": ("name", " " + SOME.name.str.upper() + "\t"),
-    "gaps": ("email", [*SOME.email, None, "", "n/a"]),
-    "repeated by a join": ("email", SOME.email.repeat(9)),
-    "categories": ("email", SOME.email.astype("category")),
-    "bytes": ("email", SOME.email.str.encode("utf-8")),
-    "UUIDs as text": ("token", SOME.token.map(str).str.upper()),
-    "numbers as floats": ("phone", [*SOME.phone.astype(float), np.nan]),
-    "numbers as text": ("phone", SOME.phone.astype(float).astype(str)),
-    "decimals": ("balance", [Decimal(f"{value:.2f}") for value in SOME.balance]),
-    "dates": ("born", SOME.born.dt.date),
-    "dates with a zone": ("born", SOME.born.dt.tz_localize("Etc/GMT-1")),
-    "dates as text": ("born", SOME.born.astype(str)),
+    "one row": ("email", PEOPLE_SAMPLE.email[:1]),
+    "capitals and blanks": ("name", " " + PEOPLE_SAMPLE.name.str.upper() + "\t"),
+    "gaps": ("email", [*PEOPLE_SAMPLE.email, None, "", "n/a"]),
+    "repeated by a join": ("email", PEOPLE_SAMPLE.email.repeat(9)),
+    "categories": ("email", PEOPLE_SAMPLE.email.astype("category")),
+    "bytes": ("email", PEOPLE_SAMPLE.email.str.encode("utf-8")),
+    "UUIDs as text": ("token", PEOPLE_SAMPLE.token.map(str).str.upper()),
+    "numbers as floats": ("phone", [*PEOPLE_SAMPLE.phone.astype(float), np.nan]),
+    "numbers as text": ("phone", PEOPLE_SAMPLE.phone.astype(float).astype(str)),
+    "decimals": ("balance", [Decimal(f"{value:.2f}") for value in PEOPLE_SAMPLE.balance]),
+    "dates": ("born", PEOPLE_SAMPLE.born.dt.date),
+    "dates with a zone": ("born", PEOPLE_SAMPLE.born.dt.tz_localize("Etc/GMT-1")),
+    "dates as text": ("born", PEOPLE_SAMPLE.born.astype(str)),
     "lists": ("email", PEOPLE.groupby("sex").email.agg(list).tolist()),
-    "fields": ("email", [{"to": address, "n": 0.5} for address in SOME.email]),
+    "fields": ("email", [{"to": address, "n": 0.5} for address in PEOPLE_SAMPLE.email]),
 }
 
 
@@ -107,7 +107,9 @@ COPIES = {
 @pytest.mark.parametrize("case", COPIES)
 def test_detects_copied_column(case):
     source, values = COPIES[case]
-    assert {match for match in compared(column(values)) if match[1] != "doubtful"} == {(source, "all")}
+    assert {match for match in find_copies(build_column(values)) if match[1] != "doubtful"} == {
+        (source, "all")
+    }
 
 
 OVERLAPS = {
@@ -133,40 +135,44 @@ OVERLAPS = {
 @pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", OVERLAPS)
 def test_overlap_is_not_treated_as_copy(case):
-    assert {extent for _, extent in compared(column(OVERLAPS[case]))} <= {"doubtful"}
+    assert {extent for _, extent in find_copies(build_column(OVERLAPS[case]))} <= {"doubtful"}
 
 
 def test_distinguishes_copied_surnames_from_similar_labels():
-    surnames = column([*PEOPLE.name, "Gold", "Silver", "Hunter", "Farmer"])
-    assert not compared(column(["gold", "silver", "bronze"]), surnames)
-    assert not compared(column(["hunter", "farmer", "trader"] * N), surnames)
-    assert compared(column(["hunter", "farmer"] * N), surnames) == {("x", "doubtful")}
-    assert compared(column(["Hunter", "Farmer"] * 9), surnames) == {("x", "all")}
+    surnames = build_column([*PEOPLE.name, "Gold", "Silver", "Hunter", "Farmer"])
+    assert not find_copies(build_column(["gold", "silver", "bronze"]), surnames)
+    assert not find_copies(build_column(["hunter", "farmer", "trader"] * N), surnames)
+    assert find_copies(build_column(["hunter", "farmer"] * N), surnames) == {("x", "doubtful")}
+    assert find_copies(build_column(["Hunter", "Farmer"] * 9), surnames) == {("x", "all")}
 
 
 @pytest.mark.parametrize("prefix", ["+", "0"])
 def test_detects_phone_numbers_parsed_as_integers(prefix):
-    assert compared(column(SOME.phone), column(prefix + PEOPLE.phone.astype(str))) == {("x", "all")}
+    assert find_copies(
+        build_column(PEOPLE_SAMPLE.phone), build_column(prefix + PEOPLE.phone.astype(str))
+    ) == {("x", "all")}
 
 
 def test_row_numbers_are_possible_id_match_but_counts_are_not():
-    assert compared(column(range(1, N + 1))) == {("id", "doubtful")}
-    assert not compared(column(OVERLAPS["counts"]))
+    assert find_copies(build_column(range(1, N + 1))) == {("id", "doubtful")}
+    assert not find_copies(build_column(OVERLAPS["counts"]))
 
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("name", ["email", "age", "id", "phone", "born", "balance"])
-@pytest.mark.parametrize("short", [0, N])
-def test_values_also_in_unclassified_column_are_not_a_copy(name, short, monkeypatch):
-    monkeypatch.setattr(copy_matching, "RETAINED_HASHES_MAX", short)
-    warned = {("email", "doubtful")} if name == "email" else set()
-    assert compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name])) == warned
+@pytest.mark.parametrize("hash_limit", [0, N])
+def test_values_also_in_unclassified_column_are_not_a_copy(name, hash_limit, monkeypatch):
+    monkeypatch.setattr(copy_matching, "RETAINED_HASHES_MAX", hash_limit)
+    expected_warnings = {("email", "doubtful")} if name == "email" else set()
+    assert find_copies(build_column(PEOPLE[name]), PEOPLE, build_column(PEOPLE[name])) == expected_warnings
 
 
 def test_unclassified_column_exempts_only_values_it_contains():
-    assert compared(column(PEOPLE.email), PEOPLE, column(PEOPLE.email[5:])) == {("email", "all")}
-    staff = column([*OVERLAPS["other addresses"], PEOPLE.email[0]])
-    assert not compared(staff, PEOPLE, staff)
+    assert find_copies(build_column(PEOPLE.email), PEOPLE, build_column(PEOPLE.email[5:])) == {
+        ("email", "all")
+    }
+    staff = build_column([*OVERLAPS["other addresses"], PEOPLE.email[0]])
+    assert not find_copies(staff, PEOPLE, staff)
 
 
 @pytest.mark.slow
@@ -175,13 +181,18 @@ def test_unclassified_column_exempts_only_values_it_contains():
     [("email", "P7@mail.example"), ("email", "Write to <p7@mail.example>."), ("mobile", PEOPLE.mobile[3])],
 )
 def test_detects_single_contact_in_free_text_from_any_source(source, remark):
-    remarks = column([remark, *(f"remark {n}" for n in range(N))])
-    assert compared(remarks) == compared(remarks, PEOPLE, remarks) == {(source, "some")}
+    remarks = build_column([remark, *(f"remark {n}" for n in range(N))])
+    assert find_copies(remarks) == find_copies(remarks, PEOPLE, remarks) == {(source, "some")}
 
 
 def test_detects_multiple_sources_and_partial_copies():
-    assert compared(column([*SOME.email, *SOME.mobile])) == {("email", "all"), ("mobile", "all")}
-    assert compared(column([*SOME.name, *(f"Company {n}" for n in range(60))])) == {("name", "some")}
+    assert find_copies(build_column([*PEOPLE_SAMPLE.email, *PEOPLE_SAMPLE.mobile])) == {
+        ("email", "all"),
+        ("mobile", "all"),
+    }
+    assert find_copies(build_column([*PEOPLE_SAMPLE.name, *(f"Company {n}" for n in range(60))])) == {
+        ("name", "some")
+    }
 
 
 KINDS = {
@@ -201,13 +212,15 @@ LAZY = {
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("kind", KINDS | LAZY)
 def test_compares_every_table_type_but_skips_lazy_inputs(kind):
-    table = (KINDS | LAZY)[kind](SOME[["email"]].reset_index(drop=True))
-    assert compared(table) == {("email", "all")}
-    assert compared(column(SOME.email), table) == ({("email", "all")} if kind in KINDS else set())
+    table = (KINDS | LAZY)[kind](PEOPLE_SAMPLE[["email"]].reset_index(drop=True))
+    assert find_copies(table) == {("email", "all")}
+    assert find_copies(build_column(PEOPLE_SAMPLE.email), table) == (
+        {("email", "all")} if kind in KINDS else set()
+    )
 
 
 def test_comparison_handles_unusual_column_types():
-    odd = pd.DataFrame(
+    unusual_frame = pd.DataFrame(
         {
             "sparse": pd.arrays.SparseArray([0, 1]),
             "complex": [1j, 2j],
@@ -225,28 +238,28 @@ def test_comparison_handles_unusual_column_types():
             "digits": ["²", "9" * 5000],
         }
     )
-    of_polars = pl.DataFrame(
+    polars_frame = pl.DataFrame(
         {"kind": pl.Series(["a", None], dtype=pl.Categorical), "list": [["a"], []], "no": None}
     )
     for table in (
-        odd,
-        odd[:0],
-        pd.concat([odd, odd], axis=1),
+        unusual_frame,
+        unusual_frame[:0],
+        pd.concat([unusual_frame, unusual_frame], axis=1),
         EVERY_TYPE,
         EVERY_TYPE[:0],
-        of_polars,
-        pa.table(of_polars),
+        polars_frame,
+        pa.table(polars_frame),
     ):
-        assert not compared(table, PEOPLE[["email"]])
-        assert compared(column(SOME.email), PEOPLE, table) == {("email", "all")}
-        assert len(compared(table, table)) <= len(table.columns)
+        assert not find_copies(table, PEOPLE[["email"]])
+        assert find_copies(build_column(PEOPLE_SAMPLE.email), PEOPLE, table) == {("email", "all")}
+        assert len(find_copies(table, table)) <= len(table.columns)
 
 
 def test_single_use_relation_is_not_silently_consumed():
-    table, again = tee_table(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
-    assert (len(table), again.fetchall()) == (1, [(1,)])
+    table, second_reader = tee_table(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
+    assert (len(table), second_reader.fetchall()) == (1, [(1,)])
     with pytest.raises(UnwritableError, match="only once"):
-        compared(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
+        find_copies(duckdb.connect().from_arrow(pa.table({"n": [1]}).to_reader()))
 
 
 @pytest.mark.parametrize("cells_max", [0, 10**6])
@@ -274,8 +287,8 @@ def test_hashes_match_only_for_equal_normalized_strings(values):
     hashes = hash_strings(texts).tolist()
     assert hashes == [hash_strings([text])[0] for text in texts.to_pylist()]
     assert len(set(hashes)) == len(set(texts.to_pylist()))
-    table = column(values)
-    assert len(compared(table, table)) <= 2
+    table = build_column(values)
+    assert len(find_copies(table, table)) <= 2
 
 
 def test_detects_contact_columns_by_value_format():
@@ -297,21 +310,22 @@ def test_detects_contact_columns_by_value_format():
 
 def test_uniform_values_in_different_order_are_only_possible_match():
     ages, others = ([20 + row * step % 60 for row in range(rows)] for step, rows in ((7, 240), (11, 240)))
-    assert compared(column(others), pd.DataFrame({"age": ages})) == {("age", "doubtful")}
+    assert find_copies(build_column(others), pd.DataFrame({"age": ages})) == {("age", "doubtful")}
 
 
 @pytest.mark.slow
 def test_emails_as_column_names_are_refused_without_leaking_them():
-    wide = (
-        SOME.pivot_table(columns="email", index="sex", values=values) for values in ("age", ["age", "year"])
+    wide_frames = (
+        PEOPLE_SAMPLE.pivot_table(columns="email", index="sex", values=values)
+        for values in ("age", ["age", "year"])
     )
-    for table in (*wide, pd.get_dummies(SOME[["email"]])):
+    for table in (*wide_frames, pd.get_dummies(PEOPLE_SAMPLE[["email"]])):
         with pytest.raises(UnwritableError, match="column names are values from `email`") as refusal:
-            compared(table)
+            find_copies(table)
         assert "@" not in str(refusal.value)
-    assert not compared(pd.get_dummies(SOME.diagnosis))
+    assert not find_copies(pd.get_dummies(PEOPLE_SAMPLE.diagnosis))
 
 
 def test_detects_copied_dates_mixed_with_dense_numbers():
-    mixed = column([*map(str, PEOPLE.id), *PEOPLE.born.dt.strftime("%Y-%m-%d")])
-    assert compared(mixed.sample(200, random_state=1), mixed) == {("x", "all")}
+    mixed_frame = build_column([*map(str, PEOPLE.id), *PEOPLE.born.dt.strftime("%Y-%m-%d")])
+    assert find_copies(mixed_frame.sample(200, random_state=1), mixed_frame) == {("x", "all")}

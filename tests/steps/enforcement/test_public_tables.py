@@ -36,15 +36,18 @@ JOINS = {
 NAMES = {"tpch": "customer.c_name", "jaffle": "customers.name", "classic": "customers.first_name"}
 
 
-def results(wide):
+def generate_results(joined_table):
     """The joined table, a part of it, and its totals by each column that has groups."""
-    yield wide
-    yield wide.sample(50, random_state=1)
-    numbers = wide.select_dtypes("number")
-    for key in wide.columns[wide.nunique() <= 2_000]:
-        groups = numbers.groupby(wide[key])
+    yield joined_table
+    yield joined_table.sample(50, random_state=1)
+    numbers = joined_table.select_dtypes("number")
+    for key in joined_table.columns[joined_table.nunique() <= 2_000]:
+        groups = numbers.groupby(joined_table[key])
         plain = [name for name in numbers if not name.startswith(CLASSED)]
-        totals = [groups[plain].agg(how).add_prefix(f"{how} ") for how in ("sum", "mean", "max", "nunique")]
+        totals = [
+            groups[plain].agg(aggregation).add_prefix(f"{aggregation} ")
+            for aggregation in ("sum", "mean", "max", "nunique")
+        ]
         yield (
             pd.concat(totals, axis=1)
             .assign(rows=groups.size(), rank=range(1, groups.ngroups + 1))
@@ -64,14 +67,14 @@ def test_copy_detection_has_no_false_positives(name):
         loaded.add_table(
             stem, iter_in_memory_columns(tables[stem]), lambda column: column.startswith(CLASSED)
         )
-    wide = tables[JOINS[name].partition(".")[0]]
+    joined_table = tables[JOINS[name].partition(".")[0]]
     for left, right in (join.split("=") for join in JOINS[name].split()):
-        wide = wide.merge(tables[right.partition(".")[0]], left_on=left, right_on=right)
+        joined_table = joined_table.merge(tables[right.partition(".")[0]], left_on=left, right_on=right)
     columns = list(loaded.columns.values())
     sources = [column for column in columns if column.name.startswith(CLASSED)]
     copies = {
         (match.column, match.source.name)
-        for result in results(wide)
+        for result in generate_results(joined_table)
         for match in find_copied_columns(iter_in_memory_columns(result), columns, lambda _: sources)
         if match.extent != "doubtful"
     }

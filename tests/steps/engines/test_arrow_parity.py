@@ -25,7 +25,7 @@ from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspe
 from comity.steps.tables.formats import UnwritableError
 from distinct_person_cases import DISTINCT_PERSON_CASES, VISITS_WITH_ID_VARIANTS
 from distinct_person_cases import build_ward_permit as permit_for
-from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, publish_test_query
+from engine_contract import ENGINES, FAST_ENGINES, parametrize_all_engines, publish_test_query
 from warehouses import create_warehouse
 
 THOROUGH = 25
@@ -60,7 +60,12 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
     "comity_stays": ("whole", pa.int64(), [0, 1, -1, 4711, 2**62 + 1], [*PSEUDONYMS, *LISTS, *NUMBERS]),
     "day": ("date", pa.date32(), [date(1984, 3, 12), date(1984, 12, 31)], [*PSEUDONYMS, *LISTS, *PERIODS]),
     "moment": ("time", pa.timestamp("us"), MOMENTS, PERIODS),
-    "zoned": ("zoned", pa.timestamp("us", "UTC"), [each.replace(tzinfo=UTC) for each in MOMENTS], PERIODS),
+    "zoned": (
+        "zoned",
+        pa.timestamp("us", "UTC"),
+        [moment.replace(tzinfo=UTC) for moment in MOMENTS],
+        PERIODS,
+    ),
     "k": ("decimal(9, 2)", pa.decimal128(9, 2), [*map(Decimal, ["-0.01", "99.99", "100.00"])], NUMBERS),
     "changed": ("fraction", pa.float64(), FLOATS, NUMBERS),
     "v": ("boolean", pa.bool_(), [True, False], NUMBERS[2:3]),
@@ -69,48 +74,47 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
 
 Some names are those that Comity's own statements use.
 """
-LISTED = b"".join(hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab", "4711", "1", "1984-03-12"))
+LISTED = b"".join(
+    hash_subject(b"list", subject_id)[:LIST_HASH_BYTES] for subject_id in ("ab", "4711", "1", "1984-03-12")
+)
 
 
-def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
-    chance = random.Random(seed)
-    names = chance.sample(list(COLUMNS), chance.randint(2, 4))
-    size = chance.choice([0, 1, 12, 30, 30, 30, 30])
+def generate_example(seed: int) -> tuple[pa.Table, PermittedOutput]:
+    rng = random.Random(seed)
+    names = rng.sample(list(COLUMNS), rng.randint(2, 4))
+    size = rng.choice([0, 1, 12, 30, 30, 30, 30])
     table = pa.table(
-        {
-            name: pa.array(chance.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1])
-            for name in names
-        }
+        {name: pa.array(rng.choices([None, *COLUMNS[name][2]], k=size), COLUMNS[name][1]) for name in names}
     )
     terms = [
         CodedReason(code, {"column": name, **more})
         for name in names
-        for code, more in chance.sample(
-            ANY if chance.random() < 0.1 else [*COLUMNS[name][3], *ALWAYS], chance.choice([0, 1, 1, 2])
+        for code, more in rng.sample(
+            ANY if rng.random() < 0.1 else [*COLUMNS[name][3], *ALWAYS], rng.choice([0, 1, 1, 2])
         )
     ]
-    for term in terms:
-        if term.code == "min_group_rows" and (person := names[seed % len(names)]) not in (
+    for build_obligation in terms:
+        if build_obligation.code == "min_group_rows" and (person := names[seed % len(names)]) not in (
             "v",
             "zoned",
             "moment",
         ):
-            term.parameters.update({"distinct": person} if seed % 2 else {})
+            build_obligation.parameters.update({"distinct": person} if seed % 2 else {})
     before = MaskedColumn("pseudonym", "north/first", 'the "text"', kind="own", stays=True)
     values = PermitValues(
         {"own": b"o" * 32, "shared": b"s" * 32},
         {"them": FilterListValues(b"list", LISTED)},
-        {ASSET: UpstreamMasking([before])} if chance.random() < 0.4 else {},
+        {ASSET: UpstreamMasking([before])} if rng.random() < 0.4 else {},
     )
-    columns = chance.choice([names, names[:1], names[1:], []])
+    columns = rng.choice([names, names[:1], names[1:], []])
     keys = ""
-    if not columns and chance.random() < 0.7:
+    if not columns and rng.random() < 0.7:
         keys = compute_column_key(escape_column_name(names[-1])).hex()
     is_all = not keys and columns in (names, [])
     return table, PermittedOutput(ASSET, "", "restrict", columns, is_all, terms, keys, values)
 
 
-def query_of(table: pa.Table, warehouse, kinds=None) -> str:
+def build_query(table: pa.Table, warehouse, kinds=None) -> str:
     """A query that gives the rows of a table, with the names that the engine makes of words without quotes."""
     with connect_engine(warehouse.connection, "the test") as engine:
         rows = [
@@ -126,31 +130,31 @@ def query_of(table: pa.Table, warehouse, kinds=None) -> str:
             columns.append(f"{value} as {engine.quote_identifier(engine.resolve_unquoted_name(name))}")
         # The first row gives each column the type of texts.
         first = ", ".join([engine.cast("null", "text")] * table.num_columns)
-    given = ", ".join([f"(0, {first})", *(f"(1, {row})" for row in rows)])
-    named = ", ".join(f"c{number}" for number in range(table.num_columns))
-    return f"select {', '.join(columns)} from (values {given}) as given (counts, {named}) where counts = 1"
+    values_sql = ", ".join([f"(0, {first})", *(f"(1, {row})" for row in rows)])
+    column_list = ", ".join(f"c{number}" for number in range(table.num_columns))
+    return f"select {', '.join(columns)} from (values {values_sql}) as given (counts, {column_list}) where counts = 1"
 
 
-def counted(rows) -> Counter[tuple[Any, ...]]:
+def count_rows(rows) -> Counter[tuple[Any, ...]]:
     return Counter(tuple("NaN" if value != value else value for value in row) for row in rows)  # noqa: PLR0124
 
 
-def in_memory(table: pa.Table, permit: PermittedOutput) -> object:
-    kept = restrict_table(table, permit)
-    rows = counted(row.values() for row in kept.table.to_pylist())
-    return kept.table.column_names, rows, kept.rows_withheld, kept.columns_withheld
+def restrict_in_memory(table: pa.Table, permit: PermittedOutput) -> object:
+    restriction = restrict_table(table, permit)
+    rows = count_rows(row.values() for row in restriction.table.to_pylist())
+    return restriction.table.column_names, rows, restriction.rows_withheld, restriction.columns_withheld
 
 
-def in_engine(warehouse, name: str, table: pa.Table, permit: PermittedOutput) -> object:
-    found = publish_test_query(warehouse, name, query_of(table, warehouse), permit)
-    withheld = tuple(sorted(each.lower() for each in found.restricted.columns_withheld))
+def restrict_in_engine(warehouse, name: str, table: pa.Table, permit: PermittedOutput) -> object:
+    result = publish_test_query(warehouse, name, build_query(table, warehouse), permit)
+    withheld = tuple(sorted(column.lower() for column in result.restricted.columns_withheld))
     rows = warehouse.rows(name)
-    assert found.contents[""].rows == len(rows)
-    names = [each.lower() for each in found.contents[""].columns]
-    return names, counted(rows), found.restricted.rows_withheld, withheld
+    assert result.contents[""].rows == len(rows)
+    names = [column.lower() for column in result.contents[""].columns]
+    return names, count_rows(rows), result.restricted.rows_withheld, withheld
 
 
-def outcome(function, *arguments) -> object:
+def capture_outcome(function, *arguments) -> object:
     try:
         return function(*arguments)
     except UnwritableError as exc:
@@ -165,22 +169,25 @@ def warehouse(request):
 
 
 @pytest.mark.slow
-@in_every_engine
+@parametrize_all_engines
 def test_engine_matches_arrow_for_random_tables_and_permits(warehouse, thorough):
     for seed in range(ENGINES[warehouse.dialect].examples * (THOROUGH if thorough else 1)):
-        table, permit = example(seed)
-        found = outcome(in_engine, warehouse, f"t{seed}", table, permit)
-        assert found == outcome(in_memory, table, permit), (seed, permit)
+        table, permit = generate_example(seed)
+        actual = capture_outcome(restrict_in_engine, warehouse, f"t{seed}", table, permit)
+        assert actual == capture_outcome(restrict_in_memory, table, permit), (seed, permit)
 
 
-def term(code: str, column: str, **more: Any) -> CodedReason:
+def build_obligation(code: str, column: str, **more: Any) -> CodedReason:
     return CodedReason(code, {"column": column, **more})
 
 
 CHAIN = {"comity_stays": [0, 0, 1, 1, 2, 2, 7, 7], "digits": ["0", "1", "1", "2", "2", "3", "9", "9"]}
 RARE = {
-    "collation": ({"any_case": ["ab", "AB", "no", "no"]}, [term("min_group_rows", "any_case", rows=2)]),
-    "passes": (CHAIN, [term("min_group_rows", name, rows=2) for name in CHAIN]),
+    "collation": (
+        {"any_case": ["ab", "AB", "no", "no"]},
+        [build_obligation("min_group_rows", "any_case", rows=2)],
+    ),
+    "passes": (CHAIN, [build_obligation("min_group_rows", name, rows=2) for name in CHAIN]),
     "two columns": (
         {
             "any_case": ["ab", "AB", *["no"] * 6, None, None],
@@ -201,17 +208,17 @@ RARE = {
     "left out before": (
         {"v": [True, False, False], "changed": [0.5, 1.0, 2.0], "digits": ["x", "1", "2"]},
         [
-            term("without_flagged", "v"),
-            term("without_listed", "changed", list="them"),
-            term("coarser", "digits", step=2),
+            build_obligation("without_flagged", "v"),
+            build_obligation("without_listed", "changed", list="them"),
+            build_obligation("coarser", "digits", step=2),
         ],
     ),
-    "no numbers": ({"digits": ["7", " 7"]}, [term("min_count", "digits", least=1)]),
+    "no numbers": ({"digits": ["7", " 7"]}, [build_obligation("min_count", "digits", least=1)]),
     "not a number": (
         {"changed": [math.nan, math.nan, 100.0, 100.0, 99.99999999999999]},
-        [term("min_group_rows", "changed", rows=2)],
+        [build_obligation("min_group_rows", "changed", rows=2)],
     ),
-    "earlier": ({'the "text"': [EARLIER, "ab", "", None]}, [term("pseudonym", 'the "text"')]),
+    "earlier": ({'the "text"': [EARLIER, "ab", "", None]}, [build_obligation("pseudonym", 'the "text"')]),
 }
 
 
@@ -220,9 +227,11 @@ RARE = {
 def test_engine_matches_arrow_for_rare_edge_cases(warehouse, case):
     columns, terms = RARE[case]
     table = pa.table({name: pa.array(values, COLUMNS[name][1]) for name, values in columns.items()})
-    values = next(each.values for _, each in map(example, range(99)) if each.values.earlier)
+    values = next(permit.values for _, permit in map(generate_example, range(99)) if permit.values.earlier)
     permit = PermittedOutput(ASSET, "", "restrict", list(columns), True, terms, values=values)
-    assert outcome(in_engine, warehouse, "t", table, permit) == outcome(in_memory, table, permit)
+    assert capture_outcome(restrict_in_engine, warehouse, "t", table, permit) == capture_outcome(
+        restrict_in_memory, table, permit
+    )
 
 
 @pytest.mark.slow
@@ -233,20 +242,20 @@ def test_engines_count_distinct_people_consistently(warehouse, thorough):
     ):
         table = pa.table(columns)
         kinds = {pa.string(): "text", pa.int64(): "whole", pa.float64(): "fraction"}
-        query = query_of(table, warehouse, {each.name: kinds[each.type] for each in table.schema})
-        found = outcome(publish_test_query, warehouse, f"p{number}", query, permit)
+        query = build_query(table, warehouse, {field.name: kinds[field.type] for field in table.schema})
+        actual = capture_outcome(publish_test_query, warehouse, f"p{number}", query, permit)
         if isinstance(expected, str):
-            assert found == expected
+            assert actual == expected
         else:
-            assert counted(warehouse.rows(f"p{number}")) == counted(zip(*expected.values(), strict=True)), (
-                number
-            )
+            assert count_rows(warehouse.rows(f"p{number}")) == count_rows(
+                zip(*expected.values(), strict=True)
+            ), number
 
 
 def test_table_inspection_counts_distinct_people(warehouse):
     table = pa.table(VISITS_WITH_ID_VARIANTS)
     warehouse.run(
-        f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(VISITS_WITH_ID_VARIANTS, 'text'))}"
+        f"create table {{s}}.t as {build_query(table, warehouse, dict.fromkeys(VISITS_WITH_ID_VARIANTS, 'text'))}"
     )
     with open_table(warehouse.table("t"), "asset") as target:
         with pytest.raises(
@@ -259,9 +268,9 @@ def test_table_inspection_counts_distinct_people(warehouse):
 
 def test_restricted_view_query_needs_no_temp_table(warehouse):
     table = pa.table(CHAIN)
-    terms = [*RARE["passes"][1], term("min_count", "digits", least=1)]
+    terms = [*RARE["passes"][1], build_obligation("min_count", "digits", least=1)]
     permit = PermittedOutput(ASSET, "", "restrict", list(CHAIN), all_columns=True, obligations=terms)
-    rows = f"({query_of(table, warehouse)})"
+    rows = f"({build_query(table, warehouse)})"
     with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
         query = PlainSql(engine, engine.parser).restrict_query(rows, permit).build_select()
-    assert counted(warehouse.run(query)) == in_memory(table, permit)[1]
+    assert count_rows(warehouse.run(query)) == restrict_in_memory(table, permit)[1]

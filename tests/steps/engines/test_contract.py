@@ -18,19 +18,19 @@ from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailabl
 from comity.steps.engines.publishing import publish_query, require_publishable
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
 from comity.steps.tables.formats import UnwritableError
-from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, publish_test_query
+from engine_contract import ENGINES, FAST_ENGINES, parametrize_all_engines, publish_test_query
 from warehouses import create_warehouse
 
 pytestmark = pytest.mark.slow_file
 
-WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
+UNRESTRICTED = PermittedOutput("north/export", "", "execute", [], all_columns=True)
 NO_EMAIL = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
 PEOPLE = "select * from (values (1, 'ada@mail.example'), (2, 'bo@mail.example')) as given (id, email)"
 KEY = b"the key for pseudonyms, 32 bytes"
 LIST_KEY = b"the key of the list"
 ENTRY = hash_subject(LIST_KEY, "2")[:LIST_HASH_BYTES]
 OBLIGED = replace(
-    WHOLE,
+    UNRESTRICTED,
     mode="restrict",
     obligations=[
         CodedReason("pseudonym", {"column": "email"}),
@@ -45,7 +45,7 @@ def warehouse(request):
     return create_warehouse(request.param)
 
 
-def refusal(*arguments) -> str:
+def capture_refusal_code(*arguments) -> str:
     with pytest.raises(UnwritableError) as raised:
         publish_test_query(*arguments)
     return raised.value.cause.code
@@ -53,11 +53,13 @@ def refusal(*arguments) -> str:
 
 @pytest.mark.quick
 def test_contract_covers_every_adapter_that_can_restrict():
-    assert {each.dialect for each in list_engine_classes() if each.can_restrict} == set(ENGINES)
+    assert {
+        engine_class.dialect for engine_class in list_engine_classes() if engine_class.can_restrict
+    } == set(ENGINES)
 
 
 def test_replaced_table_keeps_views_and_matches_digest(warehouse):
-    first = publish_test_query(warehouse, "export", PEOPLE, WHOLE).contents[""]
+    first = publish_test_query(warehouse, "export", PEOPLE, UNRESTRICTED).contents[""]
     warehouse.run("create view {s}.seen as select * from {s}.export")
     # The query reads its own table, and the permit has become stricter.
     second = publish_test_query(
@@ -70,20 +72,25 @@ def test_replaced_table_keeps_views_and_matches_digest(warehouse):
         with pytest.raises(UnwritableError, match="view"):
             require_publishable(
                 replace(target, name=(target.name[0], target.engine.resolve_unquoted_name("seen"))),
-                WHOLE,
+                UNRESTRICTED,
                 {"": {}},
             )
 
 
 def test_partition_write_replaces_only_its_own_rows(warehouse):
-    def write(day: int, number: int, of: int = 0):
-        window = datetime(2025, 1, of or day, tzinfo=UTC), datetime(2025, 1, (of or day) + 1, tzinfo=UTC)
+    def write(day: int, number: int, partition_day: int = 0):
+        window = (
+            datetime(2025, 1, partition_day or day, tzinfo=UTC),
+            datetime(2025, 1, (partition_day or day) + 1, tzinfo=UTC),
+        )
         sql = f"select date '2025-01-0{day}' as seen, 'a' as ward, {number} as n"
-        return publish_test_query(warehouse, "days", sql, WHOLE, {"key": {"seen": window, "ward": "a"}})
+        return publish_test_query(
+            warehouse, "days", sql, UNRESTRICTED, {"key": {"seen": window, "ward": "a"}}
+        )
 
-    assert [write(*each).contents["key"].rows for each in ((1, 10), (2, 20), (1, 11))] == [1, 1, 1]
+    assert [write(*arguments).contents["key"].rows for arguments in ((1, 10), (2, 20), (1, 11))] == [1, 1, 1]
     with pytest.raises(UnwritableError, match="outside this run's partitions"):
-        write(2, 21, of=1)
+        write(2, 21, partition_day=1)
     assert [row[2] for row in warehouse.rows("days")] == [11, 20]
 
 
@@ -95,8 +102,8 @@ def test_identifiers_with_special_characters_are_quoted(warehouse):
         sql = f"select 1 as {engine.quote_identifier(column)}, 2 as other"
         quoted = engine.quote_identifier(name)
     for _ in range(2):
-        found = publish_test_query(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
-    assert (list(found.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
+        result = publish_test_query(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
+    assert (list(result.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
 
 
 def test_digest_depends_on_every_cell_but_not_row_order(warehouse):
@@ -112,23 +119,25 @@ def test_digest_depends_on_every_cell_but_not_row_order(warehouse):
         "('a', 'b', 1.0000000000000002), ('c', 'd', 1)",
     ]
     with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
-        form = f"(select a, b, {engine.cast('c', 'fraction')} as {{}} from (values {{}}) as given (a, b, c))"
-        queries = [*(form.format("c", each) for each in tables), form.format("d", tables[0])]
-        digests = [measure_rows(engine, each, is_applied=True).digest for each in queries]
+        template = (
+            f"(select a, b, {engine.cast('c', 'fraction')} as {{}} from (values {{}}) as given (a, b, c))"
+        )
+        queries = [*(template.format("c", rows) for rows in tables), template.format("d", tables[0])]
+        digests = [measure_rows(engine, query, is_applied=True).digest for query in queries]
     assert digests[0] == digests[1]
     assert len(set(digests)) == len(queries) - 1
 
 
 @pytest.mark.quick
 def test_refused_or_failed_write_keeps_old_rows(warehouse):
-    publish_test_query(warehouse, "export", PEOPLE, WHOLE)
+    publish_test_query(warehouse, "export", PEOPLE, UNRESTRICTED)
     for sql, code in {
         "select 1 as id": "columns_changed",
         "select 'x' as id, 'y' as email": "columns_changed",
         "delete from {s}.export": "query_invalid",
         "select 1; drop table {s}.export": "query_invalid",
     }.items():
-        assert refusal(warehouse, "export", sql, WHOLE) == code
+        assert capture_refusal_code(warehouse, "export", sql, UNRESTRICTED) == code
     with pytest.raises(EngineFailedError) as raised:
         publish_test_query(
             warehouse, "export", "select cast(email as integer) as id, email from {s}.export", NO_EMAIL
@@ -138,16 +147,16 @@ def test_refused_or_failed_write_keeps_old_rows(warehouse):
     assert warehouse.rows("export") == [(1, "ada@mail.example"), (2, "bo@mail.example")]
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_publish_leaks_no_keys_in_sql_and_leaves_no_temp_objects(warehouse, monkeypatch):
     warehouse.run(f"create table {{s}}.people as {PEOPLE}")
     query = warehouse.query("select * from {s}.people")
     sent = []
     with open_table(warehouse.table("export"), "asset") as target:
         engine = target.engine
-        for way in ("iter_row_batches", "run"):
-            send = getattr(engine, way)
-            monkeypatch.setattr(engine, way, lambda sql, send=send: sent.append(sql) or send(sql))
+        for method_name in ("iter_row_batches", "run"):
+            send = getattr(engine, method_name)
+            monkeypatch.setattr(engine, method_name, lambda sql, send=send: sent.append(sql) or send(sql))
         publish_query(target, query, OBLIGED, {"": {}})
         with pytest.raises(UnwritableError, match="did not provide a pseudonymization key"):
             publish_query(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
@@ -159,21 +168,27 @@ def test_publish_leaks_no_keys_in_sql_and_leaves_no_temp_objects(warehouse, monk
             ]
     pseudonym = "p_" + hash_subject(KEY, "ada@mail.example")[:16].hex()
     assert warehouse.rows("export") == [(1, pseudonym)]
-    keys = [KEY, LIST_KEY, ENTRY, bytes(each ^ 0x36 for each in KEY)]
-    forms = [
-        form for key in keys for form in (key.hex(), key.decode("latin-1"), base64.b64encode(key).decode())
+    keys = [KEY, LIST_KEY, ENTRY, bytes(byte ^ 0x36 for byte in KEY)]
+    encoded_keys = [
+        encoded_key
+        for key in keys
+        for encoded_key in (key.hex(), key.decode("latin-1"), base64.b64encode(key).decode())
     ]
     assert sent
     assert not [
-        each for each in (*forms, pseudonym, "mail.example") if each.lower() in " ".join(sent).lower()
+        secret
+        for secret in (*encoded_keys, pseudonym, "mail.example")
+        if secret.lower() in " ".join(sent).lower()
     ]
 
 
 def test_obligations_skip_rows_filtered_out_by_query(warehouse):
-    digits = "(values " + ", ".join(f"({each})" for each in range(20)) + ")"
-    ages = "select case when a.n + b.n + c.n = 7 then 'unknown' else '47' end as age, a.n + b.n + c.n as n"
+    digits = "(values " + ", ".join(f"({number})" for number in range(20)) + ")"
+    ages_sql = (
+        "select case when a.n + b.n + c.n = 7 then 'unknown' else '47' end as age, a.n + b.n + c.n as n"
+    )
     warehouse.run(
-        f"create table {{s}}.ages as {ages} from {digits} as a (n), {digits} as b (n), {digits} as c (n)"
+        f"create table {{s}}.ages as {ages_sql} from {digits} as a (n), {digits} as b (n), {digits} as c (n)"
     )
     if warehouse.dialect == "duckdb":
         # A function may now get the dictionary of the stored column.
@@ -186,24 +201,24 @@ def test_obligations_skip_rows_filtered_out_by_query(warehouse):
 
 @pytest.mark.quick
 def test_nondeterministic_query_is_evaluated_once(warehouse):
-    digits = "(values " + ", ".join(f"({each})" for each in range(12)) + ")"
-    chance = ENGINES[warehouse.dialect].chance
-    sql = f"select cast({chance} * 90 as integer) as id from {digits} as a (n), {digits} as b (n)"
+    digits = "(values " + ", ".join(f"({number})" for number in range(12)) + ")"
+    random_sql = ENGINES[warehouse.dialect].chance
+    sql = f"select cast({random_sql} * 90 as integer) as id from {digits} as a (n), {digits} as b (n)"
     terms = [
         CodedReason("pseudonym", {"column": "id"}),
         CodedReason("min_group_rows", {"column": "id", "rows": 2}),
     ]
-    found = publish_test_query(warehouse, "export", sql, replace(OBLIGED, obligations=terms))
+    result = publish_test_query(warehouse, "export", sql, replace(OBLIGED, obligations=terms))
     rows = warehouse.rows("export")
     assert min(map(rows.count, rows)) >= 2
-    assert len(rows) + found.restricted.rows_withheld == 12 * 12
+    assert len(rows) + result.restricted.rows_withheld == 12 * 12
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_nested_fields_are_refused_in_queries_and_written_tables(warehouse):
     for number, value in enumerate(ENGINES[warehouse.dialect].nested):
         sql = f"select {value} as id"
-        assert refusal(warehouse, "export", sql, NO_EMAIL) == "column_not_restrictable", value
+        assert capture_refusal_code(warehouse, "export", sql, NO_EMAIL) == "column_not_restrictable", value
         warehouse.run(f"create table {{s}}.t{number} as {sql}")
         with open_table(warehouse.table(f"t{number}"), "asset") as target:
             with pytest.raises(UnwritableError, match=r"(?i)column 'id' contains nested fields") as raised:
@@ -212,7 +227,7 @@ def test_nested_fields_are_refused_in_queries_and_written_tables(warehouse):
 
 
 @pytest.mark.quick
-@in_every_engine
+@parametrize_all_engines
 def test_invalid_query_is_reported_as_non_retryable(warehouse):
     with pytest.raises(EngineFailedError, match=r"(?i)misspelled") as raised:
         publish_test_query(warehouse, "export", "select misspelled as id", NO_EMAIL)

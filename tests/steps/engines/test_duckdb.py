@@ -47,22 +47,22 @@ def write(connection, sql, permit=ALL, name="t"):
         return publish_query(target, comity.Query(sql), permit, {"": {}}).contents[""]
 
 
-def fails(kind, message, *arguments):
+def assert_write_fails(kind, message, *arguments):
     with pytest.raises(kind, match=message):
         write(*arguments)
 
 
-def rows(db, name="t"):
+def fetch_rows(db, name="t"):
     return db.execute(f"from {name} order by all").fetchall()
 
 
-def digest(db, sql):
+def compute_digest(db, sql):
     engine = DuckDBEngine(db)
     with engine.open_transaction(writes=False):
         return measure_rows(engine, f"({sql})", is_applied=True).digest
 
 
-def opens_elsewhere(file):
+def can_open_in_other_process(file):
     program = "import duckdb, sys; duckdb.connect(sys.argv[1])"
     return (
         subprocess.run([sys.executable, "-c", program, file], capture_output=True, check=False).returncode
@@ -86,31 +86,32 @@ def test_writes_through_dagster_resource_and_releases_file_lock(tmp_path):
         resources = {"warehouse": DuckDBResource(database=file)}
         data = {"**": comity.Table("{name}", "warehouse")}
         assert materialize_governed(node, [patients, export], resources=resources, data=data).success
-    assert opens_elsewhere(file)
+    assert can_open_in_other_process(file)
     with duckdb.connect(file) as connection:
-        assert rows(connection, "export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
+        assert fetch_rows(connection, "export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
 
 
 @pytest.mark.parametrize(
-    "given", [lambda file: DuckDBResource(database=file), lambda file: lambda: duckdb.connect(file)]
+    "create_connection",
+    [lambda file: DuckDBResource(database=file), lambda file: lambda: duckdb.connect(file)],
 )
-def test_retained_exception_does_not_hold_file_lock(tmp_path, given):
+def test_retained_exception_does_not_hold_file_lock(tmp_path, create_connection):
     file = str(tmp_path / "clinic.duckdb")
-    with pytest.raises(UnwritableError) as kept:
-        write(given(file), "select 1.5 as v", PSEUDONYMS)
-    assert opens_elsewhere(file), kept
+    with pytest.raises(UnwritableError) as excinfo:
+        write(create_connection(file), "select 1.5 as v", PSEUDONYMS)
+    assert can_open_in_other_process(file), excinfo
 
 
 @pytest.mark.quick
 def test_open_transaction_is_refused_and_remains_usable(db):
     db.execute("begin; create table own as select 1")
-    fails(EngineFailedError, "open transaction. Commit it first", db, "select 1 as id")
+    assert_write_fails(EngineFailedError, "open transaction. Commit it first", db, "select 1 as id")
     db.execute("commit")
     assert db.execute("show tables").fetchall() == [("own",)]
 
 
 @pytest.mark.parametrize(
-    ("setting", "name", "meant"),
+    ("setting", "name", "resolved_name"),
     [
         ("", "other.t", "other.main.t"),
         ("", "OTHER.s.T", "other.s.t"),
@@ -120,36 +121,38 @@ def test_open_transaction_is_refused_and_remains_usable(db):
         ("set search_path = 'memory.main,other.s'", "t", "memory.main.t"),
     ],
 )
-def test_table_name_resolves_as_in_sql(db, setting, name, meant):
+def test_table_name_resolves_as_in_sql(db, setting, name, resolved_name):
     db.execute(f"attach ':memory:' as other; create schema other.s; {setting}")
     for number in (1, 2):
         content = write(db, f"select {number} as id", name=name)
-        assert rows(db, meant) == rows(db, name) == [(number,)]
-    assert content.dataset.name.lower() == meant
+        assert fetch_rows(db, resolved_name) == fetch_rows(db, name) == [(number,)]
+    assert content.dataset.name.lower() == resolved_name
     assert db.execute("select count(*) from duckdb_tables()").fetchall() == [(1,)]
 
 
 def test_table_lookup_follows_search_path(db):
     db.execute("create schema a; create schema b; create table b.t (id int); set search_path = 'a,b'")
     write(db, "select 1 as id")
-    assert rows(db, "b.t") == [(1,)]
+    assert fetch_rows(db, "b.t") == [(1,)]
     db.execute("create table a.t (id int)")
     write(db, "select 2 as id")
-    assert (rows(db, "a.t"), rows(db, "b.t")) == ([(2,)], [(1,)])
+    assert (fetch_rows(db, "a.t"), fetch_rows(db, "b.t")) == ([(2,)], [(1,)])
 
 
 def test_write_fails_when_temp_table_shadows_target(db):
     write(db, "select 1 as id")
     db.execute("create temporary table t as select 2 as id")
-    fails(EngineFailedError, "could refer to a temporary table", db, "select 3 as id")
+    assert_write_fails(EngineFailedError, "could refer to a temporary table", db, "select 3 as id")
 
 
 def test_constraints_are_still_enforced_after_rewrite(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
         write(db, f"select * from ({sql}) given (id, v)")
-    fails(EngineFailedError, "is unchanged", db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
-    assert rows(db) == [(1, "b"), (2, "a")]
+    assert_write_fails(
+        EngineFailedError, "is unchanged", db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)"
+    )
+    assert fetch_rows(db) == [(1, "b"), (2, "a")]
 
 
 @pytest.mark.parametrize("columns", ["id int, v int", "id int primary key, v int", "id int, rowid int"])
@@ -157,32 +160,32 @@ def test_query_can_read_rows_it_replaces(db, columns):
     db.execute(f"create table t ({columns}); insert into t values (1, 7), (2, 5)")
     for _ in range(2):
         write(db, "select * replace (id + (select count(*) from t)::int as id) from t")
-    assert rows(db) == [(5, 7), (6, 5)]
-    fails(
+    assert fetch_rows(db) == [(5, 7), (6, 5)]
+    assert_write_fails(
         EngineFailedError,
         "is unchanged",
         db,
         "select * replace (if(id = 6, error('no'), id) as id) from t",
     )
-    assert rows(db) == [(5, 7), (6, 5)]
+    assert fetch_rows(db) == [(5, 7), (6, 5)]
 
 
 def test_concurrent_writes_to_empty_table_are_serialized(db):
     db.execute("create table t (id bigint)")
-    with ThreadPoolExecutor(4) as threads:
+    with ThreadPoolExecutor(4) as pool:
         list(
-            threads.map(
+            pool.map(
                 lambda cursor: write(cursor, "from range(20000) r (id)"), [db.cursor() for _ in range(4)]
             )
         )
-    assert len(rows(db)) == 20000
+    assert len(fetch_rows(db)) == 20000
 
 
 @pytest.mark.skipif(duckdb.__version__.startswith("1."), reason="this version has no triggers")
 def test_table_with_trigger_is_refused(db):
     db.execute("create table t (id int); create table log (id int)")
     db.execute("create trigger noting after delete on t for each statement insert into log values (1)")
-    fails(UnwritableError, "it has the trigger noting", db, "select 1 as id")
+    assert_write_fails(UnwritableError, "it has the trigger noting", db, "select 1 as id")
 
 
 def test_read_only_database_can_be_verified_but_not_written(tmp_path):
@@ -190,19 +193,21 @@ def test_read_only_database_can_be_verified_but_not_written(tmp_path):
     written = write(lambda: duckdb.connect(file), "select 1 as id")
     with duckdb.connect(file, read_only=True) as db, open_table(comity.Table("t", db), "t") as target:
         assert measure_for_verification(target, {}, written.media_type).digest == written.digest
-        fails(UnwritableError, "read-only", db, "select 2 as id")
+        assert_write_fails(UnwritableError, "read-only", db, "select 2 as id")
 
 
 @pytest.mark.parametrize("second", ["email", "EMAIL"])
 def test_duplicate_column_names_are_refused(db, second):
-    fails(UnwritableError, "a unique name", db, f"select 'a' as email, 'b' as {second}")
+    assert_write_fails(UnwritableError, "a unique name", db, f"select 'a' as email, 'b' as {second}")
 
 
 @pytest.mark.quick
 def test_duplicate_column_renamed_by_subquery_does_not_leak_values(db):
     write(db, "select * from (select 1 as id, 'a' as v, 'a' as v)", ONLY_ID, name="listed")
-    assert rows(db, "listed") == [(1,)]
-    fails(UnwritableError, "may be a copy", db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
+    assert fetch_rows(db, "listed") == [(1,)]
+    assert_write_fails(
+        UnwritableError, "may be a copy", db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS
+    )
 
 
 def test_enum_labels_do_not_leak_filtered_rows(db):
@@ -220,7 +225,7 @@ def test_enum_labels_do_not_leak_filtered_rows(db):
 @pytest.mark.quick
 def test_withheld_column_with_enum_type_is_refused(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
-    fails(UnwritableError, "has an enumerated type", db, "select 1 as id, 'a' as v", ONLY_ID)
+    assert_write_fails(UnwritableError, "has an enumerated type", db, "select 1 as id, 'a' as v", ONLY_ID)
     with pytest.raises(UnwritableError, match="enumerates its values"):
         require_within_permit(EngineRows(DuckDBEngine(db), "t", "written"), ONLY_ID)
 
@@ -247,7 +252,7 @@ def test_withheld_column_with_enum_type_is_refused(db):
 def test_pseudonym_is_computed_from_string_form_of_value(db, value, text):
     write(db, f"select {value} as v union all select null", PSEUDONYMS)
     expected = restrict_table(pa.table({"v": pa.array([text, None], pa.string())}), PSEUDONYMS).table
-    assert [each for (each,) in rows(db)] == expected.column("v").to_pylist()
+    assert [value for (value,) in fetch_rows(db)] == expected.column("v").to_pylist()
     assert "COLLATE" not in str(db.execute("select sql from duckdb_tables()").fetchall())
 
 
@@ -255,7 +260,7 @@ def test_pseudonym_is_computed_from_string_form_of_value(db, value, text):
 def test_distinct_values_ignore_default_collation(db):
     db.execute("set default_collation = nocase; create table t as select unnest(['ada', 'ADA']) as v")
     assert sorted(
-        each for part in DuckDBEngine(db).iter_distinct_values("t", "v") for each in part.to_pylist()
+        value for part in DuckDBEngine(db).iter_distinct_values("t", "v") for value in part.to_pylist()
     ) == [
         "ADA",
         "ada",
@@ -264,17 +269,21 @@ def test_distinct_values_ignore_default_collation(db):
 
 def test_timestamptz_is_coarsened_in_utc(db):
     db.execute("set TimeZone = 'Asia/Tokyo'")
-    coarse = build_permitted_output("t", [], [CodedReason("coarser", {"columns": "v", "to": "year"})])
-    write(db, "select timestamptz '2020-12-31 23:00:00+00' as v", coarse)
-    assert rows(db) == [(2020,)]
+    rounding_permit = build_permitted_output(
+        "t", [], [CodedReason("coarser", {"columns": "v", "to": "year"})]
+    )
+    write(db, "select timestamptz '2020-12-31 23:00:00+00' as v", rounding_permit)
+    assert fetch_rows(db) == [(2020,)]
 
 
 @pytest.mark.parametrize("value", ["2.25", "timestamptz '2020-12-31 23:00:00+00'"])
 def test_udf_errors_propagate_and_udfs_are_removed_after_write(db, value):
     write(db, "select 'a' as v", PSEUDONYMS)
-    before = rows(db)
-    fails(UnwritableError, "a value that is not a string", db, f"select {value} as v", PSEUDONYMS)
-    assert rows(db) == before
+    before = fetch_rows(db)
+    assert_write_fails(
+        UnwritableError, "a value that is not a string", db, f"select {value} as v", PSEUDONYMS
+    )
+    assert fetch_rows(db) == before
     assert db.cursor().execute("from duckdb_functions() where function_name like 'comity%'").fetchall() == []
 
 
@@ -297,18 +306,18 @@ def test_different_values_and_types_have_different_digests(db):
         "0.1::double, 0",
         "0.1::double + 2e-17, 0",
     ]
-    pairs += [f"{each}, 0" for each in ("['a, b']", "['a', 'b']", "['NULL']", "[null::text]")]
-    pairs += [f"union_value({each} := 1)::union(x int, y int), 0" for each in "xy"]
-    pairs += [f"{each}::timestamptz, 0" for each in ("'infinity'", "'-infinity'", "null", "'2020-01-01'")]
-    tables = [f"({each})" for each in pairs]
+    pairs += [f"{value}, 0" for value in ("['a, b']", "['a', 'b']", "['NULL']", "[null::text]")]
+    pairs += [f"union_value({tag} := 1)::union(x int, y int), 0" for tag in "xy"]
+    pairs += [f"{value}::timestamptz, 0" for value in ("'infinity'", "'-infinity'", "null", "'2020-01-01'")]
+    tables = [f"({pair})" for pair in pairs]
     tables += [
         "(1, 2), (3, 4)",
         "(1, 4), (3, 2)",
-        *(f"(1, 2), {each}, (3, 4)" for each in ("(1, 2)", "(3, 4)")),
+        *(f"(1, 2), {row}, (3, 4)" for row in ("(1, 2)", "(3, 4)")),
     ]
-    queries = [f"from (values {each}) given (a, b)" for each in tables]
+    queries = [f"from (values {table}) given (a, b)" for table in tables]
     queries += ["select 1 as a, 23 as c", "select 1 as a, 23 as b limit 0", "select 1 as a limit 0"]
-    assert len({digest(db, each) for each in queries}) == len(queries)
+    assert len({compute_digest(db, query) for query in queries}) == len(queries)
 
 
 @pytest.mark.parametrize(
@@ -325,11 +334,11 @@ def test_digest_ignores_row_order_and_session_settings(db, setting):
     db.execute(
         "create table t as select id, to_timestamp(id) a, [a] b, id::text collate de c from range(3000) r (id)"
     )
-    before = digest(db, "from t")
+    before = compute_digest(db, "from t")
     db.execute(f"set {setting}")
-    settings = rows(db, "(select name, value from duckdb_settings())")
-    assert digest(db, "from t order by hash(id)") == before
-    assert rows(db, "(select name, value from duckdb_settings())") == settings
+    settings = fetch_rows(db, "(select name, value from duckdb_settings())")
+    assert compute_digest(db, "from t order by hash(id)") == before
+    assert fetch_rows(db, "(select name, value from duckdb_settings())") == settings
 
 
 def test_group_hashes_cover_consecutive_chunks_of_sorted_row_hashes(db):
@@ -339,13 +348,13 @@ def test_group_hashes_cover_consecutive_chunks_of_sorted_row_hashes(db):
     db.execute("set threads = 4; set preserve_insertion_order = false")
     db.execute(f"create table t as select id % {kinds} as id, 'ä' as v from range({count}) r (id)")
     hashes = sorted(
-        [hashlib.sha256(f"{each},2:ä,".encode()).hexdigest() for each in range(kinds)] * (count // kinds)
+        [hashlib.sha256(f"{number},2:ä,".encode()).hexdigest() for number in range(kinds)] * (count // kinds)
     )
     runs = [hashes[first : first + 2048] for first in range(0, count, 2048)]
     engine = DuckDBEngine(db)
     with engine.open_transaction(writes=False):
-        found = engine.compute_group_hashes("t", engine.get_column_types("t"))
-    assert sorted(found) == sorted(
+        group_hashes = engine.compute_group_hashes("t", engine.get_column_types("t"))
+    assert sorted(group_hashes) == sorted(
         (hashlib.sha256("".join(run).encode()).hexdigest(), len(run)) for run in runs
     )
 

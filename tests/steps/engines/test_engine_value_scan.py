@@ -15,7 +15,7 @@ from comity.steps.engines.connections import connect_engine
 from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from contact_cases import CLEAN, FINDINGS, MAIL
-from engine_contract import ENGINES, in_every_engine
+from engine_contract import ENGINES, parametrize_all_engines
 from warehouses import create_warehouse
 
 HOLDERS = {
@@ -45,25 +45,27 @@ def warehouse(request):
 
 
 @contextmanager
-def engine_of(warehouse):
+def open_engine(warehouse):
     with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
         yield engine
 
 
-def rows_of(engine, **columns):
+def build_query(engine, **columns):
     """A query with columns of expressions."""
     names = list(map(engine.quote_identifier, columns))
     rows = (zip(row, names, strict=True) for row in zip(*columns.values(), strict=True))
     return "({})".format(" union all ".join("select " + ", ".join(map(" as ".join, row)) for row in rows))
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_contact_scan_matches_in_memory_results(warehouse):
-    with engine_of(warehouse) as engine:
-        texts, clean = (
+    with open_engine(warehouse) as engine:
+        texts, clean_texts = (
             list(map(engine.quote_literal, cases)) for cases in (FINDINGS, (CLEAN * 2)[: len(FINDINGS)])
         )
-        rows = rows_of(engine, text=texts, clean=clean, unasked=texts, n=["4111111111111111"] * len(texts))
+        rows = build_query(
+            engine, text=texts, clean=clean_texts, unasked=texts, n=["4111111111111111"] * len(texts)
+        )
         counts = Counter(FINDINGS.values())
         assert scan_rows_for_pii(engine, rows, ["n", "clean", "text"]) == {"text": counts}
         counts[MAIL] -= 1
@@ -71,16 +73,16 @@ def test_contact_scan_matches_in_memory_results(warehouse):
         assert scan_rows_for_pii(engine, rows, ["n"]) == {}
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_contact_scan_covers_every_type_containing_text(warehouse):
-    spelling = ENGINES[warehouse.dialect]
-    warehouse.run(spelling.prepare)
+    dialect = ENGINES[warehouse.dialect]
+    warehouse.run(dialect.prepare)
     if warehouse.dialect == "postgresql":
         warehouse.run("create type {s}.label as enum ('ada@mail.example')")
-    forms = (*HOLDERS[warehouse.dialect], spelling.any_case.replace("{s}", "{{s}}"))
-    columns = {f"c {n}": [form.format("'ada@mail.example'")] for n, form in enumerate(forms)}
-    with engine_of(warehouse) as engine:
-        rows = rows_of(engine, **columns).replace("{s}", warehouse.schema)
+    templates = (*HOLDERS[warehouse.dialect], dialect.any_case.replace("{s}", "{{s}}"))
+    columns = {f"c {n}": [template.format("'ada@mail.example'")] for n, template in enumerate(templates)}
+    with open_engine(warehouse) as engine:
+        rows = build_query(engine, **columns).replace("{s}", warehouse.schema)
         assert scan_rows_for_pii(engine, rows, list(columns)) == {name: {MAIL: 1} for name in columns}
 
 
@@ -100,32 +102,36 @@ BYTES = {
 """The expression that decodes `h` into the bytes `b`, followed by the types that nest them."""
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_binary_columns_have_same_findings_as_text(warehouse):
     if warehouse.dialect not in BYTES:
         pytest.skip("the emulator cannot decode bytes")
     if warehouse.dialect == "postgresql":
         warehouse.run("create domain {s}.raw as bytea")
     cells = [f"\ufffd\\000\0{text}".encode() for text in (*FINDINGS, *CLEAN)]
-    cells += [invalid + b" no@text.example" for invalid in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80")]
+    cells += [
+        invalid_bytes + b" no@text.example" for invalid_bytes in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80")
+    ]
     decode, *nested = BYTES[warehouse.dialect]
     values = ", ".join(f"('{cell.hex()}')" for cell in cells)
-    columns = {f"c{n}": form.replace("{s}", warehouse.schema) for n, form in enumerate(["b", *nested])}
-    with engine_of(warehouse) as engine:
-        listed = ", ".join(f"{form} as {name}" for name, form in columns.items())
+    columns = {
+        f"c{n}": template.replace("{s}", warehouse.schema) for n, template in enumerate(["b", *nested])
+    }
+    with open_engine(warehouse) as engine:
+        listed = ", ".join(f"{expression} as {name}" for name, expression in columns.items())
         rows = f"(select {listed} from (select {decode} as b from (values {values}) t(h)) u)"
         assert scan_rows_for_pii(engine, rows, list(columns)) == {
             name: Counter(FINDINGS.values()) for name in columns
         }
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_missing_snowflake_warehouse_is_not_retried(warehouse):
     class DriverError(Exception):
         sqlstate = "57P03"
 
     with (
-        engine_of(warehouse) as engine,
+        open_engine(warehouse) as engine,
         pytest.raises((EngineFailedError, EngineUnavailableError)) as raised,
         engine.translate_errors("the query failed"),
     ):
@@ -133,7 +139,7 @@ def test_missing_snowflake_warehouse_is_not_retried(warehouse):
     assert (raised.type is EngineUnavailableError) == (warehouse.dialect != "snowflake")
 
 
-@in_every_engine
+@parametrize_all_engines
 def test_column_profiles_match_in_memory_results(warehouse):
     columns = {
         "email": ["'ada@mail.example'", "''", "null"],
@@ -143,8 +149,8 @@ def test_column_profiles_match_in_memory_results(warehouse):
         "paid": ["true", "false", "true"],
         "fields": [ENGINES[warehouse.dialect].nested[0]] * 3,
     }
-    with engine_of(warehouse) as engine:
-        assert profile_query_columns(engine, rows_of(engine, **columns), list(columns)) == [
+    with open_engine(warehouse) as engine:
+        assert profile_query_columns(engine, build_query(engine, **columns), list(columns)) == [
             ColumnShape("email", "text", 1, 1, contact=MAIL),
             ColumnShape("account", "whole", 3, 2, digits=10),
             ColumnShape("price", "fraction", 2, 2),
@@ -156,13 +162,13 @@ def test_column_profiles_match_in_memory_results(warehouse):
 
 @pytest.mark.parametrize("warehouse", ["duckdb"], indirect=True)
 def test_sample_size_is_bounded_and_errors_leak_no_values(warehouse):
-    with engine_of(warehouse) as engine:
+    with open_engine(warehouse) as engine:
         assert profile_query_columns(engine, "(from range(1000000000000) t(n))", ["n"])[0].rows == SHAPE_ROWS
         assert profile_query_columns(engine, "(select 'a' as t limit 0)", ["t"]) == [
             ColumnShape("t", "text", 0, 0)
         ]
     for function in (scan_rows_for_pii, profile_query_columns):
-        with pytest.raises(EngineFailedError) as raised, engine_of(warehouse) as engine:
+        with pytest.raises(EngineFailedError) as raised, open_engine(warehouse) as engine:
             function(engine, "(select ('secret' || range)::int::text as t from range(3))", ["t"])
         assert "secret" not in str(raised.value)
 

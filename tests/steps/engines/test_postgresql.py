@@ -41,8 +41,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("postgresql")]
 
 OLD = [(1, "ada@mail.example")]
 NEW = "select 2 as id, 'bo@mail.example' as email"
-WAITS = f"{NEW} from pg_advisory_xact_lock_shared(45)"
-"""A query that waits for `holding`."""
+BLOCKING_QUERY = f"{NEW} from pg_advisory_xact_lock_shared(45)"
+"""A query that waits for `hold_lock`."""
 STEP = """
 import contextlib, os, signal, sys, comity, psycopg2
 home, code, address, table, sql = sys.argv[1:]
@@ -64,9 +64,9 @@ with comity.step(home=home, code_root=code, purpose="study", outputs=[output]) a
 
 @pytest.fixture
 def warehouse():
-    made = create_warehouse("postgresql")
-    made.run("create table {s}.t as select 1 as id, 'ada@mail.example' as email")
-    return made
+    new_warehouse = create_warehouse("postgresql")
+    new_warehouse.run("create table {s}.t as select 1 as id, 'ada@mail.example' as email")
+    return new_warehouse
 
 
 @pytest.fixture
@@ -80,19 +80,19 @@ def with_settings(warehouse, address, options):
 
 
 @contextmanager
-def holding(warehouse, statement="select pg_advisory_xact_lock(45)"):
+def hold_lock(warehouse, statement="select pg_advisory_xact_lock(45)"):
     with warehouse.connection() as connection:
         connection.cursor().execute(statement.replace("{s}", warehouse.schema))
         yield
 
 
-def waiting(warehouse, count=1):
+def wait_for_blocked_processes(warehouse, count=1):
     """The processes of the server that wait for a lock, as soon as there are so many."""
     sql = f"select array_agg(pid) from pg_locks where not granted having count(*) = {count}"
     return wait_until_truthy(lambda: warehouse.run(sql))[0][0]
 
 
-def failure(warehouse, sql):
+def capture_failure(warehouse, sql):
     with pytest.raises(EngineFailedError) as caught:
         publish_and_read(warehouse, sql, build_column_permit("id"))
     assert warehouse.rows("t") == OLD
@@ -110,11 +110,11 @@ def test_readers_see_old_rows_until_commit_and_keep_grants(warehouse, address):
     with ThreadPoolExecutor() as pool, reader.connection() as earlier:
         earlier.set_session("repeatable read")
         (cursor := earlier.cursor()).execute("select 1")
-        with holding(warehouse):
+        with hold_lock(warehouse):
             write = pool.submit(
                 publish_and_read, warehouse, "select generate_series(2, 3) as id, '' as email"
             )
-            waiting(warehouse)
+            wait_for_blocked_processes(warehouse)
             assert reader.rows("t") == OLD
         write.result()
         assert reader.rows("t") == [(2, ""), (3, "")]
@@ -126,23 +126,24 @@ def test_readers_see_old_rows_until_commit_and_keep_grants(warehouse, address):
 def test_concurrent_writers_are_serialized(warehouse, names):
     schema = warehouse.schema + names[0]
     with ThreadPoolExecutor() as pool:
-        with holding(warehouse):
+        with hold_lock(warehouse):
             writes = [
-                pool.submit(publish_and_read, warehouse, WAITS, name=(schema, each)) for each in names[1:]
+                pool.submit(publish_and_read, warehouse, BLOCKING_QUERY, name=(schema, name))
+                for name in names[1:]
             ]
-            waiting(warehouse, 2)
-        assert [each.result().contents[""].rows for each in writes] == [1, 1]
+            wait_for_blocked_processes(warehouse, 2)
+        assert [future.result().contents[""].rows for future in writes] == [1, 1]
     assert warehouse.run(f"select id from {schema}.{names[1]}") == [(2,)]
 
 
 def test_lost_connection_or_full_disk_leaves_table_unchanged(warehouse, address):
-    with ThreadPoolExecutor() as pool, holding(warehouse):
-        write = pool.submit(failure, warehouse, WAITS)
-        warehouse.run(f"select pg_terminate_backend({waiting(warehouse)[0]})")
+    with ThreadPoolExecutor() as pool, hold_lock(warehouse):
+        write = pool.submit(capture_failure, warehouse, BLOCKING_QUERY)
+        warehouse.run(f"select pg_terminate_backend({wait_for_blocked_processes(warehouse)[0]})")
         assert "connection" in write.result().partition("during the commit)")[2]
-    small = with_settings(warehouse, address, "-c temp_file_limit=0 -c work_mem=64")
-    assert "temporary file size exceeds" in failure(
-        small, "select id, '' as email from generate_series(1, 9999) id"
+    limited_warehouse = with_settings(warehouse, address, "-c temp_file_limit=0 -c work_mem=64")
+    assert "temporary file size exceeds" in capture_failure(
+        limited_warehouse, "select id, '' as email from generate_series(1, 9999) id"
     )
 
 
@@ -163,12 +164,21 @@ def test_next_run_recovers_from_killed_step(warehouse, address):
 
     with run_warehouse_clinic() as node:
         write_and_read(1)
-        words = [sys.executable, "-c", STEP, node.home, CODE, address, f"{warehouse.schema}.t", WAITS]
-        with holding(warehouse), subprocess.Popen(words) as process:
-            waiting(warehouse)
+        arguments = [
+            sys.executable,
+            "-c",
+            STEP,
+            node.home,
+            CODE,
+            address,
+            f"{warehouse.schema}.t",
+            BLOCKING_QUERY,
+        ]
+        with hold_lock(warehouse), subprocess.Popen(arguments) as process:
+            wait_for_blocked_processes(warehouse)
             process.kill()
         read(1)
-        assert subprocess.run(words, check=False, timeout=60).returncode == -signal.SIGKILL
+        assert subprocess.run(arguments, check=False, timeout=60).returncode == -signal.SIGKILL
         assert warehouse.rows("t") == [(2, "bo@mail.example")]
         with pytest.raises(comity.ReadRefused):
             read(2)
@@ -190,7 +200,7 @@ def test_missing_privilege_is_reported_before_query_runs(warehouse, address):
     reader = with_settings(warehouse, address, "-c default_transaction_read_only=on")
     assert "a read-write session" in capture_publish_refusal(reader, NEW)
     warehouse.run("create table {s}.closed as table {s}.t")
-    assert "permission denied for table closed" in failure(writer, "select * from {s}.closed")
+    assert "permission denied for table closed" in capture_failure(writer, "select * from {s}.closed")
     publish_and_read(writer, NEW, build_pseudonym_permit("email"))
     assert warehouse.rows("t")[0][1].startswith("p_")
 
@@ -206,7 +216,7 @@ def test_sql_function_cannot_write_or_leak_values_in_errors(warehouse):
         warehouse.run(
             f"create or replace function {{s}}.f() returns int language plpgsql as $$begin {body}; return 2; end$$"
         )
-        assert message in failure(warehouse, "select {s}.f() as id, '' as email")
+        assert message in capture_failure(warehouse, "select {s}.f() as id, '' as email")
     assert warehouse.rows("other") == [(7,)]
 
 
@@ -241,7 +251,7 @@ def test_table_with_outgoing_foreign_key_is_writable(warehouse):
 def test_server_rejects_hidden_extra_statements(warehouse, address):
     old_style = with_settings(warehouse, address, "-c standard_conforming_strings=off")
     sql = "select '\\'') a; delete from {s}.t; commit; select * from (select 1 --'"
-    assert "multi-query" in failure(old_style, sql)
+    assert "multi-query" in capture_failure(old_style, sql)
 
 
 def test_table_with_write_side_effects_is_refused(warehouse):
@@ -284,7 +294,7 @@ def test_values_are_never_rounded_or_truncated(warehouse):
         "create table {s}.strict (id int, email {s}.needed)",
     )
     assert "NOT NULL" in capture_publish_refusal(warehouse, NEW, build_column_permit("id"), name="strict")
-    for number, (kind, fits, changes) in enumerate(
+    for number, (kind, fitting_value, altered_value) in enumerate(
         [
             ("numeric(10, 2)", "1.5", "1.005"),
             ("{s}.cents", "1.5", "1.005"),
@@ -298,10 +308,10 @@ def test_values_are_never_rounded_or_truncated(warehouse):
         ]
     ):
         warehouse.run(f"create table {{s}}.t{number} (x {kind})")
-        publish_and_read(warehouse, f"select {fits} as x", name=f"t{number}")
-        assert capture_publish_refusal(warehouse, f"select {changes} as x", name=f"t{number}").startswith(
-            "columns_changed"
-        ), kind
+        publish_and_read(warehouse, f"select {fitting_value} as x", name=f"t{number}")
+        assert capture_publish_refusal(
+            warehouse, f"select {altered_value} as x", name=f"t{number}"
+        ).startswith("columns_changed"), kind
 
 
 def test_digest_ignores_session_settings(warehouse, address):
@@ -315,7 +325,7 @@ def test_digest_ignores_session_settings(warehouse, address):
         " -c intervalstyle=iso_8601 -c client_encoding=latin1"
     )
     sessions = warehouse, with_settings(warehouse, address, options)
-    assert len({publish_and_read(each, sql, name="u").contents[""].digest for each in sessions}) == 1
+    assert len({publish_and_read(session, sql, name="u").contents[""].digest for session in sessions}) == 1
 
 
 def test_server_log_does_not_contain_pseudonym_key(warehouse, address):
@@ -325,13 +335,13 @@ def test_server_log_does_not_contain_pseudonym_key(warehouse, address):
         build_pseudonym_permit("email"),
     )
     log = Path(warehouse.run("show data_directory")[0][0]).with_name("log").read_text(errors="replace")
-    forms = [bytes(each ^ pad for each in KEY) for pad in (0, 0x36, 0x5C)]
+    padded_keys = [bytes(byte ^ pad for byte in KEY) for pad in (0, 0x36, 0x5C)]
     assert "from stdin" in log
-    assert not [each for each in (KEY.decode(), *map(bytes.hex, forms)) if each in log]
+    assert not [secret for secret in (KEY.decode(), *map(bytes.hex, padded_keys)) if secret in log]
 
 
 @contextmanager
-def _entered(address):
+def _open_connection(address):
     with closing(psycopg2.connect(address)) as connection, connection:
         yield connection
 
@@ -342,11 +352,11 @@ def _entered(address):
     [
         lambda address: closing(psycopg2.connect(address, cursor_factory=psycopg2.extras.RealDictCursor)),
         lambda address: psycopg.connect(address, row_factory=psycopg.rows.dict_row, prepare_threshold=0),
-        _entered,
+        _open_connection,
     ],
 )
 def test_borrowed_connection_state_is_preserved(warehouse, address, connect, autocommit):
-    def state():
+    def read_state():
         (cursor := connection.cursor()).execute(
             "select (select string_agg(setting, ',' order by name) from pg_settings) as settings,"
             " (select count(*) from pg_class where relnamespace = pg_my_temp_schema()) as tables,"
@@ -356,20 +366,22 @@ def test_borrowed_connection_state_is_preserved(warehouse, address, connect, aut
 
     with connect(address) as connection:
         connection.autocommit = autocommit
-        borrowed = replace(warehouse, connection=connection)
-        before = state()
+        borrowing_warehouse = replace(warehouse, connection=connection)
+        before = read_state()
         with pytest.raises(EngineFailedError, match="22012"):
             publish_and_read(
-                borrowed, "select 1 / (id - 1) as id, email from {s}.t", build_pseudonym_permit("email")
+                borrowing_warehouse,
+                "select 1 / (id - 1) as id, email from {s}.t",
+                build_pseudonym_permit("email"),
             )
-        publish_and_read(borrowed, NEW, build_pseudonym_permit("email"))
+        publish_and_read(borrowing_warehouse, NEW, build_pseudonym_permit("email"))
         assert not connection.info.transaction_status
-        assert state() == before
+        assert read_state() == before
         assert warehouse.rows("t")[0][1].startswith("p_")
         if not autocommit:
             connection.cursor().execute(f"delete from {warehouse.schema}.t")
             with pytest.raises(EngineFailedError, match="uncommitted changes"):
-                publish_and_read(borrowed, NEW)
+                publish_and_read(borrowing_warehouse, NEW)
             assert len(warehouse.rows("t")) == 1
 
 
@@ -379,21 +391,24 @@ def test_writes_through_sqlalchemy_without_leaking_connections(warehouse, addres
         f"postgresql+{driver.__name__}://", creator=lambda: driver.connect(address)
     )
     with engine.connect() as connection:
-        for number, given in enumerate([engine, connection, engine.begin]):
-            publish_and_read(replace(warehouse, connection=given), f"select {number} as id, '5%' as email")
+        for number, connectable in enumerate([engine, connection, engine.begin]):
+            publish_and_read(
+                replace(warehouse, connection=connectable), f"select {number} as id, '5%' as email"
+            )
             assert connection.scalar(sqlalchemy.text(f"select id from {warehouse.schema}.t")) == number
     assert engine.pool.checkedout() == 0
     engine.dispose()
 
 
 @pytest.mark.parametrize(
-    ("name", "version", "said"), [("redshift", 80_002, {}), ("cockroachdb", 130_000, {"crdb_version": "v24"})]
+    ("name", "version", "parameters"),
+    [("redshift", 80_002, {}), ("cockroachdb", 130_000, {"crdb_version": "v24"})],
 )
-def test_wire_compatible_server_is_not_treated_as_postgresql(warehouse, address, name, version, said):
-    class Other(psycopg2.extensions.connection):
-        info = SimpleNamespace(server_version=version, parameter_status=said.get)
+def test_wire_compatible_server_is_not_treated_as_postgresql(warehouse, address, name, version, parameters):
+    class CompatibleConnection(psycopg2.extensions.connection):
+        info = SimpleNamespace(server_version=version, parameter_status=parameters.get)
 
-    with closing(Other(address)) as connection:
+    with closing(CompatibleConnection(address)) as connection:
         assert name in capture_publish_refusal(
             replace(warehouse, connection=connection), NEW, build_column_permit("id")
         )
@@ -415,7 +430,7 @@ def test_detects_nested_fields_inside_arrays_and_domains(warehouse):
 
 
 def test_lock_timeout_and_unreachable_server_are_retryable(warehouse, address, tmp_path):
-    with holding(warehouse, "lock table {s}.t"), pytest.raises(EngineUnavailableError, match="55P03"):
+    with hold_lock(warehouse, "lock table {s}.t"), pytest.raises(EngineUnavailableError, match="55P03"):
         publish_and_read(with_settings(warehouse, address, "-c lock_timeout=10"), NEW)
     with pytest.raises(EngineUnavailableError):
         publish_and_read(replace(warehouse, connection=lambda: psycopg2.connect(host=str(tmp_path))), NEW)
@@ -430,7 +445,7 @@ SAMPLED = (
     "analyze {s}.p",
 )
 """A table with partitions and all kinds of statistics. The role with the schema's name owns it."""
-BOTH = f"{NEW} union all select 1, 'cy@mail.example'"
+TWO_ROWS_QUERY = f"{NEW} union all select 1, 'cy@mail.example'"
 
 
 def has_samples(warehouse):
@@ -444,7 +459,9 @@ def has_samples(warehouse):
 def test_write_by_table_owner_clears_withheld_values_from_statistics(warehouse, address, permit, caplog):
     warehouse.run(*SAMPLED)
     assert has_samples(warehouse)
-    publish_and_read(with_settings(warehouse, address, f"-c role={warehouse.schema}"), BOTH, permit, name="p")
+    publish_and_read(
+        with_settings(warehouse, address, f"-c role={warehouse.schema}"), TWO_ROWS_QUERY, permit, name="p"
+    )
     assert (has_samples(warehouse), caplog.text) == (False, "")
 
 
@@ -453,9 +470,9 @@ def test_write_by_table_owner_clears_withheld_values_from_statistics(warehouse, 
     [
         ("select", NEW),
         ("select", f"{NEW} where false"),
-        ("alter table {s}.p alter email set statistics 0", BOTH),
-        ("alter statistics {s}.more set statistics 0", BOTH),
-        ("create index on {s}.p (upper(email)) where id = 0; analyze {s}.p", BOTH),
+        ("alter table {s}.p alter email set statistics 0", TWO_ROWS_QUERY),
+        ("alter statistics {s}.more set statistics 0", TWO_ROWS_QUERY),
+        ("create index on {s}.p (upper(email)) where id = 0; analyze {s}.p", TWO_ROWS_QUERY),
     ],
 )
 def test_clearing_statistics_left_by_analyze_requires_superuser(warehouse, address, change, sql, caplog):
@@ -475,11 +492,11 @@ def test_clearing_statistics_left_by_analyze_requires_superuser(warehouse, addre
 def test_table_inspection_clears_statistics_or_warns(warehouse, address, caplog):
     warehouse.run(*SAMPLED, "update {s}.p set email = null")
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
-    for role, stays in ((reader, True), (warehouse, False), (reader, False)):
+    for role, keeps_samples in ((reader, True), (warehouse, False), (reader, False)):
         with open_table(role.table("p1"), "out") as target:
             inspect_table_after_step(target, build_column_permit("id"), {"": {}}, "", TableStateBeforeStep())
         assert (has_samples(warehouse), caplog.text.count("Ask the table's owner to run: ANALYZE")) == (
-            stays,
+            keeps_samples,
             1,
         )
 
@@ -517,17 +534,17 @@ def test_grouping_by_string_column_works_without_md5(warehouse, address):
     warehouse.run(
         "create function {s}.md5(text) returns text language plpgsql as $$begin raise 'FIPS'; end$$"
     )
-    in_fips_mode = with_settings(warehouse, address, f"-c search_path={warehouse.schema},pg_catalog")
+    fips_warehouse = with_settings(warehouse, address, f"-c search_path={warehouse.schema},pg_catalog")
     groups = replace(
         build_column_permit("id", "email"),
         obligations=[CodedReason("min_group_rows", {"column": "email", "rows": 2})],
     )
-    publish_and_read(in_fips_mode, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
+    publish_and_read(fips_warehouse, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
     assert warehouse.rows("t") == [(1, "a")] * 2
 
 
-def coarser(column, **how):
-    terms = [CodedReason("coarser", {"column": column, **how})]
+def build_coarsening_permit(column, **options):
+    terms = [CodedReason("coarser", {"column": column, **options})]
     return replace(build_pseudonym_permit(column), obligations=terms)
 
 
@@ -535,26 +552,35 @@ def coarser(column, **how):
 def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, driver):
     warehouse = replace(warehouse, connection=lambda: closing(driver.connect(address)))
 
-    def query(kind, *values):
+    def build_query(kind, *values):
         return f"select unnest(array[{', '.join(map(repr, values))}, null]::{kind}[]) as v"
 
     for kind in ("date", "timestamp", "timestamptz"):
-        times = query(kind, "-infinity", "2024-03-01 12:00", "9999-12-31 23:59:59+00", "infinity")
-        publish_and_read(warehouse, times, coarser("v", to="year"), name=f"years_{kind}")
+        times = build_query(kind, "-infinity", "2024-03-01 12:00", "9999-12-31 23:59:59+00", "infinity")
+        publish_and_read(warehouse, times, build_coarsening_permit("v", to="year"), name=f"years_{kind}")
         assert set(warehouse.rows(f"years_{kind}")) == {(1,), (2024,), (9999,), (None,)}
-        publish_and_read(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
+        publish_and_read(warehouse, build_query(kind, "infinity"), name=f"whole_{kind}")
         with open_table(warehouse.table(f"whole_{kind}"), "out") as target:
             infinity = INFINITE_DAYS if kind == "date" else INFINITE_MICROSECONDS
             sample = load_comparison_sample(target)
         assert sample["v"][0].value == infinity
-        assert restrict_table(sample, coarser("v", to="year")).table["v"].to_pylist() == [9999, None]
-        for far in ("10000-01-05", "0044-03-15 BC"):
+        assert restrict_table(sample, build_coarsening_permit("v", to="year")).table["v"].to_pylist() == [
+            9999,
+            None,
+        ]
+        for distant_date in ("10000-01-05", "0044-03-15 BC"):
             assert "years 1 to 9999" in capture_publish_refusal(
-                warehouse, query(kind, far), coarser("v", to="year"), name="far"
+                warehouse,
+                build_query(kind, distant_date),
+                build_coarsening_permit("v", to="year"),
+                name="far",
             )
     for name, more in (("mixed", ["17.5"]), ("only", [])):
         publish_and_read(
-            warehouse, query("numeric", "-infinity", "infinity", *more), coarser("v", step=10), name=name
+            warehouse,
+            build_query("numeric", "-infinity", "infinity", *more),
+            build_coarsening_permit("v", step=10),
+            name=name,
         )
         assert {v and float(v) for (v,) in warehouse.rows(name)} >= {
             -math.inf,
@@ -563,8 +589,8 @@ def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, dr
             *[10] * len(more),
         }
     assert "obligation_column_invalid" in capture_publish_refusal(
-        warehouse, query("numeric", "infinity"), build_pseudonym_permit("v"), name="far"
+        warehouse, build_query("numeric", "infinity"), build_pseudonym_permit("v"), name="far"
     )
     assert "76 digits" in capture_publish_refusal(
-        warehouse, query("numeric", "1e90"), coarser("v", step=10), name="far"
+        warehouse, build_query("numeric", "1e90"), build_coarsening_permit("v", step=10), name="far"
     )

@@ -24,7 +24,7 @@ NESTED = "create domain {s}.places as point[]; create type {s}.pair as (n int, a
 VIA_ROOT = "with (publish_via_partition_root)"
 
 
-def run(address, statement):
+def run_sql(address, statement):
     with closing(psycopg2.connect(address)) as connection, connection.cursor() as cursor:
         connection.autocommit = True
         cursor.execute(statement)
@@ -39,30 +39,30 @@ def servers():
 
 
 @pytest.fixture
-def replicated(servers):
+def replicated_table(servers):
     """Makes the table `t` on both servers, and subscribes to it."""
     publisher, subscriber = servers
     name = f"r{next(NUMBERS)}"
     warehouse = Warehouse("postgresql", lambda: closing(psycopg2.connect(publisher)), name)
 
-    def follows(*ids):
+    def wait_for_replication(*ids):
         wait_until_truthy(
-            lambda: run(subscriber, f"select id from {name}.t order by 1") == [(n,) for n in ids]
+            lambda: run_sql(subscriber, f"select id from {name}.t order by 1") == [(n,) for n in ids]
         )
 
     def subscribe(definition, publication=""):
-        if int(run(publisher, "show server_version_num")[0][0]) < 150_000 and publication.startswith("("):
+        if int(run_sql(publisher, "show server_version_num")[0][0]) < 150_000 and publication.startswith("("):
             pytest.skip("column lists and row filters need PostgreSQL 15")
         for address in servers:
-            run(address, f"create schema {name}; {definition}".replace("{s}", name))
-        run(publisher, f"create publication {name} for table {name}.t {publication}")
-        run(publisher, f"insert into {name}.t (id) values (1)")
-        run(subscriber, f"create subscription {name} connection '{publisher}' publication {name}")
-        follows(1)
-        return SimpleNamespace(warehouse=warehouse, follows=follows)
+            run_sql(address, f"create schema {name}; {definition}".replace("{s}", name))
+        run_sql(publisher, f"create publication {name} for table {name}.t {publication}")
+        run_sql(publisher, f"insert into {name}.t (id) values (1)")
+        run_sql(subscriber, f"create subscription {name} connection '{publisher}' publication {name}")
+        wait_for_replication(1)
+        return SimpleNamespace(warehouse=warehouse, follows=wait_for_replication)
 
     yield subscribe
-    run(subscriber, f"drop subscription if exists {name}")
+    run_sql(subscriber, f"drop subscription if exists {name}")
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def replicated(servers):
     ],
     ids=["plain", "partitions", "via_root", "via_root_with_key"],
 )
-def test_each_write_is_replicated_to_subscriber(replicated, definition, publication, more):
-    pair = replicated(definition, publication)
+def test_each_write_is_replicated_to_subscriber(replicated_table, definition, publication, more):
+    pair = replicated_table(definition, publication)
     for number in (2, 3):
         publish_and_read(pair.warehouse, f"select {number} as id, {more} as more")
         pair.follows(number)
@@ -102,26 +102,28 @@ def test_each_write_is_replicated_to_subscriber(replicated, definition, publicat
     ids=["json", "nested_point", "list", "list_via_root", "mixed"],
 )
 def test_table_needing_primary_key_is_refused_until_key_is_added(
-    replicated, servers, definition, publication, why
+    replicated_table, servers, definition, publication, why
 ):
-    pair = replicated(definition, publication)
+    pair = replicated_table(definition, publication)
     query = "select 2 as id, more from {s}.t"
     schema = pair.warehouse.schema
-    answer = capture_publish_refusal(pair.warehouse, query)
-    assert (why in answer, "primary key" in answer) == (True, True), answer
-    assert not run(
+    refusal = capture_publish_refusal(pair.warehouse, query)
+    assert (why in refusal, "primary key" in refusal) == (True, True), refusal
+    assert not run_sql(
         servers[0],
         f"select from pg_class where relnamespace = '{schema}'::regnamespace and relreplident = 'f'",
     )
     for address in servers:
-        run(address, f"alter table {schema}.t add primary key (id)")
+        run_sql(address, f"alter table {schema}.t add primary key (id)")
     publish_and_read(pair.warehouse, query)
     pair.follows(2)
 
 
-def test_reports_non_key_row_filter_and_refuses_new_keyless_table(replicated, servers):
-    pair = replicated("create table {s}.t (id int primary key, more text)", "(id, more) where (more is null)")
+def test_reports_non_key_row_filter_and_refuses_new_keyless_table(replicated_table, servers):
+    pair = replicated_table(
+        "create table {s}.t (id int primary key, more text)", "(id, more) where (more is null)"
+    )
     with pytest.raises(EngineFailedError, match="not part of the replica identity"):
         publish_and_read(pair.warehouse, "select 2 as id, 'a'::text as more")
-    run(servers[0], f"create publication whole for tables in schema {pair.warehouse.schema}")
+    run_sql(servers[0], f"create publication whole for tables in schema {pair.warehouse.schema}")
     assert "primary key" in capture_publish_refusal(pair.warehouse, "select point(1, 2) as place", name="new")

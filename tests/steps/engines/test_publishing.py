@@ -27,13 +27,13 @@ NEW = "select 2 as id, 'bo@mail.example' as email"
 
 @pytest.fixture(params=parametrize_engines("duckdb", "postgresql"))
 def warehouse(request):
-    made = create_warehouse(request.param)
-    made.run(
+    new_warehouse = create_warehouse(request.param)
+    new_warehouse.run(
         "create table {s}.t (id integer primary key, email text)",
         "insert into {s}.t values (1, 'ada@mail.example')",
         "create table {s}.other as select 7 as id",
     )
-    return made
+    return new_warehouse
 
 
 def test_self_referencing_write_preserves_views_and_constraints(warehouse):
@@ -60,28 +60,29 @@ def test_data_error_does_not_leak_withheld_values(warehouse):
 
 
 def test_data_modifying_statements_are_refused(warehouse):
-    delete = "delete from {s}.other"
+    delete_sql = "delete from {s}.other"
     for sql in (
         "",
         "-- nothing\n;",
-        delete,
-        f"{NEW}; {delete}",
-        f"{NEW} -- a comment\r; {delete}",
-        f"with gone as ({delete} returning id) {NEW}",
-        f"select * from (with gone as ({delete} returning id) {NEW}) inside",
+        delete_sql,
+        f"{NEW}; {delete_sql}",
+        f"{NEW} -- a comment\r; {delete_sql}",
+        f"with gone as ({delete_sql} returning id) {NEW}",
+        f"select * from (with gone as ({delete_sql} returning id) {NEW}) inside",
         "with more as (insert into {s}.other values (8) returning id) " + NEW,
         f"{NEW} into {{s}}.more",
-        f"{NEW}) a; {delete}; commit; select * from ({NEW}",
+        f"{NEW}) a; {delete_sql}; commit; select * from ({NEW}",
         f"{NEW}) a, ({NEW}",
         f"{NEW} /* open",
         "drop table {s}.other",
     ):
         assert capture_publish_refusal(warehouse, sql).startswith("query_invalid"), sql
     # sqlglot takes the comment for closed, and the rest for a string.
-    hidden = [
-        f"select 1 /*/* */ ' */){name}; {delete}; commit; select * from (select 1 --'" for name in ("", " a")
+    injected_queries = [
+        f"select 1 /*/* */ ' */){name}; {delete_sql}; commit; select * from (select 1 --'"
+        for name in ("", " a")
     ]
-    for sql in ("vacuum", f"explain analyze {delete}", f"({NEW}", *hidden):
+    for sql in ("vacuum", f"explain analyze {delete_sql}", f"({NEW}", *injected_queries):
         with pytest.raises(
             (UnwritableError, EngineFailedError), match=r"single read-only SELECT|rejected the query"
         ):
@@ -101,26 +102,29 @@ def test_query_may_contain_comments_and_placeholder_characters(warehouse):
 
 @pytest.mark.quick
 def test_identifiers_with_special_characters_are_quoted(warehouse):
-    odd = "A.b \"c\" 'd' \\ %s :x; --"
-    quoted = '"' + odd.replace('"', '""') + '"'
-    name = (warehouse.schema + odd, odd)
+    unusual_name = "A.b \"c\" 'd' \\ %s :x; --"
+    quoted = '"' + unusual_name.replace('"', '""') + '"'
+    name = (warehouse.schema + unusual_name, unusual_name)
     for number in (1, 2):
         publish_and_read(
-            warehouse, f"select {number} as id, 'ada' as {quoted}", build_pseudonym_permit(odd), name=name
+            warehouse,
+            f"select {number} as id, 'ada' as {quoted}",
+            build_pseudonym_permit(unusual_name),
+            name=name,
         )
-    ((number, hidden),) = warehouse.run(f'select id, {quoted} from "{{s}}{quoted[1:]}.{quoted}')
-    assert (number, hidden[:2], len(hidden)) == (2, "p_", 34)
+    ((number, masked_value),) = warehouse.run(f'select id, {quoted} from "{{s}}{quoted[1:]}.{quoted}')
+    assert (number, masked_value[:2], len(masked_value)) == (2, "p_", 34)
 
 
 def test_schema_mismatch_is_refused_before_query_runs(warehouse):
-    fails = "from {s}.t where cast(email as integer) = 1"
+    failing_clause = "from {s}.t where cast(email as integer) = 1"
     for columns, message in {
         "id": "is missing 'email'",
         "id, email, 1 as more": "adds 'more'",
         "email as id, email": "'id' has type",
         "id * 1.5 as id, email": "'id' has type",
     }.items():
-        assert message in capture_publish_refusal(warehouse, f"select {columns} {fails}")
+        assert message in capture_publish_refusal(warehouse, f"select {columns} {failing_clause}")
     assert "'id' has type" in capture_publish_refusal(warehouse, NEW, build_pseudonym_permit("id"))
     assert "DROP NOT NULL" in capture_publish_refusal(warehouse, NEW, build_column_permit("email"))
     assert warehouse.rows("t") == OLD
@@ -136,13 +140,13 @@ def test_view_and_foreign_key_target_are_refused(warehouse):
 
 def test_partition_writes_replace_only_their_own_rows(warehouse):
     def write(number, keys, rows):
-        given = " union all ".join(f"select {number} as n, '{each}' as ward" for each in rows)
+        sql = " union all ".join(f"select {number} as n, '{ward}' as ward" for ward in rows)
         return publish_and_read(
-            warehouse, given, name="wards", parts={each: {"ward": each} for each in keys}
+            warehouse, sql, name="wards", parts={key: {"ward": key} for key in keys}
         ).contents
 
     first = write(1, "abc", "aabc")
-    assert [each.rows for each in first.values()] == [2, 1, 1]
+    assert [content.rows for content in first.values()] == [2, 1, 1]
     assert write(2, "bc", "b")["c"].rows == 0
     with pytest.raises(UnwritableError, match="outside this run's partitions"):
         write(3, "a", "ab")
@@ -166,9 +170,11 @@ def test_pseudonymized_partition_write_keeps_other_partitions(warehouse):
 def test_time_window_uses_partition_time_zone(warehouse, kind, zone):
     def write(day, *times):
         start = datetime(2026, 3, day, tzinfo=ZoneInfo("America/New_York"))
-        given = " union all ".join(f"select cast('2026-03-{each}{zone}' as {kind}) as seen" for each in times)
+        sql = " union all ".join(
+            f"select cast('2026-03-{timestamp}{zone}' as {kind}) as seen" for timestamp in times
+        )
         publish_and_read(
-            warehouse, given, name="days", parts={"day": {"seen": (start, start + timedelta(days=1))}}
+            warehouse, sql, name="days", parts={"day": {"seen": (start, start + timedelta(days=1))}}
         )
         return warehouse.run("select count(*) from {s}.days")[0][0]
 
@@ -195,7 +201,7 @@ def test_table_inspection_refuses_rows_outside_run_partitions(warehouse, caplog)
     permit = build_permitted_output("out", [], [CodedReason("min_group_rows", {"column": "ward", "rows": 2})])
     warehouse.run("create table {s}.weeks (week text, ward text)")
 
-    def look(key, *rows):
+    def count_rows_after_step(key, *rows):
         with open_table(warehouse.table("weeks"), "out") as target:
             before = inspect_table_before_step(target, permit, parts := {key: {"week": key}})
             for row in rows:
@@ -203,10 +209,10 @@ def test_table_inspection_refuses_rows_outside_run_partitions(warehouse, caplog)
             return inspect_table_after_step(target, permit, parts, "", before)[key].rows
 
     with pytest.raises(UnwritableError, match="2 rows appeared outside this run's partitions"):
-        look("W1", ("1", "a"), ("1", "a"))
-    assert look("2") == 0
+        count_rows_after_step("W1", ("1", "a"), ("1", "a"))
+    assert count_rows_after_step("2") == 0
     assert "Partition 2 has no rows" in caplog.text
     for arguments in (("1", ("3", "rare")), ("W3",)):
         with pytest.raises(UnwritableError, match=r"min_group_rows .* outside this run's partitions"):
-            look(*arguments)
-    assert look("4", ("4", "a"), ("4", "a")) == 2
+            count_rows_after_step(*arguments)
+    assert count_rows_after_step("4", ("4", "a"), ("4", "a")) == 2

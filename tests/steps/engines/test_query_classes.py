@@ -18,7 +18,7 @@ def node():
         yield member
 
 
-def clinic_in(node, dialect):
+def set_up_clinic(node, dialect):
     warehouse = create_warehouse(dialect)
     patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
     with open_step(node, outputs=[patients]):
@@ -36,7 +36,7 @@ def clinic_in(node, dialect):
 
 @pytest.mark.parametrize("dialect", parametrize_engines("duckdb", "postgresql"))
 def test_column_derived_from_withheld_class_is_withheld(node, dialect):
-    _, write = clinic_in(node, dialect)
+    _, write = set_up_clinic(node, dialect)
     assert write("out/renamed", RENAMES) == (["id"], ("contact",))
     counts = "select ward, count(email) as n from {s}.patients where email like '%a%' group by ward"
     assert write("out/counted", counts) == (["ward", "n"], ())
@@ -44,7 +44,7 @@ def test_column_derived_from_withheld_class_is_withheld(node, dialect):
 
 @pytest.mark.parametrize("columns", [None, ["id", "contact"]])
 def test_renamed_classified_column_requires_declared_sources(node, columns):
-    warehouse, write = clinic_in(node, "duckdb")
+    warehouse, write = set_up_clinic(node, "duckdb")
     with pytest.raises(
         WriteRefused, match=r"'contact' may be derived from column 'email' with the class identifier"
     ):
@@ -64,11 +64,11 @@ def test_renamed_classified_column_requires_declared_sources(node, columns):
 
 
 def test_declared_column_cannot_expose_renamed_withheld_column(node):
-    _, write = clinic_in(node, "duckdb")
+    _, write = set_up_clinic(node, "duckdb")
     with pytest.raises(WriteRefused, match="Declare the column's sources"):
         write("out/declared", RENAMES, columns=["id", "contact"])
-    said = {"columns": ["id", "contact"], "sources": {"contact": ["email"]}}
-    assert write("out/declared", RENAMES, **said) == (["id"], ("contact",))
+    declaration = {"columns": ["id", "contact"], "sources": {"contact": ["email"]}}
+    assert write("out/declared", RENAMES, **declaration) == (["id"], ("contact",))
     # The owner has judged the columns that a policy lists.
     assert (
         write("listed/short", "select id, email, left(email, 1) as ward, days from {s}.patients")[0][1]
@@ -77,7 +77,7 @@ def test_declared_column_cannot_expose_renamed_withheld_column(node):
 
 
 def test_copy_of_masked_column_and_untraceable_query_are_refused(node):
-    _, write = clinic_in(node, "duckdb")
+    _, write = set_up_clinic(node, "duckdb")
     with pytest.raises(
         WriteRefused, match="pseudonymize on column 'id', but column 'copy' is derived from it"
     ):

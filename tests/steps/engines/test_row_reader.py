@@ -70,7 +70,7 @@ def warehouse():
 
 
 @pytest.fixture(params=["psycopg2", "psycopg"])
-def any_driver(request, warehouse):
+def driver_warehouse(request, warehouse):
     with warehouse.connection() as connection:
         address = connection.dsn
     return replace(warehouse, connection=lambda: closing(import_module(request.param).connect(address)))
@@ -113,16 +113,16 @@ def query_as_agent(table, folder, sql):
     return [row[0]["cell"] if isinstance(row[0], dict) else row[0] for row in rows]
 
 
-def test_postgresql_values_keep_their_exact_types(any_driver):
+def test_postgresql_values_keep_their_exact_types(driver_warehouse):
     for kind, (arrow_type, values) in POSTGRESQL_COLUMNS.items():
-        any_driver.run("drop table if exists {s}.t", f"create table {{s}}.t (x {kind})")
-        assert len(read_table(any_driver.table("t"))) == 0
-        with any_driver.connection() as connection:
+        driver_warehouse.run("drop table if exists {s}.t", f"create table {{s}}.t (x {kind})")
+        assert len(read_table(driver_warehouse.table("t"))) == 0
+        with driver_warehouse.connection() as connection:
             for value in [*values, None]:
-                connection.cursor().execute(f"insert into {any_driver.schema}.t values (%s)", [value])
+                connection.cursor().execute(f"insert into {driver_warehouse.schema}.t values (%s)", [value])
             connection.commit()
 
-        column = read_table(any_driver.table("t"))["x"]
+        column = read_table(driver_warehouse.table("t"))["x"]
 
         assert column.equals(pa.chunked_array([[*values, None]], arrow_type)), kind
 
@@ -148,11 +148,11 @@ def test_postgresql_values_without_an_arrow_type_are_text(warehouse, kind, texts
 
 def test_random_strings_survive_batch_boundaries(warehouse, monkeypatch):
     monkeypatch.setattr(postgresql_rows, "_CHUNK_CHARS", 100)
-    generator = random.Random(113)
+    rng = random.Random(113)
     rows = []
     for _ in range(500):
-        cells = ["".join(generator.choices('"\\,()\r\n {}é', k=generator.randrange(6))) for _ in range(2)]
-        rows.append((*cells, generator.choice([None, cells])))
+        cells = ["".join(rng.choices('"\\,()\r\n {}é', k=rng.randrange(6))) for _ in range(2)]
+        rows.append((*cells, rng.choice([None, cells])))
     warehouse.run("create table {s}.t (a text, b text, c text[])")
     with warehouse.connection() as connection:
         connection.cursor().executemany(f"insert into {warehouse.schema}.t values (%s, %s, %s)", rows)
@@ -168,7 +168,7 @@ def test_session_formats_do_not_change_values_but_a_view_keeps_the_time_zone(war
     with warehouse.connection() as connection:
         address = connection.dsn
     options = "-c intervalstyle=iso_8601 -c bytea_output=escape -c extra_float_digits=-5 -c datestyle=German"
-    unusual = replace(
+    custom_warehouse = replace(
         warehouse, connection=lambda: closing(import_module("psycopg").connect(address, options=options))
     )
     warehouse.run(
@@ -176,14 +176,14 @@ def test_session_formats_do_not_change_values_but_a_view_keeps_the_time_zone(war
         " 'a'::bytea as data, interval '-1 year 2 days -03:00:00.5' as wait"
     )
 
-    assert read_table(unusual.table("t")).to_pylist() == [
+    assert read_table(custom_warehouse.table("t")).to_pylist() == [
         {"day": date(2026, 1, 2), "sum": 0.1 + 0.2, "data": b"a", "wait": (-12, 2, -10_800_500_000_000)}
     ]
 
 
 @pytest.mark.filterwarnings("ignore:pandas only supports SQLAlchemy")
-def test_pandas_gets_the_dtypes_of_read_sql_if_no_value_changes(any_driver):
-    any_driver.run(
+def test_pandas_gets_the_dtypes_of_read_sql_if_no_value_changes(driver_warehouse):
+    driver_warehouse.run(
         "create type {s}.risk as enum ('low', 'high')",
         "create table {s}.t as select n, nullif(n, 1) as gaps, 0.1::real as ratio, (n / 4.0)::numeric(20, 2) as price,"
         " n / 8.0 as share, 'a' || n as name, n = 1 as flag, date '2026-01-01' + n as day, null::int as missing,"
@@ -191,10 +191,10 @@ def test_pandas_gets_the_dtypes_of_read_sql_if_no_value_changes(any_driver):
         " md5(n::text)::uuid as key, jsonb_build_object('k' || n, n) as payload, array['1'::jsonb] as payloads,"
         " 'ab'::char(4) as padded from generate_series(1, 3) n",
     )
-    with any_driver.connection() as connection:
-        expected = pd.read_sql(f"select * from {any_driver.schema}.t", connection)
+    with driver_warehouse.connection() as connection:
+        expected = pd.read_sql(f"select * from {driver_warehouse.schema}.t", connection)
 
-    pd.testing.assert_frame_equal(read_frame(any_driver), expected, check_exact=True)
+    pd.testing.assert_frame_equal(read_frame(driver_warehouse), expected, check_exact=True)
 
 
 def test_partitions_with_different_scales_are_combined_exactly(warehouse):
@@ -218,11 +218,11 @@ def test_pandas_gets_numbers_beyond_38_digits_as_decimals(warehouse):
     assert read_frame(warehouse)["x"].tolist() == [*map(Decimal, texts), None]
 
 
-def test_polars_gets_uuids_as_strings(any_driver):
+def test_polars_gets_uuids_as_strings(driver_warehouse):
     key = str(uuid.uuid4())
-    create_column(any_driver, "uuid", repr(key))
+    create_column(driver_warehouse, "uuid", repr(key))
 
-    tables = [read_table(any_driver.table("t"))]
+    tables = [read_table(driver_warehouse.table("t"))]
 
     frame = convert_engine_tables(tables, RequestedTableType(POLARS, False, None), "driver")
     assert frame["x"].to_list() == [key, None]
@@ -362,14 +362,14 @@ def test_checks_for_nested_data_see_json_composite_values_and_xml(warehouse):
     assert list(iter_nested_columns(read_table(warehouse.table("t")).schema)) == list("abcde")
 
 
-def test_content_hash_of_a_released_record_still_matches(any_driver):
+def test_content_hash_of_a_released_record_still_matches(driver_warehouse):
     """The expected hash was computed by version 0.7.0, whose loader rounds these values."""
-    any_driver.run(
+    driver_warehouse.run(
         f"create table {{s}}.t as select * from (values ({LARGE_ID}, 12345678901234567.89, '{{\"a\": 1}}'::jsonb),"
         " (null, 0.10, '{\"b\": 2.5}')) v (id, amount, payload)"
     )
 
-    with open_table(any_driver.table("t"), "t") as target:
+    with open_table(driver_warehouse.table("t"), "t") as target:
         measured, table = load_and_measure_partition(target, {}, TABLE_CONTENT_MEDIA_TYPE)
 
     assert measured.digest == "ee657d18dcab2e37d715d44295708b4c0781de69d5de4809d8163dbb1be362f8"

@@ -47,16 +47,16 @@ def test_works_with_dagster_resource_and_lowercase_policy(monkeypatch):
     )
     warehouse = Warehouse("snowflake", resource, "study")
 
-    def asset(key: str, sql: str, *deps: str):
+    def define_asset(key: str, sql: str, *deps: str):
         table = comity.Table("study.{name}", "snowflake")
         return dg.asset(key=key.split("/"), deps=deps, metadata={"comity/data": table})(
             lambda: comity.Query(sql)
         )
 
-    made = ("out/export", "own/pseudonyms", "own/groups")
+    asset_keys = ("out/export", "own/pseudonyms", "own/groups")
     assets = [
-        asset("patients", PATIENTS.partition(" as ")[2]),
-        *(asset(key, "select * from study.patients", "patients") for key in made),
+        define_asset("patients", PATIENTS.partition(" as ")[2]),
+        *(define_asset(key, "select * from study.patients", "patients") for key in asset_keys),
     ]
     with run_warehouse_clinic() as node, account.duck_conn:
         for _ in range(2):
@@ -80,12 +80,14 @@ def test_transaction_contains_no_implicitly_committing_statements(monkeypatch):
         )
     publish_test_query(warehouse, "patients", "select * from {s}.patients", build_column_permit("id"))
     within = sent[sent.index("begin") + 1 :]
-    within = [each for each in within[: within.index("commit")] if each not in ("select", "describe")]
+    within = [
+        statement for statement in within[: within.index("commit")] if statement not in ("select", "describe")
+    ]
     assert within == ["delete", "insert"]
 
 
 @pytest.mark.parametrize(
-    ("kind", "one", "other"),
+    ("kind", "first_value", "second_value"),
     [
         ("time", "'10:00:00.001'", "'10:00:00.002'"),
         ("timestamp_tz", "'2025-01-01 10:00:00.001+01:00'", "'2025-01-01 10:00:00.002+01:00'"),
@@ -93,21 +95,21 @@ def test_transaction_contains_no_implicitly_committing_statements(monkeypatch):
         ("variant", "parse_json('[1]')", "parse_json('[2]')"),
     ],
 )
-def test_digest_distinguishes_values_of_each_type(kind, one, other):
+def test_digest_distinguishes_values_of_each_type(kind, first_value, second_value):
     with connect_engine(create_warehouse("snowflake").connection, "the test") as engine:
-        queries = (f"(select cast({each} as {kind}) as c)" for each in (one, other, "null"))
-        assert len({measure_rows(engine, each, is_applied=True).digest for each in queries}) == 3
+        queries = (f"(select cast({value} as {kind}) as c)" for value in (first_value, second_value, "null"))
+        assert len({measure_rows(engine, query, is_applied=True).digest for query in queries}) == 3
 
 
 def test_recorded_digest_excludes_concurrent_writers_changes(monkeypatch):
     warehouse = create_warehouse("snowflake")
     create = GenericDbApiEngine.create_table
 
-    def overtaken(*arguments):
+    def create_and_overwrite(*arguments):
         create(*arguments)
         warehouse.run("update {s}.export set id = 2")
 
-    monkeypatch.setattr(GenericDbApiEngine, "create_table", overtaken)
+    monkeypatch.setattr(GenericDbApiEngine, "create_table", create_and_overwrite)
     content = publish_test_query(warehouse, "export", "select 1 as id", UNRESTRICTED_PERMIT).contents[""]
     with open_table(warehouse.table("export"), "asset") as target:
         assert measure_for_verification(target, {}, content.media_type).digest != content.digest
@@ -134,11 +136,11 @@ def test_table_modified_during_inspection_is_refused(monkeypatch):
     with open_table(warehouse.table("patients"), "patients") as target:
         numbers = target.engine.compute_aggregates
 
-        def after_another_writer(*arguments):
+        def read_after_other_writer(*arguments):
             target.engine.run(f"update {target.sql} set email = null")
             return numbers(*arguments)
 
-        monkeypatch.setattr(target.engine, "compute_aggregates", after_another_writer)
+        monkeypatch.setattr(target.engine, "compute_aggregates", read_after_other_writer)
         with pytest.raises(UnwritableError, match=r"detected a change to .* while checking it"):
             inspect_table_after_step(
                 target, build_column_permit("id", "ward", "days"), {"": {}}, "", TableStateBeforeStep()
@@ -146,15 +148,15 @@ def test_table_modified_during_inspection_is_refused(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("kind", "way"), [("geography", "st_asewkb"), ("geometry", "st_asewkb"), ("vector", "as array")]
+    ("kind", "conversion"), [("geography", "st_asewkb"), ("geometry", "st_asewkb"), ("vector", "as array")]
 )
-def test_spatial_and_vector_types_are_converted_before_hashing(kind, way, monkeypatch):
+def test_spatial_and_vector_types_are_converted_before_hashing(kind, conversion, monkeypatch):
     """The simulator lacks these types, so this only reads the statement."""
     sent = []
     with connect_engine(create_warehouse("snowflake").connection, "the test") as engine:
         monkeypatch.setattr(engine, "run", lambda sql: sent.append(sql) or [])
         engine.compute_group_hashes("places", {"c": kind})
-    assert way in sent[0]
+    assert conversion in sent[0]
 
 
 def stub_queries(monkeypatch, **results):
@@ -273,19 +275,19 @@ def test_type_parameters_are_reported_but_do_not_change_digests(monkeypatch, col
         _describe_internal = SnowflakeCursor._describe_internal
 
         def execute(self, sql, **options):
-            described.append(sql)
+            describe_calls.append(sql)
             self._description = [ResultMetadataV2.from_column(column)]
 
         def close(self):
             pass
 
     engine = SnowflakeEngine(SimpleNamespace(cursor=Cursor))
-    described = []
+    describe_calls = []
     sent = []
     assert engine.get_column_types("t") == {"C": expected}
-    assert len(described) == 1
+    assert len(describe_calls) == 1
     monkeypatch.setattr(engine, "run", lambda sql: sent.append(sql) or [("ab", 1)])
-    released = pack(["snowflake", [["", [["C", column["type"]]], [["ab", 1]]]]])
-    assert measure_rows(engine, "t", is_applied=True).digest == hashlib.sha256(released).hexdigest()
+    released_encoding = pack(["snowflake", [["", [["C", column["type"]]], [["ab", 1]]]]])
+    assert measure_rows(engine, "t", is_applied=True).digest == hashlib.sha256(released_encoding).hexdigest()
     engine.compute_group_hashes("t", {"C": column["type"]})
     assert sent[0] == sent[1]

@@ -85,11 +85,11 @@ def test_pandas_gets_the_dtypes_that_the_drivers_values_have(engine, kind):
     examples = COLUMNS[kind][1]
     for values in ([], [None], examples, [*examples, None]):
         create_column(engine, kind, *values)
-        inferred = GenericDbApiEngine.open_row_reader(engine, "t").read_all().rename_columns(["x"])
+        inferred_table = GenericDbApiEngine.open_row_reader(engine, "t").read_all().rename_columns(["x"])
 
         frame = convert_to_frame(engine.open_row_reader("t").read_all())
 
-        pd.testing.assert_frame_equal(frame, convert_to_frame(inferred), check_exact=True)
+        pd.testing.assert_frame_equal(frame, convert_to_frame(inferred_table), check_exact=True)
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ def add_data(root: Path, layout: str, numbers: range) -> None:
 
 
 @pytest.fixture
-def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+def listed_folders(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """The folders that are listed."""
     listed: list[object] = []
     scandir = os.scandir
@@ -61,36 +61,36 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_more_data_adds_no_directory_reads_and_hides_no_code(
-    tmp_path: Path, reads: list[object], layout: str
+    tmp_path: Path, listed_folders: list[object], layout: str
 ) -> None:
     write(tmp_path, CODE)
     counts = []
     for numbers in (range(600), range(600, 1_200)):
         add_data(tmp_path, layout, numbers)
-        reads.clear()
+        listed_folders.clear()
         assert sorted(find_code_files(tmp_path, ())) == sorted(CODE)
-        counts.append(len(reads))
+        counts.append(len(listed_folders))
     assert counts[1] <= counts[0] < (25 if "home" in layout else 150)
 
 
 @pytest.mark.quick
 def test_directory_listing_is_cached_until_directory_changes(
-    tmp_path: Path, reads: list[object], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, listed_folders: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(tmp_path, CODE)
     find_code_files(tmp_path, ())
-    reads.clear()
+    listed_folders.clear()
     find_code_files(tmp_path, ())
-    assert str(tmp_path) in reads, "a change within the same tick of the clock would not show"
+    assert str(tmp_path) in listed_folders, "a change within the same tick of the clock would not show"
     monkeypatch.setattr(walk, "_CACHEABLE_AGE_NS", -1)
     find_code_files(tmp_path, ())
     before = (tmp_path / "e2e").stat().st_ctime_ns
     while (tmp_path / "e2e").stat().st_ctime_ns == before:
         (tmp_path / "e2e" / "more.py").unlink(missing_ok=True)
         write(tmp_path, ["e2e/more.py"])
-    reads.clear()
+    listed_folders.clear()
     assert "e2e/more.py" in find_code_files(tmp_path, ())
-    assert reads == [str(tmp_path / "e2e")]
+    assert listed_folders == [str(tmp_path / "e2e")]
 
 
 def test_finds_code_in_hundreds_of_directories(tmp_path: Path) -> None:

@@ -61,16 +61,16 @@ defs = govern(Definitions(assets=[study]))
 """
 
 
-def node(name: str, file: str, *above: str) -> dict[str, object]:
-    said = {"config": {"materialized": "ephemeral"}, "depends_on": {"nodes": above}}
-    return {"name": name, "package_name": "study", "original_file_path": f"models/{file}", **said}
+def build_node(name: str, file: str, *above: str) -> dict[str, object]:
+    overrides = {"config": {"materialized": "ephemeral"}, "depends_on": {"nodes": above}}
+    return {"name": name, "package_name": "study", "original_file_path": f"models/{file}", **overrides}
 
 
-NODES = {"a": node("stays", "marts/stays.sql", "b"), "b": node("clean", "clean.sql")}
-GRAPH = {"nodes": NODES | {"c": node("scores", "scores.py", "b")}, "sources": {}}
+NODES = {"a": build_node("stays", "marts/stays.sql", "b"), "b": build_node("clean", "clean.sql")}
+GRAPH = {"nodes": NODES | {"c": build_node("scores", "scores.py", "b")}, "sources": {}}
 
 
-def lists_in(root: Path, files: dict[str, str]) -> dict[str, object]:
+def read_file_lists(root: Path, files: dict[str, str]) -> dict[str, object]:
     for name, text in files.items():
         (root / name).parent.resolve().mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
@@ -105,13 +105,13 @@ def lists_in(root: Path, files: dict[str, str]) -> dict[str, object]:
 def test_file_change_affects_only_dependent_models(
     tmp_path: Path, file: str, old: str, new: str, changed: str
 ) -> None:
-    before = lists_in(tmp_path / "ours/study", FILES)
-    after = lists_in(tmp_path / "theirs/dbt", FILES | {file: FILES[file].replace(old, new)})
+    before = read_file_lists(tmp_path / "ours/study", FILES)
+    after = read_file_lists(tmp_path / "theirs/dbt", FILES | {file: FILES[file].replace(old, new)})
     assert [name for name in before if before[name] != after[name]] == changed.split()
 
 
 def test_asset_names_match_dagster_and_incomplete_sources_are_omitted(tmp_path: Path) -> None:
-    lists_in(root := tmp_path / "study", FILES)
+    read_file_lists(root := tmp_path / "study", FILES)
     sources = DbtSources(root)
     assert list(map(sources.get_default_asset_name, ("stays", "costs", "wards"))) == [
         "marts/stays",
@@ -127,22 +127,22 @@ def test_asset_names_match_dagster_and_incomplete_sources_are_omitted(tmp_path: 
     assert DbtSources(root).get_file_lists("stays") == sources.get_file_lists("stays")
     for text in ("models: [", "models: [1]", "- 1"):
         with pytest.raises(ConfigError, match="Cannot hash the dbt project"):
-            lists_in(root, {"models/schema.yml": text})
+            read_file_lists(root, {"models/schema.yml": text})
 
 
 def test_reviewed_source_includes_model_and_its_op(tmp_path: Path) -> None:
-    lists = lists_in(tmp_path / "study", FILES | {"../definitions.py": DEFINITIONS})
-    (found,) = find_asset_sources(tmp_path, ["marts/**"])
-    assert (found.assets, found.file_lists[1:]) == (("marts/stays",), lists["stays"])
-    assert list(found.file_lists[0]) == ["definitions.py"]
-    (renamed,) = find_asset_sources(tmp_path, ["other/name"], [tmp_path / found.entry])
-    assert renamed.digest == found.digest
+    lists = read_file_lists(tmp_path / "study", FILES | {"../definitions.py": DEFINITIONS})
+    (sources,) = find_asset_sources(tmp_path, ["marts/**"])
+    assert (sources.assets, sources.file_lists[1:]) == (("marts/stays",), lists["stays"])
+    assert list(sources.file_lists[0]) == ["definitions.py"]
+    (renamed,) = find_asset_sources(tmp_path, ["other/name"], [tmp_path / sources.entry])
+    assert renamed.digest == sources.digest
     # The models of installed packages have one more source.
-    assert sum(bool(each.assets) for each in find_asset_sources(tmp_path, ["**"])) == len(lists) + 1
+    assert sum(bool(sources.assets) for sources in find_asset_sources(tmp_path, ["**"])) == len(lists) + 1
 
 
 def test_detects_when_parsed_files_differ_from_measured_files(tmp_path: Path) -> None:
-    lists = lists_in(root := tmp_path / "study", FILES)
+    lists = read_file_lists(root := tmp_path / "study", FILES)
     plan = DbtPlan({}, [], str(tmp_path / "results"), sources=build_source_manifest({"a": lists["stays"]}))
     wait = PollTimer(20.0)
     while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - FILE_CLOCK_LAG_NS):
@@ -151,13 +151,13 @@ def test_detects_when_parsed_files_differ_from_measured_files(tmp_path: Path) ->
     assert "macros/gone.sql was added" in PermitEnforcer(plan).check_parsed_project(
         str(root), GRAPH, [("study", "macros/gone.sql")]
     )
-    began = PermitEnforcer(plan)
-    lists_in(root, {"models/inner/deep.sql": "select 1"})
+    earlier_enforcer = PermitEnforcer(plan)
+    read_file_lists(root, {"models/inner/deep.sql": "select 1"})
     assert "models/inner/deep.sql has changed" in PermitEnforcer(plan).check_parsed_project(
         str(root), GRAPH, []
     )
-    lists_in(root, {"models/inner/deep.sql": FILES["models/inner/deep.sql"]})
-    assert "deep.sql was modified while dbt was reading it" in began.check_parsed_project(
+    read_file_lists(root, {"models/inner/deep.sql": FILES["models/inner/deep.sql"]})
+    assert "deep.sql was modified while dbt was reading it" in earlier_enforcer.check_parsed_project(
         str(root), GRAPH, []
     )
 
@@ -200,8 +200,8 @@ def test_code_files_are_listed_by_normalized_relative_path(tmp_path: Path, name:
 def test_file_types_of_dbt_1_12_are_code(tmp_path: Path, settings: str, file: str, changed: str) -> None:
     root = tmp_path / "study"
     files = FILES | {"dbt_project.yml": f"{FILES['dbt_project.yml']}\n{settings}"}
-    before = lists_in(root, files | {file: "1"})
+    before = read_file_lists(root, files | {file: "1"})
     digest = measure_code(root).digest
-    after = lists_in(root, {file: "2"})
+    after = read_file_lists(root, {file: "2"})
     assert [name for name in before if before[name] != after[name]] == changed.split()
     assert (measure_code(root).digest != digest) == bool(changed)

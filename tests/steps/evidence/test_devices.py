@@ -23,7 +23,7 @@ NONCE = bytes(range(32))
 T = 1_750_377_600
 
 
-class Kernel:
+class FakeKernel:
     """Fills each new entry of its folder, as configfs does, and keeps what was written to `inblob`."""
 
     def __init__(self, folder, monkeypatch):
@@ -32,10 +32,10 @@ class Kernel:
         self.files = {}
         self.asked = []
         self.folder.mkdir()
-        make = os.mkdir
+        original_mkdir = os.mkdir
 
         def mkdir(path, mode):
-            make(path, mode)
+            original_mkdir(path, mode)
             for name, content in self.files.items():
                 Path(path, name).write_bytes(content)
 
@@ -58,7 +58,7 @@ class Kernel:
 
 @pytest.fixture
 def kernel(tmp_path, monkeypatch):
-    return Kernel(tmp_path, monkeypatch)
+    return FakeKernel(tmp_path, monkeypatch)
 
 
 def test_attester_setting_selects_device():
@@ -110,15 +110,15 @@ def test_recorded_tdx_quote_verifies_without_event_log(kernel, vectors):
 
 @pytest.mark.parametrize("padding", [b"\xff", b"\0"])
 def test_event_log_padding_is_stripped_and_invalid_log_is_dropped(kernel, padding):
-    def log_of(size):
+    def build_log(size):
         event = struct.pack("<IIIH48sI", 1, 4, 1, 0xC, bytes(48), size) + padding * size
         return synthetic_evidence.build_event_log(synthetic_evidence.BOOT_EVENTS) + event
 
     for written, read in (
-        (log_of(4).ljust(262_144, padding), log_of(4)),
-        (log_of(4), log_of(4)),
-        (log_of(4)[:-1], b""),
-        (log_of(HARDWARE_EVIDENCE_BYTES_MAX - 2000), b""),
+        (build_log(4).ljust(262_144, padding), build_log(4)),
+        (build_log(4), build_log(4)),
+        (build_log(4)[:-1], b""),
+        (build_log(HARDWARE_EVIDENCE_BYTES_MAX - 2000), b""),
         (b"junk", b""),
     ):
         kernel.log.write_bytes(written)
@@ -126,7 +126,7 @@ def test_event_log_padding_is_stripped_and_invalid_log_is_dropped(kernel, paddin
 
 
 @pytest.mark.parametrize(
-    ("files", "said"),
+    ("files", "message"),
     [
         ({"provider": b"tdx_guest\n"}, "unexpected provider 'tdx_guest'"),
         ({"generation": b"2\n"}, "Another process wrote"),
@@ -134,8 +134,8 @@ def test_event_log_padding_is_stripped_and_invalid_log_is_dropped(kernel, paddin
         ({"outblob": bytes(HARDWARE_EVIDENCE_BYTES_MAX)}, "exceeds 65536 bytes"),
     ],
 )
-def test_invalid_kernel_response_raises_descriptive_error(kernel, files, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_kernel_response_raises_descriptive_error(kernel, files, message):
+    with pytest.raises(ConfigError, match=message):
         kernel.quote("snp", b"report", **files)
 
 
@@ -145,7 +145,7 @@ def test_missing_report_directory_error_suggests_fixes(tmp_path, advice):
         parse_attester(f"tdx:{tmp_path}/absent").generate_quote(NONCE)
 
 
-def program(folder, script):
+def create_program_attester(folder, script):
     path = folder / "my program; true"
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o700)
@@ -153,11 +153,14 @@ def program(folder, script):
 
 
 def test_program_receives_nonce_and_prints_evidence(tmp_path):
-    assert program(tmp_path, 'printf "$# $1"').generate_quote(NONCE).report == f"1 {NONCE.hex()}".encode()
+    assert (
+        create_program_attester(tmp_path, 'printf "$# $1"').generate_quote(NONCE).report
+        == f"1 {NONCE.hex()}".encode()
+    )
 
 
 @pytest.mark.parametrize(
-    ("script", "said"),
+    ("script", "message"),
     [
         ("echo half; exit 3", "it exited with status 3"),
         ("true", "is empty"),
@@ -165,10 +168,10 @@ def test_program_receives_nonce_and_prints_evidence(tmp_path):
         ("exec >&-; sleep 60", "timed out"),
     ],
 )
-def test_failing_program_raises_descriptive_error(tmp_path, monkeypatch, script, said):
-    monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.2 if "time" in said else 30)
-    with pytest.raises(ConfigError, match=said):
-        program(tmp_path, script).generate_quote(NONCE)
+def test_failing_program_raises_descriptive_error(tmp_path, monkeypatch, script, message):
+    monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.2 if "time" in message else 30)
+    with pytest.raises(ConfigError, match=message):
+        create_program_attester(tmp_path, script).generate_quote(NONCE)
 
 
 def test_missing_program_error_includes_path(tmp_path):
@@ -180,9 +183,9 @@ def test_missing_program_error_includes_path(tmp_path):
 def test_timeout_kills_program_and_its_children(tmp_path, monkeypatch):
     monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.3)
     os.mkfifo(tmp_path / "pipe")
-    held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
+    descriptor = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
     with pytest.raises(ConfigError, match="timed out"):
-        program(tmp_path, f"sleep 60 3>{tmp_path}/pipe & wait").generate_quote(NONCE)
-    select.select([held], [], [], 5)
-    assert os.read(held, 1) == b""  # While a writer lives, this raises.
-    os.close(held)
+        create_program_attester(tmp_path, f"sleep 60 3>{tmp_path}/pipe & wait").generate_quote(NONCE)
+    select.select([descriptor], [], [], 5)
+    assert os.read(descriptor, 1) == b""  # While a writer lives, this raises.
+    os.close(descriptor)

@@ -25,7 +25,7 @@ SQL = "COPY t TO 'out.csv'"
 
 
 @pytest.fixture
-def loaded(tmp_path, monkeypatch):
+def module_loader(tmp_path, monkeypatch):
     names = []
 
     def load(source, folder=""):
@@ -40,7 +40,7 @@ def loaded(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
-def calls(function):
+def list_write_calls(function):
     return [write.call for write in find_direct_writes(function)]
 
 
@@ -73,8 +73,8 @@ def calls(function):
         ("shutil.copyfile; json.dumps(df); df = df; place = place.parent", None),
     ],
 )
-def test_detects_common_write_calls(loaded, statement, call):
-    module = loaded(f"{HEAD}def export(df, place):\n    {statement}\n")
+def test_detects_common_write_calls(module_loader, statement, call):
+    module = module_loader(f"{HEAD}def export(df, place):\n    {statement}\n")
     assert find_direct_writes(module.export) == ([DirectWrite(call, module.__file__, 7)] if call else [])
 
 
@@ -128,34 +128,40 @@ BUCKET = Bucket()
         "def export(df):\n  with Bucket() as to: to.send(df)",
     ],
 )
-def test_follows_calls_through_project_code(loaded, export):
-    assert calls(loaded(f"{HEAD}{PROJECT}{export}\n").export) == ["to_csv"]
+def test_follows_calls_through_project_code(module_loader, export):
+    assert list_write_calls(module_loader(f"{HEAD}{PROJECT}{export}\n").export) == ["to_csv"]
 
 
-def test_parameter_shadows_function_with_same_name(loaded):
-    assert calls(loaded(f"{HEAD}{PROJECT}def export(ship): return ship\n").export) == []
+def test_parameter_shadows_function_with_same_name(module_loader):
+    assert list_write_calls(module_loader(f"{HEAD}{PROJECT}def export(ship): return ship\n").export) == []
 
 
-def test_follows_project_modules_but_not_installed_packages(loaded):
-    own, installed = (loaded(HEAD + PROJECT, folder) for folder in ("", "site-packages"))
-    for module, expected in ((own, ["to_csv"]), (installed, [])):
+def test_follows_project_modules_but_not_installed_packages(module_loader):
+    own_module, installed_module = (module_loader(HEAD + PROJECT, folder) for folder in ("", "site-packages"))
+    for module, expected in ((own_module, ["to_csv"]), (installed_module, [])):
         name = module.__name__
-        assert calls(loaded(f"import {name}\ndef export(df): {name}.ship(df)").export) == expected
-        assert calls(loaded(f"def export(df):\n from {name} import ship\n ship(df)").export) == expected
-    assert calls(installed.BUCKET.send) == ["to_csv"]
+        assert (
+            list_write_calls(module_loader(f"import {name}\ndef export(df): {name}.ship(df)").export)
+            == expected
+        )
+        assert (
+            list_write_calls(module_loader(f"def export(df):\n from {name} import ship\n ship(df)").export)
+            == expected
+        )
+    assert list_write_calls(installed_module.BUCKET.send) == ["to_csv"]
 
 
-def test_scan_stops_at_function_limit(loaded):
+def test_scan_stops_at_function_limit(module_loader):
     chain = "".join(f"def f{n}(df): df.to_csv('a'); f{n + 1}(df)\n" for n in range(FUNCTIONS_MAX + 9))
-    assert len(calls(loaded(chain).f0)) == FUNCTIONS_MAX
+    assert len(list_write_calls(module_loader(chain).f0)) == FUNCTIONS_MAX
 
 
-def test_scan_executes_no_user_code_and_does_not_raise(loaded):
-    module = loaded(
+def test_scan_executes_no_user_code_and_does_not_raise(module_loader):
+    module = module_loader(
         "RAN = []\nclass Lazy:\n def __getattribute__(self, name): RAN.append(name); raise RuntimeError\n"
         "LAZY = Lazy()\ndef export(df): LAZY.a.b(); LAZY.put(1); df.to_csv('a')"
     )
-    assert (calls(module.export), module.RAN) == (["to_csv"], [])
+    assert (list_write_calls(module.export), module.RAN) == (["to_csv"], [])
     without_source = eval("lambda df: df.to_csv('a')")  # noqa: S307
     assert [find_direct_writes(value) for value in (without_source, len, None, partial(print))] == [[]] * 4
 

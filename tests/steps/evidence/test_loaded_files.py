@@ -46,9 +46,9 @@ def wait_past(written_ns: int) -> None:
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Path]]:
     """A package and a library that are loaded, and a package that is not."""
-    found = {name: install(tmp_path / "site-packages", name, "a = 1\n") for name in ("a_package", "a_later")}
-    found["a_library"] = tmp_path / "a_library.py"
-    found["a_library"].write_text("a = 1\n")
+    paths = {name: install(tmp_path / "site-packages", name, "a = 1\n") for name in ("a_package", "a_later")}
+    paths["a_library"] = tmp_path / "a_library.py"
+    paths["a_library"].write_text("a = 1\n")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
     for name in ("a_package", "a_library"):
@@ -56,9 +56,9 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
     measurement.get_process_distributions.cache_clear()
     measurement.get_process_distributions()
     wait_past(time.time_ns())
-    yield found
+    yield paths
     measurement.get_process_distributions.cache_clear()
-    for name in found:
+    for name in paths:
         sys.modules.pop(name, None)
 
 
@@ -103,7 +103,7 @@ def test_reinstalled_package_counts_as_changed_only_once_imported(
 
 @pytest.mark.slow
 async def test_step_result_is_discarded_if_loaded_package_changes(
-    files: dict[str, Path], place: Path
+    files: dict[str, Path], temp_dir: Path
 ) -> None:
     def run(home: Path, text: str) -> dg.ExecuteInProcessResult:
         @dg.asset(key=["plain", "table"])
@@ -112,19 +112,19 @@ async def test_step_result_is_discarded_if_loaded_package_changes(
             return pd.DataFrame({"n": [1]})
 
         govern(dg.Definitions([table]), home=home, purpose="survival_study", code_root=Path(__file__).parent)
-        store = dg.FilesystemIOManager(base_dir=str(place / "tables"))
+        store = dg.FilesystemIOManager(base_dir=str(temp_dir / "tables"))
         return dg.materialize([table], resources={"io_manager": store}, raise_on_error=False)
 
-    async with run_solo_node(place) as house:
-        changed = await trio.to_thread.run_sync(run, house.home.path, "a = 2\n")
+    async with run_solo_node(temp_dir) as node:
+        changed = await trio.to_thread.run_sync(run, node.home.path, "a = 2\n")
         assert "a_package.py, which this process had loaded, was modified" in str(
             get_step_failure(changed, "plain__table")
         )
-        assert not (place / "tables" / "plain" / "table").exists()
-        assert (await trio.to_thread.run_sync(run, house.home.path, "a = 1\n")).success
+        assert not (temp_dir / "tables" / "plain" / "table").exists()
+        assert (await trio.to_thread.run_sync(run, node.home.path, "a = 1\n")).success
 
 
-def measured(root: Path) -> str:
+def measure_lock(root: Path) -> str:
     root.mkdir(parents=True, exist_ok=True)
     measurement._hash_lock_file.cache_clear()
     return measure_context(CodeMeasurement(root, "00" * 32, 0)).lock
@@ -134,12 +134,12 @@ def test_measures_nearest_lock_file_within_project(tmp_path: Path) -> None:
     root = tmp_path / "repository" / "pipelines" / "src" / "study"
     (tmp_path / "uv.lock").write_text("of another project\n")
     (tmp_path / "repository" / ".git").mkdir(parents=True)
-    assert measured(root) == ""
+    assert measure_lock(root) == ""
     (tmp_path / "repository" / "requirements.txt").write_bytes(b"a==1\r\n")
-    assert measured(root) == hashlib.sha256(b"a==1\n").hexdigest()
+    assert measure_lock(root) == hashlib.sha256(b"a==1\n").hexdigest()
     for name in ("requirements.txt", "uv.lock"):
         (tmp_path / "repository" / "pipelines" / name).write_text(name)
-        assert measured(root) == hashlib.sha256(name.encode()).hexdigest()
+        assert measure_lock(root) == hashlib.sha256(name.encode()).hexdigest()
 
 
 def test_container_image_must_be_specified_by_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,35 +154,35 @@ def test_container_image_must_be_specified_by_digest(tmp_path: Path, monkeypatch
 
 
 def test_editing_package_in_place_changes_measurement(tmp_path: Path) -> None:
-    def measured_now() -> tuple[str, int]:
-        found = measurement.measure_distributions([str(tmp_path)])
-        return found.digest, found.count
+    def measure_installed() -> tuple[str, int]:
+        result = measurement.measure_distributions([str(tmp_path)])
+        return result.digest, result.count
 
     def write(text: str, later_s: int) -> None:
         path.write_text(text)
         os.utime(path, (0, (tmp_path / "tool-1.dist-info" / "RECORD").stat().st_mtime + later_s))
 
     path = install(tmp_path, "tool", "a = 1\n")
-    installed = measured_now()
+    initial_measurement = measure_installed()
     write("a = 1\n", 5)
-    assert measured_now() == installed, "it was only copied or touched"
-    seen = {installed}
+    assert measure_installed() == initial_measurement, "it was only copied or touched"
+    seen = {initial_measurement}
     for text, later_s in (("a = 2\n", 5), ("a = 3\n", 5), ("a = 10\n", -5)):
         write(text, later_s)
-        seen.add(measured_now())
+        seen.add(measure_installed())
     assert (len(seen), {count for _, count in seen}) == (4, {1})
     # A second distribution owns the file, too, as in dbt.
     install(tmp_path, "other", "a = 4\n")
     record = tmp_path / "other-1.dist-info" / "RECORD"
     record.write_text(record.read_text().replace("other.py", "tool.py"))
     write("a = 1\n", 5)
-    both = measured_now()
+    combined_measurement = measure_installed()
     write("a = 4\n", 5)
-    assert measured_now() == both
+    assert measure_installed() == combined_measurement
 
 
 @pytest.fixture
-def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> DistributionsMeasurement:
+def run_measurement(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> DistributionsMeasurement:
     """The measurement of a run's process. This process is then like a new one, which has its environment."""
     monkeypatch.setenv(measurement.MEASUREMENT_VARIABLE, "")
     monkeypatch.setattr(measurement, "_inherited_measurement", [])
@@ -193,16 +193,16 @@ def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Di
     wait_past(max(path.stat().st_ctime_ns for path in site.rglob("*")))
     measurement.get_process_distributions.cache_clear()
     measurement.export_distributions_to_env()
-    of_run = measurement.get_process_distributions()
+    run_distributions = measurement.get_process_distributions()
     measurement.get_process_distributions.cache_clear()
-    return of_run
+    return run_distributions
 
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("change", ["none", "edited", "installed", "removed", "old", "damaged"])
 def test_step_reuses_run_measurement_only_if_nothing_changed(
     files: dict[str, Path],
-    step_of_a_run: DistributionsMeasurement,
+    run_measurement: DistributionsMeasurement,
     monkeypatch: pytest.MonkeyPatch,
     change: str,
 ) -> None:
@@ -216,13 +216,13 @@ def test_step_reuses_run_measurement_only_if_nothing_changed(
         "damaged": lambda: monkeypatch.setenv(measurement.MEASUREMENT_VARIABLE, "a b c d"),
     }[change]()
     measurement.inherit_distributions_from_env()
-    of_step = measurement.get_process_distributions()
-    assert (of_step.parent_measured_at_ns is not None) == (change == "none")
-    assert (of_step == step_of_a_run) == (change in ("none", "old", "damaged"))
+    step_distributions = measurement.get_process_distributions()
+    assert (step_distributions.parent_measured_at_ns is not None) == (change == "none")
+    assert (step_distributions == run_measurement) == (change in ("none", "old", "damaged"))
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("step_of_a_run")
+@pytest.mark.usefixtures("run_measurement")
 def test_detects_package_edited_since_run_start_when_imported(
     files: dict[str, Path],
 ) -> None:

@@ -30,7 +30,7 @@ def write(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
-def project(folder: Path) -> Path:
+def create_project(folder: Path) -> Path:
     """A package with what is code and what is not."""
     files = {
         "__init__.py": "",
@@ -46,28 +46,28 @@ def project(folder: Path) -> Path:
 
 
 def test_code_digest_hashes_python_file_names_and_digests(tmp_path: Path) -> None:
-    root = project(tmp_path)
-    found = measure_code(root)
+    root = create_project(tmp_path)
+    measurement = measure_code(root)
     files = [["__init__.py", b""], ["assets/__init__.py", b"a = 1\n"], ["assets/b.py", b"b = 2\n"]]
     listed = [[name, hashlib.sha256(data).digest()] for name, data in files]
     expected = hashlib.sha256(msgpack.packb({"domain": "comity code v1", "files": listed})).hexdigest()
-    assert (found.digest, found.files) == (expected, 3)
+    assert (measurement.digest, measurement.files) == (expected, 3)
 
 
 def test_code_digest_matches_spec_example(tmp_path: Path) -> None:
     text = (Path(__file__).parents[3] / "docs" / "spec" / "evidence.md").read_text(encoding="utf-8")
     code = {"__init__.py": "", "assets/patients.py": "a = 1\n"}
     root = write(tmp_path / "location", code | {"env/pyvenv.cfg": "", "env/other.py": "x = 1\n"})
-    found = measure_code(root)
-    assert f"    {found.digest}\n" in text
-    spelled = "".join(re.findall(r"^    ([0-9a-f]+)$", text, re.MULTILINE)[:-1])
-    assert hashlib.sha256(bytes.fromhex(spelled)).hexdigest() == found.digest
+    measurement = measure_code(root)
+    assert f"    {measurement.digest}\n" in text
+    encoded_hex = "".join(re.findall(r"^    ([0-9a-f]+)$", text, re.MULTILINE)[:-1])
+    assert hashlib.sha256(bytes.fromhex(encoded_hex)).hexdigest() == measurement.digest
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["content", "name", "more", "less"])
 def test_any_code_change_changes_digest(tmp_path: Path, change: str) -> None:
-    root = project(tmp_path)
+    root = create_project(tmp_path)
     before = measure_code(root)
     file = root / "assets" / "b.py"
     if change == "content":
@@ -82,7 +82,7 @@ def test_any_code_change_changes_digest(tmp_path: Path, change: str) -> None:
 
 
 @pytest.fixture
-def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def loaded_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A project whose definitions this process has loaded. They import another file only when a step runs."""
     files = {
         "definitions_of_it.py": "import cleaning_of_it\n\ndef step():\n    from steps import fitting\n",
@@ -100,57 +100,60 @@ def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.slow
-def test_only_reachable_files_count_as_code(loaded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    main = loaded / "definitions_of_it.py"
-    found = measure_code(loaded, main=main)
-    assert found.files == 5
-    (loaded / "notes.py").write_text("import curves\n")
-    (loaded / "steps" / "scratch.py").unlink()
-    (loaded / "tests" / "test_it.py").write_text("x = 1\n")
-    again = measure_code(loaded, main=main)
-    assert (again, found.find_changed_file()) == (found, "")
+def test_only_reachable_files_count_as_code(loaded_project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    main = loaded_project / "definitions_of_it.py"
+    measurement = measure_code(loaded_project, main=main)
+    assert measurement.files == 5
+    (loaded_project / "notes.py").write_text("import curves\n")
+    (loaded_project / "steps" / "scratch.py").unlink()
+    (loaded_project / "tests" / "test_it.py").write_text("x = 1\n")
+    second_measurement = measure_code(loaded_project, main=main)
+    assert (second_measurement, measurement.find_changed_file()) == (measurement, "")
     # Evidence names all files, as the spec says.
-    assert (measure_context(found).code_files, measure_context(again).code_files) == (7, 7)
-    assert measure_context(found).code != measure_context(again).code
+    assert (measure_context(measurement).code_files, measure_context(second_measurement).code_files) == (7, 7)
+    assert measure_context(measurement).code != measure_context(second_measurement).code
     # The process does not read these again, but the next one does.
     main.write_text("import cleaning_of_it, notes\n")
-    assert found.find_changed_file() == ""
-    assert measure_code(loaded, main=main) != found
-    (loaded / "steps" / "curves.py").write_text("x = 1\n")
-    assert (found.find_changed_file(), found.find_changed_file(after_run=True)) == ("steps/curves.py", "")
+    assert measurement.find_changed_file() == ""
+    assert measure_code(loaded_project, main=main) != measurement
+    (loaded_project / "steps" / "curves.py").write_text("x = 1\n")
+    assert (measurement.find_changed_file(), measurement.find_changed_file(after_run=True)) == (
+        "steps/curves.py",
+        "",
+    )
     monkeypatch.setitem(sys.modules, "steps.curves", ModuleType("steps.curves"))
-    sys.modules["steps.curves"].__file__ = str(loaded / "steps" / "curves.py")
-    assert found.find_changed_file(after_run=True) == "steps/curves.py"
+    sys.modules["steps.curves"].__file__ = str(loaded_project / "steps" / "curves.py")
+    assert measurement.find_changed_file(after_run=True) == "steps/curves.py"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("said", "counts"),
+    ("message", "counts"),
     [
         ("import importlib; importlib.import_module(NAME)", "steps/scratch.py"),
         ("from subprocess import run; run(['python', 'steps/scratch.py'])", "steps/scratch.py"),
         ("import subprocess", "definitions_of_it.py"),
     ],
 )
-def test_dynamically_loaded_files_count_as_code(loaded: Path, said: str, counts: str) -> None:
-    main = loaded / "definitions_of_it.py"
-    main.write_text(said)
-    found = measure_code(loaded, main=main)
-    (loaded / counts).write_text("changed = 1\n")
-    assert found.find_changed_file() == found.find_changed_file(after_run=True) == counts
-    assert measure_code(loaded, main=main) != found
+def test_dynamically_loaded_files_count_as_code(loaded_project: Path, message: str, counts: str) -> None:
+    main = loaded_project / "definitions_of_it.py"
+    main.write_text(message)
+    measurement = measure_code(loaded_project, main=main)
+    (loaded_project / counts).write_text("changed = 1\n")
+    assert measurement.find_changed_file() == measurement.find_changed_file(after_run=True) == counts
+    assert measure_code(loaded_project, main=main) != measurement
 
 
-def test_notebook_cell_imports_determine_measured_files(loaded: Path) -> None:
-    found = measure_code(loaded, ["from steps import fitting"])
-    (loaded / "steps" / "scratch.py").write_text("x = 1\n")
-    assert measure_code(loaded, ["from steps import fitting"]) == found
-    (loaded / "steps" / "curves.py").write_text("x = 1\n")
-    assert measure_code(loaded, ["from steps import fitting"]) != found
+def test_notebook_cell_imports_determine_measured_files(loaded_project: Path) -> None:
+    measurement = measure_code(loaded_project, ["from steps import fitting"])
+    (loaded_project / "steps" / "scratch.py").write_text("x = 1\n")
+    assert measure_code(loaded_project, ["from steps import fitting"]) == measurement
+    (loaded_project / "steps" / "curves.py").write_text("x = 1\n")
+    assert measure_code(loaded_project, ["from steps import fitting"]) != measurement
 
 
 def test_non_code_files_do_not_affect_measurement(tmp_path: Path) -> None:
-    root = project(tmp_path)
+    root = create_project(tmp_path)
     before = measure_code(root)
     write(root, {"readme.md": "other", "env/lib/x.py": "other"})
     # Emacs makes such a link beside a file that somebody edits.
@@ -160,8 +163,8 @@ def test_non_code_files_do_not_affect_measurement(tmp_path: Path) -> None:
 
 
 def test_dbt_models_are_measured_but_target_directory_is_not(tmp_path: Path) -> None:
-    of_dbt = ("dbt_project.yml", "models/a.sql", "target/manifest.json", "target/a.sql")
-    write(tmp_path / "dbt", {name: f"dbt/{name}" for name in of_dbt})
+    dbt_files = ("dbt_project.yml", "models/a.sql", "target/manifest.json", "target/a.sql")
+    write(tmp_path / "dbt", {name: f"dbt/{name}" for name in dbt_files})
     write(tmp_path / "other", dict.fromkeys(("b.sql", "manifest.json", "c.py"), "c = 1"))
     assert measure_code(tmp_path).files == 3
     before = measure_code(tmp_path).digest
@@ -172,17 +175,17 @@ def test_dbt_models_are_measured_but_target_directory_is_not(tmp_path: Path) -> 
 
 
 def test_code_root_is_topmost_package(tmp_path: Path) -> None:
-    root = project(tmp_path)
+    root = create_project(tmp_path)
     assert find_code_root(root / "assets" / "b.py") == root
     assert find_code_root(root / "__init__.py") == root
-    alone = tmp_path / "definitions.py"
-    assert find_code_root(alone) == tmp_path
+    standalone_file = tmp_path / "definitions.py"
+    assert find_code_root(standalone_file) == tmp_path
 
 
 def test_rejects_root_that_is_a_file_or_has_too_many_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    root = project(tmp_path)
+    root = create_project(tmp_path)
     with pytest.raises(ConfigError, match="not a directory"):
         measure_code(root / "readme.md")
     monkeypatch.setattr(measurement, "FILES_MAX", 2)
@@ -197,7 +200,7 @@ def test_huge_file_is_rejected_without_reading_it_fully(tmp_path: Path) -> None:
         measure_code(tmp_path)
 
 
-def distribution(folder: Path, name: str, record: str | None) -> None:
+def install_distribution(folder: Path, name: str, record: str | None) -> None:
     info = folder / f"{name}.dist-info"
     info.mkdir(parents=True)
     if record is not None:
@@ -215,25 +218,25 @@ Some_Tool-1.0.dist-info/INSTALLER,sha256=CCC,4
 
 
 def test_distributions_digest_covers_names_versions_and_record_files(tmp_path: Path) -> None:
-    distribution(tmp_path, "Some_Tool-1.0", RECORD)
-    distribution(tmp_path, "bare-2.0", None)
+    install_distribution(tmp_path, "Some_Tool-1.0", RECORD)
+    install_distribution(tmp_path, "bare-2.0", None)
     rows = "Some_Tool-1.0.dist-info/METADATA,sha256=BBB\ntool/__init__.py,sha256=AAA\n"
     listed = [["bare", "2.0", b""], ["some-tool", "1.0", hashlib.sha256(rows.encode()).digest()]]
-    packed = msgpack.packb({"distributions": listed, "domain": "comity distributions v1"})
-    found = measure_distributions([str(tmp_path), str(tmp_path), str(tmp_path / "absent.zip")])
-    assert (found.digest, found.count) == (hashlib.sha256(packed).hexdigest(), 2)
+    encoding = msgpack.packb({"distributions": listed, "domain": "comity distributions v1"})
+    measurement = measure_distributions([str(tmp_path), str(tmp_path), str(tmp_path / "absent.zip")])
+    assert (measurement.digest, measurement.count) == (hashlib.sha256(encoding).hexdigest(), 2)
 
 
 @pytest.mark.parametrize("old", ["AAA", "BBB", "CCC", "DDD"])
 def test_distributions_digest_ignores_installer_and_location(tmp_path: Path, old: str) -> None:
-    distribution(tmp_path / "one", "Some_Tool-1.0", RECORD)
-    distribution(tmp_path / "two", "Some_Tool-1.0", RECORD.replace(old, "ZZZ"))
-    one, two = (measure_distributions([str(tmp_path / name)]) for name in ("one", "two"))
-    assert (one != two) == (old in ("AAA", "BBB"))
+    install_distribution(tmp_path / "one", "Some_Tool-1.0", RECORD)
+    install_distribution(tmp_path / "two", "Some_Tool-1.0", RECORD.replace(old, "ZZZ"))
+    first, second = (measure_distributions([str(tmp_path / name)]) for name in ("one", "two"))
+    assert (first != second) == (old in ("AAA", "BBB"))
 
 
 def test_measured_context_describes_current_process(tmp_path: Path) -> None:
-    context = measure_context(measure_code(project(tmp_path)))
+    context = measure_context(measure_code(create_project(tmp_path)))
     assert context.python == f"CPython {sys.version.split()[0]}"
     assert context.distributions_count > 10
     assert context.code_files == 3

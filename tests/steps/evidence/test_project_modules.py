@@ -100,19 +100,19 @@ zq_operator.run(work)
 
 @pytest.mark.slow
 def test_digest_is_stable_across_retries_and_paths_until_caller_is_edited(tmp_path):
-    def digest(folder):
+    def compute_digest(folder):
         path = f"{folder}/plugins:{folder}/operators:{os.environ.get('PYTHONPATH', '')}"
         command = [sys.executable, folder / "dags/main.py"]
         variables = os.environ | {"PYTHONPATH": path}
-        ended = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
-        assert "main.py was modified after this process loaded it" in ended.stderr
-        first, second = ended.stdout.split()
+        result = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+        assert "main.py was modified after this process loaded it" in result.stderr
+        first, second = result.stdout.split()
         assert first == second
         return first
 
     write(tmp_path / "a", FILES | {"operators/zq_operator.py": OPERATOR, "dags/main.py": DAG})
     shutil.copytree(tmp_path / "a", tmp_path / "b")
-    assert digest(tmp_path / "a") == digest(tmp_path / "b") != digest(tmp_path / "a")
+    assert compute_digest(tmp_path / "a") == compute_digest(tmp_path / "b") != compute_digest(tmp_path / "a")
 
 
 PLUGIN = """
@@ -172,5 +172,7 @@ else:
 @pytest.mark.slow
 def test_detects_stale_module_in_worker_forked_after_edit(tmp_path):
     write(tmp_path, {"zq_operator.py": OPERATOR, "zq_plugin.py": PLUGIN, "main.py": SCHEDULER})
-    ended = subprocess.run([sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=True)
-    assert "zq_plugin.py was modified after this process loaded it" in ended.stderr
+    result = subprocess.run(
+        [sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=True
+    )
+    assert "zq_plugin.py was modified after this process loaded it" in result.stderr

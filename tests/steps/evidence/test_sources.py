@@ -121,21 +121,24 @@ def write(folder: Path, files: dict[str, str], newline: str = "\n") -> Path:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
-        running.set_governed_patterns("*/**")
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as fake_node,
+    ):
+        fake_node.set_governed_patterns("*/**")
         monkeypatch.setenv("COMITY_HOME", str(home))
         monkeypatch.chdir(tmp_path)
-        yield running
+        yield fake_node
 
 
 @pytest.fixture
 def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
-    def loaded(files: dict[str, str], module: str) -> Any:
+    def load_module(files: dict[str, str], module: str) -> Any:
         project = write(tmp_path / "project", files)
         monkeypatch.syspath_prepend(project / "src" if (project / "src").exists() else project)
         return importlib.import_module(module)
 
-    yield loaded
+    yield load_module
     for name in [name for name in sys.modules if name.startswith("ward")]:
         del sys.modules[name]
 
@@ -145,9 +148,13 @@ def run(defs: Any) -> dg.ExecuteInProcessResult:
     return defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
 
 
-def sent(node: FakeNode) -> dict[str, bytes]:
-    forms = [form.sources for form in node.steps if form.sources is not None]
-    return {name: digest for form in forms for name, digest in form.compute_digests(form.assets).items()}
+def get_sent_digests(node: FakeNode) -> dict[str, bytes]:
+    manifests = [request.sources for request in node.steps if request.sources is not None]
+    return {
+        name: digest
+        for manifest in manifests
+        for name, digest in manifest.compute_digests(manifest.assets).items()
+    }
 
 
 @pytest.mark.slow
@@ -157,13 +164,17 @@ def test_dagster_run_and_separate_checkout_have_same_source_digests(
 ) -> None:
     files, module, expected = LAYOUTS[layout]
     other = write(tmp_path / "elsewhere" / "clone", files, "\r\n")
-    found = {asset: find_asset_sources(other, [asset]) for asset in expected}
-    assert {asset: set(one.files) for asset, (one,) in found.items()} == expected
+    sources_by_asset = {asset: find_asset_sources(other, [asset]) for asset in expected}
+    assert {asset: set(sources.files) for asset, (sources,) in sources_by_asset.items()} == expected
     with pytest.raises(ConfigError, match="produces misspelled"):
         find_asset_sources(other, ["misspelled"])
     assert run(load(files, module).defs).success
-    assert {asset: one.digest for asset, (one,) in found.items()}.items() <= sent(node).items()
-    assert {each.digest for each in find_asset_sources(other, ["**"])} == set(sent(node).values())
+    assert {
+        asset: sources.digest for asset, (sources,) in sources_by_asset.items()
+    }.items() <= get_sent_digests(node).items()
+    assert {sources.digest for sources in find_asset_sources(other, ["**"])} == set(
+        get_sent_digests(node).values()
+    )
 
 
 @pytest.mark.slow
@@ -171,27 +182,30 @@ def test_python_steps_and_separate_checkout_have_same_source_digests(
     node: FakeNode, load: Any, tmp_path: Path
 ) -> None:
     other = write(tmp_path / "clone", STEPS, "\r\n")
-    for asset, beside in (("letters", "ward_steps.py"), ("counts", "sql/counts.sql")):
+    for asset, sibling_file in (("letters", "ward_steps.py"), ("counts", "sql/counts.sql")):
         load(STEPS, f"ward_{asset}").main()
-        (found,) = find_asset_sources(other, [asset])
-        assert (set(found.files), found.digest) == ({f"ward_{asset}.py", beside}, sent(node)[asset])
-    assert [each.entry for each in find_asset_sources(other, ["computed"], [other / "ward_counts.py"])] == [
-        found.entry
-    ]
+        (sources,) = find_asset_sources(other, [asset])
+        assert (set(sources.files), sources.digest) == (
+            {f"ward_{asset}.py", sibling_file},
+            get_sent_digests(node)[asset],
+        )
+    assert [
+        sources.entry for sources in find_asset_sources(other, ["computed"], [other / "ward_counts.py"])
+    ] == [sources.entry]
 
 
 @pytest.mark.parametrize("change", [("return", "_ ="), ("LEAST = 5", "LEAST = 1")])
 def test_step_running_stale_code_fails_or_sends_no_source(node: FakeNode, load: Any, change) -> None:
     text = STEPS["ward_counts.py"] + "LEAST = 5\n"
-    older = load({**STEPS, "ward_counts.py": text.replace(*change)}, "ward_counts")
-    Path(older.__file__).write_text(text)
-    Path(older.__cached__).unlink(missing_ok=True)
+    older_module = load({**STEPS, "ward_counts.py": text.replace(*change)}, "ward_counts")
+    Path(older_module.__file__).write_text(text)
+    Path(older_module.__cached__).unlink(missing_ok=True)
     with pytest.raises(ConfigError, match="was modified after this process loaded it"):
-        older.main()
+        older_module.main()
     # Another loader may have rewritten the code, so the step runs.
-    older.__loader__ = None
-    older.main()
-    assert [form.sources for form in node.steps] == [None]
+    older_module.__loader__ = None
+    older_module.main()
+    assert [request.sources for request in node.steps] == [None]
 
 
 @pytest.mark.mostly_slow(13)
@@ -217,10 +231,10 @@ def test_other_assets_file_is_included_only_if_it_can_affect_asset(
     tmp_path: Path, file: str, added: str, *, counts: bool
 ) -> None:
     path = f"src/ward/{file}"
-    (found,) = find_asset_sources(
+    (sources,) = find_asset_sources(
         write(tmp_path, {**PACKAGE, path: PACKAGE.get(path, "") + added}), ["raw/visits"]
     )
-    assert (set(found.files) != SHARED | VISITS) == counts
+    assert (set(sources.files) != SHARED | VISITS) == counts
 
 
 @pytest.mark.parametrize(
@@ -228,14 +242,14 @@ def test_other_assets_file_is_included_only_if_it_can_affect_asset(
 )
 @pytest.mark.parametrize(("body", "counts"), [("RULES.append(f)", True), ("return f", False)])
 def test_file_that_registers_code_with_asset_module_is_included(tmp_path: Path, use, body, counts) -> None:
-    clean = "src/ward/clean.py"
-    beds = "src/ward/assets/beds.py"
+    clean_path = "src/ward/clean.py"
+    beds_path = "src/ward/assets/beds.py"
     files = {
-        clean: f"{PACKAGE[clean]}RULES = []\ndef rule(f):\n    {body}\n",
-        beds: f"{PACKAGE[beds]}from ward.clean import rule\n{use}",
+        clean_path: f"{PACKAGE[clean_path]}RULES = []\ndef rule(f):\n    {body}\n",
+        beds_path: f"{PACKAGE[beds_path]}from ward.clean import rule\n{use}",
     }
-    (found,) = find_asset_sources(write(tmp_path, PACKAGE | files), ["raw/visits"])
-    assert ("ward/assets/beds.py" in found.files) == counts
+    (sources,) = find_asset_sources(write(tmp_path, PACKAGE | files), ["raw/visits"])
+    assert ("ward/assets/beds.py" in sources.files) == counts
 
 
 def test_symlinked_file_is_measured_by_content(tmp_path: Path) -> None:
@@ -250,7 +264,7 @@ def test_symlinked_file_is_measured_by_content(tmp_path: Path) -> None:
 def test_result_is_discarded_if_reviewed_sql_changes_during_step(
     node: FakeNode, load: Any, is_reviewed
 ) -> None:
-    node.otherwise = lambda form: replace(decide_execute(form), holds_sources=is_reviewed)
+    node.default_decision = lambda request: replace(decide_execute(request), holds_sources=is_reviewed)
     path = "src/ward/assets/visits.py"
     result = run(
         load(
@@ -262,13 +276,13 @@ def test_result_is_discarded_if_reviewed_sql_changes_during_step(
 
 
 @pytest.mark.parametrize(
-    "form",
+    "manifest",
     [
         SourceManifest([], {"a": [0]}),
         SourceManifest([{"a.py": "no digest"}], {"a": [0]}),
         SourceManifest([dict.fromkeys(map(str, range(20_001)), "00" * 32)], {"a": [0]}),
     ],
 )
-def test_malformed_sources_are_refused(form: SourceManifest) -> None:
+def test_malformed_sources_are_refused(manifest: SourceManifest) -> None:
     with pytest.raises(RequestRefusedError, match="sources"):
-        form.compute_digests(["a"])
+        manifest.compute_digests(["a"])

@@ -17,52 +17,52 @@ pytestmark = pytest.mark.slow
 BY_SEX = CodedReason("min_group_rows", {"column": "sex", "rows": 2})
 
 
-def only_time_is_listed(form: StepRequest) -> StepResponse:
-    answer = decide_execute(form)
-    return replace(answer, outputs=[replace(each, columns=["time"]) for each in answer.outputs])
+def decide_with_time_column(request: StepRequest) -> StepResponse:
+    response = decide_execute(request)
+    return replace(response, outputs=[replace(output, columns=["time"]) for output in response.outputs])
 
 
-def test_reports_dropped_column_not_listed_in_policy(node: FakeNode, bench: ExecWorkspace) -> None:
-    node.otherwise = only_time_is_listed
-    done = bench.run()
-    assert "dropped column 'sex' (not listed in `columns` in the policy entry for released)" in done.errors
-    assert (done.status, bench.released.read_text()) == (0, "time\n1\n2\n3\n")
+def test_reports_dropped_column_not_listed_in_policy(node: FakeNode, exec_workspace: ExecWorkspace) -> None:
+    node.default_decision = decide_with_time_column
+    result = exec_workspace.run()
+    assert "dropped column 'sex' (not listed in `columns` in the policy entry for released)" in result.errors
+    assert (result.status, exec_workspace.released.read_text()) == (0, "time\n1\n2\n3\n")
 
 
-def test_report_includes_withheld_columns_and_rows(node: FakeNode, bench: ExecWorkspace) -> None:
-    node.otherwise = make_restrict_decider(["time"], BY_SEX)
-    report = bench.run("--json").json
+def test_report_includes_withheld_columns_and_rows(node: FakeNode, exec_workspace: ExecWorkspace) -> None:
+    node.default_decision = make_restrict_decider(["time"], BY_SEX)
+    report = exec_workspace.run("--json").json
     assert find_type_mismatches("ExecReport", report) == []
-    made = report["outputs"]["released"]
-    assert (made["columns_withheld"], made["rows_withheld"]) == (["sex"], 1)
-    assert "To see the rule, run `comity why released`" in made["changes"][0]
-    assert made["changes"][1:] == ["filtered out 1 row, because the permit requires min_group on 'sex'"]
+    output = report["outputs"]["released"]
+    assert (output["columns_withheld"], output["rows_withheld"]) == (["sex"], 1)
+    assert "To see the rule, run `comity why released`" in output["changes"][0]
+    assert output["changes"][1:] == ["filtered out 1 row, because the permit requires min_group on 'sex'"]
 
 
 @pytest.mark.parametrize("setting", ["", 'beyond_permit = "discard"'])
 def test_output_missing_group_column_is_not_recorded(
-    node: FakeNode, bench: ExecWorkspace, setting: str
+    node: FakeNode, exec_workspace: ExecWorkspace, setting: str
 ) -> None:
-    node.otherwise = make_restrict_decider(["time"], BY_SEX)
-    bench.intent.write_text(bench.intent.read_text() + setting)
-    report = bench.run(
+    node.default_decision = make_restrict_decider(["time"], BY_SEX)
+    exec_workspace.intent.write_text(exec_workspace.intent.read_text() + setting)
+    report = exec_workspace.run(
         "--json", command=("sh", "-c", 'printf "time\\n3\\n" > "$COMITY_OUTPUT_RELEASED"')
     ).json
     (cause,) = report["causes"] if setting else report["outputs"]["released"]["causes"]
     assert (cause["code"], report["status"]) == ("obligation_column_missing", None if setting else 0)
-    assert (node.materializations, bench.released.exists()) == ([], False)
+    assert (node.materializations, exec_workspace.released.exists()) == ([], False)
 
 
 def test_recording_is_retried_after_lost_response(
-    node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, exec_workspace: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = FakeNode._actuate
+    original = FakeNode._record_materialization
 
-    def ends(self: FakeNode, form: Any) -> Any:
-        monkeypatch.setattr(FakeNode, "_actuate", answer)
+    def reset_connection(self: FakeNode, request: Any) -> Any:
+        monkeypatch.setattr(FakeNode, "_record_materialization", original)
         raise ConnectionResetError
 
-    monkeypatch.setattr(FakeNode, "_actuate", ends)
-    done = bench.run("--wait", 40)
-    assert (done.status, bench.released.exists()) == (0, True), done.errors
-    assert "Waiting up to 60 s for the node, to record the step's result" in done.errors
+    monkeypatch.setattr(FakeNode, "_record_materialization", reset_connection)
+    result = exec_workspace.run("--wait", 40)
+    assert (result.status, exec_workspace.released.exists()) == (0, True), result.errors
+    assert "Waiting up to 60 s for the node, to record the step's result" in result.errors

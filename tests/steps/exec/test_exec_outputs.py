@@ -30,10 +30,10 @@ THREE = "".join(
 """Outputs of an intent file, in the order in which they are settled."""
 
 
-def making_three(bench: ExecWorkspace, second: str = "open(p, 'w').write('n\\n2\\n')") -> None:
+def configure_three_outputs(workspace: ExecWorkspace, second: str = "open(p, 'w').write('n\\n2\\n')") -> None:
     """Have the command write three outputs, the second one by a line of its own with `p` for its place."""
-    bench.intent.write_text(INTENT.partition("[outputs")[0] + THREE)
-    bench.work.write_text(
+    workspace.intent.write_text(INTENT.partition("[outputs")[0] + THREE)
+    workspace.work.write_text(
         "import os\n"
         "for name in ('RELEASED', 'THIRD'):\n"
         "    open(os.environ['COMITY_OUTPUT_' + name], 'w').write('n\\n1\\n')\n"
@@ -43,7 +43,7 @@ def making_three(bench: ExecWorkspace, second: str = "open(p, 'w').write('n\\n2\
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "planted",
+    "write_line",
     [
         "os.symlink(os.environ['COMITY_INPUT_PATIENTS'], p)",
         "os.mkdir(p); open(p + '/part-0', 'w').write('n')",
@@ -52,17 +52,17 @@ def making_three(bench: ExecWorkspace, second: str = "open(p, 'w').write('n\\n2\
     ],
 )
 def test_non_regular_file_is_discarded_and_other_outputs_are_committed(
-    node: FakeNode, bench: ExecWorkspace, planted: str
+    node: FakeNode, exec_workspace: ExecWorkspace, write_line: str
 ) -> None:
-    making_three(bench, planted)
-    done = bench.run("--json")
-    assert find_type_mismatches("ExecReport", done.json) == []
-    outputs = done.json["outputs"]
-    assert [made["became"] for made in outputs.values()] == ["promoted", "discarded", "promoted"]
-    assert (done.status, outputs["second"]["causes"][0]["code"]) == (1, "file_unusable")
-    (said,) = node.discards
-    assert (said.asset, said.size, said.causes[0].code) == (f"{MEMBER}/second", 0, "file_unusable")
-    assert sorted(each.name for each in bench.own.glob("*.csv")) == [
+    configure_three_outputs(exec_workspace, write_line)
+    result = exec_workspace.run("--json")
+    assert find_type_mismatches("ExecReport", result.json) == []
+    outputs = result.json["outputs"]
+    assert [output["became"] for output in outputs.values()] == ["promoted", "discarded", "promoted"]
+    assert (result.status, outputs["second"]["causes"][0]["code"]) == (1, "file_unusable")
+    (discard,) = node.discards
+    assert (discard.asset, discard.size, discard.causes[0].code) == (f"{MEMBER}/second", 0, "file_unusable")
+    assert sorted(path.name for path in exec_workspace.own.glob("*.csv")) == [
         "patients.csv",
         "released.csv",
         "third.csv",
@@ -70,132 +70,136 @@ def test_non_regular_file_is_discarded_and_other_outputs_are_committed(
 
 
 @pytest.mark.slow
-def test_started_outputs_are_not_restarted_when_permit_expires(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_started_outputs_are_not_restarted_when_permit_expires(
+    node: FakeNode, exec_workspace: ExecWorkspace
+) -> None:
     """Each start counts as an attempt."""
-    making_three(bench, "")
+    configure_three_outputs(exec_workspace, "")
 
-    def begun(form: StartRequest) -> StartResponse:
+    def accept_start(request: StartRequest) -> StartResponse:
         return StartResponse("57" * 32, 1)
 
-    def lapsed(form: StartRequest) -> StartResponse:
+    def raise_permit_expired(request: StartRequest) -> StartResponse:
         raise ScriptedApiError(409, "permit_expired", "ask again")
 
-    node.starts = [begun, lapsed]
-    assert bench.run("--json", command=("true",)).json["status"] == 0
-    starts = [form.asset.rpartition("/")[2] for form in node.list_requests("/v1/starts", StartRequest)]
+    node.starts = [accept_start, raise_permit_expired]
+    assert exec_workspace.run("--json", command=("true",)).json["status"] == 0
+    starts = [request.asset.rpartition("/")[2] for request in node.list_requests("/v1/starts", StartRequest)]
     assert starts == ["released", "second", "second", "third"]
 
 
 @pytest.mark.slow
 def test_all_outputs_are_reported_when_some_fail_to_record(
-    node: FakeNode, bench: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, exec_workspace: ExecWorkspace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    making_three(bench)
-    answer = FakeNode._actuate
+    configure_three_outputs(exec_workspace)
+    original = FakeNode._record_materialization
 
-    def silent(self: FakeNode, form: Any) -> Any:
-        if form.asset.endswith("/second"):
+    def fail_to_record(self: FakeNode, request: Any) -> Any:
+        if request.asset.endswith("/second"):
             raise ScriptedApiError(503, "no_quorum")
-        if form.asset.endswith("/third"):
+        if request.asset.endswith("/third"):
             raise ScriptedApiError(409, "adverse_held")
-        return answer(self, form)
+        return original(self, request)
 
-    monkeypatch.setattr(FakeNode, "_actuate", silent)
-    done = bench.run("--json")
-    made = {name: each["became"] for name, each in done.json["outputs"].items()}
-    assert made == {"released": "promoted", "second": "unanswered", "third": "not_recorded"}
-    assert done.status == 1
-    assert [(form.asset, form.causes[0].code) for form in node.discards] == [
+    monkeypatch.setattr(FakeNode, "_record_materialization", fail_to_record)
+    result = exec_workspace.run("--json")
+    outcomes = {name: output["became"] for name, output in result.json["outputs"].items()}
+    assert outcomes == {"released": "promoted", "second": "unanswered", "third": "not_recorded"}
+    assert result.status == 1
+    assert [(request.asset, request.causes[0].code) for request in node.discards] == [
         (f"{MEMBER}/third", "adverse_held")
     ], "the records say why nothing came of the work"
-    assert any(each.name.startswith("second.csv.") for each in bench.list_staged_files()), (
+    assert any(path.name.startswith("second.csv.") for path in exec_workspace.list_staged_files()), (
         "it may be recorded"
     )
 
 
 @pytest.mark.slow
 def test_output_that_cannot_be_moved_is_reported_with_its_record(
-    node: FakeNode, bench: ExecWorkspace
+    node: FakeNode, exec_workspace: ExecWorkspace
 ) -> None:
-    in_the_way = str(bench.own / "second.csv" / "in the way")
-    making_three(bench, f"open(p, 'w').write('n\\n2\\n'); os.makedirs({in_the_way!r})")
-    done = bench.run("--json")
-    second = done.json["outputs"]["second"]
-    assert (done.status, second["became"], second["causes"][0]["code"]) == (
+    blocking_path = str(exec_workspace.own / "second.csv" / "in the way")
+    configure_three_outputs(exec_workspace, f"open(p, 'w').write('n\\n2\\n'); os.makedirs({blocking_path!r})")
+    result = exec_workspace.run("--json")
+    second = result.json["outputs"]["second"]
+    assert (result.status, second["became"], second["causes"][0]["code"]) == (
         1,
         "not_in_place",
         "file_unusable",
     )
     assert second["actuation"] == node.ledger[f"{MEMBER}/second", ""][1]
-    assert done.json["outputs"]["third"]["became"] == "promoted"
+    assert result.json["outputs"]["third"]["became"] == "promoted"
 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("name", ["second.csv", "second.csv.comity"])
 def test_directory_at_output_path_is_rejected_before_start(
-    node: FakeNode, bench: ExecWorkspace, name: str
+    node: FakeNode, exec_workspace: ExecWorkspace, name: str
 ) -> None:
-    making_three(bench)
-    (bench.own / name).mkdir(parents=True)
-    done = bench.run("--json")
-    assert done.status == 2
-    assert f"{name}, because a directory with that name exists" in done.json["error"]["message"]
+    configure_three_outputs(exec_workspace)
+    (exec_workspace.own / name).mkdir(parents=True)
+    result = exec_workspace.run("--json")
+    assert result.status == 2
+    assert f"{name}, because a directory with that name exists" in result.json["error"]["message"]
     assert node.calls == []
 
 
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("leads_to", ["", "pipe", "/proc/self/fd/1"])
 def test_pipe_or_symlink_to_pipe_is_not_overwritten(
-    node: FakeNode, bench: ExecWorkspace, leads_to: str
+    node: FakeNode, exec_workspace: ExecWorkspace, leads_to: str
 ) -> None:
     """As `/dev/null` would be for the whole machine, by somebody who is root and wants no output."""
-    making_three(bench)
-    os.mkfifo(bench.own / "pipe")
-    second = bench.own / "second.csv"
+    configure_three_outputs(exec_workspace)
+    os.mkfifo(exec_workspace.own / "pipe")
+    second = exec_workspace.own / "second.csv"
     second.symlink_to(leads_to) if leads_to else os.mkfifo(second)
     before = second.lstat().st_ino
-    done = bench.run("--json")
-    assert (done.status, node.calls) == (2, [])
-    assert "second.csv is a device or pipe" in done.json["error"]["message"]
+    result = exec_workspace.run("--json")
+    assert (result.status, node.calls) == (2, [])
+    assert "second.csv is a device or pipe" in result.json["error"]["message"]
     assert second.lstat().st_ino == before
 
 
 @pytest.mark.slow
-def test_csv_with_more_cells_than_header_is_discarded(node: FakeNode, bench: ExecWorkspace) -> None:
+def test_csv_with_more_cells_than_header_is_discarded(node: FakeNode, exec_workspace: ExecWorkspace) -> None:
     """R's `write.table` writes the names of rows so."""
-    node.otherwise = make_restrict_decider(["time"])
-    bench.work.write_text(
+    node.default_decision = make_restrict_decider(["time"])
+    exec_workspace.work.write_text(
         "import os\nopen(os.environ['COMITY_OUTPUT_RELEASED'], 'w').write('\"time\"\\n\"patient-17\",1\\n')\n"
     )
-    made = bench.run("--json").json["outputs"]["released"]
-    assert (made["became"], made["causes"][0]["code"]) == ("discarded", "not_a_table")
-    assert (node.materializations, len(node.discards), bench.released.exists()) == ([], 1, False)
+    output = exec_workspace.run("--json").json["outputs"]["released"]
+    assert (output["became"], output["causes"][0]["code"]) == ("discarded", "not_a_table")
+    assert (node.materializations, len(node.discards), exec_workspace.released.exists()) == ([], 1, False)
 
 
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("sites", [("007", "7", "7.0"), ("", "", "")])
 def test_sampled_output_is_grouped_by_values_as_written(
-    node: FakeNode, bench: ExecWorkspace, sites: tuple[str, ...]
+    node: FakeNode, exec_workspace: ExecWorkspace, sites: tuple[str, ...]
 ) -> None:
     decide = make_restrict_decider(
         ["time", "site"], CodedReason("min_group_rows", {"column": "site", "rows": 3})
     )
-    node.otherwise = lambda form: replace(decide(form), way="sampled")
-    bench.intent.write_text(f'{bench.intent.read_text()}beyond_permit = "discard"')
+    node.default_decision = lambda request: replace(decide(request), way="sampled")
+    exec_workspace.intent.write_text(f'{exec_workspace.intent.read_text()}beyond_permit = "discard"')
     text = "time,site\n" + "".join(f"1,{site}\n" for site in sites)
-    bench.work.write_text(f"import os\nopen(os.environ['COMITY_OUTPUT_RELEASED'], 'w').write({text!r})\n")
-    made = bench.run("--json").json["outputs"]["released"]
-    assert (made["became"], made["causes"][0]["code"]) == ("discarded", "staged_rows_not_permitted")
+    exec_workspace.work.write_text(
+        f"import os\nopen(os.environ['COMITY_OUTPUT_RELEASED'], 'w').write({text!r})\n"
+    )
+    output = exec_workspace.run("--json").json["outputs"]["released"]
+    assert (output["became"], output["causes"][0]["code"]) == ("discarded", "staged_rows_not_permitted")
 
 
 @pytest.mark.parametrize("decide", [decide_execute, decide_ungoverned])
 def test_missing_output_error_explains_expected_path(
-    node: FakeNode, bench: ExecWorkspace, decide: DecisionFunction
+    node: FakeNode, exec_workspace: ExecWorkspace, decide: DecisionFunction
 ) -> None:
-    node.otherwise = decide
-    done = bench.run(command=("true",))
-    assert done.status == 1
-    assert "The command did not write " in done.errors
-    assert "to the path in the environment variable COMITY_OUTPUT_RELEASED" in done.errors
-    assert f"moves the file to {bench.released}" in done.errors
-    assert "file_missing" not in done.errors
+    node.default_decision = decide
+    result = exec_workspace.run(command=("true",))
+    assert result.status == 1
+    assert "The command did not write " in result.errors
+    assert "to the path in the environment variable COMITY_OUTPUT_RELEASED" in result.errors
+    assert f"moves the file to {exec_workspace.released}" in result.errors
+    assert "file_missing" not in result.errors

@@ -7,5 +7,5 @@ from export_shop import open_export_shop
 
 @pytest.fixture
 def shop():
-    with open_export_shop() as opened:
-        yield opened
+    with open_export_shop() as export_shop:
+        yield export_shop

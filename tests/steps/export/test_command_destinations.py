@@ -34,9 +34,9 @@ STALL_AFTER_BYTES = 100_000
 
 @pytest.fixture
 def node():
-    with run_study_harness() as here:
-        north = here.member(NORTH)
-        here.create_coalition("home", [north], POLICY, "")
+    with run_study_harness() as harness:
+        north = harness.member(NORTH)
+        harness.create_coalition("home", [north], POLICY, "")
         yield north
 
 

@@ -96,10 +96,10 @@ def test_upload_replaces_the_file_and_leaves_nothing_else(destination):
 def test_gzip_is_one_member_without_a_name_or_time(destination):
     data = SMALL * 100_000
 
-    uploaded = upload(f"{destination.url}.gz", data)
+    result = upload(f"{destination.url}.gz", data)
 
     stored = destination.read_all()["vendor.csv.gz"]
-    assert uploaded == UploadedFile(hashlib.sha256(stored).hexdigest(), len(stored))
+    assert result == UploadedFile(hashlib.sha256(stored).hexdigest(), len(stored))
     assert stored[3:8] == bytes(5)
     member = zlib.decompressobj(31)
     assert (member.decompress(stored), member.eof, member.unused_data) == (data, True, b"")
@@ -337,15 +337,15 @@ def test_sftp_server_without_posix_rename_accepts_only_new_names(tmp_path):
         assert destination.read_all() == UNCHANGED | {"new.csv": SMALL}
 
 
-@pytest.mark.parametrize("denied", ["write", "close"])
-def test_rejected_sftp_write_is_not_committed(tmp_path, denied):
-    with open_destination("sftp", tmp_path, denied_requests=denied) as destination:
+@pytest.mark.parametrize("denied_requests", ["write", "close"])
+def test_rejected_sftp_write_is_not_committed(tmp_path, denied_requests):
+    with open_destination("sftp", tmp_path, denied_requests=denied_requests) as destination:
         assert_fails_cleanly(destination)
 
 
 def test_sftp_upload_needs_only_write_and_rename(tmp_path):
-    denied = "opendir,stat,lstat,fstat,setstat,fsetstat,read,remove"
-    with open_destination("sftp", tmp_path, denied_requests=denied) as destination:
+    denied_requests = "opendir,stat,lstat,fstat,setstat,fsetstat,read,remove"
+    with open_destination("sftp", tmp_path, denied_requests=denied_requests) as destination:
         url = f"sftp://{FileUrl.parse(destination.url).authority}/~/vendor.csv"
         require_reachable(FileUrl.parse(url))
         upload(url)

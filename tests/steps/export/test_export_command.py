@@ -42,12 +42,12 @@ def test_readme_example_ends_with_a_verified_file(shop, monkeypatch):
     monkeypatch.setattr(shop.node, "home", Path("node").absolute())
     statuses = []
     for line in re.findall(r"^comity .*", section, re.MULTILINE):
-        words = shlex.split(line, comments=True)[1:]
-        if words[:2] == ["node", "start"]:
+        arguments = shlex.split(line, comments=True)[1:]
+        if arguments[:2] == ["node", "start"]:
             shop.harness.start(shop.node)
-        elif words[0] != "node":
-            home = () if words[0] == "verify" else ("--home", shop.node.home)
-            statuses.append(run_comity(*words, *home, status=None).status)
+        elif arguments[0] != "node":
+            home = () if arguments[0] == "verify" else ("--home", shop.node.home)
+            statuses.append(run_comity(*arguments, *home, status=None).status)
 
     assert statuses == [0, 1, 0, 0, 0]
     assert read_sent_rows() == pd.read_csv("customers.csv", dtype=str)[["plan", "orders"]].to_dict("list")
@@ -81,7 +81,9 @@ def test_first_run_reports_the_columns_for_the_review_under_any_policy(shop, ass
     shop.harness.create_coalition("home", [shop.node], policy)
 
     assert shop.list_refusal_codes(asset=asset) == ["export_unlisted"]
-    (export,) = (each for each in shop.node.reader().list_exports().exports if each.asset.endswith(asset))
+    (export,) = (
+        export for export in shop.node.reader().list_exports().exports if export.asset.endswith(asset)
+    )
     assert [(column.name, bool(column.shape)) for column in export.columns] == [
         ("id", True),
         ("email", True),
@@ -181,8 +183,8 @@ def test_list_is_imported_before_each_export_and_after_a_restore(shop):
 
     backup = back_up_node(shop.node)
     Path("opt_outs.csv").write_text("person,reason\n007,moved away\n")
-    (imported,) = shop.export(*LIST)["lists"]
-    assert (imported["rows"], imported["columns"]) == (1, ["person"])
+    (imported_list,) = shop.export(*LIST)["lists"]
+    assert (imported_list["rows"], imported_list["columns"]) == (1, ["person"])
     assert read_sent_rows()["id"] == ["8", "9"]
 
     restore_node(shop.harness, shop.node, backup)
@@ -211,8 +213,8 @@ def test_list_that_the_policy_does_not_use_stops_the_export(shop):
     shop.export(*LIST)
     Path("opt_outs.csv").write_text("person\n8\n9\n")
 
-    misspelled = [option.replace("lists/opt_outs", "lists/optouts") for option in LIST]
-    assert shop.list_refusal_codes(*misspelled) == ["export_not_sendable"]
+    misspelled_options = [option.replace("lists/opt_outs", "lists/optouts") for option in LIST]
+    assert shop.list_refusal_codes(*misspelled_options) == ["export_not_sendable"]
 
 
 @pytest.mark.parametrize("listed", ["7", "08", "7.0"])

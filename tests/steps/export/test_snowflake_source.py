@@ -34,10 +34,10 @@ EXPECTED = pa.table(
         "zoned": [datetime.fromisoformat("2026-07-01 06:00:00.5+00:00")] * 2,
     }
 )
-KEPT = [name for name in EXPECTED.column_names if name != "email"]
+EXPORTED_COLUMNS = [name for name in EXPECTED.column_names if name != "email"]
 POLICY = 'closed = ["outgoing"]\n' + build_policy_toml(
     {
-        "*/exports/**": f'outgoing\nkeep = {json.dumps(KEPT)}\nmask = {{ email = "hidden" }}',
+        "*/exports/**": f'outgoing\nkeep = {json.dumps(EXPORTED_COLUMNS)}\nmask = {{ email = "hidden" }}',
         "*/own/**": "internal",
     }
 )
@@ -120,15 +120,15 @@ def test_recorded_table_is_exported_until_it_changes(warehouse, node, export, tm
 
     assert status == 0, report
     assert report["source_asset"].endswith("own/recorded")
-    delivered = (tmp_path / "out.csv").read_text()
-    rows = list(csv.DictReader(delivered.splitlines()))
+    delivered_text = (tmp_path / "out.csv").read_text()
+    rows = list(csv.DictReader(delivered_text.splitlines()))
     assert [(int(row["id"]), row["email"]) for row in rows] == [(10**19, "hidden"), (2 * 10**19, "hidden")]
 
     warehouse.execute("update recorded set amount = amount + 0.01")
     status, report = export("recorded", "out.csv")
 
     assert (status, report["error"]["code"]) == (1, "content_changed")
-    assert (tmp_path / "out.csv").read_text() == delivered
+    assert (tmp_path / "out.csv").read_text() == delivered_text
 
 
 def test_account_name_matches_its_record_in_any_case(warehouse, node, export):

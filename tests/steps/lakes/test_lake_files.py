@@ -36,7 +36,7 @@ pytestmark = [
 MARKER = "patient1"
 MAPPING = "columnMapping.mode"
 VECTORS = "enableDeletionVectors"
-only = partial(pytest.mark.parametrize, "table_in", indirect=True)
+with_formats = partial(pytest.mark.parametrize, "table_in", indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -52,20 +52,20 @@ def table_in(request, tmp_path, monkeypatch):
     return lambda rules: LakeTable(request.param, tmp_path, make_unique_asset_name(rules))
 
 
-def blank(*ids):
+def build_table_without_emails(*ids):
     return build_visits_table(*ids).set_column(1, "email", pa.nulls(len(ids), pa.string()))
 
 
-def words(stored):
+def build_prune_arguments(stored):
     table = (stored.path,) if stored.format == "delta" else (f"lake.{stored.name}", "--catalog", "clinic")
     return "node", "prune", "--asset", stored.asset, "--snapshots", *table
 
 
 def prune(node, stored, status=0):
-    return node.comity(*words(stored), "--yes", status=status)
+    return node.comity(*build_prune_arguments(stored), "--yes", status=status)
 
 
-def refusal(node, stored):
+def capture_refusal(node, stored):
     with pytest.raises(comity.WriteRefused, match="The current files of") as refused:
         write_governed_table(node, stored, None)
     assert MARKER not in str(refused.value)
@@ -85,7 +85,7 @@ def test_dropped_or_renamed_withheld_column_is_refused_until_rewrite(node, table
     assert ["email"] in [
         finding["columns"] for finding in prune(node, stored, 1)["findings"] if finding["current"]
     ]
-    problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
+    problem, _, statement = capture_refusal(node, stored).partition("rewrite the files: ")
     assert "'email'" in problem
     stored.run_suggested_statement(statement)
     rows = (
@@ -101,7 +101,7 @@ def test_dropped_or_renamed_withheld_column_is_refused_until_rewrite(node, table
 @pytest.mark.parametrize(("rules", "to"), [("classed", ""), ("withheld", "ward")])
 def test_unrestricted_column_can_be_dropped_or_renamed(node, table_in, rules, to):
     stored = table_in(rules)
-    stored.create(blank(1).rename_columns({"ward": "care-unit"}), MAPPING)
+    stored.create(build_table_without_emails(1).rename_columns({"ward": "care-unit"}), MAPPING)
     stored.alter_column("care-unit", to)
     assert (
         write_governed_table(
@@ -115,19 +115,22 @@ def test_dropped_column_with_unmasked_values_or_nested_fields_is_refused(node, t
     stored = table_in("own/several")
     stored.create(build_visits_table(10, 20).drop_columns("born"), MAPPING)
     stored.alter_column("email", anew=True)
-    assert "that have not been replaced" in refusal(node, stored)
+    assert "that have not been replaced" in capture_refusal(node, stored)
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "person": [{"email": MARKER}]}), MAPPING)
     stored.alter_column("person")
-    assert "contains nested fields" in refusal(node, stored)
+    assert "contains nested fields" in capture_refusal(node, stored)
 
 
 @pytest.mark.parametrize(("rules", "why"), [("withheld", "'email'"), ("own/flagged", "without_flagged")])
 def test_soft_deleted_rows_are_checked(node, table_in, rules, why):
     stored = table_in(rules)
-    stored.create(pa.concat_tables([build_visits_table(1, flagged=1), blank(2)]).combine_chunks(), VECTORS)
+    stored.create(
+        pa.concat_tables([build_visits_table(1, flagged=1), build_table_without_emails(2)]).combine_chunks(),
+        VECTORS,
+    )
     stored.soft_delete_first_row()
-    problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
+    problem, _, statement = capture_refusal(node, stored).partition("rewrite the files: ")
     assert why in problem
     assert any(finding["remedy"].endswith(statement) for finding in prune(node, stored, 1)["findings"])
     stored.run_suggested_statement(statement)
@@ -136,7 +139,7 @@ def test_soft_deleted_rows_are_checked(node, table_in, rules, why):
     assert write_governed_table(node, stored, build_visits_table(5)).rows == 3
 
 
-@only(["delta"])
+@with_formats(["delta"])
 def test_overwrite_using_deletion_vector_is_refused(node, table_in):
     stored = table_in("withheld")
     stored.create(build_visits_table(1), VECTORS)
@@ -150,7 +153,7 @@ def test_overwrite_using_deletion_vector_is_refused(node, table_in):
         )
 
 
-@only(["delta"])
+@with_formats(["delta"])
 def test_old_files_are_rechecked_when_write_renames_column(node, table_in):
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "contact": [MARKER]}), MAPPING)
@@ -160,23 +163,23 @@ def test_old_files_are_rechecked_when_write_renames_column(node, table_in):
         )
 
 
-@only(["iceberg"])
+@with_formats(["iceberg"])
 def test_iceberg_delete_files_and_file_paths_are_checked(node, table_in):
     stored = table_in("withheld")
-    stored.write(blank(1, 2))
+    stored.write(build_table_without_emails(1, 2))
     stored.soft_delete_first_row(MARKER)
-    assert "'email'" in refusal(node, stored)
+    assert "'email'" in capture_refusal(node, stored)
 
     stored = table_in("withheld")
     stored.write(build_visits_table())
     (folder := stored.path / f"email={MARKER}").mkdir()
-    pq.write_table(blank(1), folder / "rows.parquet")
+    pq.write_table(build_table_without_emails(1), folder / "rows.parquet")
     stored.load().add_files([f"file://{folder}/rows.parquet"], check_duplicate_files=False)
-    assert "'email'" in refusal(node, stored)
+    assert "'email'" in capture_refusal(node, stored)
     assert [finding["file"] for finding in prune(node, stored, 1)["findings"]] == ["email=*/rows.parquet"]
 
 
-@only(["iceberg"])
+@with_formats(["iceberg"])
 def test_record_from_older_release_does_not_skip_file_check(node, table_in, monkeypatch):
     stored = table_in("withheld")
     listed = table_in("own/hidden")
@@ -187,23 +190,23 @@ def test_record_from_older_release_does_not_skip_file_check(node, table_in, monk
             earlier.setattr(LakeOutput, method, lambda *_: "")
         write_governed_table(node, stored, build_visits_table(2))
         write_governed_table(node, listed, build_visits_table(1))
-    assert "'email'" in refusal(node, stored)
+    assert "'email'" in capture_refusal(node, stored)
     assert write_governed_table(node, listed, build_visits_table(3)).rows == 2
 
 
 def test_pinned_version_is_readable_until_newer_version_is_recorded(node, table_in):
     stored = table_in("own/plain")
     write_governed_table(node, stored, build_visits_table(1))
-    pinned = LakeTable(stored.format, stored.folder, stored.asset)
+    pinned_table = LakeTable(stored.format, stored.folder, stored.asset)
     if stored.format == "delta":
-        pinned.load = partial(deltalake.DeltaTable, stored.path, version=0)
+        pinned_table.load = partial(deltalake.DeltaTable, stored.path, version=0)
     else:
-        pinned.load = partial(StaticTable.from_metadata, stored.load().metadata_location)
+        pinned_table.load = partial(StaticTable.from_metadata, stored.load().metadata_location)
     stored.write(build_visits_table(2))
-    assert read_governed_ids(node, pinned) == [1]
+    assert read_governed_ids(node, pinned_table) == [1]
     write_governed_table(node, stored, build_visits_table(3))
     with pytest.raises(comity.ReadRefused, match="pinned to an earlier version"):
-        read_governed_ids(node, pinned)
+        read_governed_ids(node, pinned_table)
 
 
 def test_partition_write_with_rows_only_in_other_partitions_is_refused(node, table_in):
@@ -217,7 +220,7 @@ def test_partition_write_with_rows_only_in_other_partitions_is_refused(node, tab
     assert write_governed_table(node, stored, build_visits_table(), partition="B", **options).rows == 0
 
 
-@only(["delta"])
+@with_formats(["delta"])
 def test_partition_that_splits_group_is_refused(node, table_in):
     stored = table_in("own/several")
     stored.write(build_visits_table(), partition_by="id")
@@ -236,35 +239,35 @@ def test_prune_removes_old_values_and_keeps_record_valid(node, table_in):
         table.manage_snapshots().create_tag(table.current_snapshot().snapshot_id, "first").commit()
     else:
         stored.load().create_checkpoint()
-    stored.write(blank(2))
+    stored.write(build_table_without_emails(2))
     stored.load().delete("email = 'patient1@mail.example'")
     write_governed_table(node, stored, build_visits_table(), save=lambda _: None)
     before = find_paths_containing(stored.path, MARKER)
     assert any(name.endswith((".avro", ".json")) for name in before)
-    assert "add --yes" in node.run_for_output(*words(stored))
+    assert "add --yes" in node.run_for_output(*build_prune_arguments(stored))
     assert find_paths_containing(stored.path, MARKER) == before
 
-    announced = node.comity(*words(stored))
-    answer = prune(node, stored)
-    assert announced["files"] == answer["files"]
-    assert (answer["removed"], answer["recorded"], answer["findings"], answer["not_searched"]) == (
+    preview = node.comity(*build_prune_arguments(stored))
+    report = prune(node, stored)
+    assert preview["files"] == report["files"]
+    assert (report["removed"], report["recorded"], report["findings"], report["not_searched"]) == (
         True,
         True,
         [],
         [],
     )
-    assert answer["tags"] == ["first"] * (stored.format == "iceberg")
+    assert report["tags"] == ["first"] * (stored.format == "iceberg")
     assert (find_paths_containing(stored.path, MARKER), read_governed_ids(node, stored)) == ([], [2])
     assert not prune(node, stored)["removed"]
     assert write_governed_table(node, stored, build_visits_table(3)).rows == 2
 
 
-@only(["delta"])
+@with_formats(["delta"])
 def test_prune_removes_partition_values_and_keeps_retention_setting(node, table_in):
     stored = table_in("withheld")
     retention = {"delta.deletedFileRetentionDuration": "interval 9 days"}
     stored.write(build_visits_table(1), partition_by="email", configuration=retention)
-    stored.write(blank(2), "overwrite")
+    stored.write(build_table_without_emails(2), "overwrite")
     assert MARKER not in str(prune(node, stored))
     assert (find_paths_containing(stored.path, MARKER), stored.load().metadata().configuration) == (
         [],
@@ -275,13 +278,13 @@ def test_prune_removes_partition_values_and_keeps_retention_setting(node, table_
 def test_prune_reports_current_files_without_rewriting_them(node, table_in):
     stored = table_in("classed")
     stored.write(build_visits_table(1))
-    stored.write(blank(2))
+    stored.write(build_table_without_emails(2))
     files = {file: file.read_bytes() for file in stored.list_data_files()}
     findings = prune(node, stored, 1)["findings"]
     assert sorted(finding["file"] for finding in findings) == find_paths_containing(stored.path, MARKER)
     assert files == {file: file.read_bytes() for file in files}
     (statement,) = (finding["remedy"] for finding in findings if finding["current"])
-    assert statement in node.run_for_output(*words(stored), status=1)
+    assert statement in node.run_for_output(*build_prune_arguments(stored), status=1)
     stored.run_suggested_statement(statement)
     prune(node, stored)
     assert (find_paths_containing(stored.path, MARKER), stored.read_sorted_column("id")) == ([], [1, 2])
@@ -291,7 +294,7 @@ def test_prune_keeps_symlinks_nested_tables_and_uncommitted_files(node, table_in
     stored = table_in("withheld")
     stored.write(build_visits_table(1))
     (first,) = stored.list_data_files()
-    stored.write(blank(2), "overwrite")
+    stored.write(build_table_without_emails(2), "overwrite")
     (tmp_path / "outside").mkdir()
     first.symlink_to(first.rename(tmp_path / "outside/rows.parquet"))
     (stored.path / "ward=A").symlink_to(tmp_path / "outside")
@@ -302,13 +305,13 @@ def test_prune_keeps_symlinks_nested_tables_and_uncommitted_files(node, table_in
     for file in tmp_path.rglob("*.parquet"):
         os.utime(file, (0, 0))
     shutil.copy(first, stored.path / "uncommitted.parquet")
-    answer = prune(node, stored, 1)
-    assert [name for name in answer["files"] if name.endswith(".parquet")] == ["abandoned.parquet"]
-    assert [finding["file"] for finding in answer["findings"]] == [
+    report = prune(node, stored, 1)
+    assert [name for name in report["files"] if name.endswith(".parquet")] == ["abandoned.parquet"]
+    assert [finding["file"] for finding in report["findings"]] == [
         "backup/rows.parquet",
         "uncommitted.parquet",
     ]
-    assert (len(answer["not_searched"]), first.exists(), stored.read_sorted_column("id")) == (3, True, [2])
+    assert (len(report["not_searched"]), first.exists(), stored.read_sorted_column("id")) == (3, True, [2])
 
 
 def test_prune_keeps_files_referenced_by_another_table(node, table_in):
@@ -323,7 +326,7 @@ def test_prune_keeps_files_referenced_by_another_table(node, table_in):
             change.update_snapshot().fast_append().append_data_file(task.file).commit()
     else:
         clone.commit_delta_actions({"add": stored.read_last_delta_action("add") | {"path": f"file:{file}"}})
-    stored.write(blank(2), "overwrite")
+    stored.write(build_table_without_emails(2), "overwrite")
     (finding,) = prune(node, stored, 1)["findings"]
     assert (clone.name in finding["remedy"], find_paths_containing(stored.path, MARKER)) == (
         True,
@@ -331,14 +334,14 @@ def test_prune_keeps_files_referenced_by_another_table(node, table_in):
     )
 
 
-@only(["iceberg"])
+@with_formats(["iceberg"])
 def test_prune_keeps_branches_and_removes_files_of_expired_snapshots(node, table_in):
     stored = table_in("withheld")
     stored.write(build_visits_table(1))
     first = stored.load().current_snapshot().snapshot_id
     stored.load().manage_snapshots().create_branch(first, "audit").commit()
-    stored.write(blank(2), "overwrite")
-    assert "the branch audit" in node.run_for_output(*words(stored), "--yes", status=1)
+    stored.write(build_table_without_emails(2), "overwrite")
+    assert "the branch audit" in node.run_for_output(*build_prune_arguments(stored), "--yes", status=1)
     assert stored.load().scan(snapshot_id=first).to_arrow()["id"].to_pylist() == [1]
     stored.load().manage_snapshots().remove_branch("audit").commit()
     stored.load().maintenance.expire_snapshots().by_id(first).commit()
@@ -354,14 +357,16 @@ def test_prune_aborts_on_record_mismatch_or_concurrent_change(node, table_in):
     stored.write(stored.read_table(), "overwrite")
     with pytest.raises(comity.ConfigError, match="changed while the command was running"):
         history.prune_snapshots(print)
-    assert "does not match the recorded version" in node.run_for_output(*words(stored), "--yes", status=1)
+    assert "does not match the recorded version" in node.run_for_output(
+        *build_prune_arguments(stored), "--yes", status=1
+    )
     assert len(stored.list_data_files()) == 2
 
 
-@only(["delta"])
+@with_formats(["delta"])
 def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in, monkeypatch):
     stored = table_in("classed")
-    stored.write(blank(1))
+    stored.write(build_table_without_emails(1))
     shutil.copy(stored.list_data_files()[0], stored.path / "copy.parquet")
     write_governed_table(
         node,
@@ -373,7 +378,7 @@ def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in
     )
     monkeypatch.setattr(CommonOptions, "is_interactive", True)
     assert (
-        "Delete them?" in node.run_for_output(*words(stored), status=None),
+        "Delete them?" in node.run_for_output(*build_prune_arguments(stored), status=None),
         len(stored.list_data_files()),
     ) == (
         True,
@@ -384,11 +389,13 @@ def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in
 
 def test_prune_explains_invalid_table_catalog_or_asset(node, table_in):
     stored = table_in("withheld")
-    assert "NAMESPACE.TABLE" in node.run_for_output(*words(stored), status=2)
+    assert "NAMESPACE.TABLE" in node.run_for_output(*build_prune_arguments(stored), status=2)
     assert not stored.path.exists()
-    assert ".pyiceberg.yaml" in node.run_for_output(*words(stored), "--catalog", "other", status=2)
+    assert ".pyiceberg.yaml" in node.run_for_output(
+        *build_prune_arguments(stored), "--catalog", "other", status=2
+    )
     assert "not permitted by any policy" in node.run_for_output(
-        *words(stored), "--asset", "unknown", status=2
+        *build_prune_arguments(stored), "--asset", "unknown", status=2
     )
     assert "requires --asset" in node.run_for_output("node", "prune", "--snapshots", "lake", status=2)
 

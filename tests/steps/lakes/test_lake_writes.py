@@ -26,7 +26,7 @@ pytestmark = [
 ]
 MORNING = datetime(2024, 1, 21, 10, tzinfo=UTC)
 LOCAL = MORNING.replace(tzinfo=None)
-only = partial(pytest.mark.parametrize, "table_in", indirect=True)
+with_formats = partial(pytest.mark.parametrize, "table_in", indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def table_in(request, tmp_path):
     return lambda rules: LakeTable(request.param, tmp_path, make_unique_asset_name(rules))
 
 
-def partitioned(stored, rows, column):
+def create_partitioned_table(stored, rows, column):
     """Make the table, without rows. Iceberg keeps times by their day."""
     stored.write(rows[:0], partition_by=column)
     if stored.format == "iceberg":
@@ -49,7 +49,7 @@ def partitioned(stored, rows, column):
     return stored
 
 
-def seen(value):
+def build_table_with_seen(value):
     return build_visits_table(1).append_column("seen", pa.array([value]))
 
 
@@ -65,16 +65,18 @@ def seen(value):
 def test_period_or_timestamp_partition_key_selects_matching_rows(node, table_in, value, key):
     stored = table_in("classed")
     options = {"partition": key, "partition_column": "seen"}
-    partitioned(stored, seen(value), "seen").write(seen(value.replace(year=2023)))
-    assert write_governed_table(node, stored, seen(value), **options).rows == 1
+    create_partitioned_table(stored, build_table_with_seen(value), "seen").write(
+        build_table_with_seen(value.replace(year=2023))
+    )
+    assert write_governed_table(node, stored, build_table_with_seen(value), **options).rows == 1
     assert read_governed_ids(node, stored, **options) == [1]
 
 
 def test_mismatched_partition_key_or_rows_are_refused_before_write(node, table_in):
-    stored = partitioned(table_in("classed"), seen(LOCAL), "seen")
+    stored = create_partitioned_table(table_in("classed"), build_table_with_seen(LOCAL), "seen")
     with pytest.raises(comity.WriteRefused, match="key 'week 3' is not compatible with column 'seen'"):
         write_governed_table(node, stored, None, partition="week 3", partition_column="seen")
-    for rows in (seen(LOCAL), seen(LOCAL).to_pandas()):
+    for rows in (build_table_with_seen(LOCAL), build_table_with_seen(LOCAL).to_pandas()):
         with pytest.raises(
             comity.WriteRefused, match=r"1 row outside this run's partitions, .* 'seen'\. Nothing was"
         ):
@@ -97,7 +99,7 @@ def test_partition_is_validated_on_first_write(node, table_in, key, why):
 
 @pytest.mark.parametrize("rules", ["own/several", "own/persons"])
 def test_partition_that_splits_group_is_refused_before_write(node, table_in, rules):
-    stored = partitioned(table_in(rules), build_visits_table(), "id")
+    stored = create_partitioned_table(table_in(rules), build_visits_table(), "id")
     options = {"partition": "1", "partition_column": "id"}
     with pytest.raises(comity.WriteRefused, match="min_group_rows"):
         write_governed_table(node, stored, build_visits_table(1, 2), **options)
@@ -108,13 +110,13 @@ def test_partition_that_splits_group_is_refused_before_write(node, table_in, rul
             write_governed_table(node, stored, rows, **options)
         assert not stored.list_data_files()
         return
-    assert [write_governed_table(node, stored, given, **options).rows for given in (rows, rows.slice(1))] == [
+    assert [write_governed_table(node, stored, table, **options).rows for table in (rows, rows.slice(1))] == [
         2,
         3,
     ]
 
 
-@only(["iceberg"])
+@with_formats(["iceberg"])
 @pytest.mark.parametrize(
     ("method", "options"),
     [
@@ -170,12 +172,12 @@ with comity.step(outputs=[comity.Asset(asset, load=load, save=save)], home=home,
 """
 
 
-@only(["delta"])
+@with_formats(["delta"])
 def test_loader_with_lazy_import_is_called_before_write(node, table_in, tmp_path):
     def run(asset, saved):
         command = [sys.executable, program, node.home, asset, stored.path, saved]
-        ended = subprocess.run(command, capture_output=True, text=True, check=False)
-        return ended.stderr if ended.returncode else ""
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        return result.stderr if result.returncode else ""
 
     stored = table_in("own/plain")
     program = tmp_path / "code/program.py"

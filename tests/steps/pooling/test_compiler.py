@@ -89,8 +89,8 @@ def database():
                 (0, 'infinity', 'nan', 0), (NULL, '-infinity', 'inf', NULL), (1, '0001-01-01', '5e-324', 0.01)""")
 
 
-def unchecked_answer(database, plan, site):
-    forms = {
+def build_unchecked_response(database, plan, site):
+    templates = {
         "rows": "count(*)",
         "persons": "count(DISTINCT patient)",
         "values": "count({0})",
@@ -99,7 +99,7 @@ def unchecked_answer(database, plan, site):
     }
     items = [
         *(f"({group.sql})::TEXT" for group in plan.groups),
-        *(forms[figure.kind].format(figure.column) for figure in plan.figures),
+        *(templates[aggregate.kind].format(aggregate.column) for aggregate in plan.figures),
     ]
     query = f"SELECT {', '.join(items)} FROM visits WHERE {site} AND {plan.where or 'true'} GROUP BY ALL"
     keys = len(plan.groups)
@@ -112,7 +112,7 @@ def unchecked_answer(database, plan, site):
         )
         for row in database.execute(query).fetchall()
     )
-    parts = tuple(unchecked_answer(database, part, site).rows for part in plan.parts)
+    parts = tuple(build_unchecked_response(database, part, site).rows for part in plan.parts)
     return SiteResponse(plan, 5, tuple(rows), no_others=True, parts=parts)
 
 
@@ -125,10 +125,11 @@ def run_on_extremes(database, plan):
 @pytest.mark.parametrize("sql", QUESTIONS)
 def test_query_matches_duckdb_and_handles_extreme_values(database, sql):
     question = compile_pooled_query(sql, [replace(VISITS, zeros=True)])
-    given = {
-        site: unchecked_answer(database, question.plan, site) for site in ("patient < 20", "patient >= 20")
+    responses = {
+        site: build_unchecked_response(database, question.plan, site)
+        for site in ("patient < 20", "patient >= 20")
     }
-    result = build_result_table(question, given)
+    result = build_result_table(question, responses)
     values = [
         value for row in result.table.select(result.headings[:-2]).to_pylist() for value in row.values()
     ]
@@ -150,7 +151,7 @@ def test_plan_is_canonical_and_site_sql_runs(database):
         "\"sex\" = 'male'",
         '("age" // 10 * 10)',
     )
-    assert [figure.kind for figure in plan.figures] == ["sum", "squares", "bins"]
+    assert [aggregate.kind for aggregate in plan.figures] == ["sum", "squares", "bins"]
     assert database.execute(format_site_sql(plan, VISITS)).fetchall()
 
 
@@ -268,8 +269,13 @@ def test_ambiguous_operator_precedence_requires_parentheses(test):
 
 
 def test_pathological_queries_are_handled_quickly():
-    doubled = ", ".join(f"a{n} + a{n} AS a{n + 1}" for n in range(35))
-    texts = [f"count(*) AS a0, {doubled}", "1" + " + 1" * 4_000, "age" + "::int" * 3_000, "a." * 9_000 + "a"]
+    doubling_items = ", ".join(f"a{n} + a{n} AS a{n + 1}" for n in range(35))
+    texts = [
+        f"count(*) AS a0, {doubling_items}",
+        "1" + " + 1" * 4_000,
+        "age" + "::int" * 3_000,
+        "a." * 9_000 + "a",
+    ]
     for begin, end in (
         ("(", ")"),
         ("date(", ")"),
@@ -288,26 +294,26 @@ def test_pathological_queries_are_handled_quickly():
             for depth in (11, 9_000 // len(begin + end))
         )
     for text in texts:
-        began = time.thread_time()
+        start_time = time.thread_time()
         with pytest.raises(PooledQueryError):
             compile_visits_query(f"SELECT {text} FROM visits")
-        assert time.thread_time() - began < 2, text[:40]
+        assert time.thread_time() - start_time < 2, text[:40]
 
 
 def test_fuzzed_query_is_refused_or_handles_extreme_values(database):
     rounds = int(os.environ.get("COMITY_FUZZ_ROUNDS", "2000"))
-    dice = random.Random(rounds)
+    rng = random.Random(rounds)
     plans = set()
     questions = [re.findall(r"'[^']*'|[\w.]+|//|::|[<>!]=|\S", sql) for sql in (*QUESTIONS, *REFUSED)]
     for _ in range(rounds):
-        words = list(dice.choice(questions))
-        for _ in range(dice.randint(1, 2)):
-            other = dice.choice(questions)
-            place = dice.randrange(len(words))
-            start = dice.randrange(len(other))
-            words[place : place + dice.randrange(3)] = other[start : start + dice.choice((0, 1, 1, 1, 2, 4))]
+        tokens = list(rng.choice(questions))
+        for _ in range(rng.randint(1, 2)):
+            other = rng.choice(questions)
+            index = rng.randrange(len(tokens))
+            start = rng.randrange(len(other))
+            tokens[index : index + rng.randrange(3)] = other[start : start + rng.choice((0, 1, 1, 1, 2, 4))]
         with suppress(PooledQueryError):
-            plans.add(compile_visits_query(" ".join(words)).plan)
+            plans.add(compile_visits_query(" ".join(tokens)).plan)
     assert len(plans) > 25
-    for plan in {part for whole in plans for part in (whole, *whole.parts)}:
+    for plan in {part for full_plan in plans for part in (full_plan, *full_plan.parts)}:
         run_on_extremes(database, plan)

@@ -25,9 +25,9 @@ def site(tmp_path):
 
 
 def make_trial(dropouts=(7,), rows=120):
-    random = np.random.default_rng(0)
-    frame = pd.DataFrame({"before": random.normal(78, 12, rows), "pulse": random.normal(70, 9, rows)})
-    frame["after"] = frame.before + random.normal(-3, 3, rows)
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame({"before": rng.normal(78, 12, rows), "pulse": rng.normal(70, 9, rows)})
+    frame["after"] = frame.before + rng.normal(-3, 3, rows)
     frame.loc[list(dropouts), "after"] = None
     return frame.assign(change=frame.after - frame.before).round(1)
 
@@ -65,8 +65,8 @@ def release_as_0_5(site, name):
 
 def test_table_one_withholds_only_the_measure_that_completes_a_relation(site):
     offer(site, make_trial())
-    answer = site.respond_to_query("DESCRIBE SELECT before, after, change, pulse FROM t GROUP BY sex")
-    released = [[isinstance(row.cells[1], Sum) for row in rows] for rows in answer.parts[1:]]
+    response = site.respond_to_query("DESCRIBE SELECT before, after, change, pulse FROM t GROUP BY sex")
+    released = [[isinstance(row.cells[1], Sum) for row in rows] for rows in response.parts[1:]]
     assert released == [[True], [True] * 2] * 2 + [[False], [False] * 2] + [[True], [True] * 2]
     assert query_withheld(site, *TRIAL[::-1], where="n < 60") == ["change"]
 
@@ -110,11 +110,9 @@ def test_detects_a_relation_implied_by_an_unreleased_measure(site):
 
 @pytest.mark.slow
 def test_sparse_and_skewed_columns_are_not_mistaken_for_related(site):
-    random = np.random.default_rng(0)
-    columns = {
-        f"x{n}": random.lognormal(3, n % 3, 200) * (random.random(200) < 0.1 + n % 2) for n in range(18)
-    }
-    offer(site, pd.DataFrame(columns).mask(random.random((200, 18)) < 0.3))
+    rng = np.random.default_rng(0)
+    columns = {f"x{n}": rng.lognormal(3, n % 3, 200) * (rng.random(200) < 0.1 + n % 2) for n in range(18)}
+    offer(site, pd.DataFrame(columns).mask(rng.random((200, 18)) < 0.3))
     assert not any(map(site.table.relations.find_related, columns))
 
 

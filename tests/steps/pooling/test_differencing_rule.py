@@ -35,16 +35,16 @@ TERMS = TableTerms(
 ROWS = "count(*)"
 
 
-def people(rows=104, **columns):
+def build_people(rows=104, **columns):
     numbers = range(rows)
-    usual = {"sex": [("female", "male")[n % 2] for n in numbers], "x": [n % 7 + 5 for n in numbers]}
-    return pa.table({"id": [f"patient{n}" for n in numbers], "n": numbers, **usual, **columns})
+    default_columns = {"sex": [("female", "male")[n % 2] for n in numbers], "x": [n % 7 + 5 for n in numbers]}
+    return pa.table({"id": [f"patient{n}" for n in numbers], "n": numbers, **default_columns, **columns})
 
 
 @pytest.fixture
 def site(tmp_path):
     with open_site(tmp_path / "memory") as opened:
-        opened.offer(people(), TERMS)
+        opened.offer(build_people(), TERMS)
         yield opened
 
 
@@ -54,7 +54,7 @@ def is_exact(cells):
 
 def test_old_total_and_new_subtotals_do_not_reveal_added_patient(site):
     assert site.query_cells("sum(x)") == ["829/104"]
-    site.offer(people(105), TERMS)
+    site.offer(build_people(105), TERMS)
     assert is_exact(site.query_cells("sum(x)", "sex = 'female'"))
     assert site.query_cells("sum(x), count(x), median(x)", "sex = 'male'") == [
         "earlier",
@@ -65,7 +65,7 @@ def test_old_total_and_new_subtotals_do_not_reveal_added_patient(site):
 
 def test_implied_person_total_does_not_unlock_exact_row_total(site):
     assert site.query_cells(ROWS) == ["104"]
-    site.offer(people(105, id=[f"patient{n % 104}" for n in range(105)]), TERMS)
+    site.offer(build_people(105, id=[f"patient{n % 104}" for n in range(105)]), TERMS)
     site.query_cells("count(DISTINCT id)", "sex = 'male'")
     assert site.query_cells(ROWS) == ["105 to 108"]
 
@@ -78,7 +78,7 @@ def test_multi_query_differencing_is_blocked_at_final_query(site):
 
 
 def test_single_null_does_not_suppress_count_or_mean(site):
-    site.offer(people(x=[None, *range(103)]), TERMS)
+    site.offer(build_people(x=[None, *range(103)]), TERMS)
     assert site.query_cells(ROWS) + site.query_cells("count(x), sum(x)") == ["104", "103", "5253/103"]
 
 
@@ -89,7 +89,7 @@ def test_total_is_released_after_breakdown_with_small_group(site):
 
 def test_withheld_statistic_adds_nothing_to_query_history(site):
     site.query_cells("sum(x)", "n < 50")
-    site.offer(people(x=[6, *(n % 7 + 5 for n in range(1, 104))]), TERMS)
+    site.offer(build_people(x=[6, *(n % 7 + 5 for n in range(1, 104))]), TERMS)
     site.query_cells("sum(x)", "n < 20")
     before = site.memory.latest_layer_id
     assert site.query_cells("sum(x)", "n BETWEEN 0 AND 49") == ["earlier"]
@@ -99,14 +99,14 @@ def test_withheld_statistic_adds_nothing_to_query_history(site):
 @pytest.mark.parametrize("seed", range(6))
 def test_bounds_never_accept_span_that_isolates_few_people(seed, monkeypatch):
     monkeypatch.setattr("comity.steps.pooling.isolation.CIRCLE_ROW_LIMITS", (5, 1_024) if seed % 2 else (9,))
-    random = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     outcomes = set()
     for _ in range(60):
-        person = np.sort(random.integers(seed < 3, 13, 26))
-        vectors = (random.random((random.integers(1, 9), 26)) < 0.5).astype(float)
-        few = person == person[-1]
-        if random.random() < 0.4:
-            vectors = np.vstack([vectors, np.where(few | (person == 0), 1 - vectors[0], vectors[0])])
+        person = np.sort(rng.integers(seed < 3, 13, 26))
+        vectors = (rng.random((rng.integers(1, 9), 26)) < 0.5).astype(float)
+        small_group = person == person[-1]
+        if rng.random() < 0.4:
+            vectors = np.vstack([vectors, np.where(small_group | (person == 0), 1 - vectors[0], vectors[0])])
         projection = np.linalg.pinv(vectors) @ vectors
         _, examples, atom = np.unique(vectors.T, axis=0, return_index=True, return_inverse=True)
         on_atoms = projection[np.ix_(examples, examples)]
@@ -114,8 +114,10 @@ def test_bounds_never_accept_span_that_isolates_few_people(seed, monkeypatch):
             np.arange(len(examples)), on_atoms.diagonal(), lambda atoms, p=on_atoms: p[np.ix_(atoms, atoms)]
         )
         pairs = (np.isin(person, [0, *pair]) for pair in itertools.combinations(set(person) - {0}, 2))
-        isolates = any(np.linalg.eigvalsh(projection[np.ix_(rows, rows)])[-1] > 1 - 1e-9 for rows in pairs)
-        outcomes.add((passes, isolates))
+        is_isolating = any(
+            np.linalg.eigvalsh(projection[np.ix_(rows, rows)])[-1] > 1 - 1e-9 for rows in pairs
+        )
+        outcomes.add((passes, is_isolating))
     assert (True, True) not in outcomes
     assert {(True, False), (False, True)} <= outcomes
 
@@ -134,7 +136,7 @@ def test_officer_override_allows_no_further_isolation(site):
 
 def test_queries_continue_after_minimum_group_size_is_raised(site):
     assert site.query_cells(ROWS) + site.query_cells(ROWS, "n < 98") == ["104", "98"]
-    site.offer(people(), replace(TERMS, least_group=10))
+    site.offer(build_people(), replace(TERMS, least_group=10))
     assert site.query_cells(ROWS, "n < 98") + site.query_cells(ROWS, "n < 40") == ["98", "40"]
     assert site.query_cells(ROWS, "n < 46") == ["41 to 49"]
 
@@ -142,7 +144,7 @@ def test_queries_continue_after_minimum_group_size_is_raised(site):
 def test_sampled_check_still_blocks_small_differences(site, monkeypatch):
     monkeypatch.setattr(span_cache, "ATOMS_MAX", 300)
     bits = [Column(f"b{bit}", "integer", key=True) for bit in range(10)]
-    table = people(
+    table = build_people(
         6_000, **{column.name: [n >> bit & 1 for n in range(6_000)] for bit, column in enumerate(bits)}
     )
     site.offer(table, replace(TERMS, columns=(*TERMS.columns, *bits)))
@@ -172,21 +174,23 @@ def test_past_limits_new_counts_are_ranges_and_derivable_ones_are_exact(site, mo
 
 @pytest.mark.slow
 def test_span_cache_does_not_change_results(tmp_path):
-    def answers(name, *, forgets):
+    def iter_responses(name, *, should_forget):
         with open_site(tmp_path / name) as site:
-            for turn in range(12):
-                site.offer(people(100 + turn // 4), TERMS)
-                if forgets:
+            for iteration in range(12):
+                site.offer(build_people(100 + iteration // 4), TERMS)
+                if should_forget:
                     with sqlite3.connect(site.path) as database:
                         database.execute(
                             "DELETE FROM parts WHERE substr(name, 1, 4) IN (x'7370616e', x'6c617374')"
                         )
                     database.close()
                 yield site.query_cells(
-                    "count(DISTINCT id), sum(x)", f"n > {turn * 7 % 60}", "sex" * (turn % 2)
+                    "count(DISTINCT id), sum(x)", f"n > {iteration * 7 % 60}", "sex" * (iteration % 2)
                 )
 
-    assert list(answers("kept", forgets=False)) == list(answers("built", forgets=True))
+    assert list(iter_responses("kept", should_forget=False)) == list(
+        iter_responses("built", should_forget=True)
+    )
 
 
 def test_upgrade_rejects_old_drafts_and_bumps_schema_version(site):
@@ -202,28 +206,28 @@ def test_upgrade_rejects_old_drafts_and_bumps_schema_version(site):
 
 
 def test_fifth_edition_response_omits_newer_causes(site):
-    answer = site.draft_response("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
-    written = msgspec.json.encode(answer)
-    older = msgspec.json.encode(downgrade_to_fifth_edition(answer))
+    response = site.draft_response("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
+    written = msgspec.json.encode(response)
+    older_encoding = msgspec.json.encode(downgrade_to_fifth_edition(response))
     for word in (b"remainder", b"rounded", b"one_row_each"):
         assert word in written
-        assert word not in older
+        assert word not in older_encoding
 
 
 def test_data_cut_excludes_new_rows_but_applies_corrections(site):
-    site.offer(people(), TERMS, cut=DataCut("first", is_new=True))
+    site.offer(build_people(), TERMS, cut=DataCut("first", is_new=True))
     first = site.query_cells(f"{ROWS}, sum(x)")
-    later = people(110, x=[*(str(n % 7 + 5) for n in range(104)), *["no number"] * 6])
+    later = build_people(110, x=[*(str(n % 7 + 5) for n in range(104)), *["no number"] * 6])
     site.offer(later.take(np.arange(110)[::-1]), TERMS, cut=DataCut("first"))
     assert (site.query_cells(f"{ROWS}, sum(x)"), site.table.rows_after_cut) == (first, 6)
     site.offer(
-        people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=DataCut("first")
+        build_people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=DataCut("first")
     )
     assert site.query_cells(f"{ROWS}, sum(x)") == ["98", "882/98"]
-    site.offer(people(110), TERMS, cut=DataCut("second", is_new=True))
+    site.offer(build_people(110), TERMS, cut=DataCut("second", is_new=True))
     assert site.query_cells(ROWS) == ["110"]
 
 
 def test_unknown_data_cut_has_no_rows(site):
-    site.offer(people(), TERMS, cut=DataCut("unknown"))
+    site.offer(build_people(), TERMS, cut=DataCut("unknown"))
     assert (site.table.lacks_cut, site.query_cells(ROWS)) == (True, [])

@@ -29,30 +29,30 @@ pytestmark = pytest.mark.slow
 
 LARGE = 20
 SITES = 3
-FURTHER = pytest.mark.thorough("test_exact_shares.py has another seed with 300 patients")
-SEEDS = [0, *(pytest.param(seed, marks=FURTHER) for seed in range(1, 5))]
-SIZES = [300, pytest.param(3_000, marks=FURTHER)]
+EXTRA_SEED = pytest.mark.thorough("test_exact_shares.py has another seed with 300 patients")
+SEEDS = [0, *(pytest.param(seed, marks=EXTRA_SEED) for seed in range(1, 5))]
+SIZES = [300, pytest.param(3_000, marks=EXTRA_SEED)]
 TABLE_ONE = "DESCRIBE SELECT * FROM t GROUP BY sex"
 
 
-def large_figures(database: Any, answer: SiteResponse) -> Iterator[tuple[Any, str]]:
+def iter_large_aggregates(database: Any, response: SiteResponse) -> Iterator[tuple[Any, str]]:
     """Each count and sum with enough persons, and the cause if it is not exact."""
-    plan = answer.plan
-    cells = {row.group: row.cells for row in answer.rows}
+    plan = response.plan
+    cells = {row.group: row.cells for row in response.rows}
     groups = [f"CAST({group.sql} AS VARCHAR)" for group in plan.groups]
-    counts = ", ".join(f"count({figure.column or '*'})" for figure in plan.figures)
+    counts = ", ".join(f"count({aggregate.column or '*'})" for aggregate in plan.figures)
     query = f"SELECT {', '.join([*groups, f'[{counts}]'])} FROM t WHERE {plan.where or True} GROUP BY ALL"
     for *group, persons in database.execute(query).fetchall():
-        for place, figure in enumerate(plan.figures):
-            if figure.kind in ("squares", "bins") or persons[place] < LARGE:
+        for index, aggregate in enumerate(plan.figures):
+            if aggregate.kind in ("squares", "bins") or persons[index] < LARGE:
                 continue
-            cell = cells[tuple(group)][place]
+            cell = cells[tuple(group)][index]
             is_exact = isinstance(cell, Sum) or (isinstance(cell, Count) and cell.low == cell.high)
             cause = "" if is_exact else getattr(cell, "cause", "") or "unknown"
-            yield (figure, plan.where, plan.groups, tuple(group)), cause
+            yield (aggregate, plan.where, plan.groups, tuple(group)), cause
 
 
-def fates(
+def collect_outcomes(
     folder: Path,
     seed: int,
     patients: int,
@@ -61,23 +61,27 @@ def fates(
 ) -> dict[Any, str]:
     """Each figure that is large at all sites, and a cause if some site does not give it exactly."""
     causes = defaultdict[Any, dict[int, str]](dict)
-    for place in range(SITES):
-        table = generate_patients(SITES * seed + place, patients, sex)
-        with open_site(folder / str(place)) as site, duckdb.connect(config={"threads": 1}) as database:
+    for site_index in range(SITES):
+        table = generate_patients(SITES * seed + site_index, patients, sex)
+        with open_site(folder / str(site_index)) as site, duckdb.connect(config={"threads": 1}) as database:
             site.offer(table, PATIENTS)
             database.register("t", table)
-            for turn, sql in enumerate(questions):
-                answer = site.respond_to_query(sql)
-                for part in (answer, *map(answer.get_part_response, range(len(answer.parts)))):
-                    for figure, cause in large_figures(database, part):
-                        causes[*figure, turn][place] = cause
-    return {figure: max(at_sites.values()) for figure, at_sites in causes.items() if len(at_sites) == SITES}
+            for query_index, sql in enumerate(questions):
+                response = site.respond_to_query(sql)
+                for part in (response, *map(response.get_part_response, range(len(response.parts)))):
+                    for aggregate, cause in iter_large_aggregates(database, part):
+                        causes[*aggregate, query_index][site_index] = cause
+    return {
+        aggregate: max(site_causes.values())
+        for aggregate, site_causes in causes.items()
+        if len(site_causes) == SITES
+    }
 
 
-def exact_share(causes: dict[Any, str]) -> float:
+def compute_exact_share(causes: dict[Any, str]) -> float:
     """Also prints the share, and the lost figures by their kind and cause."""
-    kinds = Counter(figure.kind for figure, *_ in causes)
-    lost = Counter(f"{figure.kind} ({cause})" for (figure, *_), cause in causes.items() if cause)
+    kinds = Counter(aggregate.kind for aggregate, *_ in causes)
+    lost = Counter(f"{aggregate.kind} ({cause})" for (aggregate, *_), cause in causes.items() if cause)
     share = 1 - lost.total() / len(causes)
     print(f"\n{share:.1%} of {dict(kinds)} are exact. Lost: {dict(lost)}")  # noqa: T201
     return share
@@ -86,9 +90,9 @@ def exact_share(causes: dict[Any, str]) -> float:
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("patients", [300, 3_000])
 def test_table_one_with_twenty_columns_is_mostly_exact(tmp_path: Path, patients: int, seed: int) -> None:
-    causes = fates(tmp_path, seed, patients, [TABLE_ONE])
+    causes = collect_outcomes(tmp_path, seed, patients, [TABLE_ONE])
     assert len(causes) > 80
-    assert exact_share(causes) >= 0.9
+    assert compute_exact_share(causes) >= 0.9
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -97,19 +101,29 @@ def test_table_one_with_small_group_loses_at_most_one_other_group(
     tmp_path: Path, patients: int, seed: int
 ) -> None:
     """All patients less the women and the men would be a few patients."""
-    causes = fates(tmp_path, seed, patients, [TABLE_ONE], SEX_WITH_SMALL_GROUPS)
+    causes = collect_outcomes(tmp_path, seed, patients, [TABLE_ONE], SEX_WITH_SMALL_GROUPS)
     assert (
-        len({group for (figure, _, _, group, _), cause in causes.items() if cause if figure.kind == "sum"})
+        len(
+            {
+                group
+                for (aggregate, _, _, group, _), cause in causes.items()
+                if cause
+                if aggregate.kind == "sum"
+            }
+        )
         <= 1
     )
-    assert exact_share(causes) >= 0.6
+    assert compute_exact_share(causes) >= 0.6
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("patients", SIZES)
 def test_random_queries_return_some_exact_statistics(tmp_path: Path, patients: int, seed: int) -> None:
     """The share has no goal."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     assert (
-        exact_share(fates(tmp_path, seed, patients, [generate_random_query(chance) for _ in range(100)])) > 0
+        compute_exact_share(
+            collect_outcomes(tmp_path, seed, patients, [generate_random_query(rng) for _ in range(100)])
+        )
+        > 0
     )

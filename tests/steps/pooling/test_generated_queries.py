@@ -23,28 +23,28 @@ from pooling_sites import VISITS, generate_visits, open_site
 
 pytestmark = pytest.mark.slow
 
-FURTHER = pytest.mark.thorough("test_generated_queries.py has another seed")
+EXTRA_SEED = pytest.mark.thorough("test_generated_queries.py has another seed")
 GROUPS = ["ward", "sex", "smoker", "died", "year(admitted)", "CASE WHEN age < 50 THEN 'a' ELSE 'b' END"]
 
 
-def generated(chance: random.Random, figures: list[str]) -> tuple[str, list[str], str]:
+def generate_query(rng: random.Random, aggregates: list[str]) -> tuple[str, list[str], str]:
     """A question, its groups and its filter. Most filters leave out only a few rows."""
     filters = [
-        f"age < {chance.randint(80, 100)}",
-        f"age BETWEEN {chance.randint(15, 30)} AND 110",
-        f"diagnosis <> 'D{chance.randint(10, 40)}'",
-        f"admitted >= DATE '2020-01-{chance.randint(10, 31)}'",
+        f"age < {rng.randint(80, 100)}",
+        f"age BETWEEN {rng.randint(15, 30)} AND 110",
+        f"diagnosis <> 'D{rng.randint(10, 40)}'",
+        f"admitted >= DATE '2020-01-{rng.randint(10, 31)}'",
         "ward IN ('W01', 'W02')",
         "smoker IS NOT NULL",
     ]
-    groups = chance.sample(GROUPS, chance.randint(0, 2))
-    where = " AND ".join(chance.sample(filters, chance.randint(0, 2)))
+    groups = rng.sample(GROUPS, rng.randint(0, 2))
+    where = " AND ".join(rng.sample(filters, rng.randint(0, 2)))
     where = where and f"WHERE {where}"
-    items = ", ".join([*groups, *chance.sample(figures, chance.randint(1, 3))])
+    items = ", ".join([*groups, *rng.sample(aggregates, rng.randint(1, 3))])
     return f"SELECT {items} FROM visits {where} {'GROUP BY ALL' if groups else ''}", groups, where
 
 
-def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> dict[Any, Any]:
+def query_by_group(database: Any, groups: list[str], where: str, aggregate: str) -> dict[Any, Any]:
     items = ", ".join([*(f"CAST({group} AS VARCHAR)" for group in groups), aggregate])
     return {
         row[:-1]: row[-1]
@@ -52,18 +52,18 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
     }
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=FURTHER), 1])
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=EXTRA_SEED), 1])
 def test_pooled_statistics_match_duckdb(tmp_path: Path, seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     numbers = np.random.default_rng(seed)
     table = generate_visits(seed, 500, 900)
-    places = numbers.choice(seed % 3 + 2, 900, p=numbers.dirichlet([2] * (seed % 3 + 2)))
+    site_indexes = numbers.choice(seed % 3 + 2, 900, p=numbers.dirichlet([2] * (seed % 3 + 2)))
     table = (
         table.drop_columns("bmi")
         .append_column("bmi", [numbers.normal(1e9, 1, 900)])
-        .append_column("site", [places])
+        .append_column("site", [site_indexes])
     )
-    figures = [
+    aggregates = [
         "count(*)",
         "count(DISTINCT patient_id)",
         "count(cost)",
@@ -71,46 +71,51 @@ def test_pooled_statistics_match_duckdb(tmp_path: Path, seed: int) -> None:
         "avg(age)",
         "median(days)",
     ]
-    figures += ["var_samp(bmi)", "stddev(cost)", "var_pop(days)"]
+    aggregates += ["var_samp(bmi)", "stddev(cost)", "var_pop(days)"]
     checked = Counter[str]()
     with contextlib.ExitStack() as stack:
         database = stack.enter_context(duckdb.connect(config={"threads": 1}))
         database.from_arrow(table).project("* REPLACE (cost::DECIMAL(18,2) AS cost)").create("visits")
-        sites = [stack.enter_context(open_site(tmp_path / str(place))) for place in range(places.max() + 1)]
-        for place, site in enumerate(sites):
-            site.offer(table.filter(places == place))
+        sites = [
+            stack.enter_context(open_site(tmp_path / str(site_index)))
+            for site_index in range(site_indexes.max() + 1)
+        ]
+        for site_index, site in enumerate(sites):
+            site.offer(table.filter(site_indexes == site_index))
         for _ in range(12):
-            sql, groups, where = generated(chance, figures)
+            sql, groups, where = generate_query(rng, aggregates)
             pooled = pool_responses(VISITS, {site.path.name: site.respond_to_query(sql) for site in sites})
-            rows = by_group(database, groups, where, "list(visits)")
+            rows = query_by_group(database, groups, where, "list(visits)")
             for row in pooled.rows:
-                for figure, cell in zip(pooled.plan.figures, row.cells, strict=True):
-                    check_cell(database, figure, cell, rows[row.group])
-                    checked[figure.kind] += bool(cell.sites)
+                for aggregate, cell in zip(pooled.plan.figures, row.cells, strict=True):
+                    check_cell(database, aggregate, cell, rows[row.group])
+                    checked[aggregate.kind] += bool(cell.sites)
     assert min(checked["sum"], checked["squares"], checked["rows"] + checked["persons"]) > 0
 
 
-def check_cell(database: Any, figure: Any, cell: Any, rows: list[Any]) -> None:
-    rows = [row for row in rows if row[figure.column or "site"] is not None]
-    if figure.kind in ("rows", "values", "persons"):
-        count = len({(row["site"], row["patient_id"]) for row in rows} if figure.kind == "persons" else rows)
+def check_cell(database: Any, aggregate: Any, cell: Any, rows: list[Any]) -> None:
+    rows = [row for row in rows if row[aggregate.column or "site"] is not None]
+    if aggregate.kind in ("rows", "values", "persons"):
+        count = len(
+            {(row["site"], row["patient_id"]) for row in rows} if aggregate.kind == "persons" else rows
+        )
         assert int(cell.low) <= count <= int(cell.high or count)
         assert not cell.exact or cell.low == cell.high
         return
-    values = [row[figure.column] for row in rows if row["site"] in cell.sites]
-    if figure.kind == "bins":
+    values = [row[aggregate.column] for row in rows if row["site"] in cell.sites]
+    if aggregate.kind == "bins":
         check_bins(cell.spans, values)
     elif values:
         assert int(cell.values) == len(values)
         # DuckDB's own variance loses digits at a mean of 1e9, unless the values are shifted.
         query = "SELECT sum(v), var_pop(v - $2) FROM unnest($1) AS t(v)"
         total, variance = database.execute(query, [values, values[0]]).fetchone()
-        if figure.kind == "squares":
+        if aggregate.kind == "squares":
             assert compute_mean_or_variance(cell) == pytest.approx(variance, rel=1e-9)
             assert compute_mean_or_variance(cell) == pytest.approx(
                 float(statistics.pvariance(values)), rel=1e-12
             )
-        elif figure.column == "bmi":
+        elif aggregate.column == "bmi":
             assert float(cell.total) == pytest.approx(total, rel=1e-12)
         else:
             assert Decimal(cell.total) == total
@@ -119,61 +124,67 @@ def check_cell(database: Any, figure: Any, cell: Any, rows: list[Any]) -> None:
 def check_bins(spans: Any, days: list[int]) -> None:
     """The counts of bins are rounded. Only their sums from either end hold, within their ranges."""
 
-    def holds(count: int, surely: list[Any], perhaps: list[Any]) -> bool:
+    def is_within_bounds(count: int, certain_spans: list[Any], possible_spans: list[Any]) -> bool:
         return (
-            sum(int(span.low) for span in surely) <= count <= sum(int(span.high or count) for span in perhaps)
+            sum(int(span.low) for span in certain_spans)
+            <= count
+            <= sum(int(span.high or count) for span in possible_spans)
         )
 
-    assert holds(len(days), spans, spans)
+    assert is_within_bounds(len(days), spans, spans)
     for edge in range(59):
         below = sum(value <= edge for value in days)
-        assert holds(
+        assert is_within_bounds(
             below,
             [span for span in spans if span.last <= edge],
             [span for span in spans if span.first <= edge],
         )
-        assert holds(
+        assert is_within_bounds(
             len(days) - below,
             [span for span in spans if span.first > edge],
             [span for span in spans if span.last > edge],
         )
 
 
-def ordinary_fates(folder: Path, sites: tuple[int, ...]) -> list[tuple[int, str]]:
+def collect_ordinary_outcomes(folder: Path, sites: tuple[int, ...]) -> list[tuple[int, str]]:
     """The question and the worst fate at any site of each figure that has 20 persons at all sites."""
     questions = (
         Path(__file__).with_name("ordinary_questions.sql").read_text(encoding="utf-8").splitlines()[1:]
     )
     assert len(questions) == 30
-    fates: dict[Any, list[str]] = {}
+    outcomes: dict[Any, list[str]] = {}
     for patients in sites:
         table = generate_visits(patients, patients, patients * 3 // 2)
         versions = {0: table.filter(pc.less(table["admitted"], date(2025, 1, 1))), 15: table}
         with open_site(folder / str(patients)) as site, duckdb.connect(config={"threads": 1}) as database:
-            for turn, sql in enumerate(questions):
-                if turn in versions:
-                    site.offer(versions[turn])
-                    database.register("visits", versions[turn])
-                answer = site.respond_to_query(sql)
-                plan = answer.plan
+            for query_index, sql in enumerate(questions):
+                if query_index in versions:
+                    site.offer(versions[query_index])
+                    database.register("visits", versions[query_index])
+                response = site.respond_to_query(sql)
+                plan = response.plan
                 counts = (
-                    f"count(DISTINCT patient_id) FILTER ({figure.column or 1} IS NOT NULL)"
-                    for figure in plan.figures
+                    f"count(DISTINCT patient_id) FILTER ({aggregate.column or 1} IS NOT NULL)"
+                    for aggregate in plan.figures
                 )
-                persons = by_group(
+                persons = query_by_group(
                     database,
                     [group.sql for group in plan.groups],
                     f"WHERE {plan.where or True}",
                     f"[{', '.join(counts)}]",
                 )
-                for row, place in product(answer.rows, range(len(plan.figures))):
-                    cell = row.cells[place]
-                    fate = "range" if isinstance(cell, Count) else "withheld"
-                    if persons[row.group][place] >= 20:
-                        fates.setdefault((turn, row.group, place), []).append(
-                            fate if getattr(cell, "cause", "") else "exact"
+                for row, index in product(response.rows, range(len(plan.figures))):
+                    cell = row.cells[index]
+                    outcome = "range" if isinstance(cell, Count) else "withheld"
+                    if persons[row.group][index] >= 20:
+                        outcomes.setdefault((query_index, row.group, index), []).append(
+                            outcome if getattr(cell, "cause", "") else "exact"
                         )
-    return [(figure[0], max(at_sites)) for figure, at_sites in fates.items() if len(at_sites) == len(sites)]
+    return [
+        (aggregate[0], max(site_outcomes))
+        for aggregate, site_outcomes in outcomes.items()
+        if len(site_outcomes) == len(sites)
+    ]
 
 
 @pytest.mark.parametrize("sites", [(9_000, 6_500, 4_500)])
@@ -181,7 +192,9 @@ def test_typical_queries_are_mostly_exact_until_rows_are_added(
     tmp_path: Path, sites: tuple[int, ...]
 ) -> None:
     """A few patients have no sex, and one month's rows arrive after the fifteenth question."""
-    fates = ordinary_fates(tmp_path, sites)
-    before, after = (Counter(fate for turn, fate in fates if turn // 15 == half) for half in (0, 1))
+    outcomes = collect_ordinary_outcomes(tmp_path, sites)
+    before, after = (
+        Counter(outcome for query_index, outcome in outcomes if query_index // 15 == half) for half in (0, 1)
+    )
     assert before["exact"] >= 0.85 * before.total() > 150, before
     assert after["exact"] >= 0.3 * after.total() > 80, after

@@ -16,10 +16,10 @@ from comity.steps.tables.arrow import pa, pq
 
 ROWS = range(200)
 PATIENTS = [f"p{row // 2}" for row in ROWS]
-MANY = [40 + row * 7 % 61 for row in ROWS]
+VARIED_VALUES = [40 + row * 7 % 61 for row in ROWS]
 
 
-def proposed(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[TableTerms, str]:
+def propose_terms(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[TableTerms, str]:
     """The terms as a policy reads them, and the notes."""
     pq.write_table(pa.table({"sex": ["F", "F", "M", "M"] * 50, **columns}), folder / "t.parquet")
     text, notes = generate_table_definitions([str(folder / "t.parquet")], persons, "")
@@ -27,8 +27,8 @@ def proposed(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[Tabl
     return read_policy(folder / "policy.toml").policy.tables[0], " ".join(notes)
 
 
-def roles(folder: Path, name: str, cells: Any) -> str:
-    terms, notes = proposed(folder, {"patient_id": PATIENTS, name: cells})
+def describe_roles(folder: Path, name: str, cells: Any) -> str:
+    terms, notes = propose_terms(folder, {"patient_id": PATIENTS, name: cells})
     column = terms.find_column(name)
     if column is None:
         return notes.rpartition("(")[2].removesuffix(").")
@@ -45,7 +45,7 @@ def roles(folder: Path, name: str, cells: Any) -> str:
         ("score", [row % 13 for row in ROWS], "measure"),
         ("dose", [row % 3 / 2 for row in ROWS], "measure"),
         ("year", [2020 + row % 4 for row in ROWS], "key measure"),
-        ("age", [age + 0.5 for age in MANY], "key measure"),
+        ("age", [age + 0.5 for age in VARIED_VALUES], "key measure"),
         ("lesion_number", [row % 5 for row in ROWS], "key measure 0 1 2 3 4"),
         ("hospital_id", [row // 10 for row in ROWS], "key"),
         ("family_id", [row // 8 for row in ROWS], "an identifier"),
@@ -57,7 +57,7 @@ def roles(folder: Path, name: str, cells: Any) -> str:
     ],
 )
 def test_column_roles_are_inferred_from_values(tmp_path: Path, name: str, cells: Any, expected: str) -> None:
-    assert roles(tmp_path, name, cells) == expected
+    assert describe_roles(tmp_path, name, cells) == expected
 
 
 @pytest.mark.parametrize(
@@ -75,37 +75,39 @@ def test_high_cardinality_number_is_key_only_if_name_suggests_it(
     tmp_path: Path, names: str, expected: str
 ) -> None:
     for name in names.split():
-        assert roles(tmp_path, name, MANY) == expected, name
+        assert describe_roles(tmp_path, name, VARIED_VALUES) == expected, name
 
 
 def test_rare_code_prevents_listing_values_and_adds_note(tmp_path: Path) -> None:
     """Eight rows have the code 77, but only four persons."""
     grades = [77 if row < 8 else row % 2 for row in ROWS]
-    terms, notes = proposed(tmp_path, {"patient_id": PATIENTS, "grade": grades})
+    terms, notes = propose_terms(tmp_path, {"patient_id": PATIENTS, "grade": grades})
     assert [(column.key, column.values) for column in terms.columns[1:]] == [(True, ())]
     assert "values for grade were not added to the table definition and will not be validated" in notes
     assert "77" not in notes + (tmp_path / "policy.toml").read_text(encoding="utf-8")
 
 
 def test_unlisted_codes_are_counted_instead_of_averaged(tmp_path: Path) -> None:
-    assert roles(tmp_path, "ecg", [1 if row < 3 else row % 2 * 2 for row in ROWS]) == "key"
-    assert roles(tmp_path, "days", [row * row if row < 10 else None for row in ROWS]) == "key measure"
+    assert describe_roles(tmp_path, "ecg", [1 if row < 3 else row % 2 * 2 for row in ROWS]) == "key"
+    assert (
+        describe_roles(tmp_path, "days", [row * row if row < 10 else None for row in ROWS]) == "key measure"
+    )
 
 
 def test_person_none_keeps_shared_codes_named_num(tmp_path: Path) -> None:
-    assert proposed(tmp_path, {"num": [row % 5 for row in ROWS]}, "none")[0].names == ["sex", "num"]
-    assert proposed(tmp_path, {"num": [row // 2 for row in ROWS]}, "none")[0].names == ["sex"]
+    assert propose_terms(tmp_path, {"num": [row % 5 for row in ROWS]}, "none")[0].names == ["sex", "num"]
+    assert propose_terms(tmp_path, {"num": [row // 2 for row in ROWS]}, "none")[0].names == ["sex"]
 
 
 def test_low_cardinality_number_is_not_inferred_as_person_id(tmp_path: Path) -> None:
     lesions = {"lesion_number": [row % 5 for row in ROWS]}
-    assert proposed(tmp_path, lesions)[0].person is None
-    assert proposed(tmp_path, {"id": list(ROWS), **lesions})[0].names == ["id", "sex", "lesion_number"]
+    assert propose_terms(tmp_path, lesions)[0].person is None
+    assert propose_terms(tmp_path, {"id": list(ROWS), **lesions})[0].names == ["id", "sex", "lesion_number"]
 
 
 @pytest.mark.parametrize("name", ["id", "case_no"])
 def test_low_cardinality_person_ids_are_never_listed(tmp_path: Path, name: str) -> None:
     ids = {name: [row % 10 for row in ROWS]}
     with pytest.raises(ConfigError, match=f"{name} may identify a person"):
-        proposed(tmp_path, ids)
-    assert proposed(tmp_path, ids, "none")[0].names == ["sex"]
+        propose_terms(tmp_path, ids)
+    assert propose_terms(tmp_path, ids, "none")[0].names == ["sex"]

@@ -24,19 +24,19 @@ from comity.steps.pooling.result_table import build_result_table, write_result
 from pooled_query_samples import VISITS, build_site_responses, compile_visits_query
 
 
-def by_ward(items, rest=""):
+def compile_ward_query(items, rest=""):
     return compile_visits_query(f"SELECT ward, {items} FROM visits GROUP BY ward {rest}")
 
 
-def result_of(items, *sites, rest="", **options):
-    question = by_ward(items, rest)
+def compute_result(items, *sites, rest="", **options):
+    question = compile_ward_query(items, rest)
     return build_result_table(question, build_site_responses(question, *sites), **options)
 
 
 def test_small_groups_and_missing_sites_produce_ranges():
     items = "count(DISTINCT patient) n, count(*), avg(days), sum(days) / n"
     sites = ({"x": [30, 40, Sum("100", "40")]}, {}, {})
-    result = result_of(items, *sites)
+    result = compute_result(items, *sites)
     assert result.texts == (("x", "30 to 38", "at least 40", "2.5 (1 of 3)", "not computed", "1 of 3", "no"),)
     assert list(result.table.to_pylist()[0].values()) == [
         "x",
@@ -46,20 +46,24 @@ def test_small_groups_and_missing_sites_produce_ranges():
         *(None, "1 of 3"),
         *(1, False),
     ]
-    assert result_of(items, {}).table.schema == result.table.schema
-    partial = result_of(items, sites[0], missing=["z"])
-    assert partial.texts == (
+    assert compute_result(items, {}).table.schema == result.table.schema
+    partial_result = compute_result(items, sites[0], missing=["z"])
+    assert partial_result.texts == (
         ("x", "at least 30", "at least 40", "2.5 (1 of 2)", "not computed", "1 of 2", "no"),
     )
-    assert "No response was received from z" in partial.notes[0]
-    each_row = msgspec.structs.replace(VISITS, person=None)
+    assert "No response was received from z" in partial_result.notes[0]
+    terms_without_person = msgspec.structs.replace(VISITS, person=None)
     assert (
-        pool_responses(each_row, build_site_responses(by_ward(items), *sites)).rows[0].cells[1].high == "48"
+        pool_responses(terms_without_person, build_site_responses(compile_ward_query(items), *sites))
+        .rows[0]
+        .cells[1]
+        .high
+        == "48"
     )
 
 
 def test_ratio_is_not_computed_from_different_sets_of_sites():
-    result = result_of(
+    result = compute_result(
         "sum(days) / count(*), coalesce(sum(days), 0)",
         {"x": [Sum("50", "10"), 10]},
         {"x": [WithheldCell("earlier"), 10]},
@@ -76,7 +80,7 @@ def test_ratio_is_not_computed_from_different_sets_of_sites():
 
 
 def test_each_statistic_gets_sites_column_without_name_collision():
-    result = result_of(
+    result = compute_result(
         "count(*) n, avg(days) n_sites", {"x": [9, Sum("9", "9")]}, {"x": [9, WithheldCell("values")]}
     )
     (row,) = result.table.to_pylist()
@@ -85,29 +89,34 @@ def test_each_statistic_gets_sites_column_without_name_collision():
 
 def test_each_cause_has_distinct_note():
     causes = set(get_args(InexactCause)) - {"", "rounded"}
-    notes = {result_of("avg(days)", {"x": [WithheldCell(cause)]}).notes[1] for cause in causes}
+    notes = {compute_result("avg(days)", {"x": [WithheldCell(cause)]}).notes[1] for cause in causes}
     assert len(notes) == len(causes)
 
 
 def test_percentage_uses_totals_reported_by_sites():
-    question = by_ward(
+    question = compile_ward_query(
         "round(100.0 * count(*) / sum(count(*)) OVER (), 1) share, sum(count(*)) OVER () total"
     )
-    given = build_site_responses(question, {"x": [30], "y": [18]}, {"x": [47]})
-    whole = {
-        name: replace(answer, parts=((AggregateRow((), (Count("50", "50"),)),),))
-        for name, answer in given.items()
+    responses = build_site_responses(question, {"x": [30], "y": [18]}, {"x": [47]})
+    responses_with_totals = {
+        name: replace(response, parts=((AggregateRow((), (Count("50", "50"),)),),))
+        for name, response in responses.items()
     }
-    assert [row[:3] for row in build_result_table(question, whole).texts] == [
+    assert [row[:3] for row in build_result_table(question, responses_with_totals).texts] == [
         ("x", "77", "100"),
         ("y", "18 to 23", "100"),
     ]
-    assert [row[:3] for row in build_result_table(question, whole, by_site=True).texts[4:]] == [
+    assert [
+        row[:3] for row in build_result_table(question, responses_with_totals, by_site=True).texts[4:]
+    ] == [
         ("a", "y", "36"),
         ("b", "y", "0 to 6"),
     ]
-    assert build_result_table(question, whole, ["z"]).texts[0][1:3] == ("0 to 100", "at least 100")
-    pooled = pool_responses(VISITS, whole)
+    assert build_result_table(question, responses_with_totals, ["z"]).texts[0][1:3] == (
+        "0 to 100",
+        "at least 100",
+    )
+    pooled = pool_responses(VISITS, responses_with_totals)
     assert [cell.text for cell in build_display_table(VISITS, pooled).rows[-1]] == [
         "(all)",
         "100",
@@ -119,10 +128,10 @@ def test_percentage_uses_totals_reported_by_sites():
         build_display_table(VISITS, replace(pooled, parts=(filtered,)))
 
 
-def rounded_bins(ages, ends, cause="rounded"):
+def build_rounded_bins(ages, ends, cause="rounded"):
     """The runs that a site gives: its counts from below are rounded down to a multiple of 5."""
     bins = [bisect_right((20, 40, 41, 60), age) for age in ages]
-    below = [0, *(sum(place <= last for place in bins) // 5 * 5 for last in ends), len(ages)]
+    below = [0, *(sum(bin_index <= last for bin_index in bins) // 5 * 5 for last in ends), len(ages)]
     counts = [[upper - lower] * 2 for lower, upper in pairwise(below)]
     counts[0][1] += 4
     counts[-1][0] = max(0, counts[-1][0] - 4)
@@ -131,15 +140,15 @@ def rounded_bins(ages, ends, cause="rounded"):
 
 
 def test_histogram_count_ranges_contain_true_counts():
-    dice = random.Random(2)
-    question = by_ward("histogram(age) n")
+    rng = random.Random(2)
+    question = compile_ward_query("histogram(age) n")
     for _ in range(15):
-        sites = [dice.choices((5, 20, 40, 41, 60), k=dice.randint(30, 90)) for _ in range(2)]
-        ends = [sorted(dice.sample(range(4), dice.randint(3, 4))) for _ in sites]
-        given = build_site_responses(
-            question, *({"x": [rounded_bins(*pair)]} for pair in zip(sites, ends, strict=True))
+        sites = [rng.choices((5, 20, 40, 41, 60), k=rng.randint(30, 90)) for _ in range(2)]
+        ends = [sorted(rng.sample(range(4), rng.randint(3, 4))) for _ in sites]
+        responses = build_site_responses(
+            question, *({"x": [build_rounded_bins(*pair)]} for pair in zip(sites, ends, strict=True))
         )
-        rows = build_result_table(question, given, by_site=True).table.to_pylist()
+        rows = build_result_table(question, responses, by_site=True).table.to_pylist()
         assert len(rows) == 3 * (len({*ends[0]} & {*ends[1]}) + 1)
         for row, ages in zip(rows, cycle([sites[0] + sites[1], *sites]), strict=False):
             assert (
@@ -147,7 +156,7 @@ def test_histogram_count_ranges_contain_true_counts():
                 <= sum(row["age_from"] <= age < row["age_below"] for age in ages)
                 <= row["n_high"]
             )
-    assert result_of("histogram(age)", {"x": [BINS]}, {}).texts[0] == (
+    assert compute_result("histogram(age)", {"x": [BINS]}, {}).texts[0] == (
         "x",
         "-inf",
         "40",
@@ -159,9 +168,9 @@ def test_histogram_count_ranges_contain_true_counts():
 
 @pytest.mark.parametrize("cause", ["rounded", "threshold"])
 def test_rounded_bins_are_shown_as_ranges_without_extra_note(cause):
-    site = {"x": [rounded_bins([5] * 7 + [40] * 30 + [60] * 7, (1, 2), cause)]}
+    site = {"x": [build_rounded_bins([5] * 7 + [40] * 30 + [60] * 7, (1, 2), cause)]}
     table = build_display_table(
-        VISITS, pool_responses(VISITS, build_site_responses(by_ward("median(age)"), site))
+        VISITS, pool_responses(VISITS, build_site_responses(compile_ward_query("median(age)"), site))
     )
     assert [cell.text for cell in table.rows[0][1:]] == [
         "40",
@@ -169,7 +178,7 @@ def test_rounded_bins_are_shown_as_ranges_without_extra_note(cause):
         "1 of 1",
         "yes",
     ]
-    result = result_of("median(age)", site, rest="ORDER BY 2")
+    result = compute_result("median(age)", site, rest="ORDER BY 2")
     assert (result.texts[0][-1], len(result.notes)) == ("yes", 2)
 
 
@@ -190,19 +199,19 @@ def test_rounded_bins_are_shown_as_ranges_without_extra_note(cause):
     ],
 )
 def test_having_keeps_row_when_range_is_inconclusive(having, rows, is_open):
-    result = result_of("count(DISTINCT patient) n", {"x": [30]}, {}, rest=f"HAVING {having}")
+    result = compute_result("count(DISTINCT patient) n", {"x": [30]}, {}, rest=f"HAVING {having}")
     assert (len(result.texts), "HAVING" in " ".join(result.notes)) == (rows, is_open)
 
 
 def test_pooled_result_ignores_site_order_and_decimal_context():
-    given = build_site_responses(
-        by_ward("var_samp(bmi)"),
+    responses = build_site_responses(
+        compile_ward_query("var_samp(bmi)"),
         {"x": [Sum("5e9", "5"), Sum("4.0", "5")]},
         {"x": [Sum("6000000006", "6"), Sum("5", "6")]},
     )
     with decimal.localcontext(prec=2):
-        pooled = pool_responses(VISITS, dict(reversed(given.items())))
-    assert pooled == pool_responses(VISITS, given)
+        pooled = pool_responses(VISITS, dict(reversed(responses.items())))
+    assert pooled == pool_responses(VISITS, responses)
     assert msgspec.json.encode(pooled.rows) == (
         b'[[["x"],[{"type":"sum","sites":[0,1],"causes":[],"exact":true,"total":"11000000006","values":"11"},'
         b'{"type":"sum","sites":[0,1],"causes":[],"exact":true,"total":"11.'
@@ -212,31 +221,36 @@ def test_pooled_result_ignores_site_order_and_decimal_context():
 
 
 def test_quantile_bounds_contain_true_value_for_any_bin_merging():
-    dice = random.Random(1)
-    question = by_ward("median(age)")
+    rng = random.Random(1)
+    question = compile_ward_query("median(age)")
     for _ in range(300):
         sites = []
         ages = []
         for _ in range(2):
-            ages += (own := dice.choices((5, 20, 39, 40, 40, 41, 59, 60), k=dice.randint(1, 9)))
-            ends = [-1, *sorted(dice.sample(range(4), dice.randint(2, 4))), 4]
+            ages += (site_ages := rng.choices((5, 20, 39, 40, 40, 41, 59, 60), k=rng.randint(1, 9)))
+            ends = [-1, *sorted(rng.sample(range(4), rng.randint(2, 4))), 4]
             counts = {
-                last: sum(before < bisect_right((20, 40, 41, 60), age) <= last for age in own)
+                last: sum(before < bisect_right((20, 40, 41, 60), age) <= last for age in site_ages)
                 for before, last in pairwise(ends)
             }
             runs = (
-                (last, Count(str(max(0, n - dice.choice((0, 0, 2)))), str(n + dice.choice((0, 0, 2)))))
+                (last, Count(str(max(0, n - rng.choice((0, 0, 2)))), str(n + rng.choice((0, 0, 2)))))
                 for last, n in counts.items()
             )
             sites.append({"x": [Bins(tuple(runs))]})
-        share = Fraction(dice.randint(1, 9), 10)
+        share = Fraction(rng.randint(1, 9), 10)
         low, high = compute_quantile_bounds(
             VISITS.find_column("age"),
             pool_responses(VISITS, build_site_responses(question, *sites)).rows[0].cells[0],
             share,
         )
-        place = share * (len(ages) - 1)
-        assert (low or 0) <= sorted(ages)[math.floor(place)] <= sorted(ages)[math.ceil(place)] <= (high or 99)
+        position = share * (len(ages) - 1)
+        assert (
+            (low or 0)
+            <= sorted(ages)[math.floor(position)]
+            <= sorted(ages)[math.ceil(position)]
+            <= (high or 99)
+        )
 
 
 ITEMS = "count(*), stddev(days), round(median(age)), quantile_disc(age, 0.9)"
@@ -245,7 +259,9 @@ SITE = {"x\x1b": [Count("20", "23", "earlier"), Sum("50", "20"), Sum("76", "20")
 
 
 def test_officer_view_shows_entire_site_response():
-    table = build_display_table(VISITS, pool_responses(VISITS, build_site_responses(by_ward(ITEMS), SITE)))
+    table = build_display_table(
+        VISITS, pool_responses(VISITS, build_site_responses(compile_ward_query(ITEMS), SITE))
+    )
     assert dict(zip(table.headings, (cell.text for cell in table.rows[0]), strict=True)) == {
         "ward": "x_x001B_",
         "rows": "20 to 23",
@@ -260,11 +276,11 @@ def test_officer_view_shows_entire_site_response():
         "exact": "no",
     }
     assert (table.rows[0][1].low, table.rows[0][1].high) == (20, 23)
-    assert result_of(ITEMS, SITE).texts[0][1:5] == ("20 to 23", "2", "40", "at least 41")
+    assert compute_result(ITEMS, SITE).texts[0][1:5] == ("20 to 23", "2", "40", "at least 41")
 
 
 @pytest.mark.parametrize(
-    ("true", "false"),
+    ("original", "replacement"),
     [
         (b'"23"', b'"19"'),
         (b'"76"', b'"-1"'),
@@ -281,16 +297,20 @@ def test_officer_view_shows_entire_site_response():
         (b'"x', b'"\xff'),
     ],
 )
-def test_inconsistent_site_response_is_rejected(true, false):
-    honest = build_site_responses(by_ward(ITEMS), SITE)["a"]
-    data = msgspec.json.encode(honest)
-    assert decode_site_response(data) == honest
+def test_inconsistent_site_response_is_rejected(original, replacement):
+    valid_response = build_site_responses(compile_ward_query(ITEMS), SITE)["a"]
+    data = msgspec.json.encode(valid_response)
+    assert decode_site_response(data) == valid_response
     with pytest.raises(DecodeError):
-        pool_responses(VISITS, {"a": honest, "b": decode_site_response(data.replace(true, false, 1))})
+        pool_responses(
+            VISITS, {"a": valid_response, "b": decode_site_response(data.replace(original, replacement, 1))}
+        )
 
 
 def test_result_files_have_unique_headers_and_escape_formulas(tmp_path):
-    result = result_of("count(*) n, sum(days) n_low, avg(days) AS Sites", {'=1;@"\0': [5, Sum("-5", "5")]})
+    result = compute_result(
+        "count(*) n, sum(days) n_low, avg(days) AS Sites", {'=1;@"\0': [5, Sum("-5", "5")]}
+    )
     write_result(result, tmp_path / "r.csv")
     write_result(result, tmp_path / "r.parquet")
     assert (tmp_path / "r.csv").read_text().splitlines() == [

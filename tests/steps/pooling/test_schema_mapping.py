@@ -16,11 +16,13 @@ from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
 from comity.steps.pooling.column_conversion import ConvertedColumns, convert_to_table_terms, read_offered_file
 from comity.steps.tables.pandas_types import pa
 
-terms_of = partial(TableTerms, least_group=5, questions_per_day=500, name="t")
+build_terms = partial(TableTerms, least_group=5, questions_per_day=500, name="t")
 
 
-def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> ConvertedColumns:
-    terms = terms_of(columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
+def convert_cells(
+    kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str
+) -> ConvertedColumns:
+    terms = build_terms(columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
     return convert_to_table_terms(pa.table({"A": cells}), terms, {}, {"a": mapping})
 
 
@@ -40,11 +42,11 @@ def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping
     ],
 )
 def test_values_are_cast_to_declared_type(kind: ColumnType, cells: Any, expected: list[Any]) -> None:
-    assert fitted(kind, cells).table.to_pydict() == {"a": expected}
+    assert convert_cells(kind, cells).table.to_pydict() == {"a": expected}
 
 
 @pytest.mark.parametrize(
-    ("kind", "cells", "words"),
+    ("kind", "cells", "message"),
     [
         ("integer", [3.5], "requires integers"),
         ("integer", ["1,234"], "numbers such as"),
@@ -55,18 +57,18 @@ def test_values_are_cast_to_declared_type(kind: ColumnType, cells: Any, expected
         ("date", ["2023-02-29"], "a date that does not exist"),
     ],
 )
-def test_type_mismatch_is_explained_with_fix(kind: ColumnType, cells: Any, words: str) -> None:
-    result = fitted(kind, cells)
+def test_type_mismatch_is_explained_with_fix(kind: ColumnType, cells: Any, message: str) -> None:
+    result = convert_cells(kind, cells)
     assert not result.sources
-    assert words in result.errors["a"]
+    assert message in result.errors["a"]
     assert "`--without a`" in result.errors["a"]
 
 
 def test_unlisted_values_need_a_mapping() -> None:
     cells = ["F", "male", "U", None]
     listed = ("female", "male")
-    assert "`--value a:F=female` `--value a:U=THEIRS`" in fitted("text", cells, listed).errors["a"]
-    assert fitted("text", cells, listed, F="female", U="").table["a"].to_pylist() == [
+    assert "`--value a:F=female` `--value a:U=THEIRS`" in convert_cells("text", cells, listed).errors["a"]
+    assert convert_cells("text", cells, listed, F="female", U="").table["a"].to_pylist() == [
         "female",
         "male",
         None,
@@ -74,9 +76,9 @@ def test_unlisted_values_need_a_mapping() -> None:
     ]
 
 
-def pasted(advice: str) -> dict[str, str]:
+def parse_suggested_mapping(get_advice: str) -> dict[str, str]:
     """The mapping of the last options that some advice names."""
-    return dict(re.findall(r"--value a:(\S+)=([^\s`]*)", re.findall("`--value .*?`", advice)[-1]))
+    return dict(re.findall(r"--value a:(\S+)=([^\s`]*)", re.findall("`--value .*?`", get_advice)[-1]))
 
 
 @pytest.mark.parametrize(
@@ -90,23 +92,28 @@ def pasted(advice: str) -> dict[str, str]:
     ],
 )
 def test_suggested_code_mapping_works_when_pasted(cells: Any, expected: list[Any]) -> None:
-    advice = fitted("integer", cells, ("0", "1")).errors["a"]
-    assert fitted("integer", cells, ("0", "1"), **pasted(advice)).table["a"].to_pylist() == expected
+    get_advice = convert_cells("integer", cells, ("0", "1")).errors["a"]
+    assert (
+        convert_cells("integer", cells, ("0", "1"), **parse_suggested_mapping(get_advice))
+        .table["a"]
+        .to_pylist()
+        == expected
+    )
 
 
 def test_ambiguous_codes_get_placeholder_mapping_suggestions() -> None:
-    def advice(cells: Any, **mapping: str) -> str:
-        return fitted("integer", cells, ("0", "1"), **mapping).errors["a"]
+    def get_advice(cells: Any, **mapping: str) -> str:
+        return convert_cells("integer", cells, ("0", "1"), **mapping).errors["a"]
 
-    assert pasted(advice([1, 2, 9])) == dict.fromkeys(["1", "2", "9"], "THEIRS")
-    assert pasted(advice([1, 2, 9], **{"9": ""})) == {"1": "0", "2": "1"}
-    assert "`--value a:2=THEIRS`" in advice([1, 2], **{"1": "0"})
-    assert "the table definition requires one of '0', '1'" in advice(["F", "M"])
+    assert parse_suggested_mapping(get_advice([1, 2, 9])) == dict.fromkeys(["1", "2", "9"], "THEIRS")
+    assert parse_suggested_mapping(get_advice([1, 2, 9], **{"9": ""})) == {"1": "0", "2": "1"}
+    assert "`--value a:2=THEIRS`" in get_advice([1, 2], **{"1": "0"})
+    assert "the table definition requires one of '0', '1'" in get_advice(["F", "M"])
 
 
 @pytest.mark.parametrize("encoding", ["", "cp1250"])
 @pytest.mark.parametrize(
-    ("beginning", "kind"),
+    ("header", "kind"),
     [
         (b"<stata_dta>", "a Stata file"),
         (b"\x72\x02\x01\x00", "a Stata file"),
@@ -118,9 +125,9 @@ def test_ambiguous_codes_get_placeholder_mapping_suggestions() -> None:
     ],
 )
 def test_unsupported_file_format_is_identified_in_error(
-    tmp_path: Path, beginning: bytes, kind: str, encoding: str
+    tmp_path: Path, header: bytes, kind: str, encoding: str
 ) -> None:
-    (tmp_path / "t").write_bytes(beginning + b"\x81\x8d" * 50)
+    (tmp_path / "t").write_bytes(header + b"\x81\x8d" * 50)
     with pytest.raises(ConfigError, match=rf": The file is {kind}.* the table as CSV\.$"):
         read_offered_file(tmp_path / "t", encoding)
 
@@ -131,7 +138,9 @@ def test_unsupported_file_format_is_identified_in_error(
 )
 def test_reads_common_csv_dialects_and_encodings(tmp_path: Path, text: str, encoding: str) -> None:
     (tmp_path / "t.csv").write_bytes(text.encode(encoding))
-    terms = terms_of(person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float")))
+    terms = build_terms(
+        person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float"))
+    )
     table = convert_to_table_terms(read_offered_file(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
     assert table.to_pydict() == {"id": ["007", "008"], "city": ["Köln", None], "x": [1.5, None]}
 

@@ -35,20 +35,20 @@ ROWS = "count(*)"
 PERSONS = "count(DISTINCT id)"
 
 
-def people(rows: int = 104, **columns: Any) -> Any:
+def build_people(rows: int = 104, **columns: Any) -> Any:
     numbers = range(rows)
-    usual = {
+    default_columns = {
         "sex": [("female", "male")[n % 2] for n in numbers],
         "ward": [n % 3 for n in numbers],
         "x": [n % 7 + 5 for n in numbers],
     }
-    return pa.table({"id": [f"patient{n}" for n in numbers], "n": numbers, **usual, **columns})
+    return pa.table({"id": [f"patient{n}" for n in numbers], "n": numbers, **default_columns, **columns})
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     with open_site(tmp_path / "memory") as opened:
-        opened.offer(people(), TERMS)
+        opened.offer(build_people(), TERMS)
         yield opened
 
 
@@ -72,11 +72,11 @@ def test_totals_of_different_groupings_are_compared(site: Site) -> None:
     assert site.query_cells(ROWS, "n < 103 AND sex = 'male'") == ["48 to 51"]
 
 
-@pytest.mark.parametrize("figure", [ROWS, PERSONS])
+@pytest.mark.parametrize("aggregate", [ROWS, PERSONS])
 @pytest.mark.parametrize("rare", [1, 4])
-def test_range_does_not_depend_on_the_suppressed_count(site: Site, figure: str, rare: int) -> None:
-    site.offer(people(62, ward=[0] * 30 + [1] * 21 + [2] * (11 - rare) + [3] * rare), TERMS)
-    assert site.query_cells(figure, by="ward") == ["30", "21", "7 to 10"]
+def test_range_does_not_depend_on_the_suppressed_count(site: Site, aggregate: str, rare: int) -> None:
+    site.offer(build_people(62, ward=[0] * 30 + [1] * 21 + [2] * (11 - rare) + [3] * rare), TERMS)
+    assert site.query_cells(aggregate, by="ward") == ["30", "21", "7 to 10"]
 
 
 def test_query_history_enables_fullfsync(site: Site) -> None:
@@ -96,17 +96,17 @@ def test_range_never_collapses_to_single_value(site: Site) -> None:
 
 @pytest.mark.slow
 def test_many_rows_of_one_person_count_as_small_group(site: Site) -> None:
-    site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
+    site.offer(build_people(id=[min(n, 60) for n in range(104)]), TERMS)
     assert site.query_cells(ROWS, "n < 60") + site.query_cells(ROWS) == ["5 to 103", "104"]
 
 
 def test_row_and_person_counts_are_checked_separately(site: Site) -> None:
-    site.offer(people(id=[n % 102 for n in range(104)]), TERMS)
+    site.offer(build_people(id=[n % 102 for n in range(104)]), TERMS)
     assert site.query_cells(f"{ROWS}, {PERSONS}") == ["104", "102"]
 
 
 def test_distinct_counts_are_compared_as_sets_of_people(site: Site) -> None:
-    site.offer(people(103, id=[n // 2 for n in range(103)]), TERMS)
+    site.offer(build_people(103, id=[n // 2 for n in range(103)]), TERMS)
     assert site.draft_response(f"SELECT sex, {PERSONS} FROM t GROUP BY sex").withheld
     assert site.query_cells(PERSONS, "sex = 'female'") + site.query_cells(PERSONS, "sex = 'male'") == [
         "52",
@@ -115,7 +115,7 @@ def test_distinct_counts_are_compared_as_sets_of_people(site: Site) -> None:
 
 
 def test_missing_ids_do_not_count_as_people(site: Site) -> None:
-    site.offer(people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
+    site.offer(build_people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
     assert (site.table.rows, site.table.persons) == (104, 100)
     assert site.query_cells(ROWS, "n < 8") == []
     assert site.query_cells(ROWS) + site.query_cells(ROWS, "n >= 8") == ["104", "5 to 103"]
@@ -123,7 +123,7 @@ def test_missing_ids_do_not_count_as_people(site: Site) -> None:
 
 @pytest.mark.slow
 def test_small_null_count_is_revealed_for_measure_but_not_key(site: Site) -> None:
-    site.offer(people(x=[None, *range(103)], ward=[*range(103), None]), TERMS)
+    site.offer(build_people(x=[None, *range(103)], ward=[*range(103), None]), TERMS)
     assert site.query_cells(f"{ROWS}, count(ward), count(x), sum(x)") == [
         "104",
         "100 to 103",
@@ -147,19 +147,21 @@ def test_small_null_count_is_revealed_for_measure_but_not_key(site: Site) -> Non
 def test_sums_and_squares_dominated_by_few_people_are_withheld(
     site: Site, values: list[Any], withheld: int
 ) -> None:
-    site.offer(people(len(values), x=values), TERMS)
+    site.offer(build_people(len(values), x=values), TERMS)
     assert site.query_cells("var_pop(x)").count("threshold" if None in values else "values") == withheld
 
 
 @pytest.mark.slow
 def test_dominance_check_adds_up_all_rows_of_person(site: Site) -> None:
-    site.offer(people(id=[min(n, 6) for n in range(104)]), TERMS)
+    site.offer(build_people(id=[min(n, 6) for n in range(104)]), TERMS)
     assert site.query_cells("sum(x)") == ["values"]
 
 
 def test_sum_does_not_reveal_count_of_rare_value(site: Site) -> None:
     site.offer(
-        people(n=[40] * 30 + [99] + [*range(100, 173)], x=[(n % 10 == 0) + (n == 0) for n in range(104)]),
+        build_people(
+            n=[40] * 30 + [99] + [*range(100, 173)], x=[(n % 10 == 0) + (n == 0) for n in range(104)]
+        ),
         TERMS,
     )
     assert site.query_cells("sum(n)", "n IN (40, 99)") == ["values"]
@@ -168,14 +170,14 @@ def test_sum_does_not_reveal_count_of_rare_value(site: Site) -> None:
 
 @pytest.mark.slow
 def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
-    site.offer(people(9, x=[2**63 - 1 - n for n in range(9)]), TERMS)
+    site.offer(build_people(9, x=[2**63 - 1 - n for n in range(9)]), TERMS)
     assert site.query_cells("var_pop(x)") == [f"{9 * (2**63 - 5)}/9", "60/9"]
 
 
 @pytest.mark.slow
 def test_bins_do_not_reveal_outliers(site: Site) -> None:
     for extreme in (11, 18):
-        site.offer(people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
+        site.offer(build_people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
         assert site.query_cells("median(x)", let_go=True) == [
             "5:15 to 19 6:15 7:15 8:15 9:15 10:10 19:15 to 19"
         ]
@@ -183,19 +185,19 @@ def test_bins_do_not_reveal_outliers(site: Site) -> None:
 
 def test_empty_results_are_revealed_only_if_definition_allows_zeros(site: Site) -> None:
     assert site.respond_to_query("SELECT count(*) FROM t WHERE n < 0").no_others is False
-    site.offer(people(x=[None] * 104), replace(TERMS, zeros=True))
+    site.offer(build_people(x=[None] * 104), replace(TERMS, zeros=True))
     assert [site.respond_to_query(f"SELECT count(*) FROM t WHERE n < {end}").no_others for end in (0, 1)] == [
         True,
         False,
     ]
     assert site.query_cells("count(x), sum(x), median(x)") == ["0", "0/0", "19:0"]
-    site.offer(people().slice(0, 0), TERMS)
+    site.offer(build_people().slice(0, 0), TERMS)
     assert site.query_cells("count(*), sum(x)", "n > 0", "sex") == []
 
 
 @pytest.mark.slow
 def test_site_response_size_is_limited(site: Site) -> None:
-    site.offer(people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
+    site.offer(build_people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
     with pytest.raises(PooledQueryError, match="10,000 groups"):
         site.query_cells(ROWS, by="ward")
     with pytest.raises(PooledQueryError, match="bytes"):
@@ -210,7 +212,7 @@ def test_site_response_size_is_limited(site: Site) -> None:
 @pytest.mark.parametrize("change", ["order", "added", "aged", "two", "ids", "renamed", "terms", "duplicate"])
 def test_rows_are_recognized_in_new_table_version(site: Site, terms: TableTerms, change: str) -> None:
     dropped = [] if terms.person else ["id"]
-    site.offer(people().drop_columns(dropped), terms)
+    site.offer(build_people().drop_columns(dropped), terms)
     site.query_cells("count(*), sum(x)", by="sex")
     changes: dict[str, Any] = {
         "added": {"other": range(105)},
@@ -218,7 +220,7 @@ def test_rows_are_recognized_in_new_table_version(site: Site, terms: TableTerms,
         "two": {"ward": [9] * 105, "x": range(200, 305)},
         "ids": {"id": range(500, 605)},
     }
-    table = people(105, **changes.get(change, {})).drop_columns(dropped)
+    table = build_people(105, **changes.get(change, {})).drop_columns(dropped)
     table = table.take([0 if change == "duplicate" else 104, *range(103, -1, -1)])
     columns = {name: f"my_{name}" for name in table.column_names} if change == "renamed" else {}
     other = replace(
@@ -248,31 +250,31 @@ def test_response_is_independent_of_file_format_and_row_order(site: Site, tmp_pa
 
 @pytest.mark.slow
 def test_withdrawals_corrections_and_mappings_conflict_with_earlier_results(site: Site) -> None:
-    site.offer(people(x=range(104)), TERMS)
+    site.offer(build_people(x=range(104)), TERMS)
     assert site.query_cells("count(*), sum(x)") == ["104", "5356/104"]
-    site.offer(people(x=range(104)), TERMS, kept=list(range(1, 104)))
+    site.offer(build_people(x=range(104)), TERMS, kept=list(range(1, 104)))
     assert site.query_cells("count(*), sum(x)") == ["100 to 103", "earlier"]
-    site.offer(people(x=[50, *range(1, 104)]), TERMS)
+    site.offer(build_people(x=[50, *range(1, 104)]), TERMS)
     assert site.query_cells("count(*), sum(x)") == ["104", "earlier"]
-    site.offer(people(x=range(104)), TERMS, values={"x": {"7": "8"}})
+    site.offer(build_people(x=range(104)), TERMS, values={"x": {"7": "8"}})
     assert site.query_cells("sum(x)") == ["earlier"]
-    site.offer(people(x=range(1, 105)), TERMS)
+    site.offer(build_people(x=range(1, 105)), TERMS)
     assert site.query_cells("sum(x)") == ["5460/104"]
 
 
 def test_returns_ranges_if_history_is_lost_or_full_or_rows_are_unknown(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    figures = "count(*), sum(x), median(x)"
-    coarse = ["100 to 105", "memory", "memory"]
-    assert site.query_cells(figures, lost=True, let_go=True) == coarse
+    aggregates = "count(*), sum(x), median(x)"
+    coarse_cells = ["100 to 105", "memory", "memory"]
+    assert site.query_cells(aggregates, lost=True, let_go=True) == coarse_cells
     site.query_cells(ROWS)
     with monkeypatch.context() as patch:
         patch.setattr(response_history, "LAYERS_MAX", 1)
-        assert site.query_cells(figures) == coarse
-    site.offer(people(id=range(500, 604), n=range(200, 304)), TERMS)
+        assert site.query_cells(aggregates) == coarse_cells
+    site.offer(build_people(id=range(500, 604), n=range(200, 304)), TERMS)
     assert site.table.is_unrecognized
-    assert site.query_cells(figures) == coarse
+    assert site.query_cells(aggregates) == coarse_cells
 
 
 def test_pending_draft_is_rechecked_after_restart(site: Site) -> None:
@@ -282,10 +284,10 @@ def test_pending_draft_is_rechecked_after_restart(site: Site) -> None:
         site.memory.save_draft(str(end), draft.entry)
     site.memory.close()
     now = [time.time()]
-    reopened = ResponseHistory.open(site.path, KEY, lambda: now[0])
-    assert reopened
-    site.memory = reopened
-    assert list(map(reopened.commit_draft, ["80", "79", "50", "80", "other"])) == [
+    reopened_history = ResponseHistory.open(site.path, KEY, lambda: now[0])
+    assert reopened_history
+    site.memory = reopened_history
+    assert list(map(reopened_history.commit_draft, ["80", "79", "50", "80", "other"])) == [
         True,
         False,
         True,
@@ -293,7 +295,7 @@ def test_pending_draft_is_rechecked_after_restart(site: Site) -> None:
         False,
     ]
     now[0] += DRAFT_RETENTION_S + 1
-    assert not reopened.commit_draft("20")
+    assert not reopened_history.commit_draft("20")
     assert site.path.stat().st_mode & 0o777 == 0o600
     assert not any(word in site.path.read_bytes() for word in (b"female", b"patient"))
 
@@ -304,14 +306,19 @@ def test_corrupt_query_history_is_treated_as_lost(site: Site, tmp_path: Path) ->
     copy = tmp_path / "copy"
     assert ResponseHistory.open(copy, KEY) is None
     assert ResponseHistory.open(site.path, b"another key") is None
-    for damaged in (b"", b"text" * 500, stored[: len(stored) // 2], stored.replace(b"counts", b"mounts")):
-        copy.write_bytes(damaged)
+    for damaged_data in (
+        b"",
+        b"text" * 500,
+        stored[: len(stored) // 2],
+        stored.replace(b"counts", b"mounts"),
+    ):
+        copy.write_bytes(damaged_data)
         assert ResponseHistory.open(copy, KEY) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 2])
 def test_sum_of_flag_column_does_not_reveal_suppressed_count(site: Site, last: int) -> None:
-    site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
+    site.offer(build_people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
     assert site.query_cells(ROWS, "n > 0") == ["9"]
     assert site.query_cells("sum(n)", by="sex") == ["values", "values"]

@@ -30,101 +30,106 @@ from pooling_sites import Site, generate_visits, open_site
 from subtraction_oracle import Entry, Span
 
 LEAST = 5
-FURTHER = pytest.mark.thorough("test_subtraction_oracle.py has another seed")
+EXTRA_SEED = pytest.mark.thorough("test_subtraction_oracle.py has another seed")
 MEASURES = ("days", "bmi", "cost")
 GROUPS = [
     *("ward", "sex", "smoker", "died", "diagnosis", "year(admitted)", "quarter(admitted)", "age // 20 * 20"),
     *(f"CASE WHEN age < {age} THEN 'a' ELSE 'b' END" for age in (50, 52, 65)),
 ]
-FIGURES = [
+AGGREGATES = [
     *("count(*)", "count(DISTINCT patient_id)", "count(smoker)", "count(age)", "avg(age)", "median(days)"),
     *(f"{function}({measure})" for function in ("count", "sum", "stddev") for measure in MEASURES),
 ]
 
 
-def generated(chance: random.Random) -> tuple[list[str], str, list[str]]:
+def generate_query(rng: random.Random) -> tuple[list[str], str, list[str]]:
     """The groups, the filter and the figures of a question. Most filters leave out only a few rows."""
     filters = [
-        f"age < {chance.randint(70, 100)}",
-        f"age >= {chance.randint(15, 45)}",
-        f"diagnosis <> 'D{chance.randint(1, 20):02}'",
-        f"ward <> 'W0{chance.randint(1, 8)}'",
-        f"ward IN ('W01', 'W0{chance.randint(2, 8)}')",
-        f"admitted >= DATE '2020-{chance.randint(1, 12):02}-15'",
+        f"age < {rng.randint(70, 100)}",
+        f"age >= {rng.randint(15, 45)}",
+        f"diagnosis <> 'D{rng.randint(1, 20):02}'",
+        f"ward <> 'W0{rng.randint(1, 8)}'",
+        f"ward IN ('W01', 'W0{rng.randint(2, 8)}')",
+        f"admitted >= DATE '2020-{rng.randint(1, 12):02}-15'",
         "smoker IS NOT NULL",
         "NOT died",
     ]
-    where = " AND ".join(chance.sample(filters, chance.choice([0, 0, 1, 1, 2])))
+    where = " AND ".join(rng.sample(filters, rng.choice([0, 0, 1, 1, 2])))
     return (
-        chance.sample(GROUPS, chance.choice([0, 1, 1, 2])),
+        rng.sample(GROUPS, rng.choice([0, 1, 1, 2])),
         where,
-        chance.sample(FIGURES, chance.randint(1, 4)),
+        rng.sample(AGGREGATES, rng.randint(1, 4)),
     )
 
 
 class Hospital:
     """A table that changes. Each row has a number, which the site is not told."""
 
-    def __init__(self, seed: int, chance: random.Random) -> None:
-        patients = chance.randint(70, 150)
+    def __init__(self, seed: int, rng: random.Random) -> None:
+        patients = rng.randint(70, 150)
         table = generate_visits(seed, patients, 2 * patients)
-        self.chance = chance
+        self.chance = rng
         self.schema = table.schema
         self.all_rows: list[dict[str, Any]] = [
             {**row, "number": number} for number, row in enumerate(table.to_pylist())
         ]
-        for row in chance.sample(self.all_rows, chance.randint(2, 6)):
+        for row in rng.sample(self.all_rows, rng.randint(2, 6)):
             row["patient_id"] = None
-        newcomers = set(chance.sample(range(patients), 10))
-        self.waiting = [row for row in self.all_rows if row["patient_id"] in newcomers]
-        self.waiting += chance.sample([row for row in self.all_rows if row not in self.waiting], 10)
+        new_patients = set(rng.sample(range(patients), 10))
+        self.waiting = [row for row in self.all_rows if row["patient_id"] in new_patients]
+        self.waiting += rng.sample([row for row in self.all_rows if row not in self.waiting], 10)
         self.rows = [row for row in self.all_rows if row not in self.waiting]
         self.withdrawn = set[int]()
 
     def change(self) -> str:
         """Make one change, and return its name."""
-        chance = self.chance
-        kind = chance.choice(["value", "key", "withdrawal", "deletion", "new rows", "new rows"])
-        row = chance.choice([row for row in self.rows if row["patient_id"] is not None])
+        rng = self.chance
+        kind = rng.choice(["value", "key", "withdrawal", "deletion", "new rows", "new rows"])
+        row = rng.choice([row for row in self.rows if row["patient_id"] is not None])
         if kind in ("value", "key"):
-            column = chance.choice(MEASURES if kind == "value" else ("ward", "smoker", "age"))
-            row[column] = chance.choice(
-                [other[column] for other in self.rows if other[column] != row[column]]
-            )
+            column = rng.choice(MEASURES if kind == "value" else ("ward", "smoker", "age"))
+            row[column] = rng.choice([other[column] for other in self.rows if other[column] != row[column]])
         elif kind == "withdrawal":
-            self.withdrawn ^= {chance.choice([row["patient_id"], row["patient_id"], *self.withdrawn])}
+            self.withdrawn ^= {rng.choice([row["patient_id"], row["patient_id"], *self.withdrawn])}
         elif kind == "deletion":
             self.rows.remove(row)
             self.waiting = [other for other in self.waiting if other["patient_id"] != row["patient_id"]]
         else:
-            chance.shuffle(self.waiting)
-            count = chance.choice([1, 2, 4, 12])
+            rng.shuffle(self.waiting)
+            count = rng.choice([1, 2, 4, 12])
             self.rows, self.waiting = self.rows + self.waiting[:count], self.waiting[count:]
-        chance.shuffle(self.rows)
+        rng.shuffle(self.rows)
         return kind
 
     def offer(self, site: Site, database: Any) -> None:
-        kept = [place for place, row in enumerate(self.rows) if row["patient_id"] not in self.withdrawn]
-        site.offer(pa.Table.from_pylist(self.rows, self.schema), kept=kept)
+        retained_indexes = [
+            index for index, row in enumerate(self.rows) if row["patient_id"] not in self.withdrawn
+        ]
+        site.offer(pa.Table.from_pylist(self.rows, self.schema), kept=retained_indexes)
         numbered = self.schema.append(pa.field("number", pa.int64()))
-        database.register("visits", pa.Table.from_pylist([self.rows[place] for place in kept], numbered))
+        database.register(
+            "visits", pa.Table.from_pylist([self.rows[index] for index in retained_indexes], numbered)
+        )
 
-    def rows_by_group(self, database: Any, groups: list[str], where: str) -> dict[Any, list[dict[str, Any]]]:
+    def group_rows(self, database: Any, groups: list[str], where: str) -> dict[Any, list[dict[str, Any]]]:
         items = ", ".join([*(f"CAST({group} AS VARCHAR)" for group in groups), "list(number)"])
-        truth = database.execute(f"SELECT {items} FROM visits WHERE {where or True} GROUP BY ALL").fetchall()
+        expected_groups = database.execute(
+            f"SELECT {items} FROM visits WHERE {where or True} GROUP BY ALL"
+        ).fetchall()
         return {
-            tuple(group): [self.all_rows[number] for number in numbers or ()] for *group, numbers in truth
+            tuple(group): [self.all_rows[number] for number in numbers or ()]
+            for *group, numbers in expected_groups
         }
 
 
-def entries_of(figure: Aggregate, rows: list[dict[str, Any]]) -> tuple[str, frozenset[Entry]]:
+def get_summed_entries(aggregate: Aggregate, rows: list[dict[str, Any]]) -> tuple[str, frozenset[Entry]]:
     """The kind of a figure, and the entries that it adds up."""
-    if figure.kind == "persons":
+    if aggregate.kind == "persons":
         return "persons", frozenset(Entry(row["patient_id"]) for row in rows) - {Entry(None)}
-    rows = [row for row in rows if row[figure.column or "number"] is not None]
-    if figure.column in (*MEASURES, "age"):
-        return figure.column, frozenset(
-            Entry(row["patient_id"], row["number"], row[figure.column]) for row in rows
+    rows = [row for row in rows if row[aggregate.column or "number"] is not None]
+    if aggregate.column in (*MEASURES, "age"):
+        return aggregate.column, frozenset(
+            Entry(row["patient_id"], row["number"], row[aggregate.column]) for row in rows
         )
     return "rows", frozenset(Entry(row["patient_id"], row["number"]) for row in rows)
 
@@ -139,46 +144,48 @@ def is_exact(cell: Cell, count: int) -> bool:
     return isinstance(cell, Sum)
 
 
-def exact_figures(
-    answer: SiteResponse, rows: dict[Any, list[dict[str, Any]]]
+def list_exact_aggregates(
+    response: SiteResponse, rows: dict[Any, list[dict[str, Any]]]
 ) -> list[tuple[str, frozenset[Entry]]]:
     exact = []
-    for row in answer.rows:
-        for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
-            kind, entries = entries_of(figure, rows[row.group])
+    for row in response.rows:
+        for aggregate, cell in zip(response.plan.figures, row.cells, strict=True):
+            kind, entries = get_summed_entries(aggregate, rows[row.group])
             if is_exact(cell, len(entries)):
                 exact.append((kind, entries))
     return exact
 
 
-def spans_after(path: Path, seed: int, questions: int, *, let_go: bool = False) -> dict[str, Span]:
+def compute_spans(path: Path, seed: int, questions: int, *, let_go: bool = False) -> dict[str, Span]:
     """Ask a site, and return the span of its exact figures for each kind. A fifth of the questions are repeated."""
-    chance = random.Random(seed)
-    hospital = Hospital(seed, chance)
-    asked = list[Any]()
-    changes = set(chance.sample(range(1, questions), chance.choice([4, 8, 16])))
-    figures = defaultdict[str, list[frozenset[Entry]]](list)
+    rng = random.Random(seed)
+    hospital = Hospital(seed, rng)
+    past_queries = list[Any]()
+    changes = set(rng.sample(range(1, questions), rng.choice([4, 8, 16])))
+    aggregates = defaultdict[str, list[frozenset[Entry]]](list)
     with open_site(path) as site, duckdb.connect(config={"threads": 1}) as database:
         hospital.offer(site, database)
-        for turn in range(questions):
-            if turn in changes:
+        for query_index in range(questions):
+            if query_index in changes:
                 hospital.change()
                 hospital.offer(site, database)
-            asked.append(chance.choice(asked) if turn % 5 == 4 else generated(chance))
-            groups, where, items = asked[-1]
+            past_queries.append(rng.choice(past_queries) if query_index % 5 == 4 else generate_query(rng))
+            groups, where, items = past_queries[-1]
             clauses = f"{where and 'WHERE'} {where} {'GROUP BY ALL' if groups else ''}"
-            answer = site.respond_to_query(
+            response = site.respond_to_query(
                 f"SELECT {', '.join([*groups, *items])} FROM visits {clauses}", let_go=let_go
             )
-            for kind, entries in exact_figures(answer, hospital.rows_by_group(database, groups, where)):
-                figures[kind].append(entries)
-    return {kind: Span(figures[kind]) for kind in ("rows", "persons", "age", *MEASURES)}
+            for kind, entries in list_exact_aggregates(
+                response, hospital.group_rows(database, groups, where)
+            ):
+                aggregates[kind].append(entries)
+    return {kind: Span(aggregates[kind]) for kind in ("rows", "persons", "age", *MEASURES)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*(pytest.param(seed, marks=FURTHER) for seed in range(8)), 8])
+@pytest.mark.parametrize("seed", [*(pytest.param(seed, marks=EXTRA_SEED) for seed in range(8)), 8])
 def test_no_weighted_sum_of_exact_statistics_isolates_few_people(tmp_path: Path, seed: int) -> None:
-    spans = spans_after(tmp_path / "memory", seed, 200)
+    spans = compute_spans(tmp_path / "memory", seed, 200)
     for kind, span in spans.items():
         assert next(span.find_leaks(LEAST), None) is None, kind
     assert sum(span.rank for span in spans.values()) >= 50, "too few figures were exact to show anything"
@@ -197,36 +204,36 @@ def test_person_count_does_not_make_changed_row_total_exact(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_oracle_finds_leaks_when_differencing_check_is_overridden(tmp_path: Path) -> None:
-    spans = spans_after(tmp_path / "memory", 0, 100, let_go=True)
+    spans = compute_spans(tmp_path / "memory", 0, 100, let_go=True)
     assert next(spans["rows"].find_leaks(LEAST))
 
 
 def test_oracle_finds_planted_leak_of_four_people() -> None:
     """Three large figures leave all rows of four persons over, and the rows without an id."""
-    chance = random.Random(0)
+    rng = random.Random(0)
     entries = [Entry(row // 2, row) for row in range(160)]
-    planted = frozenset([*entries[40:44], *entries[100:104], Entry(None, 160), Entry(None, 161)])
-    others = [entry for entry in entries if entry not in planted]
-    figures = [frozenset(chance.sample(entries, 70)) for _ in range(50)]
-    figures += [frozenset(others[:30]), frozenset(others[30:90])]
-    assert not list(Span(figures).find_leaks(LEAST))
-    span = Span([*figures, planted.union(others[:90])])
-    assert [weights.keys() for weights in span.find_leaks(LEAST)] == [planted]
+    planted_entries = frozenset([*entries[40:44], *entries[100:104], Entry(None, 160), Entry(None, 161)])
+    others = [entry for entry in entries if entry not in planted_entries]
+    aggregates = [frozenset(rng.sample(entries, 70)) for _ in range(50)]
+    aggregates += [frozenset(others[:30]), frozenset(others[30:90])]
+    assert not list(Span(aggregates).find_leaks(LEAST))
+    span = Span([*aggregates, planted_entries.union(others[:90])])
+    assert [weights.keys() for weights in span.find_leaks(LEAST)] == [planted_entries]
     assert not list(span.find_leaks(LEAST - 1))
 
 
 def test_oracle_matches_brute_force_search() -> None:
-    chance = random.Random(0)
+    rng = random.Random(0)
     outcomes = set[bool]()
     entries = [Entry(None), *(Entry(row % 9, row) for row in range(14))]
     for _ in range(40):
-        figures = [frozenset(chance.sample(entries, 8)) for _ in range(chance.randint(2, 7))]
-        vectors = np.array([[entry in figure for entry in entries] for figure in figures], float)
+        aggregates = [frozenset(rng.sample(entries, 8)) for _ in range(rng.randint(2, 7))]
+        vectors = np.array([[entry in aggregate for entry in entries] for aggregate in aggregates], float)
         ranks = (
             np.linalg.matrix_rank(vectors[:, [entry.person not in (None, *persons) for entry in entries]])
             for persons in combinations(range(9), LEAST - 1)
         )
         has_leak = bool(min(ranks) < np.linalg.matrix_rank(vectors))
-        assert any(Span(figures).find_leaks(LEAST)) == has_leak
+        assert any(Span(aggregates).find_leaks(LEAST)) == has_leak
         outcomes.add(has_leak)
     assert outcomes == {True, False}

@@ -39,20 +39,23 @@ PARTS = (
 )
 
 
-def answer(parts=PARTS, question=QUESTION):
-    def cell(given):
-        return Count(str(given), str(given)) if isinstance(given, int) else given
+def build_response(parts=PARTS, question=QUESTION):
+    def build_cell(value):
+        return Count(str(value), str(value)) if isinstance(value, int) else value
 
     rows, *others = (
-        tuple(AggregateRow(group, tuple(map(cell, part[group]))) for group in part) for part in parts
+        tuple(AggregateRow(group, tuple(map(build_cell, part[group]))) for group in part) for part in parts
     )
     return SiteResponse(question.plan, 5, rows, parts=tuple(others))
 
 
-def thin():
+def build_small_group_responses():
     """Two sites. The second site withholds the mean and the bins of the men."""
     male = [20, *[WithheldCell("remainder")] * 3]
-    return {"a": answer(), "b": answer((*PARTS[:3], {("female",): AGE, ("male",): male}, *PARTS[4:]))}
+    return {
+        "a": build_response(),
+        "b": build_response((*PARTS[:3], {("female",): AGE, ("male",): male}, *PARTS[4:])),
+    }
 
 
 def test_plan_describes_each_column_overall_and_by_group():
@@ -60,13 +63,13 @@ def test_plan_describes_each_column_overall_and_by_group():
     assert (plan.describes, plan.groups, len(plan.parts)) == (True, (), 2 * len(VISITS.columns) - 1)
     assert {part.where for part in plan.parts} == {plan.where} == {'"died"'}
     assert [group.sql for group in plan.parts[6].groups] == ['"sex"', 'year("date")']
-    assert [figure.kind for figure in plan.parts[3].figures] == ["values", "sum", "squares", "bins"]
+    assert [aggregate.kind for aggregate in plan.parts[3].figures] == ["values", "sum", "squares", "bins"]
     assert (plan.parts[3].columns, plan.parts[4].columns) == (("age", "died"), ("sex", "age", "died"))
     assert format_site_sql(plan, VISITS).count("SELECT") == 1 + len(plan.parts)
 
 
 def test_paper_layout_marks_partial_statistics_and_tightens_ranges():
-    result = build_result_table(QUESTION, thin())
+    result = build_result_table(QUESTION, build_small_group_responses())
     assert result.headings[:4] == ("characteristic", "all", "all_sites", "female")
     assert [(row[0], *row[3:]) for row in result.texts] == [
         ("n", "44 (52.4%)", "2 of 2", "40 (47.6%)", "2 of 2"),
@@ -87,13 +90,13 @@ def test_paper_layout_marks_partial_statistics_and_tightens_ranges():
 
 
 def test_parquet_has_row_per_statistic_and_csv_has_paper_layout(tmp_path):
-    result = build_result_table(QUESTION, thin())
-    figures = {tuple(row.values())[:4]: tuple(row.values())[4:] for row in result.table.to_pylist()}
-    assert figures["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
-    assert figures["age", None, "male", "mean"] == (40, None, None, "1 of 2", False)
-    assert figures["age", None, "male", "median"] == (None, 40, 40, "1 of 2", False)
-    assert figures["ward", "=icu", "male", "count"] == (None, 0, 4, "2 of 2", False)
-    assert build_result_table(QUESTION, {"a": answer([{}] * 6)}).table.schema == result.table.schema
+    result = build_result_table(QUESTION, build_small_group_responses())
+    statistics = {tuple(row.values())[:4]: tuple(row.values())[4:] for row in result.table.to_pylist()}
+    assert statistics["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
+    assert statistics["age", None, "male", "mean"] == (40, None, None, "1 of 2", False)
+    assert statistics["age", None, "male", "median"] == (None, 40, 40, "1 of 2", False)
+    assert statistics["ward", "=icu", "male", "count"] == (None, 0, 4, "2 of 2", False)
+    assert build_result_table(QUESTION, {"a": build_response([{}] * 6)}).table.schema == result.table.schema
     write_result(result, tmp_path / "t.parquet")
     write_result(result, tmp_path / "t.csv")
     assert pq.read_table(tmp_path / "t.parquet") == result.table
@@ -104,9 +107,11 @@ def test_parquet_has_row_per_statistic_and_csv_has_paper_layout(tmp_path):
 
 
 def test_mean_and_sd_are_each_labeled_with_their_own_sites():
-    no_sd = answer((*PARTS[:2], {(): [40, Sum("1600", "40"), WithheldCell("values"), BINS]}, *PARTS[3:]))
+    no_sd = build_response(
+        (*PARTS[:2], {(): [40, Sum("1600", "40"), WithheldCell("values"), BINS]}, *PARTS[3:])
+    )
     label = "mean 2 of 2, SD 1 of 2"
-    assert build_result_table(QUESTION, {"a": answer(), "b": no_sd}).texts[2][1:3] == (
+    assert build_result_table(QUESTION, {"a": build_response(), "b": no_sd}).texts[2][1:3] == (
         f"40.00 (2.00) ({label})",
         label,
     )
@@ -121,7 +126,7 @@ def describe_level(column, reported, arms=("a", "b")):
     terms = replace(VISITS, person=None, columns=(column, Column("arm", "text", key=True, values=arms)))
     question = compile_pooled_query("DESCRIBE SELECT x FROM visits GROUP BY arm", [terms])
     parts = ({(): [42]}, {("a",): [40]}, {(reported,): [39]}, {})
-    return build_result_table(question, {"a": answer(parts, question)})
+    return build_result_table(question, {"a": build_response(parts, question)})
 
 
 @pytest.mark.parametrize(
@@ -149,7 +154,7 @@ def test_omits_unreported_levels_if_the_table_would_be_too_large():
 
 
 def test_missing_site_makes_every_statistic_inexact():
-    result = build_result_table(QUESTION, {"a": answer()}, ["z"])
+    result = build_result_table(QUESTION, {"a": build_response()}, ["z"])
     assert not any(result.table["exact"].to_pylist())
     assert [row[1] for row in result.texts[::2]] == [
         "at least 42",
@@ -160,11 +165,11 @@ def test_missing_site_makes_every_statistic_inexact():
 
 
 def test_officer_view_shows_table_and_underlying_statistics():
-    pooled = pool_responses(VISITS, {"a": answer()})
-    paper = build_result_table(QUESTION, {"a": answer()}).texts
-    full = [tuple(cell.text for cell in row) for row in build_display_table(VISITS, pooled).rows]
-    assert tuple(row[:-1] for row in full[: len(paper)]) == paper
-    assert {row[0]: row[3] for row in full[len(paper) :]} == {
+    pooled = pool_responses(VISITS, {"a": build_response()})
+    report_rows = build_result_table(QUESTION, {"a": build_response()}).texts
+    full = [tuple(build_cell.text for build_cell in row) for row in build_display_table(VISITS, pooled).rows]
+    assert tuple(row[:-1] for row in full[: len(report_rows)]) == report_rows
+    assert {row[0]: row[3] for row in full[len(report_rows) :]} == {
         "values of age": "20",
         "sum of age": "800",
         "values in sum of age": "20",
@@ -179,7 +184,7 @@ def test_officer_view_shows_table_and_underlying_statistics():
 def test_every_compiled_plan_can_be_rendered(person, items, group):
     terms = replace(VISITS, person=person)
     question = compile_pooled_query(f"DESCRIBE SELECT {items} FROM visits {group}", [terms])
-    empty = {"a": answer([{}] * (1 + len(question.plan.parts)), question)}
+    empty = {"a": build_response([{}] * (1 + len(question.plan.parts)), question)}
     missing = [
         row
         for row in build_display_table(terms, pool_responses(terms, empty)).rows
@@ -208,7 +213,7 @@ def test_plan_with_statistics_not_shown_in_table_is_rejected(change):
 
 def test_counts_exceeding_total_are_rejected():
     with pytest.raises(DecodeError, match="more than their total"):
-        build_result_table(QUESTION, {"a": answer(({(): [41, 21]}, *PARTS[1:]))})
+        build_result_table(QUESTION, {"a": build_response(({(): [41, 21]}, *PARTS[1:]))})
 
 
 def test_notes_report_each_sites_data_cut():
@@ -221,27 +226,31 @@ def test_notes_report_each_sites_data_cut():
 @pytest.mark.slow
 def test_bounds_from_real_sites_contain_true_values(tmp_path):
     sql = "DESCRIBE SELECT ward, smoker, died, age, bmi FROM visits GROUP BY sex"
-    given = {}
+    responses = {}
     tables = [pooling_sites.generate_visits(seed, 150, 220) for seed in range(3)]
     for name, table in zip("abc", tables, strict=True):
         with pooling_sites.open_site(tmp_path / name) as site:
             site.offer(table)
-            given[name] = site.respond_to_query(sql)
-    everybody = pd.concat(table.to_pandas() for table in tables)
-    for row in build_result_table(compile_pooled_query(sql, [pooling_sites.VISITS]), given).table.to_pylist():
-        rows = everybody[everybody.sex == row["group"]] if row["group"] else everybody
+            responses[name] = site.respond_to_query(sql)
+    all_rows = pd.concat(table.to_pandas() for table in tables)
+    for row in build_result_table(
+        compile_pooled_query(sql, [pooling_sites.VISITS]), responses
+    ).table.to_pylist():
+        rows = all_rows[all_rows.sex == row["group"]] if row["group"] else all_rows
         if row["column"] is None:
             continue
         values = rows[row["column"]]
         name = row["statistic"]
         matches = values.astype(str).str.lower() == row["level"].lower() if row["level"] else values.isna()
         if name in ("count", "missing", "percent", "missing_percent"):
-            truth = 100 * matches.mean() if name.endswith("percent") else matches.sum()
+            expected = 100 * matches.mean() if name.endswith("percent") else matches.sum()
         elif row["sites"] == "3 of 3":
             shares = {"q1": 0.25, "median": 0.5, "q3": 0.75}
-            truth = values.quantile(shares[name]) if name in shares else values.agg(name.replace("sd", "std"))
+            expected = (
+                values.quantile(shares[name]) if name in shares else values.agg(name.replace("sd", "std"))
+            )
         else:
             continue
         assert (
-            (row["low"] or 0) - 1e-9 <= truth <= (math.inf if row["high"] is None else row["high"] + 1e-9)
+            (row["low"] or 0) - 1e-9 <= expected <= (math.inf if row["high"] is None else row["high"] + 1e-9)
         ), row

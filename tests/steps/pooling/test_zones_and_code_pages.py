@@ -23,13 +23,15 @@ TERMS = TableTerms("visits", (Column("at", "date", key=True),), 5, 500, "id")
 INSTANTS = ["2023-12-31 23:00:00+00", "2024-06-30 22:30:00.5+00", "1960-03-04 03:00:00+00"]
 
 
-def days(cells: Any, zone: str) -> list[str]:
-    fitted = convert_to_table_terms(pa.table({"id": range(len(cells)), "at": cells}), TERMS, {}, {}, zone)
-    assert (fitted.errors, fitted.zoned_columns) == ({}, ["at"])
-    return fitted.table["at"].cast(pa.string()).to_pylist()
+def convert_to_days(cells: Any, zone: str) -> list[str]:
+    converted_columns = convert_to_table_terms(
+        pa.table({"id": range(len(cells)), "at": cells}), TERMS, {}, {}, zone
+    )
+    assert (converted_columns.errors, converted_columns.zoned_columns) == ({}, ["at"])
+    return converted_columns.table["at"].cast(pa.string()).to_pylist()
 
 
-@pytest.mark.parametrize("written_in", ["Europe/Berlin", "America/St_Johns"])
+@pytest.mark.parametrize("source_zone", ["Europe/Berlin", "America/St_Johns"])
 @pytest.mark.parametrize(
     ("zone", "expected"),
     [
@@ -39,14 +41,16 @@ def days(cells: Any, zone: str) -> list[str]:
     ],
 )
 def test_csv_and_parquet_timestamps_convert_to_same_date(
-    tmp_path: Path, written_in: str, zone: str, expected: list[str]
+    tmp_path: Path, source_zone: str, zone: str, expected: list[str]
 ) -> None:
     with duckdb.connect() as database:
-        database.execute(f"SET TimeZone = '{written_in}'")
+        database.execute(f"SET TimeZone = '{source_zone}'")
         for file in (tmp_path / "t.csv", tmp_path / "t.parquet"):
             database.execute(f"COPY (SELECT unnest({INSTANTS})::TIMESTAMPTZ AS \"at\") TO '{file}'")
-            assert days(read_offered_file(file)["at"], zone) == expected
-    assert days(read_offered_file(file)["at"].cast(pa.timestamp("us", written_in)), zone) == expected
+            assert convert_to_days(read_offered_file(file)["at"], zone) == expected
+    assert (
+        convert_to_days(read_offered_file(file)["at"].cast(pa.timestamp("us", source_zone)), zone) == expected
+    )
 
 
 def test_conversion_skips_naive_timestamps_and_sentinel_dates() -> None:
@@ -60,7 +64,7 @@ def test_conversion_skips_naive_timestamps_and_sentinel_dates() -> None:
         "0001-01-01 00:00:00+09": "0001-01-01",
         "NA": None,
     }
-    assert days(list(texts), "Europe/Berlin") == list(texts.values())
+    assert convert_to_days(list(texts), "Europe/Berlin") == list(texts.values())
 
 
 def test_spark_timestamps_are_treated_as_time_zone_aware(tmp_path: Path) -> None:
@@ -76,7 +80,7 @@ def test_spark_timestamps_are_treated_as_time_zone_aware(tmp_path: Path) -> None
         assert site.query_cells("count(*)", 'year("at") = 2024') == ["5"]
 
 
-def visits_by_month() -> Any:
+def query_visits_by_month() -> Any:
     """One visit is in the last hour of January in UTC, and eight are in that of February."""
     times = [f"2024-0{month}-15 12:00:00+00" for month in (1, 2, 3)] * 20
     times += ["2024-01-31 23:30:00+00", *["2024-02-29 23:30:00+00"] * 8]
@@ -90,24 +94,24 @@ def test_counts_become_ranges_after_time_zone_change_moves_rows(
 ) -> None:
     """In Berlin, February and March together have one visit more. An offer of Comity 0.4 has no zone."""
     with open_site(tmp_path / "memory") as site:
-        site.offer(visits_by_month(), TERMS, zone=first)
+        site.offer(query_visits_by_month(), TERMS, zone=first)
         assert "--time-zone" in site.table.assumptions[0]
         assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
-        site.offer(visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
+        site.offer(query_visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
         assert site.table.is_unrecognized
         assert "Earlier responses used dates" in site.table.assumptions[1]
         assert site.query_cells("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
-        site.offer(visits_by_month(), TERMS, zone="Europe/London")
+        site.offer(query_visits_by_month(), TERMS, zone="Europe/London")
         assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
 
 
 def test_time_zone_can_be_corrected_before_first_response(tmp_path: Path) -> None:
     with open_site(tmp_path / "memory") as site:
-        site.offer(visits_by_month(), TERMS, zone="UTC")
+        site.offer(query_visits_by_month(), TERMS, zone="UTC")
         site.memory.save_draft(
             "waits", site.draft_response('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry
         )
-        site.offer(visits_by_month(), TERMS, zone="Europe/Berlin")
+        site.offer(query_visits_by_month(), TERMS, zone="Europe/Berlin")
         assert site.query_cells("count(*)", by='month("at")') == ["20", "21", "28"]
         assert not site.memory.commit_draft("waits")
 

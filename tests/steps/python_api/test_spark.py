@@ -18,7 +18,7 @@ from warehouses import create_warehouse
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("spark")]
 
 
-def tables_in(warehouse):
+def list_tables(warehouse):
     return [name for _, name, is_temporary in warehouse.run("show tables in {s}") if not is_temporary]
 
 
@@ -40,10 +40,10 @@ def warehouse():
     return create_warehouse("spark")
 
 
-def files_in(warehouse):
+def list_data_folders(warehouse):
     """The folders of the schema that have rows."""
     root = Path(urlsplit(warehouse.connection().conf.get("spark.sql.warehouse.dir")).path)
-    return {each.parent.name.partition(".")[0] for each in root.glob(f"{warehouse.schema}.db/*/*.parquet")}
+    return {path.parent.name.partition(".")[0] for path in root.glob(f"{warehouse.schema}.db/*/*.parquet")}
 
 
 def test_spark_dataframe_is_saved_and_loaded_natively(node, source, tmp_path):
@@ -60,7 +60,7 @@ def test_spark_dataframe_is_saved_and_loaded_natively(node, source, tmp_path):
     assert block.versions[0].rows == 3
     assert "dialect=spark; permit=applied" in node.get_latest_version(asset.name)["media_type"]
     with open_step(node, inputs=[asset], outputs=["own/other"], store=tmp_path) as block:
-        assert {each[:2] for (each,) in block.read(asset.name, DataFrame, columns=["email"]).collect()} == {
+        assert {email[:2] for (email,) in block.read(asset.name, DataFrame, columns=["email"]).collect()} == {
             "p_"
         }
         with pytest.raises(comity.WriteRefused, match="specify table=, or load= and save="):
@@ -77,7 +77,7 @@ def test_dataframe_replaces_its_partition_and_keeps_view(node, source, warehouse
             block.write(asset.name, source.filter(rows))
         warehouse.run("create view if not exists {s}.shown as select * from {s}.export")
     assert warehouse.rows("shown") == [(2, "A", 0), (3, "B", 8)]
-    assert files_in(warehouse) == {"export"}
+    assert list_data_folders(warehouse) == {"export"}
     with open_step(node, inputs=[asset]) as block:
         assert list(map(tuple, block.read(asset.name, DataFrame).collect())) == [(2, "A", 0)]
 
@@ -88,10 +88,10 @@ def test_query_failing_during_write_leaves_table_unchanged(node, warehouse):
     with pytest.raises(comity.WriteRefused, match="is unchanged"), open_step(node, outputs=[asset]) as block:
         block.write(asset.name, comity.Query("select cast(1 / (id - 1) as int) as id from range(3)"))
     assert warehouse.rows("export") == [(1,)]
-    assert tables_in(warehouse) == ["export"]
+    assert list_tables(warehouse) == ["export"]
 
 
-class Killed(adapter.SparkEngine):
+class KilledEngine(adapter.SparkEngine):
     """A writer that ends without another statement."""
 
     def run(self, sql):
@@ -104,19 +104,19 @@ class Killed(adapter.SparkEngine):
 def test_next_writer_removes_staging_table_of_killed_writer(warehouse, monkeypatch, has_switched):
     monkeypatch.setattr(adapter, "LEASE_SECONDS", 0.6)
     warehouse.run("create table {s}.export as select 1 as id")
-    killed = Killed(warehouse.connection())
+    killed_engine = KilledEngine(warehouse.connection())
     engine = adapter.SparkEngine(warehouse.connection())
     name = engine.find_table((warehouse.schema, "export"))
-    killed.replace_rows(name, ["id"], "(select 2 as id)", "")
-    ((_, commit),) = killed._pending_writes.values()
+    killed_engine.replace_rows(name, ["id"], "(select 2 as id)", "")
+    ((_, commit),) = killed_engine._pending_writes.values()
     if has_switched:
         commit()
-    killed.is_dead = True
+    killed_engine.is_dead = True
     with engine.open_transaction(writes=True):
         engine.replace_rows(name, ["id"], "(select 3 as id)", "id = 3")
-    killed.drop_temporaries()
+    killed_engine.drop_temporaries()
     assert warehouse.rows("export") == [(2 if has_switched else 1,), (3,)]
-    assert tables_in(warehouse) == ["export"]
+    assert list_tables(warehouse) == ["export"]
     assert (
         len(
             list(
@@ -145,12 +145,13 @@ def test_concurrent_writers_are_serialized(warehouse, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("how", "said"), [("partitioned by (ward)", "partitioned Spark table"), ("location '{}'", "external")]
+    ("clause", "message"),
+    [("partitioned by (ward)", "partitioned Spark table"), ("location '{}'", "external")],
 )
-def test_table_that_cannot_be_replaced_atomically_is_refused(node, warehouse, tmp_path, how, said):
-    warehouse.run("create table {s}.export (id int, ward string) using parquet " + how.format(tmp_path))
+def test_table_that_cannot_be_replaced_atomically_is_refused(node, warehouse, tmp_path, clause, message):
+    warehouse.run("create table {s}.export (id int, ward string) using parquet " + clause.format(tmp_path))
     outputs = [comity.Asset("own/refused", table=warehouse.table("export"))]
-    with pytest.raises(comity.WriteRefused, match=said), open_step(node, outputs=outputs):
+    with pytest.raises(comity.WriteRefused, match=message), open_step(node, outputs=outputs):
         pytest.fail("the block has begun")
 
 
@@ -159,15 +160,15 @@ def test_digest_distinguishes_values_and_ignores_session_settings(warehouse):
     engine = adapter.SparkEngine(session)
     time = "timestamp_micros(1700000000000001)"
 
-    def hashes(texts, copies=2):
+    def compute_hashes(texts, copies=2):
         rows = f"(select {time} t, array({time}) ts, 0.00000001 d, array({texts}) texts from range({copies}))"
         return engine.compute_group_hashes(rows, engine.get_column_types(rows))
 
-    first = hashes("'a, b'")
+    first = compute_hashes("'a, b'")
     session.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
     session.conf.set("spark.sql.ansi.enabled", "false")
-    assert first == hashes("'a, b'") != hashes("'a', 'b'")
-    assert first[0][0] != hashes("'a, b'", 4)[0][0]
+    assert first == compute_hashes("'a, b'") != compute_hashes("'a', 'b'")
+    assert first[0][0] != compute_hashes("'a, b'", 4)[0][0]
 
 
 def test_large_table_is_hashed_in_more_tasks_and_matches_spec(warehouse, monkeypatch):
@@ -176,8 +177,8 @@ def test_large_table_is_hashed_in_more_tasks_and_matches_spec(warehouse, monkeyp
     # Spark estimates the size without the filter.
     engine = adapter.SparkEngine(warehouse.connection())
     rows = "(select id % 100 n from range(400000) where id < 200)"
-    hashes = sorted(hashlib.sha256(b"%d" % number).hexdigest() + "2," for number in range(100))
-    groups = [list(group) for _, group in itertools.groupby(hashes, lambda entry: entry[:3])]
+    compute_hashes = sorted(hashlib.sha256(b"%d" % number).hexdigest() + "2," for number in range(100))
+    groups = [list(group) for _, group in itertools.groupby(compute_hashes, lambda entry: entry[:3])]
     assert engine._build_task_count_hint(rows) == "8, "
     assert sorted(engine.compute_group_hashes(rows, {"n": "bigint"})) == sorted(
         (hashlib.sha256("".join(group).encode()).hexdigest(), 2 * len(group)) for group in groups
@@ -190,11 +191,11 @@ def test_reports_package_missing_on_executors(warehouse):
             return __import__, ("comity.absent",)
 
     engine = adapter.SparkEngine(warehouse.connection())
-    lacking = Lacking()
+    unloadable_value = Lacking()
     with engine.open_transaction(writes=False):
-        computed = engine.apply_python_function("range(1)", "id", lambda _: lacking, "string")
+        computed_query = engine.apply_python_function("range(1)", "id", lambda _: unloadable_value, "string")
         with pytest.raises(EngineFailedError, match="comity package is not installed on the Spark executors"):
-            engine.run(f"select {computed.expression} from range(1) comity_rows")
+            engine.run(f"select {computed_query.expression} from range(1) comity_rows")
 
 
 def test_catalog_without_rename_error_includes_create_statement(warehouse):

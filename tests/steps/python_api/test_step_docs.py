@@ -12,12 +12,12 @@ from script_clinic import list_code_blocks, run_documented_clinic
 
 @pytest.mark.slow
 def test_documented_examples_run_as_written(capsys, monkeypatch, tmp_path):
-    script, elsewhere, errors, *tasks = list_code_blocks("python")
+    script, storage_example, errors, *tasks = list_code_blocks("python")
     monkeypatch.chdir(tmp_path)
     namespace = {}
     with run_documented_clinic() as node:
         monkeypatch.setenv("COMITY_HOME", str(node.home))
-        for block in (script, elsewhere, errors):
+        for block in (script, storage_example, errors):
             exec(block, namespace)  # noqa: S102  the page's own
     assert capsys.readouterr().out == "restrict ('email', 'patient_id')\nrefused: ['purpose_unknown']\n"
     permitted = {"ward": ["north"], "days": [306]}
@@ -32,5 +32,5 @@ def test_prefect_retry_condition_works_without_awaiting_result():
     namespace = {}
     exec(re.search(r"def is_retryable.*\n.*", list_code_blocks("python")[-1])[0], namespace)  # noqa: S102  the page's own
     errors = [comity.StepRefused(""), comity.ConfigError(""), comity.StepDeferred(""), OSError()]
-    answers = [namespace["is_retryable"](None, None, SimpleNamespace(data=error)) for error in errors]
-    assert answers == [False, False, True, True]
+    retry_decisions = [namespace["is_retryable"](None, None, SimpleNamespace(data=error)) for error in errors]
+    assert retry_decisions == [False, False, True, True]

@@ -28,10 +28,10 @@ def clinic():
 def test_partitions_are_written_and_read_independently(clinic):
     node, warehouse, patients = clinic
     table = warehouse.table("wards", partition_column="ward")
-    wards = [comity.Asset("out/wards", partition=each, table=table) for each in "AB"]
-    for some in (wards, wards[1:]):
-        with open_step(node, inputs=[patients], outputs=some) as block:
-            for partition in (asset.partition for asset in some):
+    wards = [comity.Asset("out/wards", partition=ward, table=table) for ward in "AB"]
+    for outputs in (wards, wards[1:]):
+        with open_step(node, inputs=[patients], outputs=outputs) as block:
+            for partition in (asset.partition for asset in outputs):
                 block.write(
                     "out/wards",
                     warehouse.query(f"from {{s}}.patients where ward = '{partition}'"),
@@ -47,10 +47,10 @@ def test_partitions_are_written_and_read_independently(clinic):
 def test_query_does_not_run_if_block_fails_or_other_output_is_refused(clinic):
     node, warehouse, patients = clinic
     export = comity.Asset("out/export", table=warehouse.table("export"))
-    own = comity.Asset("out/own", table=warehouse.table("own"), writes_itself=True)
+    own_asset = comity.Asset("out/own", table=warehouse.table("own"), writes_itself=True)
 
     def work(statement):
-        with open_step(node, inputs=[patients], outputs=[export, own]) as block:
+        with open_step(node, inputs=[patients], outputs=[export, own_asset]) as block:
             block.write("out/export", warehouse.query("from {s}.patients"))
             warehouse.run(statement)
 
@@ -121,22 +121,25 @@ def test_locked_database_is_retryable_but_user_error_is_not(clinic, tmp_path):
     query = comity.Query("select 1 as n")
     asset = comity.Asset("own/locked", table=comity.Table("locked", lambda: duckdb.connect(file)))
 
-    def failure(*arguments, **options):
+    def capture_failure(*arguments, **options):
         with pytest.raises(comity.StepRefused) as raised:
             write(node, *arguments, **options)
         error = pickle.loads(pickle.dumps(raised.value))  # noqa: S301  its own bytes
         return error.outcome, error.retryable
 
     write(node, asset, query)
-    assert failure(asset, comity.Query("select misspelled")) == ("refuse", False)
-    unset = comity.Asset("own/unset", table=comity.Table("t", lambda: {}["URL"]))
-    assert failure(unset, query) == ("refuse", False)
+    assert capture_failure(asset, comity.Query("select misspelled")) == ("refuse", False)
+    unconfigured_asset = comity.Asset("own/unset", table=comity.Table("t", lambda: {}["URL"]))
+    assert capture_failure(unconfigured_asset, query) == ("refuse", False)
     other = comity.Asset("own/other")
     frame = pd.DataFrame({"n": [1]})
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, file], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:
         holder.stdout.readline()
-        assert failure(asset, query) == ("unavailable", True)
-        assert failure(other, frame, inputs=[asset], store=tmp_path) == ("unavailable", True)
-        assert failure(other, frame, store=comity.DuckDB(file, busy_max_s=0.05)) == ("unavailable", True)
+        assert capture_failure(asset, query) == ("unavailable", True)
+        assert capture_failure(other, frame, inputs=[asset], store=tmp_path) == ("unavailable", True)
+        assert capture_failure(other, frame, store=comity.DuckDB(file, busy_max_s=0.05)) == (
+            "unavailable",
+            True,
+        )

@@ -36,17 +36,17 @@ def node(tmp_path_factory):
 
 
 @pytest.fixture(params=["delta", "iceberg"])
-def table_in(request, tmp_path):
+def table_factory(request, tmp_path):
     return lambda rules: LakeTable(request.param, tmp_path, make_unique_asset_name(rules))
 
 
-def refused_at_once(node, stored, message, **options):
+def assert_refused_early(node, stored, message, **options):
     with pytest.raises(comity.WriteRefused, match=message):
         write_governed_table(node, stored, None, **options)
 
 
-def test_append_does_not_hash_or_read_old_files(node, table_in, monkeypatch):
-    stored = table_in("own/several")
+def test_append_does_not_hash_or_read_old_files(node, table_factory, monkeypatch):
+    stored = table_factory("own/several")
     opened = []
     stored.write(build_visits_table())
     write_governed_table(node, stored, build_visits_table(1, 2))
@@ -61,17 +61,17 @@ def test_append_does_not_hash_or_read_old_files(node, table_in, monkeypatch):
     assert old not in "".join(opened)
 
     # A list that no record confirms is not used.
-    (note,) = (stored.path / "_comity").iterdir()
-    note.write_text(
-        json.dumps({mark: ["0" * 64, size] for mark, (_, size) in json.loads(note.read_text()).items()})
+    (sidecar,) = (stored.path / "_comity").iterdir()
+    sidecar.write_text(
+        json.dumps({mark: ["0" * 64, size] for mark, (_, size) in json.loads(sidecar.read_text()).items()})
     )
     write_governed_table(node, stored, build_visits_table(5, 6))
     assert old in "".join(opened)
     assert read_governed_ids(node, stored) == [1, 2, 3, 4, 5, 6]
 
 
-def test_replaced_old_file_is_rechecked(node, table_in):
-    stored = table_in("withheld")
+def test_replaced_old_file_is_rechecked(node, table_factory):
+    stored = table_factory("withheld")
     stored.write(build_visits_table(1))
     write_governed_table(
         node,
@@ -83,11 +83,13 @@ def test_replaced_old_file_is_rechecked(node, table_in):
     shutil.copy(*stored.list_data_files()[-2:])
     with pytest.raises(comity.ReadRefused, match="append an empty table"):
         read_governed_ids(node, stored)
-    refused_at_once(node, stored, r"still contains values in column 'email'|Cannot check the stored table")
+    assert_refused_early(
+        node, stored, r"still contains values in column 'email'|Cannot check the stored table"
+    )
 
 
-def test_withheld_values_from_another_writer_prevent_recording(node, table_in):
-    stored = table_in("withheld")
+def test_withheld_values_from_another_writer_prevent_recording(node, table_factory):
+    stored = table_factory("withheld")
     stored.write(build_visits_table())
     with pytest.raises(comity.WriteRefused, match="still contains values in column 'email'"):
         write_governed_table(
@@ -98,8 +100,8 @@ def test_withheld_values_from_another_writer_prevent_recording(node, table_in):
         )
 
 
-def test_empty_append_makes_compacted_table_readable(node, table_in):
-    stored = table_in("withheld")
+def test_empty_append_makes_compacted_table_readable(node, table_factory):
+    stored = table_factory("withheld")
     for number in (1, 2):
         write_governed_table(node, stored, build_visits_table(number))
     stored.compact()
@@ -107,17 +109,17 @@ def test_empty_append_makes_compacted_table_readable(node, table_in):
     assert read_governed_ids(node, stored) == [1, 2]
 
 
-def test_non_nullable_withheld_column_is_refused_before_block_runs(node, table_in):
-    stored = table_in("withheld")
+def test_non_nullable_withheld_column_is_refused_before_block_runs(node, table_factory):
+    stored = table_factory("withheld")
     table = build_visits_table(1)
-    stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
-    refused_at_once(node, stored, "does not allow nulls in column 'email'", write_mode="overwrite")
+    stored.write(table.cast(pa.schema(field.with_nullable(field.name != "email") for field in table.schema)))
+    assert_refused_early(node, stored, "does not allow nulls in column 'email'", write_mode="overwrite")
 
 
 def test_append_requires_same_pseudonym_key_and_filter_list(node, tmp_path):
     stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/pseudonyms"))
     write_governed_table(node, stored, build_visits_table(1))
-    refused_at_once(node, stored, "pseudonyms were created with a different key", purpose="care")
+    assert_refused_early(node, stored, "pseudonyms were created with a different key", purpose="care")
 
     stored = LakeTable("delta", tmp_path, make_unique_asset_name("own/hidden"))
     write_governed_table(node, stored, build_visits_table(1, 2))
@@ -125,15 +127,15 @@ def test_append_requires_same_pseudonym_key_and_filter_list(node, tmp_path):
     stored.compact()
     assert write_governed_table(node, stored, build_visits_table(4)).rows == 3
     write_withdrawal_list(node, tmp_path, 1, 2)
-    refused_at_once(
+    assert_refused_early(
         node, stored, r"cannot check whether the existing rows satisfy without_listed.*To rebuild"
     )
 
 
 def test_merge_keeps_withheld_column_as_nulls(node, tmp_path):
     def merge(table):
-        merging = stored.load().merge(table, "old.id = new.id", source_alias="new", target_alias="old")
-        merging.when_matched_update_all().when_not_matched_insert_all().execute()
+        merge_builder = stored.load().merge(table, "old.id = new.id", source_alias="new", target_alias="old")
+        merge_builder.when_matched_update_all().when_not_matched_insert_all().execute()
 
     stored = LakeTable("delta", tmp_path, make_unique_asset_name("withheld"))
     stored.write(build_visits_table())
@@ -148,7 +150,7 @@ def test_merge_keeps_withheld_column_as_nulls(node, tmp_path):
         ["A", "B", "B"],
         [None] * 3,
     )
-    refused_at_once(node, stored, "the merge key", merge_on=["email"])
+    assert_refused_early(node, stored, "the merge key", merge_on=["email"])
 
 
 def test_merge_is_refused_if_flagged_key_has_existing_row(node, tmp_path):
@@ -174,7 +176,7 @@ def test_partition_overwrite_can_add_column_and_replace_old_rows(node, tmp_path)
         partition_by="ward",
     )
     overwrite("A", build_visits_table(3).drop_columns("out"))
-    refused_at_once(node, stored, "would keep existing rows", partition="B", **options)
+    assert_refused_early(node, stored, "would keep existing rows", partition="B", **options)
     overwrite("B", build_visits_table(4, ward="B"))
     assert [read_governed_ids(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
 
@@ -195,19 +197,21 @@ def test_deletion_vector_changes_content_digest(node, tmp_path):
             {"add": added | {"deletionVector": build_deletion_vector(row)}},
         ]
         log.with_stem(f"{int(log.stem) + 1:020}").write_text("\n".join(map(json.dumps, lines)))
-        found = load_lake_snapshot(stored.load(), {})
-        assert found.read_table()["id"].to_pylist() == [2 - row, 3]
-        digests.add(found.measure_content().digest)
+        snapshot = load_lake_snapshot(stored.load(), {})
+        assert snapshot.read_table()["id"].to_pylist() == [2 - row, 3]
+        digests.add(snapshot.measure_content().digest)
     assert len(digests) == 2
 
 
-def test_all_null_column_is_omitted_from_older_columns(node, table_in, monkeypatch):
-    stored = table_in("own/plain")
-    said = []
+def test_all_null_column_is_omitted_from_older_columns(node, table_factory, monkeypatch):
+    stored = table_factory("own/plain")
+    requests = []
     stored.write(build_visits_table(1).set_column(1, "email", pa.nulls(1, pa.string())))
-    actuate = NodeClient.record_materialization
+    original = NodeClient.record_materialization
     monkeypatch.setattr(
-        NodeClient, "record_materialization", lambda self, form: said.append(form) or actuate(self, form)
+        NodeClient,
+        "record_materialization",
+        lambda self, request: requests.append(request) or original(self, request),
     )
     write_governed_table(node, stored, build_visits_table(2))
-    assert said[0].older_columns == ["id", "ward", "days", "born", "out"]
+    assert requests[0].older_columns == ["id", "ward", "days", "born", "out"]

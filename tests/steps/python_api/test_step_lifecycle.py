@@ -34,7 +34,7 @@ pytestmark = [
 ]
 
 
-def caught(kind, work, *arguments, **options):
+def capture_error(kind, work, *arguments, **options):
     """The error of some work, as another process gets it."""
     with pytest.raises(kind) as raised:
         work(*arguments, **options)
@@ -45,28 +45,28 @@ def caught(kind, work, *arguments, **options):
     return passed
 
 
-def inside(work, **options):
+def run_in_step(work, **options):
     with comity.step(**{"inputs": ["patients"], "outputs": ["released"], **options}) as step:
         work(step)
     return step
 
 
 def test_domain_qualified_local_asset_is_read_and_verified():
-    assert "your own domain" in str(caught(comity.StepRefused, run_source_step, "v2.0/orders"))
+    assert "your own domain" in str(capture_error(comity.StepRefused, run_source_step, "v2.0/orders"))
     for name in (f"{NORTH}/v2.0/orders", f"{NORTH}/own/orders"):
         run_source_step(name)
         with comity.step(inputs=[name], wait_max_s=1) as step:
             assert len(step.read(name)) == 3
     build_patients_table().head(1).to_parquet(f"data/{name}.parquet")
-    assert caught(comity.ReadRefused, run_copy_step, name, "own/again").codes == ["content_changed"]
+    assert capture_error(comity.ReadRefused, run_copy_step, name, "own/again").codes == ["content_changed"]
 
 
 def test_step_versions_match_node_records(clinic, caplog):
     step = run_copy_step("patients", "released", revision="abc123")
-    shown = clinic.node.get_latest_version("released")
-    assert step.versions == [comity.Version("released", "", shown["actuation"], 3, ("days",), ("name",), 0)]
+    version = clinic.node.get_latest_version("released")
+    assert step.versions == [comity.Version("released", "", version["actuation"], 3, ("days",), ("name",), 0)]
     assert (step.outcome, [cause.code for cause in step.causes]) == ("restrict", ["names_stay"])
-    assert (shown["rows"], shown["columns"], shown["columns_withheld"]) == (3, ["days"], ["name"])
+    assert (version["rows"], version["columns"], version["columns_withheld"]) == (3, ["days"], ["name"])
     assert "name" in caplog.text
     assert not any(NAMES[0].encode() in data for name, data in read_all_files().items() if "released" in name)
 
@@ -75,18 +75,20 @@ def test_step_versions_match_node_records(clinic, caplog):
 
 
 def test_deferred_step_proceeds_after_approval(clinic):
-    deferred = caught(comity.StepDeferred, run_copy_step, "patients", "own/approved", wait_max_s=1)
-    assert [need.code for need in deferred.needs] == ["approval"]
-    assert "officer" in deferred.needs[0].in_words()
+    deferral = capture_error(comity.StepDeferred, run_copy_step, "patients", "own/approved", wait_max_s=1)
+    assert [need.code for need in deferral.needs] == ["approval"]
+    assert "officer" in deferral.needs[0].in_words()
     assert not Path("data/own/approved.parquet").exists()
-    create_approver(clinic.node, clinic.coalition)(deferred.intent)
+    create_approver(clinic.node, clinic.coalition)(deferral.intent)
     step = run_copy_step("patients", "own/approved", wait_max_s=DEADLINE_S)
-    assert (step.intent, len(step.versions)) == (deferred.intent, 1)
+    assert (step.intent, len(step.versions)) == (deferral.intent, 1)
 
 
 @pytest.mark.parametrize("outputs", [["own/refused"], ["released", "own/refused"]])
 def test_refused_step_does_not_run_block(outputs):
-    refused = caught(comity.StepRefused, inside, lambda _: pytest.fail("the block runs"), outputs=outputs)
+    refused = capture_error(
+        comity.StepRefused, run_in_step, lambda _: pytest.fail("the block runs"), outputs=outputs
+    )
     assert (refused.outcome, refused.codes[0]) == ("refuse", "not_wanted")
     assert refused.causes[0].rule
     assert refused.causes[0].describe() in str(refused)
@@ -94,12 +96,12 @@ def test_refused_step_does_not_run_block(outputs):
 
 @pytest.mark.quick
 def test_missing_input_and_unavailable_node_raise_specific_errors(tmp_path):
-    caught(comity.InputMissing, run_copy_step, "own/never_made", "released")
-    caught(comity.InputMissing, run_copy_step, "patients", "released", store="elsewhere")
-    wrong = caught(comity.StepRefused, run_source_step, "free", home=tmp_path)
-    assert (wrong.codes, wrong.retryable) == (["config_wrong"], False)
+    capture_error(comity.InputMissing, run_copy_step, "own/never_made", "released")
+    capture_error(comity.InputMissing, run_copy_step, "patients", "released", store="elsewhere")
+    refusal = capture_error(comity.StepRefused, run_source_step, "free", home=tmp_path)
+    assert (refusal.codes, refusal.retryable) == (["config_wrong"], False)
     with create_fake_node_directory() as stopped:
-        assert caught(comity.NodeUnavailable, run_source_step, "free", home=stopped).retryable
+        assert capture_error(comity.NodeUnavailable, run_source_step, "free", home=stopped).retryable
 
 
 @pytest.mark.parametrize(
@@ -111,8 +113,8 @@ def test_conflict_with_concurrent_run_is_retryable(replaced, kind):
         step.write("own/target", step.read("own/source"))
 
     run_source_step("own/source")
-    assert caught(
-        getattr(comity, kind), inside, work, inputs=["own/source"], outputs=["own/target"]
+    assert capture_error(
+        getattr(comity, kind), run_in_step, work, inputs=["own/source"], outputs=["own/target"]
     ).retryable
 
 
@@ -126,14 +128,14 @@ def test_error_after_append_is_not_retryable(mode):
         run_source_step(name)
 
     asset = comity.Asset(name, save=rows.append, load=lambda: rows[-1], write_mode=mode)
-    error = caught(comity.WriteRefused, inside, work, inputs=[], outputs=[asset])
+    error = capture_error(comity.WriteRefused, run_in_step, work, inputs=[], outputs=[asset])
     assert (len(rows), error.codes, error.retryable) == (1, ["slot_taken"], mode == "overwrite")
 
 
 def test_concurrent_runs_of_same_step_succeed_or_are_retryable():
     def attempt(run):
         try:
-            inside(
+            run_in_step(
                 lambda step: step.write("own/together", build_patients_table()),
                 inputs=[],
                 outputs=["own/together"],
@@ -149,13 +151,13 @@ def test_concurrent_runs_of_same_step_succeed_or_are_retryable():
 
 @pytest.mark.quick
 def test_every_blocking_cause_declares_whether_it_is_retryable():
-    stopping = [
+    stopping_causes = [
         page
         for listed in load_catalog().values()
         for page in listed
         if page.family in ("cause", "node", "bridge")
     ]
-    assert {page.effect for page in stopping if page.retryable is None} == {"explains", "restricts"}
+    assert {page.effect for page in stopping_causes if page.retryable is None} == {"explains", "restricts"}
     assert NotPermittedError("", code="permit_of_another_run").retryable
     for codes, is_retryable in (
         (["intent_expired"], True),
@@ -176,7 +178,7 @@ def test_disk_outage_is_retryable_but_permission_error_is_not(monkeypatch, numbe
             patch.setattr(os, "fsync", fail)
             step.write("own/unwritten", build_patients_table())
 
-    assert caught(comity.WriteRefused, work).retryable == (number == errno.ESTALE)
+    assert capture_error(comity.WriteRefused, work).retryable == (number == errno.ESTALE)
 
 
 @pytest.mark.quick
@@ -189,7 +191,7 @@ def test_worker_connects_over_tls_and_is_limited_to_token_scope(clinic, monkeypa
         run_copy_step("patients", "released").versions[0].record
         == clinic.node.get_latest_version("released")["actuation"]
     )
-    caught(comity.StepRefused, run_copy_step, "patients", "out/other")
+    capture_error(comity.StepRefused, run_copy_step, "patients", "out/other")
 
 
 # Blocks that fail
@@ -198,7 +200,7 @@ def test_worker_connects_over_tls_and_is_limited_to_token_scope(clinic, monkeypa
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_exception_in_block_keeps_previous_version(clinic, store):
     before = run_source_step("own/kept", store=store).versions[0].record
-    held = read_all_files().keys()
+    files_before = read_all_files().keys()
 
     def work():
         with comity.step(outputs=["own/kept"], store=store) as step:
@@ -209,7 +211,7 @@ def test_exception_in_block_keeps_previous_version(clinic, store):
         work()
     assert (clinic.node.get_latest_version("own/kept")["actuation"], read_all_files().keys()) == (
         before,
-        held,
+        files_before,
     )
     with comity.step(inputs=["own/kept"], store=store) as step:
         assert step.read("own/kept").equals(build_patients_table())
@@ -223,10 +225,10 @@ with comity.step(inputs=["patients"], outputs=["released"]) as step:
     step.write("released", step.read("patients").head(1))
     os.kill(os.getpid(), 9)
 """
-    held = read_all_files()
+    files_before = read_all_files()
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -signal.SIGKILL
     assert clinic.node.get_latest_version("released")["actuation"] == before
-    staged = read_all_files().keys() - held.keys()
+    staged = read_all_files().keys() - files_before.keys()
     assert staged
     assert not any(NAMES[0].encode() in read_all_files()[name] for name in staged)
     with comity.step(inputs=["released"]) as step:
@@ -242,14 +244,17 @@ def test_no_staged_output_is_recorded_if_another_fails_validation(clinic, second
         "staged": comity.Asset("out/second", subject="absent"),
         "saved": comity.Asset("out/second", load=build_patients_table, save=id),
     }[second]
-    held = read_all_files()
+    files_before = read_all_files()
 
     def work(step):
         step.write("out/first", step.read("patients").head(1))
         step.write("out/second", step.read("patients"))
 
-    caught(comity.WriteRefused, inside, work, outputs=["out/first", other])
-    assert (clinic.node.get_latest_version("out/first")["actuation"], read_all_files()) == (before, held)
+    capture_error(comity.WriteRefused, run_in_step, work, outputs=["out/first", other])
+    assert (clinic.node.get_latest_version("out/first")["actuation"], read_all_files()) == (
+        before,
+        files_before,
+    )
 
 
 @pytest.mark.quick
@@ -287,7 +292,7 @@ def test_tampered_input_prevents_committing_output(use):
                 step.read("patients")
         step.write("released", build_patients_table())
 
-    caught(comity.ReadRefused, inside, work)
+    capture_error(comity.ReadRefused, run_in_step, work)
     assert not Path("data/released.parquet").exists()
 
 
@@ -299,7 +304,7 @@ def test_lineage_references_version_read_when_input_is_rewritten(clinic):
         with pytest.raises(comity.ReadRefused):
             step.read("patients")
         step.write("released", table)
-    lineage = {each["actuation"] for each in clinic.node.reader().get_lineage("released")["actuations"]}
+    lineage = {version["actuation"] for version in clinic.node.reader().get_lineage("released")["actuations"]}
     assert (read in lineage, newer in lineage) == (True, False)
 
 
@@ -336,12 +341,12 @@ def test_task_can_rerun_with_same_run_id_after_failure_or_success(clinic):
 
     with pytest.raises(ZeroDivisionError):
         task(0)
-    made = [task(1), task(2), task(2)]
+    versions = [task(1), task(2), task(2)]
     run_source_step("patients", build_patients_table().head(1))
-    made.append(task(3))
-    assert [version.rows for version in made] == [1, 2, 2, 1]
-    assert len({version.record for version in made}) == 4
-    assert clinic.node.get_latest_version("released")["actuation"] == made[-1].record
+    versions.append(task(3))
+    assert [version.rows for version in versions] == [1, 2, 2, 1]
+    assert len({version.record for version in versions}) == 4
+    assert clinic.node.get_latest_version("released")["actuation"] == versions[-1].record
 
 
 def test_steps_run_concurrently_in_threads():
@@ -361,13 +366,13 @@ def open_as(descriptor):
 
 
 def test_repeated_steps_do_not_slow_down_or_leak_file_descriptors(thorough):
-    took = []
+    durations = []
     for _ in range(200 if thorough else 12):
-        began = time.thread_time()
+        start_time = time.thread_time()
         run_copy_step("patients", "released")
-        took.append(time.thread_time() - began)
-    print(f"CPU seconds of the first and last steps: {took[:5]} {took[-5:]}")  # noqa: T201  for `pytest -s`
-    assert min(took[-5:]) < 3 * min(took[:5])
+        durations.append(time.thread_time() - start_time)
+    print(f"CPU seconds of the first and last steps: {durations[:5]} {durations[-5:]}")  # noqa: T201  for `pytest -s`
+    assert min(durations[-5:]) < 3 * min(durations[:5])
     assert not [file for file in Path("/proc/self/fd").iterdir() if str(Path.cwd()) in open_as(file)]
 
 
@@ -387,8 +392,8 @@ def test_ungoverned_output_of_governed_step_is_recorded():
     with comity.step(inputs=["patients"], outputs=["released", "free"]) as step:
         step.write("released", step.read("patients"))
         step.write("free", step.read("patients"))
-    made = {version.asset: version.columns for version in step.versions}
-    assert made == {"released": ("days",), "free": ("name", "days")}
+    columns_by_asset = {version.asset: version.columns for version in step.versions}
+    assert columns_by_asset == {"released": ("days",), "free": ("name", "days")}
 
 
 def test_asset_in_audit_mode_is_written_unrestricted_and_reported(clinic):
@@ -406,48 +411,62 @@ def test_asset_in_audit_mode_is_written_unrestricted_and_reported(clinic):
 # Previews and ways
 
 
-@pytest.mark.parametrize("named_by", ["variable", "option"])
-def test_preview_does_not_overwrite_production_data(clinic, monkeypatch, named_by):
-    clinic.node.comity("preview", "start", named_by, "--class", "data-steward")
-    options = {"credential": f"preview/{named_by}"} if named_by == "option" else {}
+@pytest.mark.parametrize("preview_source", ["variable", "option"])
+def test_preview_does_not_overwrite_production_data(clinic, monkeypatch, preview_source):
+    clinic.node.comity("preview", "start", preview_source, "--class", "data-steward")
+    options = {"credential": f"preview/{preview_source}"} if preview_source == "option" else {}
     if not options:
-        monkeypatch.setenv("COMITY_PREVIEW", named_by)
-    held = read_all_files()
-    saved = []
+        monkeypatch.setenv("COMITY_PREVIEW", preview_source)
+    files_before = read_all_files()
+    saved_tables = []
     run_copy_step("patients", "released", **options)
     run_copy_step("released", comity.Asset("out/file", file="data/export.csv"), **options)
-    for asset in (comity.Asset("out/saved", load=build_patients_table, save=saved.append), "free"):
-        assert caught(comity.StepRefused, run_source_step, asset, **options).codes == ["preview_not_apart"]
+    for asset in (comity.Asset("out/saved", load=build_patients_table, save=saved_tables.append), "free"):
+        assert capture_error(comity.StepRefused, run_source_step, asset, **options).codes == [
+            "preview_not_apart"
+        ]
     assert {
-        name: data for name, data in read_all_files().items() if f".apart/preview/{named_by}/" not in name
-    } == held
-    assert not saved
+        name: data
+        for name, data in read_all_files().items()
+        if f".apart/preview/{preview_source}/" not in name
+    } == files_before
+    assert not saved_tables
 
 
 def test_dry_run_stores_nothing_and_sample_is_stored_separately(clinic, caplog):
-    def way(name):
-        issue = ("credential", "issue", "--kind", "automation", "--node-key", "--class", "data-steward")
-        issued = clinic.node.comity(*issue, "--subject", f"automation/{name}", "--realm", f"preview/{name}")
+    def create_mode_options(name):
+        issue_arguments = (
+            "credential",
+            "issue",
+            "--kind",
+            "automation",
+            "--node-key",
+            "--class",
+            "data-steward",
+        )
+        issued = clinic.node.comity(
+            *issue_arguments, "--subject", f"automation/{name}", "--realm", f"preview/{name}"
+        )
         return {"purpose": name, "credential": issued["record"]}
 
-    dry_run = way("dry_run")
-    sampled = way("sampled")
-    held = read_all_files()
+    dry_run = create_mode_options("dry_run")
+    sampled_options = create_mode_options("sampled")
+    files_before = read_all_files()
     table = pd.DataFrame({"days": range(3_000)})
-    saved = []
+    saved_tables = []
     run_source_step("own/tried", table, **dry_run)
-    assert read_all_files() == held
+    assert read_all_files() == files_before
     assert "does not replace" in caplog.text
-    assert run_source_step("own/tried", table, **sampled).versions[0].rows == 1_000
+    assert run_source_step("own/tried", table, **sampled_options).versions[0].rows == 1_000
     assert len(pd.read_parquet("data/.apart/sampled/own/tried.parquet")) == 1_000
     assert not Path("data/own/tried.parquet").exists()
-    caught(
+    capture_error(
         comity.StepRefused,
         run_source_step,
-        comity.Asset("own/tried", load=build_patients_table, save=saved.append),
+        comity.Asset("own/tried", load=build_patients_table, save=saved_tables.append),
         **dry_run,
     )
-    assert not saved
+    assert not saved_tables
 
 
 # Looking back
@@ -457,21 +476,28 @@ def test_reports_about_python_step_do_not_assume_dagster(clinic):
     run = str(uuid.uuid4())
     step = run_copy_step("patients", "out/told", job="told", run=run)
     errors = [
-        caught(comity.StepRefused, run_copy_step, "patients", "own/refused"),
-        caught(comity.StepDeferred, run_source_step, "own/approved", wait_max_s=0.05),
-        caught(comity.InputMissing, run_copy_step, "own/never_made", "out/told_not"),
+        capture_error(comity.StepRefused, run_copy_step, "patients", "own/refused"),
+        capture_error(comity.StepDeferred, run_source_step, "own/approved", wait_max_s=0.05),
+        capture_error(comity.InputMissing, run_copy_step, "own/never_made", "out/told_not"),
     ]
     build_patients_table().head(1).to_parquet("data/patients.parquet")
-    errors.append(caught(comity.ReadRefused, run_copy_step, "patients", "out/told_not"))
-    asked = ["out/told", "out/told_not", "own/refused", "own/approved", step.intent, step.versions[0].record]
-    said = [clinic.node.run_for_output("why", name, status=None) for name in asked]
-    said += [
+    errors.append(capture_error(comity.ReadRefused, run_copy_step, "patients", "out/told_not"))
+    targets = [
+        "out/told",
+        "out/told_not",
+        "own/refused",
+        "own/approved",
+        step.intent,
+        step.versions[0].record,
+    ]
+    outputs = [clinic.node.run_for_output("why", name, status=None) for name in targets]
+    outputs += [
         clinic.node.run_for_output("lineage", "show", "out/told"),
         clinic.node.run_for_output("audit", "--out", "report"),
     ]
     assert step.versions[0].record in Path("report/decisions.jsonl").read_text()
-    assert "name" in said[0]
-    text = "\n".join(map(str, [*said, *errors])).replace("automation/dagster", "")
+    assert "name" in outputs[0]
+    text = "\n".join(map(str, [*outputs, *errors])).replace("automation/dagster", "")
     assert "dagster" not in text.replace("In a Dagster or dbt project, you can instead", "").lower()
 
 
@@ -520,7 +546,7 @@ def test_edited_module_is_refused_until_reloaded(module):
 
 @pytest.mark.quick
 def test_output_is_discarded_if_code_changes_during_block(module):
-    assert caught(comity.WriteRefused, module.work, lambda: edit(module)).codes == ["context_drifted"]
+    assert capture_error(comity.WriteRefused, module.work, lambda: edit(module)).codes == ["context_drifted"]
     assert not Path("data/own/edited.parquet").exists()
 
 
@@ -528,12 +554,12 @@ def test_output_is_discarded_if_code_changes_during_block(module):
 @pytest.mark.parametrize("namespace", [{}, {"In": [""]}, {"__file__": "<stdin>"}])
 @pytest.mark.mostly_slow(3)
 def test_intent_of_interactive_code_changes_with_its_source(namespace):
-    def intent(days):
+    def get_deferred_intent(days):
         cell = f"with comity.step(outputs=['own/approved'], wait_max_s=0.05): days = {days}"
-        given = {"comity": comity, **namespace} | ({"In": ["", cell]} if "In" in namespace else {})
-        return caught(comity.StepDeferred, exec, cell, given).intent
+        cell_globals = {"comity": comity, **namespace} | ({"In": ["", cell]} if "In" in namespace else {})
+        return capture_error(comity.StepDeferred, exec, cell, cell_globals).intent
 
-    assert intent(1) == intent(1) != intent(2)
+    assert get_deferred_intent(1) == get_deferred_intent(1) != get_deferred_intent(2)
 
 
 # Wrong options
@@ -543,7 +569,7 @@ def test_intent_of_interactive_code_changes_with_its_source(namespace):
 def test_invalid_options_raise_descriptive_errors():
     asset = comity.Asset
     one_file = {"file": "out.csv"}
-    wrong = [
+    invalid_calls = [
         ("at least one input or output", comity.step),
         ("must be a list", lambda: comity.step(inputs={"patients": "p.csv"})),
         ("more than once", lambda: comity.step(outputs=["released", asset("released")])),
@@ -561,21 +587,24 @@ def test_invalid_options_raise_descriptive_errors():
         ("Expected a list", lambda: asset("released", sources={"initial": "name"})),
         (
             "the same file",
-            lambda: inside(id, outputs=[asset("out/a", **one_file), asset("out/b", **one_file)]),
+            lambda: run_in_step(id, outputs=[asset("out/a", **one_file), asset("out/b", **one_file)]),
         ),
-        ("Add it to inputs", lambda: inside(lambda step: step.read("released"))),
-        ("Add it to outputs", lambda: inside(lambda step: step.write("patients", build_patients_table()))),
-        ("table class", lambda: inside(lambda step: step.read("patients", dict))),
-        ("has already exited", lambda: inside(id).read("patients")),
+        ("Add it to inputs", lambda: run_in_step(lambda step: step.read("released"))),
+        (
+            "Add it to outputs",
+            lambda: run_in_step(lambda step: step.write("patients", build_patients_table())),
+        ),
+        ("table class", lambda: run_in_step(lambda step: step.read("patients", dict))),
+        ("has already exited", lambda: run_in_step(id).read("patients")),
     ]
-    for words, work in wrong:
-        with pytest.raises(comity.ConfigError, match=words):
+    for message, work in invalid_calls:
+        with pytest.raises(comity.ConfigError, match=message):
             work()
 
 
 @pytest.mark.parametrize("value", [None, [1]])
 def test_writing_non_table_value_is_refused(value):
-    refused = caught(comity.WriteRefused, inside, lambda step: step.write("released", value))
+    refused = capture_error(comity.WriteRefused, run_in_step, lambda step: step.write("released", value))
     assert refused.codes == ["not_a_table"]
     assert "IO manager" not in str(refused)
     assert "return" not in str(refused).lower()

@@ -40,83 +40,83 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def project():
     """A project with rules. Its local node ends with the tests."""
-    with create_short_temp_dir() as place, pytest.MonkeyPatch.context() as patch:
+    with create_short_temp_dir() as directory, pytest.MonkeyPatch.context() as patch:
         patch.setenv("COMITY_LOCAL", "1")
-        patch.setenv("XDG_STATE_HOME", str(place / "state"))
-        (place / "project/comity").mkdir(parents=True)
-        (place / "project/comity/policy.toml").write_text(POLICY)
-        (place / "project/comity/policy.cedar").write_text(BASE + NO_NAMES)
-        patch.chdir(place / "project")
-        yield place / "project"
-        for pid in find_local_node_pids(place):
+        patch.setenv("XDG_STATE_HOME", str(directory / "state"))
+        (directory / "project/comity").mkdir(parents=True)
+        (directory / "project/comity/policy.toml").write_text(POLICY)
+        (directory / "project/comity/policy.cedar").write_text(BASE + NO_NAMES)
+        patch.chdir(directory / "project")
+        yield directory / "project"
+        for pid in find_local_node_pids(directory):
             os.kill(pid, signal.SIGKILL)
 
 
 @pytest.fixture
-def here(project):
+def step_options(project):
     run_source_step("patients", code_root=project)
     return {"code_root": project}
 
 
-def test_outputs_go_to_local_node_directory_regardless_of_location(project, here):
-    held = read_all_files()
-    saved = []
-    places = [
+def test_outputs_go_to_local_node_directory_regardless_of_location(project, step_options):
+    files_before = read_all_files()
+    saved_tables = []
+    locations = [
         {},
         {"store": "study.duckdb"},
         {"file": "out.csv"},
-        {"load": build_patients_table, "save": saved.append},
+        {"load": build_patients_table, "save": saved_tables.append},
     ]
-    for place in places:
-        asset = comity.Asset("released", **place)
-        assert run_copy_step("patients", asset, **here).versions[0].columns_withheld == ("name",)
-        assert run_copy_step(asset, "own/next", **here).versions[0].columns == ("days",)
-    run_source_step("free", **here)
-    assert (read_all_files(), saved) == (held, [])
+    for location in locations:
+        asset = comity.Asset("released", **location)
+        assert run_copy_step("patients", asset, **step_options).versions[0].columns_withheld == ("name",)
+        assert run_copy_step(asset, "own/next", **step_options).versions[0].columns == ("days",)
+    run_source_step("free", **step_options)
+    assert (read_all_files(), saved_tables) == (files_before, [])
     assert NAMES[0].encode() not in (find_local_node_for_code(project).data_dir / "released").read_bytes()
 
 
-def test_accepts_written_file_and_lazy_frame(here, tmp_path):
+def test_accepts_written_file_and_lazy_frame(step_options, tmp_path):
     build_patients_table().to_csv(tmp_path / "written.csv", index=False)
     for table in (
         comity.WrittenFile(tmp_path / "written.csv"),
         pl.from_pandas(build_patients_table()).lazy(),
     ):
-        assert run_source_step("own/taken", table, **here).versions[0].rows == 3
-        assert run_copy_step("own/taken", "own/next", **here).versions[0].rows == 3
+        assert run_source_step("own/taken", table, **step_options).versions[0].rows == 3
+        assert run_copy_step("own/taken", "own/next", **step_options).versions[0].rows == 3
 
 
-def test_input_unknown_to_local_node_is_read_from_location_or_sample(project, here, tmp_path, caplog):
+def test_input_unknown_to_local_node_is_read_from_location_or_sample(project, step_options, tmp_path, caplog):
     build_patients_table().to_parquet(tmp_path / "real.parquet")
     assert run_copy_step(
-        comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here
+        comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **step_options
     ).versions
     assert "read without verification" in caplog.text
     with pytest.raises(comity.InputMissing, match="comity/samples"):
-        run_copy_step("south.example/released", "own/next", **here)
+        run_copy_step("south.example/released", "own/next", **step_options)
     (project / "comity/samples/south.example").mkdir(parents=True)
     (project / "comity/samples/south.example/released.csv").write_text("days\n1\n")
-    assert run_copy_step("south.example/released", "own/next", **here).versions[0].rows == 1
+    assert run_copy_step("south.example/released", "own/next", **step_options).versions[0].rows == 1
 
 
-def test_code_review_rules_are_skipped_with_single_warning(project, here, caplog):
+def test_code_review_rules_are_skipped_with_single_warning(project, step_options, caplog):
     rule = '@id("read") @mode("defer") @reason("unread") @needs("code_review") forbid(principal, action, resource);'
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")
     for _ in range(2):
-        assert run_copy_step("patients", "released", **here).versions[0].columns_withheld == ("name",)
+        assert run_copy_step("patients", "released", **step_options).versions[0].columns_withheld == ("name",)
     assert caplog.text.count("skips rules that require a code review") == 1
 
 
-def test_tampered_result_is_not_unpickled(project, here):
+def test_tampered_result_is_not_unpickled(project, step_options):
     (find_local_node_for_code(project).data_dir / "patients").write_bytes(b"no pickle")
     with pytest.raises(comity.ReadRefused):
-        run_copy_step("patients", "released", **here)
+        run_copy_step("patients", "released", **step_options)
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("partition", ["", "a"])
 @pytest.mark.mostly_slow(2)
-def test_script_and_dagster_share_results_and_lineage(project, here, partition):
+def test_script_and_dagster_share_results_and_lineage(project, step_options, partition):
     parts = {"partitions_def": dg.StaticPartitionsDefinition(["a"])} if partition else {}
     first = f"first{partition}"
     second = f"second{partition}"
@@ -129,19 +129,19 @@ def test_script_and_dagster_share_results_and_lineage(project, here, partition):
     def passed_on(table: pd.DataFrame) -> pd.DataFrame:
         return table
 
-    run_copy_step("patients", comity.Asset(f"own/{first}", partition=partition), **here)
-    governed = govern(dg.Definitions(assets=[never_run, passed_on]), **here)
+    run_copy_step("patients", comity.Asset(f"own/{first}", partition=partition), **step_options)
+    governed = govern(dg.Definitions(assets=[never_run, passed_on]), **step_options)
     job = governed.resolve_implicit_global_asset_job_def()
     assert job.execute_in_process(asset_selection=[passed_on.key], partition_key=partition or None).success
-    step = run_copy_step(comity.Asset(f"own/{second}", partition=partition), "released", **here)
+    step = run_copy_step(comity.Asset(f"own/{second}", partition=partition), "released", **step_options)
     assert step.versions[0].columns_withheld == ("name",)
-    shown = command(
+    lineage = command(
         "lineage", "show", "released", "--home", find_local_node_for_code(project).home, "--json"
     ).json
-    assert len(shown["actuations"]) == 4
+    assert len(lineage["actuations"]) == 4
 
 
-def test_node_commands_find_the_local_node_and_stop_ends_it(project, here, monkeypatch):
+def test_node_commands_find_the_local_node_and_stop_ends_it(project, step_options, monkeypatch):
     monkeypatch.setenv("HOME", str(project.parent))
     home = str(find_local_node_for_code(project).home)
     assert command("config", "check", "--json").json["home"] == home

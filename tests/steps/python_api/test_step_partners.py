@@ -18,12 +18,17 @@ RELEASED = f"{NORTH}/released"
 
 def test_partner_reads_asset_published_by_script(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with run_study_harness() as here:
-        north, institute = create_clinic_and_institute(here, study_rules=NOTHING_PERSONAL)
-        ours = {"home": north.home, "store": comity.Files("north", exchange="shared", publish=["released"])}
-        theirs = {"home": institute.home, "store": comity.Files("institute", exchange="shared")}
-        run_source_step("secret_patients", pd.DataFrame({"secret_name": NAMES, "days": [3, 0, 8]}), **ours)
-        (version,) = run_copy_step("secret_patients", "released", **ours).versions
+    with run_study_harness() as harness:
+        north, institute = create_clinic_and_institute(harness, study_rules=NOTHING_PERSONAL)
+        north_options = {
+            "home": north.home,
+            "store": comity.Files("north", exchange="shared", publish=["released"]),
+        }
+        institute_options = {"home": institute.home, "store": comity.Files("institute", exchange="shared")}
+        run_source_step(
+            "secret_patients", pd.DataFrame({"secret_name": NAMES, "days": [3, 0, 8]}), **north_options
+        )
+        (version,) = run_copy_step("secret_patients", "released", **north_options).versions
         assert version.columns_withheld == ("secret_name",)
         assert (
             north.get_latest_version("released", "home")["digest"]
@@ -34,17 +39,17 @@ def test_partner_reads_asset_published_by_script(tmp_path, monkeypatch):
             for data in read_all_files("shared").values()
         )
 
-        assert run_copy_step(RELEASED, "pooled", **theirs).versions[0].columns == ("days",)
+        assert run_copy_step(RELEASED, "pooled", **institute_options).versions[0].columns == ("days",)
         lineage = institute.reader().get_lineage("pooled")["actuations"]
-        assert RELEASED in {each["asset"] for each in lineage}
-        by_file = comity.Asset(RELEASED, file=f"shared/{RELEASED}.parquet")
-        assert run_copy_step(by_file, "pooled", **theirs).versions[0].rows == 3
+        assert RELEASED in {version["asset"] for version in lineage}
+        file_asset = comity.Asset(RELEASED, file=f"shared/{RELEASED}.parquet")
+        assert run_copy_step(file_asset, "pooled", **institute_options).versions[0].rows == 3
 
         with pytest.raises(comity.StepRefused):
-            run_source_step(RELEASED, **theirs)
+            run_source_step(RELEASED, **institute_options)
         with pytest.raises(comity.ReadRefused, match="exchange"):
             run_copy_step(RELEASED, "pooled", home=institute.home)
-        pd.DataFrame({"days": [1]}).to_parquet(Path(by_file.file))
+        pd.DataFrame({"days": [1]}).to_parquet(Path(file_asset.file))
         for output in ("pooled", "free"):
             with pytest.raises(comity.StepRefused):
-                run_copy_step(RELEASED, output, **theirs)
+                run_copy_step(RELEASED, output, **institute_options)

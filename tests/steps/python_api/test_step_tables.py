@@ -26,21 +26,21 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
 ]
 KINDS = [pd.DataFrame, pl.DataFrame, pl.LazyFrame, pa.Table, pa.RecordBatchReader, duckdb.DuckDBPyRelation]
-PLACES = ["files", "csv", "duckdb", "file", "saved"]
+LOCATIONS = ["files", "csv", "duckdb", "file", "saved"]
 DAYS = {"days": [3, 0, 8]}
 
 
-def placed(name, place, **options):
+def build_asset(name, place, **options):
     """An asset in a place of some kind."""
-    saved = []
-    places = {
+    saved_tables = []
+    locations = {
         "files": {},
         "csv": {"store": comity.Files("data", format="csv")},
         "duckdb": {"store": "study.duckdb"},
         "file": {"file": f"export/{name}.csv"},
-        "saved": {"load": lambda: saved[-1], "save": saved.append},
+        "saved": {"load": lambda: saved_tables[-1], "save": saved_tables.append},
     }
-    return comity.Asset(name, **places[place], **options)
+    return comity.Asset(name, **locations[place], **options)
 
 
 def read(asset, kind=pd.DataFrame):
@@ -48,9 +48,9 @@ def read(asset, kind=pd.DataFrame):
         return step.read(getattr(asset, "name", asset), kind)
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", LOCATIONS)
 def test_every_table_type_is_restricted_and_round_trips(place):
-    asset = placed("released", place)
+    asset = build_asset("released", place)
     for kind in KINDS:
         with comity.step(inputs=["patients"], outputs=[asset]) as step:
             table = step.read("patients", kind)
@@ -68,7 +68,7 @@ def test_every_table_type_is_restricted_and_round_trips(place):
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 @pytest.mark.mostly_slow(2)
 def test_written_file_is_captured_at_write_call(place, name):
-    asset = placed(name, place)
+    asset = build_asset(name, place)
     scratch = Path("scratch.parquet")
     with comity.step(outputs=[asset]) as step:
         pd.DataFrame(DAYS).to_parquet(scratch)
@@ -86,7 +86,7 @@ def test_written_file_does_not_leak_withheld_column(place):
             step.read("patients").to_parquet("patients_again.parquet")
             step.write("released", comity.WrittenFile("patients_again.parquet"))
 
-    asset = placed("released", place)
+    asset = build_asset("released", place)
     if place == "files":
         with pytest.raises(comity.WriteRefused, match="name"):
             work()
@@ -101,7 +101,7 @@ def test_written_file_does_not_leak_withheld_column(place):
 @pytest.mark.parametrize("name", ["own/counts", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_mutating_table_after_write_does_not_affect_stored_data(place, name):
-    asset = placed(name, place)
+    asset = build_asset(name, place)
     table = pd.DataFrame({"days": [5, 6, 7]})
     with comity.step(outputs=[asset]) as step:
         step.write(name, table)
@@ -113,7 +113,7 @@ def test_mutating_table_after_write_does_not_affect_stored_data(place, name):
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_pandas_index_and_attrs_do_not_leak_withheld_column(place):
-    asset = placed("released", place)
+    asset = build_asset("released", place)
     with (
         pytest.raises(comity.WriteRefused, match="index"),
         comity.step(inputs=["patients"], outputs=[asset]) as step,
@@ -130,8 +130,10 @@ def test_pandas_index_and_attrs_do_not_leak_withheld_column(place):
 
 
 def test_version_reports_withheld_row_count():
-    for place in ("files", "saved"):
-        (version,) = run_source_step(placed("own/counts", place), pd.DataFrame({"days": [5, 1, 7]})).versions
+    for location in ("files", "saved"):
+        (version,) = run_source_step(
+            build_asset("own/counts", location), pd.DataFrame({"days": [5, 1, 7]})
+        ).versions
         assert (version.rows, version.rows_withheld) == (2, 1)
 
 
@@ -140,24 +142,26 @@ def test_version_reports_withheld_row_count():
 
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_declarations_determine_which_columns_are_kept(place):
-    def kept(**declared):
-        with comity.step(inputs=["patients"], outputs=[placed("out/declared", place, **declared)]) as step:
+    def get_written_columns(**declared):
+        with comity.step(
+            inputs=["patients"], outputs=[build_asset("out/declared", place, **declared)]
+        ) as step:
             table = step.read("patients")
             step.write("out/declared", table.assign(initial=table["name"].str[0], score=1))
         return step.versions[0].columns
 
-    assert kept() == ("days", "initial", "score")
-    assert kept(sources={"initial": ["name"]}) == ("days", "score")
-    assert kept(classes={"score": "identifier"}) == ("days", "initial")
-    assert kept(columns=["name", "score"]) == ("score",)
+    assert get_written_columns() == ("days", "initial", "score")
+    assert get_written_columns(sources={"initial": ["name"]}) == ("days", "score")
+    assert get_written_columns(classes={"score": "identifier"}) == ("days", "initial")
+    assert get_written_columns(columns=["name", "score"]) == ("score",)
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_why_finds_decision_about_data_subject(clinic, place):
-    run_source_step(placed(f"own/triage_{place}", place, subject="name"))
-    said = clinic.node.run_for_output("why", "--subject", NAMES[0], f"own/triage_{place}")
-    assert "about this person in 1" in said
+    run_source_step(build_asset(f"own/triage_{place}", place, subject="name"))
+    output = clinic.node.run_for_output("why", "--subject", NAMES[0], f"own/triage_{place}")
+    assert "about this person in 1" in output
 
 
 # A store of the caller
@@ -169,16 +173,16 @@ def warehouse():
         yield database
 
 
-def in_sql(name, database, mode, spelled=str):
+def build_sql_asset(name, database, mode, rename_column=str):
     return comity.Asset(
         name,
-        load=lambda: pd.read_sql("SELECT * FROM t", database).rename(columns=spelled),
+        load=lambda: pd.read_sql("SELECT * FROM t", database).rename(columns=rename_column),
         save=lambda table: table.to_sql("t", database, if_exists=mode, index=False),
     )
 
 
 def test_record_for_appending_store_covers_all_rows(warehouse):
-    asset = in_sql("out/appended", warehouse, "append")
+    asset = build_sql_asset("out/appended", warehouse, "append")
     assert [run_copy_step("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
     assert len(read(asset)) == 6
     warehouse.execute("UPDATE t SET days = 1")
@@ -187,9 +191,9 @@ def test_record_for_appending_store_covers_all_rows(warehouse):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("spelled", [str, str.upper])
-def test_existing_rows_with_withheld_column_prevent_recording(warehouse, spelled):
-    asset = in_sql("out/older", warehouse, "append", spelled)
+@pytest.mark.parametrize("rename_column", [str, str.upper])
+def test_existing_rows_with_withheld_column_prevent_recording(warehouse, rename_column):
+    asset = build_sql_asset("out/older", warehouse, "append", rename_column)
     build_patients_table().to_sql("t", warehouse, index=False)
     with pytest.raises(comity.WriteRefused, match="may have been stored, but was not recorded"):
         run_copy_step("patients", asset)
@@ -198,17 +202,20 @@ def test_existing_rows_with_withheld_column_prevent_recording(warehouse, spelled
 
 
 def test_uppercased_column_names_keep_their_classes(warehouse):
-    asset = in_sql("own/capitals", warehouse, "replace", str.upper)
+    asset = build_sql_asset("own/capitals", warehouse, "replace", str.upper)
     run_copy_step("patients", asset)
     assert run_copy_step(asset, "released").versions[0].columns == ("DAYS",)
     assert (
-        run_copy_step("patients", in_sql("released", warehouse, "replace", str.upper)).versions[0].rows == 3
+        run_copy_step("patients", build_sql_asset("released", warehouse, "replace", str.upper))
+        .versions[0]
+        .rows
+        == 3
     )
 
 
 @pytest.mark.parametrize("columns", [None, ["name", "days"]])
 def test_existing_rows_keep_column_classes_after_append(warehouse, columns):
-    asset = replace(in_sql(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
+    asset = replace(build_sql_asset(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
     run_copy_step("patients", asset)
     run_source_step(asset, pd.DataFrame(DAYS))
     assert run_copy_step(asset, "released").versions[0].columns == ("days",)
@@ -219,7 +226,7 @@ def test_existing_rows_keep_column_classes_after_append(warehouse, columns):
 @pytest.mark.parametrize("mode", ["append", "replace"])
 def test_existing_rows_keep_classes_with_dagster_io_manager(warehouse, tmp_path, mode):
     name = f"own/by_{mode}"
-    table = in_sql(name, warehouse, mode)
+    table = build_sql_asset(name, warehouse, mode)
 
     class Warehouse(dg.IOManager):
         def handle_output(self, context, obj):
@@ -310,7 +317,7 @@ def test_query_returned_by_load_is_executed_once():
 # With Dagster
 
 
-def by_dagster(manager, source, name, partition=None):
+def copy_with_dagster(manager, source, name, partition=None):
     """Have a step of Dagster pass on all of its input."""
     parts = {"partitions_def": dg.StaticPartitionsDefinition(["a", "b"])} if partition else {}
 
@@ -323,7 +330,7 @@ def by_dagster(manager, source, name, partition=None):
     assert dg.materialize(governed.assets, resources=governed.resources, partition_key=partition).success
 
 
-def managers():
+def create_io_managers():
     return {
         "data": GovernedFilesIOManager(base="data"),
         "study.duckdb": GovernedDuckDBIOManager(database="study.duckdb"),
@@ -344,14 +351,14 @@ def test_script_and_dagster_share_store_and_lineage(clinic, store, partition):
     run_copy_step(
         comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store
     )
-    by_dagster(managers()[store], first, second, partition or None)
+    copy_with_dagster(create_io_managers()[store], first, second, partition or None)
     step = run_copy_step(comity.Asset(second, partition=partition), third, store=store)
     assert step.versions[0].columns_withheld == ("name",)
     lineage = clinic.node.reader().get_lineage(third)["actuations"]
-    assert {each["asset"].partition("/")[2] for each in lineage} == {"patients", first, second, third}
+    assert {version["asset"].partition("/")[2] for version in lineage} == {"patients", first, second, third}
 
 
-OF_THE_RUN = re.compile(
+RUN_SPECIFIC_FIELDS = re.compile(
     r"\.(actuation|ask|decision|intent|permit|previous|record|vote|generations?|run|job|orchestrator|code|code_files"
     r"|sources?"
     r"|code\.digest|intent\.digest|at|\w+_at|expires|t|time|until|\w+_ms)(\.\d+)?$"
@@ -359,26 +366,26 @@ OF_THE_RUN = re.compile(
 """Fields that name the ids of records, times, the code or the orchestrator."""
 
 
-def fields(value, path=""):
+def flatten_fields(value, path=""):
     """The values in a document, by their paths."""
     if not isinstance(value, (dict, list)):
-        return {} if OF_THE_RUN.search(path) else {path: value}
+        return {} if RUN_SPECIFIC_FIELDS.search(path) else {path: value}
     parts = value.items() if isinstance(value, dict) else enumerate(value)
-    return {name: leaf for key, part in parts for name, leaf in fields(part, f"{path}.{key}").items()}
+    return {name: leaf for key, part in parts for name, leaf in flatten_fields(part, f"{path}.{key}").items()}
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_python_step_records_match_dagster_records(clinic, store):
-    def recorded():
+    def read_recorded_fields():
         version = clinic.node.get_latest_version("released")
-        return fields([version, clinic.node.comity("why", version["intent"])["intents"]])
+        return flatten_fields([version, clinic.node.comity("why", version["intent"])["intents"]])
 
     run_source_step("patients", store=store)
     run_copy_step("patients", "released", store=store)
-    ours = recorded()
-    by_dagster(managers()[store], "patients", "released")
-    assert recorded() == ours
-    assert {".0.digest", ".0.columns_withheld.0", ".1.0.intent.evidence.0.tier"} <= ours.keys()
+    step_fields = read_recorded_fields()
+    copy_with_dagster(create_io_managers()[store], "patients", "released")
+    assert read_recorded_fields() == step_fields
+    assert {".0.digest", ".0.columns_withheld.0", ".1.0.intent.evidence.0.tier"} <= step_fields.keys()
 
 
 def test_partitions_are_written_separately_and_read_as_one_table():

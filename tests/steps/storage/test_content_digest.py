@@ -30,45 +30,43 @@ SAME: list[list[Any]] = [
 ]
 
 
-def digest_of(value: Any) -> str:
+def compute_digest(value: Any) -> str:
     return compute_content_digest(value).digest
 
 
 def test_equal_values_have_same_digest_across_types() -> None:
-    digests = [{digest_of(pa.table({"n": each})) for each in forms} for forms in SAME]
-    assert [len(each) for each in digests] == [1] * len(SAME)
+    digests = [
+        {compute_digest(pa.table({"n": column})) for column in representations} for representations in SAME
+    ]
+    assert [len(digest_set) for digest_set in digests] == [1] * len(SAME)
     assert len(set().union(*digests)) == len(SAME)
 
 
 def test_digest_ignores_row_and_column_order_but_detects_changed_cell() -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
     types = pa.schema({"n": pa.int64(), "s": pa.string(), "d": pa.decimal128(30, 2)})
     for rows in (1, 2, 30):
         table = pa.table(
             {
-                "n": [
-                    chance.choice([None, chance.randrange(5), 2**60 + chance.randrange(5)])
-                    for _ in range(rows)
-                ],
-                "s": [chance.choice([None, "", "a", "é"]) for _ in range(rows)],
+                "n": [rng.choice([None, rng.randrange(5), 2**60 + rng.randrange(5)]) for _ in range(rows)],
+                "s": [rng.choice([None, "", "a", "é"]) for _ in range(rows)],
                 "d": [
-                    chance.choice([None, Decimal("1.5"), Decimal("12345678901234567.25")])
-                    for _ in range(rows)
+                    rng.choice([None, Decimal("1.5"), Decimal("12345678901234567.25")]) for _ in range(rows)
                 ],
             },
             schema=types,
         )
-        found = digest_of(table)
-        order = chance.sample(range(rows), rows)
-        shuffled = table.take(order).select(chance.sample(table.column_names, 3))
-        assert found == digest_of(shuffled) == digest_of(pl.from_arrow(shuffled))
+        digest = compute_digest(table)
+        order = rng.sample(range(rows), rows)
+        shuffled_table = table.take(order).select(rng.sample(table.column_names, 3))
+        assert digest == compute_digest(shuffled_table) == compute_digest(pl.from_arrow(shuffled_table))
         for name, other in (("n", 2**60 + 9), ("s", "b"), ("d", Decimal("12345678901234567.26"))):
             cells = table.column(name).to_pylist()
-            cells[chance.randrange(rows)] = other
+            cells[rng.randrange(rows)] = other
             position = table.column_names.index(name)
             changed = table.set_column(position, name, pa.array(cells, table.schema.field(name).type))
-            assert digest_of(changed) != found
-        assert digest_of(table.rename_columns(["s", "n", "d"])) != found
+            assert compute_digest(changed) != digest
+        assert compute_digest(table.rename_columns(["s", "n", "d"])) != digest
 
 
 class Model:
@@ -82,9 +80,13 @@ class Model:
 
 def test_non_table_values_are_hashed_by_structure() -> None:
     model = Model(2.0)
-    assert digest_of(model) == digest_of(pickle.loads(pickle.dumps(model))) != digest_of(Model(3.0))  # noqa: S301
-    assert digest_of({"a": 1, "b": [1.5, None]}) == digest_of({"b": (1.5, None), "a": 1.0})
-    several = [
+    assert (
+        compute_digest(model)
+        == compute_digest(pickle.loads(pickle.dumps(model)))
+        != compute_digest(Model(3.0))
+    )  # noqa: S301
+    assert compute_digest({"a": 1, "b": [1.5, None]}) == compute_digest({"b": (1.5, None), "a": 1.0})
+    distinct_values = [
         {"a": [1, 2]},
         {"a": [[1], 2]},
         {"a": [1], "b": [2]},
@@ -95,11 +97,11 @@ def test_non_table_values_are_hashed_by_structure() -> None:
         {1, 2},
         12,
     ]
-    assert len({digest_of(each) for each in several}) == len(several)
+    assert len({compute_digest(value) for value in distinct_values}) == len(distinct_values)
     frame = pd.DataFrame({"n": [1, 2]})
-    assert digest_of({"x": frame}) != digest_of({"x": frame + 1})
-    endless: list[Any] = []
-    endless.append(endless)
-    for wrong in (endless, (each for each in endless)):
+    assert compute_digest({"x": frame}) != compute_digest({"x": frame + 1})
+    recursive_list: list[Any] = []
+    recursive_list.append(recursive_list)
+    for unsupported_value in (recursive_list, (item for item in recursive_list)):
         with pytest.raises(UnhashableError):
-            compute_content_digest(wrong)
+            compute_content_digest(unsupported_value)

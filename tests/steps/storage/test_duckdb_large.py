@@ -41,68 +41,86 @@ TABLE = pa.table({"n": range(ROWS), "ward": WARDS.dictionary_encode(), "empty": 
 
 
 @pytest.fixture(autouse=True)
-def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_size_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 100_000)
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> StudyDatabase:
+def database(tmp_path: Path) -> StudyDatabase:
     return StudyDatabase(tmp_path)
 
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    with create_fake_node_directory() as home, FakeNode(home, otherwise=decide_execute).serve() as running:
-        yield running
+    with (
+        create_fake_node_directory() as home,
+        FakeNode(home, default_decision=decide_execute).serve() as fake_node,
+    ):
+        yield fake_node
 
 
-def make(own: StudyDatabase, value: Any) -> Any:
+def write_version(database: StudyDatabase, value: Any) -> Any:
     """Write a version without a node."""
-    storage = own.create_storage()
+    storage = database.create_storage()
     staged = storage.stage(RELEASED, storage.prepare(batches.convert_step_output(value)))
-    found = storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS)
+    result = storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS)
     storage.commit_version(RELEASED, staged, b"{}")
-    return found
+    return result
 
 
-@pytest.mark.parametrize("rows", [1, 5_000, ROWS])
-def test_large_digest_matches_independent_implementation_of_spec(rows: int) -> None:
+@pytest.mark.parametrize("iter_batches", [1, 5_000, ROWS])
+def test_large_digest_matches_independent_implementation_of_spec(iter_batches: int) -> None:
     with LargeTableHasher(TABLE.schema) as digest:
         assert (
-            sum(map(len, digest.hash_batches(TABLE.slice(at, rows) for at in range(0, 9 * rows, rows)))) > 0
+            sum(
+                map(
+                    len,
+                    digest.hash_batches(
+                        TABLE.slice(offset, iter_batches)
+                        for offset in range(0, 9 * iter_batches, iter_batches)
+                    ),
+                )
+            )
+            > 0
         )
-        said = digest.compute_digest()
-    table = TABLE.slice(0, 9 * rows)
+        content_digest = digest.compute_digest()
+    table = TABLE.slice(0, 9 * iter_batches)
     groups = [
-        b"".join(iter_canonical_bytes(table.slice(at, GROUP_ROWS)))
-        for at in range(0, table.num_rows, GROUP_ROWS)
+        b"".join(iter_canonical_bytes(table.slice(offset, GROUP_ROWS)))
+        for offset in range(0, table.num_rows, GROUP_ROWS)
     ]
     fields = [["n", "int64"], ["ward", "text"], ["empty", "int32"]]
-    form = msgpack.packb(["comity-table-2", table.num_rows, fields]) + b"".join(
+    canonical_bytes = msgpack.packb(["comity-table-2", table.num_rows, fields]) + b"".join(
         hashlib.blake2b(group, digest_size=32).digest() for group in groups
     )
-    assert (said.digest, said.size) == (hashlib.sha256(form).hexdigest(), sum(map(len, groups)))
+    assert (content_digest.digest, content_digest.size) == (
+        hashlib.sha256(canonical_bytes).hexdigest(),
+        sum(map(len, groups)),
+    )
 
 
-def test_large_table_round_trips(own: StudyDatabase) -> None:
-    found = make(own, TABLE.to_reader(3_000))
-    assert (found.rows, found.media_type) == (ROWS, "application/vnd.comity.table.v2")
-    kept = own.create_storage().load_current_table(RELEASED)
-    assert kept is not None
-    assert kept.digest.digest == found.digest
-    assert kept.table.read_all().cast(TABLE.schema).equals(TABLE)
-    assert kept.table.schema.equals(TABLE.schema)
-    assert list(own.path.parent.iterdir()) == [own.path], "the copy has no name"
+def test_large_table_round_trips(database: StudyDatabase) -> None:
+    result = write_version(database, TABLE.to_reader(3_000))
+    assert (result.rows, result.media_type) == (ROWS, "application/vnd.comity.table.v2")
+    stored_version = database.create_storage().load_current_table(RELEASED)
+    assert stored_version is not None
+    assert stored_version.digest.digest == result.digest
+    assert stored_version.table.read_all().cast(TABLE.schema).equals(TABLE)
+    assert stored_version.table.schema.equals(TABLE.schema)
+    assert list(database.path.parent.iterdir()) == [database.path], "the copy has no name"
     # Types that somebody has changed are no reason to refuse the values.
-    name = kept.version.name
-    own.execute(f"COMMENT ON TABLE comity_versions.{name} IS 'none'")
-    again = own.create_storage().load_current_table(RELEASED)
-    assert again is not None
-    assert (again.digest, again.table.schema.field("ward").type) == (kept.digest, pa.string())
+    name = stored_version.version.name
+    database.execute(f"COMMENT ON TABLE comity_versions.{name} IS 'none'")
+    reloaded_version = database.create_storage().load_current_table(RELEASED)
+    assert reloaded_version is not None
+    assert (reloaded_version.digest, reloaded_version.table.schema.field("ward").type) == (
+        stored_version.digest,
+        pa.string(),
+    )
 
 
 def test_every_reader_type_reads_large_table_without_locking_database(
-    node: FakeNode, own: StudyDatabase
+    node: FakeNode, database: StudyDatabase
 ) -> None:
     @dg.asset
     def released() -> pa.Table:
@@ -126,45 +144,49 @@ def test_every_reader_type_reads_large_table_without_locking_database(
     ):
         function.__annotations__ = {"released": kind}
     assets = [released, *map(dg.asset, (query, relation, reader))]
-    result = materialize(node, *assets, resources=own.build_resources())
-    assert result.success, [get_step_failure(result, each) for each in ("query", "relation", "reader")]
-    counted = [own.query(f"SELECT count(*), min(n) FROM {name}") for name in ("query", "relation", "reader")]
+    result = materialize(node, *assets, resources=database.build_resources())
+    assert result.success, [get_step_failure(result, name) for name in ("query", "relation", "reader")]
+    counted = [
+        database.query(f"SELECT count(*), min(n) FROM {name}") for name in ("query", "relation", "reader")
+    ]
     assert counted == [[(ROWS // 2, 0)], [(ROWS // 2, 0)], [(ROWS, 0)]]
 
 
-def test_tampered_large_table_is_refused(node: FakeNode, own: StudyDatabase) -> None:
-    assert materialize(node, define_returning_asset(TABLE), resources=own.build_resources()).success
-    ((name,),) = own.query("SELECT name FROM comity.versions")
-    assert len(read_released_asset(node, own)) == ROWS
-    own.execute(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 30000")
+def test_tampered_large_table_is_refused(node: FakeNode, database: StudyDatabase) -> None:
+    assert materialize(node, define_returning_asset(TABLE), resources=database.build_resources()).success
+    ((name,),) = database.query("SELECT name FROM comity.versions")
+    assert len(read_released_asset(node, database)) == ROWS
+    database.execute(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 30000")
     with pytest.raises(ReadFailedError) as caught:
-        read_released_asset(node, own)
+        read_released_asset(node, database)
     assert caught.value.codes == ["digest_differs"]
 
 
-def test_failing_batch_reader_keeps_previous_version(own: StudyDatabase) -> None:
-    make(own, TABLE)
+def test_failing_batch_reader_keeps_previous_version(database: StudyDatabase) -> None:
+    write_version(database, TABLE)
 
-    def rows() -> Iterator[Any]:
+    def iter_batches() -> Iterator[Any]:
         yield from TABLE.to_batches(10_000)
         raise ValueError("secret-7")
 
     with pytest.raises(UnwritableError) as caught:
-        make(own, pa.RecordBatchReader.from_batches(TABLE.schema, rows()))
+        write_version(database, pa.RecordBatchReader.from_batches(TABLE.schema, iter_batches()))
     assert "secret-7" not in str(caught.value)
-    assert own.query("SELECT count(*) FROM released") == [(ROWS,)]
-    assert own.count_version_tables() == 1
+    assert database.query("SELECT count(*) FROM released") == [(ROWS,)]
+    assert database.count_version_tables() == 1
 
 
-def test_large_written_table_is_checked_against_permit(own: StudyDatabase) -> None:
-    with duckdb.connect(str(own.scratch)) as connection:
+def test_large_written_table_is_checked_against_permit(database: StudyDatabase) -> None:
+    with duckdb.connect(str(database.scratch)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
-    storage = own.create_storage()
-    written = WrittenTable(own.scratch, "t")
+    storage = database.create_storage()
+    written = WrittenTable(database.scratch, "t")
     staged = storage.stage(RELEASED, storage.import_written_table(written, PERMITTED))
     assert storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS).rows == ROWS
-    narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)
-    beyond = storage.stage(RELEASED, storage.import_written_table(written, narrow))
-    assert (beyond.name, beyond.digest) == ("", staged.digest), "it is recorded, and not written"
+    narrow_permit = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)
+    oversized_version = storage.stage(RELEASED, storage.import_written_table(written, narrow_permit))
+    assert (oversized_version.name, oversized_version.digest) == ("", staged.digest), (
+        "it is recorded, and not written"
+    )
     with pytest.raises(UnwritableError, match="does not allow: 'ward'"):
-        storage.verify(beyond, narrow, NO_DECLARED_COLUMNS)
+        storage.verify(oversized_version, narrow_permit, NO_DECLARED_COLUMNS)

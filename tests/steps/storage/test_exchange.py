@@ -55,125 +55,130 @@ def server() -> Iterator[dict[str, Any]]:
 
 @pytest.fixture
 def store(server: dict[str, Any], request: pytest.FixtureRequest) -> BucketExchange:
-    found = create_bucket(server, f"bucket-{abs(hash(request.node.name))}")
-    return BucketExchange(found.address, found.options)
+    bucket = create_bucket(server, f"bucket-{abs(hash(request.node.name))}")
+    return BucketExchange(bucket.address, bucket.options)
 
 
 def write(exchange: Exchange, number: int) -> None:
     exchange.write(NAME, VERSIONS[number], build_sidecar(number, VERSIONS[number]))
 
 
-def there(exchange: Exchange) -> int:
+def read_version_number(exchange: Exchange) -> int:
     """The number of the version that a reader gets. Its sidecar vouches for it."""
-    found = exchange.read(NAME, LARGE)
-    assert found is not None
-    number = VERSIONS.index(found[0].data)
-    assert found[1] == build_sidecar(number, VERSIONS[number])
+    stored_version = exchange.read(NAME, LARGE)
+    assert stored_version is not None
+    number = VERSIONS.index(stored_version[0].data)
+    assert stored_version[1] == build_sidecar(number, VERSIONS[number])
     return number
 
 
-class Line:
+class FaultyConnection:
     """The line to the server, which is cut at one call: the call is lost, or only its answer."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        whole = s3fs.S3FileSystem._call_s3
+        original = s3fs.S3FileSystem._call_s3
         self.left = -1
-        self.is_heard = False
+        self.reaches_server = False
         self.methods = list[str]()
 
-        async def call(files: Any, method: str, *given: Any, **named: Any) -> Any:
+        async def call(files: Any, method: str, *args: Any, **kwargs: Any) -> Any:
             self.left -= 1
             if self.left == -1:
                 self.methods.append(method)
-            if self.left >= 0 or self.left < -LARGE or (self.left == -1 and self.is_heard):
-                answer = await whole(files, method, *given, **named)
+            if self.left >= 0 or self.left < -LARGE or (self.left == -1 and self.reaches_server):
+                response = await original(files, method, *args, **kwargs)
                 if self.left != -1:
-                    return answer
+                    return response
             raise KilledError
 
         monkeypatch.setattr(s3fs.S3FileSystem, "_call_s3", call)
         # Uploads in pieces call this one.
         monkeypatch.setattr(s3fs.S3FileSystem, "call_s3", sync_wrapper(call))
-        self.mend()
+        self.restore()
 
-    def mend(self) -> None:
+    def restore(self) -> None:
         self.left = -2 * LARGE
 
-    def cut(self, after: int, *, is_heard: bool) -> None:
+    def cut(self, after: int, *, reaches_server: bool) -> None:
         self.left = after
-        self.is_heard = is_heard
+        self.reaches_server = reaches_server
 
 
-def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], ways: int) -> None:
+def cut_at_each_call(
+    store: BucketExchange, connection: FaultyConnection, versions: list[bytes], failure_modes: int
+) -> None:
     """Write versions in turn, until one is written whole.
 
     Args:
-        ways: 2 if each call is lost once, and once only its answer. 1 without the latter.
+        failure_modes: 2 if each call is lost once, and once only its answer. 1 without the latter.
     """
-    ended = False
-    turn = 0
+    is_finished = False
+    attempt = 0
     store.write(NAME, versions[0], build_sidecar(1, versions[0]))
-    while not ended:
-        after, is_heard = divmod(turn, ways)
-        turn += 1
-        new = versions[turn % len(versions)]
+    while not is_finished:
+        after, reaches_server = divmod(attempt, failure_modes)
+        attempt += 1
+        new = versions[attempt % len(versions)]
         before = store.read(NAME, LARGE)
-        line.cut(after, is_heard=bool(is_heard))
+        connection.cut(after, reaches_server=bool(reaches_server))
         try:
-            store.write(NAME, new, build_sidecar(1 + turn, new))
-            ended = True
+            store.write(NAME, new, build_sidecar(1 + attempt, new))
+            is_finished = True
         except FileError:
             pass
-        line.mend()
-        found = store.read(NAME, LARGE)
-        assert found is not None
+        connection.restore()
+        stored_version = store.read(NAME, LARGE)
+        assert stored_version is not None
         assert before is not None
-        assert (found[0].data, found[1]) in ((new, build_sidecar(1 + turn, new)), (before[0].data, before[1]))
+        assert (stored_version[0].data, stored_version[1]) in (
+            (new, build_sidecar(1 + attempt, new)),
+            (before[0].data, before[1]),
+        )
 
 
 @pytest.mark.slow
 def test_interrupted_upload_leaves_old_or_new_version(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    line = Line(monkeypatch)
-    cut_at_each_call(store, line, VERSIONS[1:], 2)
-    assert {"get_object", "put_object"} <= set(line.methods)
+    connection = FaultyConnection(monkeypatch)
+    cut_at_each_call(store, connection, VERSIONS[1:], 2)
+    assert {"get_object", "put_object"} <= set(connection.methods)
     # A repeated upload finishes it.
     write(store, 1)
-    assert there(store) == 1
+    assert read_version_number(store) == 1
 
 
 @pytest.mark.slow
 def test_multipart_upload_is_atomic(store: BucketExchange, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
-    line = Line(monkeypatch)
-    cut_at_each_call(store, line, [bytes([number]) * 6_000_000 for number in (1, 2, 3)], 1)
-    assert {"create_multipart_upload", "upload_part", "complete_multipart_upload"} <= set(line.methods)
+    connection = FaultyConnection(monkeypatch)
+    cut_at_each_call(store, connection, [bytes([number]) * 6_000_000 for number in (1, 2, 3)], 1)
+    assert {"create_multipart_upload", "upload_part", "complete_multipart_upload"} <= set(connection.methods)
 
 
 def test_interrupted_directory_write_leaves_matching_sidecar(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shared = FolderExchange(tmp_path)
-    whole = AssetFolder.write
+    original = AssetFolder.write
     write(shared, 1)
     for last in range(4):
         calls = itertools.count()
 
-        def some(self: AssetFolder, path: Path, data: bytes) -> None:
+        def write_or_fail(self: AssetFolder, path: Path, data: bytes) -> None:
             if next(calls) == last:  # noqa: B023  # it is called within this turn
                 raise KilledError
-            whole(self, path, data)
+            original(self, path, data)
 
-        before = there(shared)
-        with monkeypatch.context() as patched:
-            patched.setattr(AssetFolder, "write", some)
+        before = read_version_number(shared)
+        with monkeypatch.context() as patch:
+            patch.setattr(AssetFolder, "write", write_or_fail)
             try:
                 write(shared, 2 + last)
             except KilledError:
                 assert last < 3
-        assert there(shared) in (before, 2 + last)
-    assert there(shared) == 5
+        assert read_version_number(shared) in (before, 2 + last)
+    assert read_version_number(shared) == 5
     # A reader of an earlier release finds the pair where it always was, and nothing is left over.
     assert (tmp_path / NAME).read_bytes() == VERSIONS[5]
     assert (tmp_path / f"{NAME}.comity").read_bytes() == build_sidecar(5, VERSIONS[5])
@@ -187,13 +192,13 @@ def test_reader_gets_new_version_if_old_one_is_deleted_mid_read(
     received = buckets._download
     later = iter((2, 3, 4))
 
-    def slow(*given: Any) -> bytes:
+    def receive_slowly(*args: Any) -> bytes:
         for number in later:
             write(store, number)
-        return received(*given)
+        return received(*args)
 
-    monkeypatch.setattr(buckets, "_download", slow)
-    assert there(store) == 4
+    monkeypatch.setattr(buckets, "_download", receive_slowly)
+    assert read_version_number(store) == 4
     assert list(store.iter_copy_names()) == [NAME]
     files: Any = s3fs.S3FileSystem(use_listings_cache=False, **store.options)
     # The bytes of the version before stay, and no others.
@@ -205,7 +210,7 @@ def test_listing_ignores_odd_keys_and_duplicate_directories(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = [
-        f"clinic-north.example/{each}.parquet" for each in ("a b", "a%20b", "a+b", "данные/partition=%D0%B9")
+        f"clinic-north.example/{name}.parquet" for name in ("a b", "a%20b", "a+b", "данные/partition=%D0%B9")
     ]
     for name in names:
         store.write(name, VERSIONS[1], build_sidecar(1, VERSIONS[1]))
@@ -214,13 +219,13 @@ def test_listing_ignores_odd_keys_and_duplicate_directories(
     for key in ("/", "//x", "/clinic-north.example/", "/clinic-north.example//y.parquet.comity", "/empty/"):
         files.call_s3("put_object", Bucket=root.partition("/")[0], Key=f"study{key}", Body=b"")
     assert sorted(store.iter_copy_names()) == names
-    whole = s3fs.S3FileSystem.ls
+    original = s3fs.S3FileSystem.ls
 
-    def twice(self: Any, path: str, **options: Any) -> Any:
+    def list_with_duplicates(self: Any, path: str, **options: Any) -> Any:
         """As other stores do it: the folder itself is listed, and each folder in it twice."""
-        return [{"name": path, "type": "directory"}, *2 * whole(self, path, **options)]
+        return [{"name": path, "type": "directory"}, *2 * original(self, path, **options)]
 
-    monkeypatch.setattr(s3fs.S3FileSystem, "ls", twice)
+    monkeypatch.setattr(s3fs.S3FileSystem, "ls", list_with_duplicates)
     assert sorted(store.iter_copy_names()) == names
 
 
@@ -229,21 +234,21 @@ def test_access_denied_is_not_treated_as_missing_file(
 ) -> None:
     """Without the right to list, a store refuses to say that an object does not exist. Azure's error is no OSError."""
 
-    def refuses(*_: Any, **__: Any) -> Any:
+    def raise_refusal(*_: Any, **__: Any) -> Any:
         raise refusal("Access Denied")
 
     refusal: type[Exception] = RuntimeError
     store = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True})
-    monkeypatch.setattr(LocalFileSystem, "rm_file", refuses)
+    monkeypatch.setattr(LocalFileSystem, "rm_file", raise_refusal)
     for number in (1, 2, 3):
         write(store, number)
-    assert there(store) == 3
+    assert read_version_number(store) == 3
     refusal = PermissionError
-    monkeypatch.setattr(LocalFileSystem, "cat_file", refuses)
+    monkeypatch.setattr(LocalFileSystem, "cat_file", raise_refusal)
     write(store, 4)
     with pytest.raises(FileError, match=r"Cannot read .*: PermissionError: Access Denied"):
         store.read(NAME, LARGE)
-    monkeypatch.setattr(LocalFileSystem, "ls", refuses)
+    monkeypatch.setattr(LocalFileSystem, "ls", raise_refusal)
     with pytest.raises(FileError, match=r"Cannot list .*: PermissionError: Access Denied"):
         list(store.iter_copy_names())
 
@@ -254,16 +259,16 @@ def test_unlistable_directory_is_not_treated_as_empty(
     shared = FolderExchange(tmp_path / "shared")
     assert list(shared.iter_copy_names()) == []
     write(shared, 1)
-    whole = os.scandir
+    original = os.scandir
     errors = dict[Path, OSError]()
 
-    def some(path: Path) -> Any:
+    def scan_or_fail(path: Path) -> Any:
         for folder, error in errors.items():
             if Path(path) == folder:
                 raise type(error)(*error.args, str(path))
-        return whole(path)
+        return original(path)
 
-    monkeypatch.setattr(os, "scandir", some)
+    monkeypatch.setattr(os, "scandir", scan_or_fail)
     closed = shared.root / "clinic-south.example"
     closed.mkdir()
     errors[closed] = PermissionError(errno.EACCES, "Permission denied")
@@ -282,9 +287,9 @@ def test_large_table_is_transferred_in_parts_within_size_limit(
     monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
     data = bytes(range(256)) * 65_536
     store.write(NAME, data, build_sidecar(1, data))
-    found = store.read(NAME, len(data))
-    assert found is not None
-    assert found[0].data == data
+    stored_version = store.read(NAME, len(data))
+    assert stored_version is not None
+    assert stored_version[0].data == data
     # Without this module, nothing could be downloaded.
     monkeypatch.setattr(buckets, "io", None)
     with pytest.raises(FileError, match=rf"is {len(data)} bytes, which exceeds `partner_bytes_max` \(1000\)"):
@@ -301,12 +306,12 @@ def test_transfer_keeps_only_one_copy_in_memory(tmp_path: Path) -> None:
     try:
         store.write(NAME, data, vouched)
         assert tracemalloc.get_traced_memory()[1] < len(data) / 2
-        found = store.read(NAME, len(data))
+        stored_version = store.read(NAME, len(data))
         assert tracemalloc.get_traced_memory()[1] < len(data) * 1.6
     finally:
         tracemalloc.stop()
-    assert found is not None
-    assert found[0].data == data
+    assert stored_version is not None
+    assert stored_version[0].data == data
 
 
 @pytest.mark.slow
@@ -317,14 +322,14 @@ def test_error_messages_do_not_contain_secret_key(server: dict[str, Any]) -> Non
     with pytest.raises(FileError, match=r"Cannot write .*: ") as raised:
         write(missing, 1)
     assert (SECRET in repr(missing), raised.value.__cause__) == (False, None)
-    wrong = BucketExchange("s3://b/c", {**server, "endpoint_url": f"no address: {SECRET}"})
+    invalid_exchange = BucketExchange("s3://b/c", {**server, "endpoint_url": f"no address: {SECRET}"})
     with pytest.raises(FileError) as raised:
-        write(wrong, 1)
+        write(invalid_exchange, 1)
     assert SECRET not in str(raised.value)
     # The address of a store that is down is no secret, and it may be the mistake.
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        address = f"http://127.0.0.1:{taken.getsockname()[1]}"
+    with socket.socket() as occupied_socket:
+        occupied_socket.bind(("127.0.0.1", 0))
+        address = f"http://127.0.0.1:{occupied_socket.getsockname()[1]}"
         with pytest.raises(FileError, match=f'Could not connect to the endpoint URL: "{address}/'):
             write(BucketExchange("s3://b/c", {**server, "endpoint_url": address}), 1)
 
@@ -347,7 +352,7 @@ def test_exchange_locations_and_options_are_resolved_and_validated(
         parse_shared_locations(south, options)
     with pytest.raises(ConfigError, match=r"shared location for institute\.example\. Add one to `exchange`"):
         shared.get_for_member("institute.example")
-    for wrong in (
+    for invalid_setting in (
         {"south": south},
         f"s3://key:{SECRET}@bucket",
         f"s3://bucket/a?key={SECRET}",
@@ -355,22 +360,22 @@ def test_exchange_locations_and_options_are_resolved_and_validated(
         "s4://a",
     ):
         with pytest.raises(ConfigError, match=r"^exchange") as raised:
-            parse_shared_locations(wrong)
+            parse_shared_locations(invalid_setting)
         assert SECRET not in str(raised.value)
 
 
 FIRST = hashlib.sha256(VERSIONS[1]).hexdigest()
 
 
-def answering(monkeypatch: pytest.MonkeyPatch, **answers: Any) -> None:
+def stub_s3_responses(monkeypatch: pytest.MonkeyPatch, **responses: Any) -> None:
     """Let some calls of S3 return or raise something else. Listings of versions have one entry on each page."""
-    whole = s3fs.S3FileSystem.call_s3
+    original = s3fs.S3FileSystem.call_s3
 
-    def call(files: Any, method: str, *given: Any, **named: Any) -> Any:
-        if isinstance(answers.get(method), Exception):
-            raise answers[method]
-        named |= {"MaxKeys": 1} if "Prefix" in named and method == "list_object_versions" else {}
-        return answers[method] if method in answers else whole(files, method, *given, **named)
+    def call(files: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(responses.get(method), Exception):
+            raise responses[method]
+        kwargs |= {"MaxKeys": 1} if "Prefix" in kwargs and method == "list_object_versions" else {}
+        return responses[method] if method in responses else original(files, method, *args, **kwargs)
 
     monkeypatch.setattr(s3fs.S3FileSystem, "call_s3", call)
 
@@ -383,11 +388,11 @@ def test_delete_removes_object_versions_and_unfinished_uploads(store, server, mo
         write(store, number)
     create_s3_client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"earlier")
     create_s3_client(server).pipe_file(f"{store.address}/{NAME}.comity.notes", b"later")
-    for ending in ("", ".notes"):
+    for suffix in ("", ".notes"):
         create_s3_client(server).call_s3(
-            "create_multipart_upload", Bucket=name, Key=f"study/{NAME}.versions/{FIRST}{ending}"
+            "create_multipart_upload", Bucket=name, Key=f"study/{NAME}.versions/{FIRST}{suffix}"
         )
-    answering(monkeypatch)
+    stub_s3_responses(monkeypatch)
     assert store.delete(NAME, [FIRST], with_sidecar=False) == [FIRST]
     assert set(read_all_object_versions(server, name)) == {
         *VERSIONS[2:4],
@@ -401,23 +406,23 @@ def test_delete_removes_object_versions_and_unfinished_uploads(store, server, mo
 
 
 def test_delete_fails_if_object_versions_may_remain(store, server, monkeypatch):
-    denied = PermissionError("Access Denied")
+    access_error = PermissionError("Access Denied")
     write(store, 1)
-    with monkeypatch.context() as patched:
-        answering(patched, list_object_versions=denied)
+    with monkeypatch.context() as patch:
+        stub_s3_responses(patch, list_object_versions=access_error)
         assert store.delete(NAME, [FIRST], with_sidecar=True) == [FIRST]
     set_versioning(server, store.address.split("/")[2])
     write(store, 1)
-    for answers in (
-        {"list_object_versions": denied},
-        {"list_object_versions": denied, "get_bucket_versioning": denied},
+    for responses in (
+        {"list_object_versions": access_error},
+        {"list_object_versions": access_error, "get_bucket_versioning": access_error},
         {"list_object_versions": {"IsTruncated": True}},
-        {"delete_object": denied},
+        {"delete_object": access_error},
         {"delete_object": {}},
-        {"list_multipart_uploads": denied},
+        {"list_multipart_uploads": access_error},
     ):
-        with monkeypatch.context() as patched:
-            answering(patched, **answers)
+        with monkeypatch.context() as patch:
+            stub_s3_responses(patch, **responses)
             with pytest.raises(FileError, match=r"deletion was not recorded.*s3:DeleteObjectVersion"):
                 store.delete(NAME, [FIRST], with_sidecar=True)
     assert store.read_sidecar(NAME)
@@ -437,8 +442,8 @@ def test_delete_succeeds_if_store_does_not_support_versioning(name, status, is_s
 
     with run_s3_server(refusal) as options:
         options["config_kwargs"]["s3"] = {"disable_s3_express_session_auth": True, "addressing_style": "path"}
-        made = create_bucket(options, name)
-        store = BucketExchange(made.address, made.options)
+        bucket = create_bucket(options, name)
+        store = BucketExchange(bucket.address, bucket.options)
         write(store, 1)
         with (
             contextlib.nullcontext()
@@ -448,9 +453,9 @@ def test_delete_succeeds_if_store_does_not_support_versioning(name, status, is_s
             assert store.delete(NAME, [FIRST], with_sidecar=True) == [FIRST]
 
 
-def refused_with(status: int, code: str) -> Exception:
-    answer = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
-    return s3fs.errors.translate_boto_error(boto.ClientError(answer, "GetObject"))
+def build_s3_error(status: int, code: str) -> Exception:
+    response = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
+    return s3fs.errors.translate_boto_error(boto.ClientError(response, "GetObject"))
 
 
 @pytest.mark.mostly_slow(9)
@@ -460,19 +465,19 @@ def refused_with(status: int, code: str) -> Exception:
         (boto.EndpointConnectionError(endpoint_url=""), True),
         (boto.ConnectionClosedError(endpoint_url=""), True),
         (TimeoutError(), True),
-        (refused_with(503, "SlowDown"), True),
-        (refused_with(502, "502"), True),
-        (refused_with(403, "InvalidAccessKeyId"), False),
-        (refused_with(404, "NoSuchBucket"), False),
+        (build_s3_error(503, "SlowDown"), True),
+        (build_s3_error(502, "502"), True),
+        (build_s3_error(403, "InvalidAccessKeyId"), False),
+        (build_s3_error(404, "NoSuchBucket"), False),
         (boto.NoCredentialsError(), False),
         (boto.SSLError(endpoint_url="", error="[SSL: CERTIFICATE_VERIFY_FAILED]"), False),
     ],
 )
 def test_only_outages_are_retryable(error, retryable, tmp_path, monkeypatch):
-    def fails(*_: Any) -> None:
+    def raise_error(*_: Any) -> None:
         raise error
 
-    monkeypatch.setattr(LocalFileSystem, "pipe_file", fails)
+    monkeypatch.setattr(LocalFileSystem, "pipe_file", raise_error)
     with pytest.raises(FileError) as raised:
         write(BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), 1)
     assert getattr(raised.value, "retryable", False) == retryable

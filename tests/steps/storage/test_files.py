@@ -26,7 +26,7 @@ from comity.steps.storage.interfaces import FileError
 from sidecars import build_sidecar
 
 ROOT = Path("/data")
-PLACE = AssetFolder(ROOT, shared=False)
+ASSET_FOLDER = AssetFolder(ROOT, shared=False)
 SHORT_KEYS = st.text(min_size=1, max_size=18)
 """A character takes up to 12 bytes of a name. A longer key may get folders of its own."""
 
@@ -36,41 +36,43 @@ SHORT_KEYS = st.text(min_size=1, max_size=18)
 )
 def test_asset_key_that_is_unsafe_as_file_name_is_rejected(key: list[str]) -> None:
     with pytest.raises(ConfigError, match="cannot be used as a file name"):
-        PLACE.resolve_path(key, "", "csv")
+        ASSET_FOLDER.resolve_path(key, "", "csv")
 
 
 def test_name_too_long_for_sidecar_suffix_is_rejected() -> None:
     longest = 255 - len(".csv.comity")
-    assert len(get_sidecar_path(PLACE.resolve_path(["a" * longest], "", "csv")).name) == 255
+    assert len(get_sidecar_path(ASSET_FOLDER.resolve_path(["a" * longest], "", "csv")).name) == 255
     with pytest.raises(ConfigError, match="too long"):
-        PLACE.resolve_path(["a" * (longest + 1)], "", "csv")
+        ASSET_FOLDER.resolve_path(["a" * (longest + 1)], "", "csv")
 
 
 def test_partition_paths_are_backward_compatible() -> None:
     assert (
-        PLACE.resolve_path(["visits"], "Москва/1", "csv").name
+        ASSET_FOLDER.resolve_path(["visits"], "Москва/1", "csv").name
         == "partition=%D0%9C%D0%BE%D1%81%D0%BA%D0%B2%D0%B0%2F1.csv"
     )
     longest = "a" * (255 - len(f"partition=.csv.{16 * '0'}.comity"))
-    assert PLACE.resolve_path(["visits"], longest, "csv") == ROOT / "visits" / f"partition={longest}.csv"
+    assert (
+        ASSET_FOLDER.resolve_path(["visits"], longest, "csv") == ROOT / "visits" / f"partition={longest}.csv"
+    )
 
 
 @pytest.mark.slow
 @given(st.text(min_size=40, max_size=255))
 def test_long_unicode_partition_keys_round_trip_through_paths(partition: str) -> None:
-    path = PLACE.resolve_path(["visits"], partition, "parquet")
+    path = ASSET_FOLDER.resolve_path(["visits"], partition, "parquet")
     assert max(len(os.fsencode(part)) for part in get_sidecar_path(path).parts) <= 255
     assert parse_asset_file_path(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), partition)
 
 
 @pytest.mark.parametrize("partition", ["東" * 85, "a" * 226], ids=["three bytes a letter", "one byte"])
 def test_partition_with_long_key_keeps_versions(tmp_path: Path, partition: str) -> None:
-    place = AssetFolder(tmp_path, shared=False, versions=2)
-    path = place.resolve_path(["visits"], partition, "csv")
+    asset_folder = AssetFolder(tmp_path, shared=False, versions=2)
+    path = asset_folder.resolve_path(["visits"], partition, "csv")
     for number in (1, 2):
-        put(place, path, number)
+        write_version(asset_folder, path, number)
     assert path.read_bytes() == b"\2"
-    assert place.restore_version(path, sha256(b"\1").hexdigest())
+    assert asset_folder.restore_version(path, sha256(b"\1").hexdigest())
     assert path.read_bytes() == b"\1"
 
 
@@ -86,43 +88,43 @@ def test_unwritable_directory_is_reported_before_writing(
 # Rights
 
 
-def rights(path: Path) -> tuple[int, int, int]:
-    found = path.stat()
-    return stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid
+def read_permissions(path: Path) -> tuple[int, int, int]:
+    file_stat = path.stat()
+    return stat.S_IMODE(file_stat.st_mode), file_stat.st_uid, file_stat.st_gid
 
 
-def put(place: AssetFolder, path: Path, number: int) -> None:
-    staged, lock = place.stage(path, bytes([number]))
+def write_version(asset_folder: AssetFolder, path: Path, number: int) -> None:
+    staged, lock = asset_folder.stage(path, bytes([number]))
     assert stat.S_IMODE(staged.stat().st_mode) & 0o007 == 0
-    assert place.commit_version(path, staged, build_sidecar(number))
+    assert asset_folder.commit_version(path, staged, build_sidecar(number))
     lock.release()
 
 
 @pytest.mark.parametrize("group", [None, False, True])
 def test_new_version_preserves_file_permissions(tmp_path: Path, *, group: bool | None) -> None:
-    place = AssetFolder(tmp_path, shared=False, versions=1, group=group)
+    asset_folder = AssetFolder(tmp_path, shared=False, versions=1, group=group)
     path = tmp_path / "a.csv"
-    put(place, path, 1)
+    write_version(asset_folder, path, 1)
     path.chmod(0o664)
     # The user and the group of an access list, who can read.
     entries = [(1, 6, -1), (2, 4, 4321), (4, 4, -1), (8, 4, 4321), (16, 6, -1), (32, 4, -1)]
-    listed = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
+    listed = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     with contextlib.suppress(OSError):
         os.setxattr(path, "system.posix_acl_access", listed)
     if os.geteuid() == 0:
         os.chown(path, 4321, 4322)
-    given = rights(path), os.listxattr(path)
-    put(place, path, 2)
-    assert (rights(path), os.listxattr(path)) == given
-    assert rights(get_sidecar_path(path)) == given[0]
-    place.write(path, b"ungoverned")
-    assert (rights(path), os.listxattr(path)) == given
-    assert place.restore_version(path, sha256(b"\1").hexdigest())
-    assert rights(path) == given[0]
+    original_permissions = read_permissions(path), os.listxattr(path)
+    write_version(asset_folder, path, 2)
+    assert (read_permissions(path), os.listxattr(path)) == original_permissions
+    assert read_permissions(get_sidecar_path(path)) == original_permissions[0]
+    asset_folder.write(path, b"ungoverned")
+    assert (read_permissions(path), os.listxattr(path)) == original_permissions
+    assert asset_folder.restore_version(path, sha256(b"\1").hexdigest())
+    assert read_permissions(path) == original_permissions[0]
     # A right that was taken away stays away, unless the group is to read.
     path.chmod(0o600)
-    put(place, path, 3)
-    assert rights(path)[0] == (0o640 if group else 0o600)
+    write_version(asset_folder, path, 3)
+    assert read_permissions(path)[0] == (0o640 if group else 0o600)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can replace the file of a stranger there")
@@ -131,45 +133,45 @@ def test_permissions_are_not_inherited_from_file_planted_by_other_user(tmp_path:
     path = tmp_path / "a.csv"
     path.touch(0o666)
     os.chown(path, 4321, 4321)
-    put(AssetFolder(tmp_path, shared=False, group=False), path, 1)
-    assert rights(path) == (0o600, 0, 0)
+    write_version(AssetFolder(tmp_path, shared=False, group=False), path, 1)
+    assert read_permissions(path) == (0o600, 0, 0)
 
 
 @pytest.mark.parametrize(("group", "umask", "mode"), [(False, 0o002, 0o600), (True, 0o077, 0o640)])
 def test_new_file_mode_follows_group_setting_and_inherits_setgid_group(
     tmp_path: Path, umask: int, mode: int, *, group: bool
 ) -> None:
-    place = AssetFolder(tmp_path, shared=False, group=group)
+    asset_folder = AssetFolder(tmp_path, shared=False, group=group)
     before = os.umask(umask)
     try:
-        put(place, tmp_path / "c" / "a.csv", 1)
-        assert rights(tmp_path / "c")[0] == (0o750 if group else 0o700)
-        put(place, tmp_path / "a.csv", 1)
+        write_version(asset_folder, tmp_path / "c" / "a.csv", 1)
+        assert read_permissions(tmp_path / "c")[0] == (0o750 if group else 0o700)
+        write_version(asset_folder, tmp_path / "a.csv", 1)
         if os.geteuid() == 0:
             os.chown(tmp_path, -1, 4322)
         tmp_path.chmod(0o2775)
-        put(place, tmp_path / "b.csv", 1)
+        write_version(asset_folder, tmp_path / "b.csv", 1)
     finally:
         os.umask(before)
-    made = [rights(tmp_path / name) for name in ("a.csv", "b.csv", "b.csv.comity")]
-    assert [each[0] for each in made] == [mode] * 3
-    assert [each[2] for each in made[1:]] == [tmp_path.stat().st_gid] * 2
+    file_permissions = [read_permissions(tmp_path / name) for name in ("a.csv", "b.csv", "b.csv.comity")]
+    assert [permissions[0] for permissions in file_permissions] == [mode] * 3
+    assert [permissions[2] for permissions in file_permissions[1:]] == [tmp_path.stat().st_gid] * 2
 
 
 def test_new_files_are_private_by_default(tmp_path: Path) -> None:
-    place = AssetFolder(tmp_path, shared=False)
+    asset_folder = AssetFolder(tmp_path, shared=False)
     before = os.umask(0)
     try:
-        place.write(tmp_path / "c" / "a.csv", b"1")
+        asset_folder.write(tmp_path / "c" / "a.csv", b"1")
     finally:
         os.umask(before)
-    assert [rights(tmp_path / name)[0] for name in ("c", "c/a.csv")] == [0o700, 0o600]
+    assert [read_permissions(tmp_path / name)[0] for name in ("c", "c/a.csv")] == [0o700, 0o600]
 
 
 @pytest.mark.slow
 @given(SHORT_KEYS, SHORT_KEYS)
 def test_partition_paths_are_unique_and_inside_asset_directory(left: str, right: str) -> None:
-    paths = [PLACE.resolve_path(["visits"], partition, "csv") for partition in (left, right)]
+    paths = [ASSET_FOLDER.resolve_path(["visits"], partition, "csv") for partition in (left, right)]
     for path in paths:
         assert path.parent == ROOT / "visits"
         assert not path.name.startswith(".")
@@ -179,66 +181,68 @@ def test_partition_paths_are_unique_and_inside_asset_directory(left: str, right:
 @pytest.mark.slow
 @given(st.text(min_size=1, max_size=20))
 def test_partition_path_never_collides_with_nested_asset(name: str) -> None:
-    path = PLACE.resolve_path(["visits"], name, "csv")
+    path = ASSET_FOLDER.resolve_path(["visits"], name, "csv")
     with pytest.raises(ConfigError, match="asset key segment"):
-        PLACE.resolve_path(["visits", path.stem], "", "csv")
+        ASSET_FOLDER.resolve_path(["visits", path.stem], "", "csv")
     assert parse_asset_file_path(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), name)
 
 
 def test_asset_key_with_partition_prefix_is_rejected() -> None:
     with pytest.raises(ConfigError, match="reserved for partition files"):
-        PLACE.resolve_path(["visits", "partition=north"], "", "csv")
+        ASSET_FOLDER.resolve_path(["visits", "partition=north"], "", "csv")
 
 
 def test_write_replaces_file_atomically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = AssetFolder(tmp_path / "own", shared=False)
-    path = place.resolve_path(["b", "a"], "", "csv")
-    place.write(path, b"before")
-    place.write(path, b"one")
+    asset_folder = AssetFolder(tmp_path / "own", shared=False)
+    path = asset_folder.resolve_path(["b", "a"], "", "csv")
+    asset_folder.write(path, b"before")
+    asset_folder.write(path, b"one")
     assert list(path.parent.iterdir()) == [path]
 
-    def full(handle: int) -> None:
+    def raise_disk_full(handle: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", raise_disk_full)
     with pytest.raises(FileError, match=r"Cannot write .*a\.csv: No space left"):
-        place.write(path, b"two")
+        asset_folder.write(path, b"two")
     assert path.read_bytes() == b"one"
-    assert [each.name for each in path.parent.iterdir()] == ["a.csv"]
+    assert [file.name for file in path.parent.iterdir()] == ["a.csv"]
 
 
 def test_read_file_enforces_size_limit_and_returns_digest(tmp_path: Path) -> None:
     path = tmp_path / "a"
     assert read_file(path) is None
     path.write_bytes(b"abc")
-    found = read_file(path, bytes_max=3)
-    assert found is not None
-    assert found.data == b"abc"
-    assert found.digest == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+    content = read_file(path, bytes_max=3)
+    assert content is not None
+    assert content.data == b"abc"
+    assert content.digest == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
     with pytest.raises(FileError, match="exceeds the limit of 2 bytes"):
         read_file(path, bytes_max=2)
 
 
-@pytest.mark.parametrize("plant", ["link", "pipe", "folder"])
-def test_read_file_rejects_non_regular_files(tmp_path: Path, plant: str) -> None:
+@pytest.mark.parametrize("file_kind", ["link", "pipe", "folder"])
+def test_read_file_rejects_non_regular_files(tmp_path: Path, file_kind: str) -> None:
     path = tmp_path / "planted"
-    if plant == "link":
+    if file_kind == "link":
         (tmp_path / "secret").write_bytes(b"own")
         path.symlink_to(tmp_path / "secret")
-    elif plant == "pipe":
+    elif file_kind == "pipe":
         os.mkfifo(path)
     else:
         path.mkdir()
-    with pytest.raises(FileError, match=r"planted.* a symbolic link" if plant == "link" else "planted"):
+    with pytest.raises(FileError, match=r"planted.* a symbolic link" if file_kind == "link" else "planted"):
         read_file(path)
 
 
 def test_write_with_zero_retention_deletes_earlier_versions(tmp_path: Path) -> None:
-    keeping, lowered = (AssetFolder(tmp_path, shared=False, versions=count) for count in (2, 0))
-    path = keeping.resolve_path(["visits"], "", "csv")
+    retaining_folder, nonretaining_folder = (
+        AssetFolder(tmp_path, shared=False, versions=count) for count in (2, 0)
+    )
+    path = retaining_folder.resolve_path(["visits"], "", "csv")
     for number in (1, 2, 3):
-        put(keeping, path, number)
-    lowered.commit_pending(path)
+        write_version(retaining_folder, path, number)
+    nonretaining_folder.commit_pending(path)
     assert len(list_earlier_versions(path)) == 2
-    put(lowered, path, 4)
+    write_version(nonretaining_folder, path, 4)
     assert list_earlier_versions(path) == []

@@ -20,14 +20,14 @@ OLD, NEW = (pd.DataFrame({"note": [text]}) for text in ("old_zq", "new_zq"))
 
 
 @pytest.fixture(autouse=True)
-def in_project(tmp_path, monkeypatch):
+def project_cwd(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture(scope="module")
 def clinic():
-    with run_script_clinic() as running:
-        yield running
+    with run_script_clinic() as script_clinic:
+        yield script_clinic
 
 
 def write(store, table, *partitions, path=("own", "my orders")):
@@ -77,12 +77,12 @@ def test_files_that_the_store_did_not_write_are_not_leftovers():
     Path("data/orders/partition=2020").mkdir(parents=True)
     for name in ("orders.csv", "orders/partition=2020/part-0.parquet", "orders/readme.txt"):
         Path("data", name).write_text("mine")
-    mine = read_all_files()
+    files_before = read_all_files()
     store = comity.Files("data")
     assert write(store, OLD, "", path=("orders",)) == []
     for partition in ("a", ""):
         run_comity(*write(store, NEW, partition, path=("orders",))[0], "--yes")
-    assert read_all_files().keys() == {*mine, "data/orders.parquet"}
+    assert read_all_files().keys() == {*files_before, "data/orders.parquet"}
 
 
 @pytest.mark.slow

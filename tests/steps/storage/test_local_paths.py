@@ -80,8 +80,8 @@ def test_local_paths_and_file_urls_are_resolved(monkeypatch: pytest.MonkeyPatch)
         "file:/srv/data": "/srv/data",
     }
     for manager, setting, others in SETTINGS:
-        for given, place in names.items():
-            assert getattr(manager(**others, **{setting: given}), setting) == place
+        for name, expected in names.items():
+            assert getattr(manager(**others, **{setting: name}), setting) == expected
         # Where the definitions are loaded a variable of the run may be missing.
         assert manager(**others, **{setting: dg.EnvVar("LAKE")})
 
@@ -92,18 +92,18 @@ def test_remote_url_in_runtime_environment_variable_fails_run(
 ) -> None:
     monkeypatch.delenv("LAKE", raising=False)
     monkeypatch.chdir(tmp_path)
-    began: list[bool] = []
+    calls: list[bool] = []
 
     @dg.asset
     def orders() -> None:
-        began.append(True)
+        calls.append(True)
 
     manager = GovernedFilesIOManager(base=dg.EnvVar("LAKE"))
     monkeypatch.setenv("LAKE", "s3://lake")
     with pytest.raises(dg.DagsterError) as raised:
         dg.materialize([orders], resources={"io_manager": manager})
     assert "base starts with s3:" in str(raised.value.__cause__)
-    assert (began, list(tmp_path.iterdir())) == ([], [])
+    assert (calls, list(tmp_path.iterdir())) == ([], [])
 
 
 def test_exchange_and_home_arguments_reject_url_as_local_path(node: Any) -> None:
@@ -116,12 +116,12 @@ def test_exchange_and_home_arguments_reject_url_as_local_path(node: Any) -> None
 
 
 def test_intent_file_accepts_only_local_paths(tmp_path: Path) -> None:
-    given = {"home": "node", "folder": str(tmp_path), "run": "1", "command": ["true"], "step": "orders"}
+    fields = {"home": "node", "folder": str(tmp_path), "run": "1", "command": ["true"], "step": "orders"}
     for kind in ("inputs", "outputs"):
         files: dict[str, Any] = {"outputs": {"made": {"asset": "orders", "file": "orders.parquet"}}}
         files[kind] = {"there": {"asset": "others", "file": "s3://lake/orders.parquet"}}
         with pytest.raises(ConfigError, match=rf"^intent.toml: {kind}.there.file starts with s3:"):
-            read_plan(TomlDocument("intent.toml", "", given | files))
-    there = {"there": {"asset": "orders", "file": f"file://{tmp_path}/orders.parquet"}}
-    plan = read_plan(TomlDocument("intent.toml", "", given | {"outputs": there}))
+            read_plan(TomlDocument("intent.toml", "", fields | files))
+    outputs = {"there": {"asset": "orders", "file": f"file://{tmp_path}/orders.parquet"}}
+    plan = read_plan(TomlDocument("intent.toml", "", fields | {"outputs": outputs}))
     assert plan.resolve_path(plan.outputs["there"].file) == tmp_path / "orders.parquet"

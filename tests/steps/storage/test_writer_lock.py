@@ -23,38 +23,38 @@ DATA = b"n\n1\n"
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> AssetFolder:
+def temp_dir(tmp_path: Path) -> AssetFolder:
     return AssetFolder(tmp_path / "own", shared=False)
 
 
-def staged_in(place: AssetFolder) -> list[str]:
-    return sorted(each.name for each in (place.root / STAGING_FOLDER).iterdir())
+def list_staged_names(asset_folder: AssetFolder) -> list[str]:
+    return sorted(path.name for path in (asset_folder.root / STAGING_FOLDER).iterdir())
 
 
-def test_staged_file_of_running_writer_is_kept(node: FakeNode, place: AssetFolder) -> None:
-    path = place.root / "a.csv"
-    beside, lock = place.stage(path, DATA)
+def test_staged_file_of_running_writer_is_kept(node: FakeNode, temp_dir: AssetFolder) -> None:
+    path = temp_dir.root / "a.csv"
+    staged_path, lock = temp_dir.stage(path, DATA)
     # However long it takes.
-    assert not has_writer_exited(beside, time.time() + 86_401)
+    assert not has_writer_exited(staged_path, time.time() + 86_401)
     recover_interrupted_writes(
         NodeClient.from_directory(node.home),
         NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
         "",
     )
-    assert beside.read_bytes() == DATA
+    assert staged_path.read_bytes() == DATA
     del lock
     recover_interrupted_writes(
         NodeClient.from_directory(node.home),
         NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
         "",
     )
-    assert staged_in(place) == []
+    assert list_staged_names(temp_dir) == []
 
 
-def test_staged_file_is_kept_if_writer_exits_during_node_query(node: FakeNode, place: AssetFolder) -> None:
+def test_staged_file_is_kept_if_writer_exits_during_node_query(node: FakeNode, temp_dir: AssetFolder) -> None:
     """It may have been recorded between the answer and its end."""
-    path = place.root / "a.csv"
-    beside, lock = place.stage(path, DATA)
+    path = temp_dir.root / "a.csv"
+    staged_path, lock = temp_dir.stage(path, DATA)
     writers = [lock]
     del lock
     node.on_read = lambda _: writers.clear()
@@ -63,54 +63,54 @@ def test_staged_file_is_kept_if_writer_exits_during_node_query(node: FakeNode, p
         NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
         "",
     )
-    assert (writers, beside.read_bytes()) == ([], DATA)
+    assert (writers, staged_path.read_bytes()) == ([], DATA)
 
 
-def test_partial_file_is_deleted_after_writer_exits(place: AssetFolder) -> None:
-    path = place.root / "a.csv"
-    beside = path.parent / STAGING_FOLDER / f"{path.name}.{'0' * 16}"
-    beside.parent.mkdir(parents=True)
-    lock = WriterLock(get_lock_path(beside))
-    get_partial_path(beside).write_bytes(DATA[:2])
-    place.commit_pending(path)
-    assert get_partial_path(beside).exists()
+def test_partial_file_is_deleted_after_writer_exits(temp_dir: AssetFolder) -> None:
+    path = temp_dir.root / "a.csv"
+    staged_path = path.parent / STAGING_FOLDER / f"{path.name}.{'0' * 16}"
+    staged_path.parent.mkdir(parents=True)
+    lock = WriterLock(get_lock_path(staged_path))
+    get_partial_path(staged_path).write_bytes(DATA[:2])
+    temp_dir.commit_pending(path)
+    assert get_partial_path(staged_path).exists()
     del lock
-    assert is_lock_abandoned(get_lock_path(beside))
-    place.commit_pending(path)
-    assert staged_in(place) == []
+    assert is_lock_abandoned(get_lock_path(staged_path))
+    temp_dir.commit_pending(path)
+    assert list_staged_names(temp_dir) == []
 
 
-def test_writer_without_lock_is_presumed_dead_after_one_day(place: AssetFolder) -> None:
+def test_writer_without_lock_is_presumed_dead_after_one_day(temp_dir: AssetFolder) -> None:
     """As of a writer of an earlier version, or on a file system without locks."""
-    beside = place.stage_without_lock(place.root / "a.csv", DATA)
-    assert not has_writer_exited(beside, time.time())
-    assert has_writer_exited(beside, time.time() + 86_401)
+    staged_path = temp_dir.stage_without_lock(temp_dir.root / "a.csv", DATA)
+    assert not has_writer_exited(staged_path, time.time())
+    assert has_writer_exited(staged_path, time.time() + 86_401)
 
 
-def test_writer_on_another_host_is_not_presumed_dead(place: AssetFolder) -> None:
-    beside, lock = place.stage(place.root / "a.csv", DATA)
+def test_writer_on_another_host_is_not_presumed_dead(temp_dir: AssetFolder) -> None:
+    staged_path, lock = temp_dir.stage(temp_dir.root / "a.csv", DATA)
     del lock
-    get_lock_path(beside).write_text("elsewhere")
-    assert not has_writer_exited(beside, time.time())
+    get_lock_path(staged_path).write_text("elsewhere")
+    assert not has_writer_exited(staged_path, time.time())
 
 
 def test_staged_file_is_committed_if_record_arrives_during_cleanup(
-    node: FakeNode, place: AssetFolder
+    node: FakeNode, temp_dir: AssetFolder
 ) -> None:
-    path = place.root / "a.csv"
-    _, lock = place.stage(path, DATA)
+    path = temp_dir.root / "a.csv"
+    _, lock = temp_dir.stage(path, DATA)
     del lock
-    asked: list[ReadRequest] = []
+    requests: list[ReadRequest] = []
 
-    def recorded(form: ReadRequest) -> None:
-        asked.append(form)
-        if len(asked) > 1:
-            node.ledger[f"{MEMBER}/a", ""] = (form.digest, "ac" * 32)
+    def record_request(request: ReadRequest) -> None:
+        requests.append(request)
+        if len(requests) > 1:
+            node.ledger[f"{MEMBER}/a", ""] = (request.digest, "ac" * 32)
 
-    node.on_read = recorded
+    node.on_read = record_request
     recover_interrupted_writes(
         NodeClient.from_directory(node.home),
         NamedFileStore(path.parent, name=path.name).get_own_asset("a", ["a"]),
         "",
     )
-    assert (path.read_bytes(), list_staged_files(path), staged_in(place)) == (DATA, [], [])
+    assert (path.read_bytes(), list_staged_files(path), list_staged_names(temp_dir)) == (DATA, [], [])

@@ -74,8 +74,8 @@ def test_remaining_cells_keep_their_text_and_quotes(
         ["", "no", '""', "1.50", " x "],
     ]
     text = "".join(",".join(row) + line_ending for row in rows)
-    for permitted, kept in ((DROP, rows), (FILTER, [row for row in rows if row[1] != "yes"])):
-        expected = "".join(",".join([row[0], *row[2:]]) + line_ending for row in kept)
+    for permitted, retained_rows in ((DROP, rows), (FILTER, [row for row in rows if row[1] != "yes"])):
+        expected = "".join(",".join([row[0], *row[2:]]) + line_ending for row in retained_rows)
         assert store_file(tmp_path, text, permitted) == expected.encode()
 
 
@@ -84,10 +84,10 @@ def test_masking_changes_only_the_masked_column_in_every_reader(tmp_path: Path) 
     mask = build_permitted_output("t", [], [CodedReason("fixed", {"column": "secret", "value": "hidden"})])
     data = store_file(tmp_path, text, mask)
     assert data == b'id,secret,note,days\n1,hidden,"two\rlines",9\n2,hidden,"",\n3,hidden,x,10\n'
-    whole, masked = (
+    unmasked, masked = (
         pd.read_csv(io.BytesIO(file), usecols=["note", "days"]) for file in (text.encode(), data)
     )
-    assert whole.equals(masked)
+    assert unmasked.equals(masked)
     (tmp_path / "masked.csv").write_bytes(data)
     with duckdb.connect() as database:
         days = database.read_csv(str(tmp_path / "masked.csv"), lineterminator="\\n").select("days").fetchall()
@@ -116,7 +116,7 @@ def test_column_types_do_not_depend_on_what_was_removed(
 
 
 @pytest.mark.parametrize(
-    ("removed", "kept", "expected"),
+    ("removed", "retained_values", "expected"),
     [
         ("x", ['""', ""], ['""', ""]),
         ("x", ['""'], ['""']),
@@ -125,9 +125,9 @@ def test_column_types_do_not_depend_on_what_was_removed(
     ],
 )
 def test_requoting_keeps_text_distinct_from_missing_values(
-    tmp_path: Path, removed: str, kept: list[str], expected: list[str]
+    tmp_path: Path, removed: str, retained_values: list[str], expected: list[str]
 ) -> None:
-    text = f"n,secret,note\n1,yes,{removed}\n" + "".join(f"2,no,{cell}\n" for cell in kept)
+    text = f"n,secret,note\n1,yes,{removed}\n" + "".join(f"2,no,{cell}\n" for cell in retained_values)
     assert store_file(tmp_path, text, FILTER).decode().split()[1:] == [f"2,{cell}" for cell in expected]
 
 
@@ -192,21 +192,21 @@ COLUMN_CELLS = [
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_random_file_reads_back_as_it_does_without_the_rule(tmp_path: Path, seed: int) -> None:
-    generator = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(10):
-        separator, quote = generator.choice(",,;\t"), generator.choice(['"', ""])
-        flags = generator.choices(["no", generator.choice(["no", "yes"])], k=4)
+        separator, quote = rng.choice(",,;\t"), rng.choice(['"', ""])
+        flags = rng.choices(["no", rng.choice(["no", "yes"])], k=4)
         columns = [[f"{quote}{cell}{quote}" for cell in ("secret", *flags)]]
-        for name in "abc"[: generator.randint(1, 3)]:
-            header = generator.choice([name, f'"{name}"'])
-            columns.append([header, *generator.choices(generator.choice(COLUMN_CELLS), k=len(flags))])
-        generator.shuffle(columns)
+        for name in "abc"[: rng.randint(1, 3)]:
+            header = rng.choice([name, f'"{name}"'])
+            columns.append([header, *rng.choices(rng.choice(COLUMN_CELLS), k=len(flags))])
+        rng.shuffle(columns)
         text = "".join(separator.join(row) + "\n" for row in zip(*columns, strict=True))
         settings = {"header": 1, "units": False, "decimal": "."}
-        whole = read_values(normalize_csv(text.encode(), CsvSettings(**settings)))
+        all_values = read_values(normalize_csv(text.encode(), CsvSettings(**settings)))
         for name, values in read_values(store_file(tmp_path, text, FILTER, **settings)).items():
             assert values == [
-                value for value, flag in zip(whole[name], flags, strict=True) if flag == "no"
+                value for value, flag in zip(all_values[name], flags, strict=True) if flag == "no"
             ], text
 
 

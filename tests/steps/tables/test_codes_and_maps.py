@@ -19,9 +19,9 @@ from comity.steps.tables.formats import CsvSettings, UnwritableError
 CODES = ["250.1", "250.10"]
 
 
-def column_x(data: bytes) -> list[Any]:
+def read_column_x(data: bytes) -> list[Any]:
     frame: Any = parse_table(data, "csv", as_arrow=False)
-    return [None if pd.isna(each) else each for each in frame["x"]]
+    return [None if pd.isna(value) else value for value in frame["x"]]
 
 
 @pytest.mark.mostly_slow(8)
@@ -44,10 +44,10 @@ def column_x(data: bytes) -> list[Any]:
 )
 def test_cell_values_are_preserved_when_csv_is_rewritten(text: str, decimal: str, values: Any) -> None:
     data = normalize_csv(text.encode(), CsvSettings(decimal=decimal))
-    assert column_x(data) == values
+    assert read_column_x(data) == values
     only_x = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
     assert (
-        column_x(serialize_table(restrict_table(read_written_cells(data, "csv"), only_x).table, "csv"))
+        read_column_x(serialize_table(restrict_table(read_written_cells(data, "csv"), only_x).table, "csv"))
         == values
     )
 
@@ -68,12 +68,14 @@ def test_fraction_without_leading_zero_requires_decimal_setting() -> None:
 def test_map_column_round_trips_through_pandas(rows: Any, item: Any) -> None:
     maps = pa.array(rows, pa.map_(pa.string(), item))
     frame = pa.table({"n": range(len(rows)), "x": maps}).to_pandas()
-    back: Any = parse_table(serialize_table(convert_to_arrow(frame), "parquet"), "parquet", as_arrow=True)
-    assert (back.column_names, back["x"].to_pylist()) == (["n", "x"], rows)
+    restored_frame: Any = parse_table(
+        serialize_table(convert_to_arrow(frame), "parquet"), "parquet", as_arrow=True
+    )
+    assert (restored_frame.column_names, restored_frame["x"].to_pylist()) == (["n", "x"], rows)
 
 
 @pytest.mark.parametrize(
-    ("cell", "said"),
+    ("cell", "message"),
     [
         ([("a", 1), ("b", "Ada")], "lists of key-value pairs"),
         ([("a", 1), ("a", 2)], "lists of key-value pairs"),
@@ -84,7 +86,7 @@ def test_map_column_round_trips_through_pandas(rows: Any, item: Any) -> None:
         ([1, "Ada"], "Use a single type for the nested values"),
     ],
 )
-def test_unwritable_list_error_describes_contents_without_values(cell: Any, said: str) -> None:
-    with pytest.raises(UnwritableError, match=f"Cannot write column 'x', .*{said}") as raised:
+def test_unwritable_list_error_describes_contents_without_values(cell: Any, message: str) -> None:
+    with pytest.raises(UnwritableError, match=f"Cannot write column 'x', .*{message}") as raised:
         convert_to_arrow(pd.DataFrame({"x": [cell]}))
     assert "Ada" not in str(raised.value)

@@ -39,7 +39,7 @@ EXPECTED = [
 ]
 
 
-def in_parquet(table):
+def convert_to_parquet(table):
     pq.write_table(table, file := io.BytesIO())
     return ParquetTable(file.getvalue())
 
@@ -52,7 +52,7 @@ def in_parquet(table):
         pa.Table.to_pylist,
         pl.DataFrame,
         pl.LazyFrame,
-        in_parquet,
+        convert_to_parquet,
         lambda table: duckdb.connect().from_arrow(table),
         lambda table: {"first": table[:1].to_pandas(), "second": table[1:].to_pandas()},
     ],
@@ -70,7 +70,7 @@ def test_column_profiles_have_readable_descriptions():
     ]
 
 
-@pytest.mark.parametrize("kind", [pa.table, in_parquet])
+@pytest.mark.parametrize("kind", [pa.table, convert_to_parquet])
 def test_sample_is_bounded_and_spans_whole_table(kind):
     (shape,) = compute_column_shapes(kind(pa.table({"sorted": [n // 1_000 for n in range(150_001)]})))
     assert SHAPE_ROWS / 2 <= shape.rows <= SHAPE_ROWS
@@ -93,5 +93,5 @@ def test_profiling_does_not_raise_on_unusual_data():
     frame = pd.DataFrame({"odd": [Odd()], "id": [uuid.UUID(int=1)], "none": [None], "nan": [float("nan")]})
     assert [shape.type for shape in compute_column_shapes(frame)] == ["other", "text", "other", "fraction"]
     assert compute_column_shapes(object()) == compute_column_shapes(None) == []
-    failing = pl.LazyFrame({"a": ["x"]}).cast(pl.Int64)
-    assert compute_column_shapes(failing) == [ColumnShape("a", "other", 0, 0)]
+    failing_query = pl.LazyFrame({"a": ["x"]}).cast(pl.Int64)
+    assert compute_column_shapes(failing_query) == [ColumnShape("a", "other", 0, 0)]

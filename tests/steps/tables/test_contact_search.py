@@ -15,47 +15,51 @@ from comity.steps.tables.contact_values import PiiScanner, find_contact_columns
 from contact_cases import CARD, CLEAN, FINDINGS, IBAN, MAIL, PHONE
 
 
-def findings(*batches, harmless=()):
+def count_findings(*batches, harmless=()):
     search = PiiScanner(harmless)
     for batch in batches:
         search.add(pa.array(batch) if isinstance(batch, list) else batch)
     return search.count_findings()
 
 
-def ids(count, length, signs=string.digits, start=""):
-    chance = random.Random(length)
-    return [start + "".join(chance.choices(signs, k=length)) for _ in range(count)]
+def generate_ids(count, length, alphabet=string.digits, start=""):
+    rng = random.Random(length)
+    return [start + "".join(rng.choices(alphabet, k=length)) for _ in range(count)]
 
 
-def cards(count):
-    return [number + luhn.calc_check_digit(number) for number in ids(count, 13, start="51")]
+def generate_card_numbers(count):
+    return [number + luhn.calc_check_digit(number) for number in generate_ids(count, 13, start="51")]
 
 
 @pytest.mark.parametrize("text", FINDINGS)
 def test_detects_pii_value(text):
-    capitals = text.upper().replace(r"\U", r"\u").replace(r"\N", r"\n").replace(r"\F", r"\f")
-    assert findings([text]) == findings([None, "a remark", text, capitals]) == {FINDINGS[text]: 1}
+    uppercase_text = text.upper().replace(r"\U", r"\u").replace(r"\N", r"\n").replace(r"\F", r"\f")
+    assert (
+        count_findings([text])
+        == count_findings([None, "a remark", text, uppercase_text])
+        == {FINDINGS[text]: 1}
+    )
 
 
 @pytest.mark.parametrize("text", CLEAN)
 def test_lookalike_value_is_not_flagged(text):
-    assert findings([text]) == {}
+    assert count_findings([text]) == {}
 
 
 def test_matches_do_not_span_rows():
-    assert findings([*CLEAN, *FINDINGS]) == Counter(FINDINGS.values())
+    assert count_findings([*CLEAN, *FINDINGS]) == Counter(FINDINGS.values())
 
 
 def test_iban_can_span_lines_but_not_rows():
-    assert findings(["DE89 3704 0044\n0532 0130 00"]) == {IBAN: 1}
-    assert findings(["DE89 3704 0044", "0532 0130 00"]) == {}
-    assert findings(["DE89 3704 0044 0532\n", "0130 00 DE00370400440532013000"]) == {}
+    assert count_findings(["DE89 3704 0044\n0532 0130 00"]) == {IBAN: 1}
+    assert count_findings(["DE89 3704 0044", "0532 0130 00"]) == {}
+    assert count_findings(["DE89 3704 0044 0532\n", "0130 00 DE00370400440532013000"]) == {}
 
 
 @pytest.mark.parametrize("text", ["Anna+49 30 12345678", "homePhone+493012345678"])
 def test_detects_phone_number_directly_after_word(text):
-    assert findings([text]) == {PHONE: 1}
-    assert findings([text], harmless=["+493012345678"]) == {}
+    assert count_findings([text]) == {PHONE: 1}
+    assert count_findings([text], harmless=["+493012345678"]) == {}
 
 
 TEXTS = pa.array(["nothing", None, "to ada@mail.example"])
@@ -78,75 +82,83 @@ TEXTS = pa.array(["nothing", None, "to ada@mail.example"])
     ids=lambda column: str(column.type),
 )
 def test_text_is_searched_in_every_type(column):
-    assert findings(column) == {MAIL: 1}
+    assert count_findings(column) == {MAIL: 1}
 
 
 def test_numbers_and_unused_labels_are_not_searched():
-    assert findings([4111111111111111], [None], [True], TEXTS.dictionary_encode()[:1], TEXTS[:0]) == {}
+    assert count_findings([4111111111111111], [None], [True], TEXTS.dictionary_encode()[:1], TEXTS[:0]) == {}
 
 
 def test_harmless_list_exempts_only_listed_values():
     rows = ["Ask HELP@shop.example.", "+49 (0)30 123456-0", "de89370400440532013000", "4111-1111-1111-1111"]
     harmless = ["help@Shop.example", "+49301234560", "DE89 3704 0044 0532 0130 00", "4111 1111 1111 1111"]
-    assert findings(rows) == {MAIL: 1, PHONE: 1, IBAN: 1, CARD: 1}
-    assert findings(rows, harmless=harmless) == {}
-    assert findings(["help@shop.example or self.help@shop.example"], harmless=harmless) == {MAIL: 1}
+    assert count_findings(rows) == {MAIL: 1, PHONE: 1, IBAN: 1, CARD: 1}
+    assert count_findings(rows, harmless=harmless) == {}
+    assert count_findings(["help@shop.example or self.help@shop.example"], harmless=harmless) == {MAIL: 1}
 
 
 @pytest.mark.parametrize("count", [12, 100, 6_000])
 def test_card_detection_depends_on_share_of_valid_numbers(count):
-    orders = ids(count, 15, start="4")
-    assert findings(orders) == {}
-    assert findings(orders, ["card 4111 1111 1111 1111"]) == {CARD: 1}
-    assert findings(cards(count)) == {CARD: min(count, FINDINGS_MAX)}
-    assert findings(orders, cards(count)) == findings(cards(count), orders) != {}
+    orders = generate_ids(count, 15, start="4")
+    assert count_findings(orders) == {}
+    assert count_findings(orders, ["card 4111 1111 1111 1111"]) == {CARD: 1}
+    assert count_findings(generate_card_numbers(count)) == {CARD: min(count, FINDINGS_MAX)}
+    assert (
+        count_findings(orders, generate_card_numbers(count))
+        == count_findings(generate_card_numbers(count), orders)
+        != {}
+    )
 
 
 def test_long_ids_are_not_flagged_and_do_not_hide_cards():
-    others = [*ids(300, 17, start="62"), *ids(300, 12, start="4")]
-    assert findings(others) == {}
-    assert findings(others, ["4111111111111111"]) == {CARD: 1}
+    others = [*generate_ids(300, 17, start="62"), *generate_ids(300, 12, start="4")]
+    assert count_findings(others) == {}
+    assert count_findings(others, ["4111111111111111"]) == {CARD: 1}
 
 
 def test_harmless_values_match_regardless_of_formatting():
-    assert findings(["+ 1 415 555 2671"], harmless=["+1 (415) 555\u20112671"]) == {}
+    assert count_findings(["+ 1 415 555 2671"], harmless=["+1 (415) 555\u20112671"]) == {}
 
 
 def test_iban_digit_groups_are_not_flagged_as_card():
-    assert findings(["DE00 4111 1111 1111 1111 00"]) == {}
+    assert count_findings(["DE00 4111 1111 1111 1111 00"]) == {}
 
 
 def test_repeated_order_number_counts_once():
-    assert findings(["4111111111111111"] * 500, ids(30, 16)) == {}
+    assert count_findings(["4111111111111111"] * 500, generate_ids(30, 16)) == {}
 
 
 def test_timestamps_and_eans_do_not_hide_cards():
-    others = [*ids(99, 14, start="17"), *ids(99, 10, start="2024"), *ids(99, 12, start="4")]
-    assert findings(others, ["4111111111111111"]) == {CARD: 1}
+    others = [
+        *generate_ids(99, 14, start="17"),
+        *generate_ids(99, 10, start="2024"),
+        *generate_ids(99, 12, start="4"),
+    ]
+    assert count_findings(others, ["4111111111111111"]) == {CARD: 1}
 
 
 def test_count_is_capped_and_other_kinds_are_still_detected():
     addresses = [f"p{n}@mail.example" for n in range(2 * FINDINGS_MAX)]
-    assert findings(addresses, ["+49 171 5550000"]) == {MAIL: FINDINGS_MAX, PHONE: 1}
+    assert count_findings(addresses, ["+49 171 5550000"]) == {MAIL: FINDINGS_MAX, PHONE: 1}
 
 
 @pytest.mark.slow
 def test_many_false_candidates_do_not_hide_real_match():
-    false = [f"p{n}@2x.png DE00{n:018} +999 {n:09}" for n in range(40_000)]
-    true = "ada@mail.example DE89370400440532013000 +49 171 5550000"
-    assert findings([*false, true]) == {MAIL: 1, IBAN: 1, PHONE: 1}
+    false_matches = [f"p{n}@2x.png DE00{n:018} +999 {n:09}" for n in range(40_000)]
+    real_contacts = "ada@mail.example DE89370400440532013000 +49 171 5550000"
+    assert count_findings([*false_matches, real_contacts]) == {MAIL: 1, IBAN: 1, PHONE: 1}
 
 
 @pytest.mark.parametrize(
-    ("start", "length", "signs"),
+    ("start", "length", "alphabet"),
     [
         ("ad1234567890", 12, "0123456789abcdef"),
         ("ro12abcd", 16, string.ascii_lowercase + "01234"),
         ("be", 14, "0123456789"),
     ],
 )
-def test_random_ids_are_not_flagged_as_ibans(start, length, signs):
-    assert findings(ids(500, length, signs, start)) == {}
+def test_random_ids_are_not_flagged_as_ibans(start, length, alphabet):
+    assert count_findings(generate_ids(500, length, alphabet, start)) == {}
 
 
 def test_audit_mode_advice_scans_all_rows():

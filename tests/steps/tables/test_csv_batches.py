@@ -108,10 +108,10 @@ def test_batches_produce_the_same_bytes_and_cells(seed: int, monkeypatch: pytest
         table = make_table(rng)
         data = serialize_table(table, "csv")
         assert write_in_batches(table, rng) == data, table.schema
-        whole = summarize_csv(data, table.column_names)
+        full_summary = summarize_csv(data, table.column_names)
         file = CsvTable(data)
-        assert (file.columns, file.count_rows()) == (whole.names, len(table))
-        assert pa.concat_tables(file.iter_column_batches(sorted(whole.names))) == whole.selected
+        assert (file.columns, file.count_rows()) == (full_summary.names, len(table))
+        assert pa.concat_tables(file.iter_column_batches(sorted(full_summary.names))) == full_summary.selected
         cells = parse_written_table(data, "csv")
         assert write_in_batches(cells, rng) == serialize_table(cells, "csv")
 

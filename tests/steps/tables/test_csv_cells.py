@@ -28,16 +28,16 @@ NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=
 ROWS = st.lists(st.tuples(st.text(max_size=6), st.text(max_size=6)), max_size=8)
 
 
-def frame_of(data: bytes) -> pd.DataFrame:
+def parse_frame(data: bytes) -> pd.DataFrame:
     table = parse_table(data, "csv", as_arrow=False)
     assert isinstance(table, pd.DataFrame)
     return table
 
 
-def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
+def read_strings(data: bytes, **options: Any) -> dict[str, list[str | None]]:
     names = read_csv_header(data)
-    found: dict[str, list[str | None]] = read_csv_strings(data, names, names, **options).to_pydict()
-    return found
+    columns: dict[str, list[str | None]] = read_csv_strings(data, names, names, **options).to_pydict()
+    return columns
 
 
 @pytest.mark.slow
@@ -45,8 +45,8 @@ def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
 def test_arbitrary_strings_round_trip_exactly(rows: list[tuple[str, str]], names: list[str]) -> None:
     """Line ends, quotes and commas included."""
     frame = pd.DataFrame(rows, columns=names, dtype=object)
-    assert texts(serialize_frame_to_csv(frame)) == {
-        name: [row[place] for row in rows] for place, name in enumerate(names)
+    assert read_strings(serialize_frame_to_csv(frame)) == {
+        name: [row[index] for row in rows] for index, name in enumerate(names)
     }
 
 
@@ -75,7 +75,7 @@ def test_ragged_rows_are_rejected_by_every_parser(data: bytes) -> None:
 
 @pytest.mark.parametrize("before", ["", "\n", "\r\n\r\n"])
 def test_blank_lines_before_header_are_skipped(before: str) -> None:
-    assert texts(f"{before}time,sex\n1,f\n".encode()) == {"time": ["1"], "sex": ["f"]}
+    assert read_strings(f"{before}time,sex\n1,f\n".encode()) == {"time": ["1"], "sex": ["f"]}
 
 
 def test_duplicate_column_names_are_rejected() -> None:
@@ -87,35 +87,35 @@ def test_duplicate_column_names_are_rejected() -> None:
 def test_unnamed_column_gets_pandas_placeholder_name() -> None:
     """`write.csv` of R writes the names of rows so."""
     data = b'"","time"\n"1",7\n'
-    table = frame_of(data)
+    table = parse_frame(data)
     assert read_csv_header(data) == list(table.columns) == ["Unnamed: 0", "time"]
     assert summarize_csv(data, [], adopted=True).names == ("Unnamed: 0", "time")
 
 
 def test_cells_are_read_verbatim_and_empty_cells_can_be_null() -> None:
     data = b"site\n007\n7\n7.0\nNA\nnull\n 7\n"
-    assert texts(data, empty_is_none=True)["site"] == ["007", "7", "7.0", "NA", "null", " 7"]
-    assert texts(b'a,b\n,""\n', empty_is_none=True) == {"a": [None], "b": [None]}
-    assert texts(b'a,b\n,""\n') == {"a": [""], "b": [""]}
+    assert read_strings(data, empty_is_none=True)["site"] == ["007", "7", "7.0", "NA", "null", " 7"]
+    assert read_strings(b'a,b\n,""\n', empty_is_none=True) == {"a": [None], "b": [None]}
+    assert read_strings(b'a,b\n,""\n') == {"a": [""], "b": [""]}
 
 
 def test_column_name_can_contain_nul_byte() -> None:
     """Arrow loses rows if it skips such a header."""
-    assert texts(b"a,b\0\n1,2\n3,4\n") == {"a": ["1", "3"], "b\0": ["2", "4"]}
+    assert read_strings(b"a,b\0\n1,2\n3,4\n") == {"a": ["1", "3"], "b\0": ["2", "4"]}
 
 
 @pytest.mark.parametrize("data", [b"a,b", b"a,b\n", b"\xef\xbb\xbfa,b\r\n"])
 def test_header_only_file_is_empty_table(data: bytes) -> None:
-    assert texts(data) == {"a": [], "b": []}
+    assert read_strings(data) == {"a": [], "b": []}
 
 
 def test_row_can_exceed_block_size() -> None:
-    long = "x" * (BLOCK_BYTES + 1)
-    assert texts(f'a,b\n1,2\n"{long}",4\n'.encode()) == {"a": ["1", long], "b": ["2", "4"]}
+    long_text = "x" * (BLOCK_BYTES + 1)
+    assert read_strings(f'a,b\n1,2\n"{long_text}",4\n'.encode()) == {"a": ["1", long_text], "b": ["2", "4"]}
 
 
 def test_numeric_types_are_inferred_as_in_pandas() -> None:
-    table = frame_of(b"n,share,ok,large\n7,NA,TRUE,18446744073709551615\n8,1e+05,False,\n")
+    table = parse_frame(b"n,share,ok,large\n7,NA,TRUE,18446744073709551615\n8,1e+05,False,\n")
     assert (table["n"].sum(), table["share"].isna().tolist(), table["ok"].sum()) == (15, [True, False], 1)
     assert table["large"][0] == 2**64 - 1
 
@@ -123,7 +123,7 @@ def test_numeric_types_are_inferred_as_in_pandas() -> None:
 def test_numeric_looking_codes_remain_strings() -> None:
     """Codes of countries, postcodes and articles."""
     written = b"country,postcode,code,day\nNA,01067,1E10,2024-03-05\nDE,10115,22,\n"
-    table = frame_of(written)
+    table = parse_frame(written)
     assert table.fillna("").to_numpy().tolist() == [
         ["NA", "01067", "1E10", "2024-03-05"],
         ["DE", "10115", "22", ""],
@@ -133,7 +133,7 @@ def test_numeric_looking_codes_remain_strings() -> None:
 @pytest.mark.parametrize("as_arrow", [False, True])
 def test_string_columns_round_trip_without_type_inference(*, as_arrow: bool) -> None:
     """Whatever they look like, and whether a row above them is empty."""
-    texts = {
+    read_strings = {
         "whole": [None, "10115", "7"],
         "missing": ["NA", None, "null"],
         "truth": ["True", "false", None],
@@ -141,15 +141,15 @@ def test_string_columns_round_trip_without_type_inference(*, as_arrow: bool) -> 
         "a, b": ["x", "NA", "\r"],
     }
     others = {"n": [1, 2, 3], "gap": [None, 1.5, 2.5], "ok": [True, False, True]}
-    frame = pd.DataFrame(texts | others)
+    frame = pd.DataFrame(read_strings | others)
     table: Any = parse_table(serialize_table(convert_to_arrow(frame), "csv"), "csv", as_arrow=as_arrow)
-    found = (
+    rows = (
         table.to_pylist() if as_arrow else table.astype(object).where(table.notna(), None).to_dict("records")
     )
-    assert found == frame.astype(object).where(frame.notna(), None).to_dict("records")
+    assert rows == frame.astype(object).where(frame.notna(), None).to_dict("records")
 
 
 def test_unquoted_na_from_r_is_read_as_null() -> None:
     """R writes names and texts in quotes, and `NA` without quotes."""
-    table = frame_of(b'"","site"\n"1","a"\n"2",NA\n')
+    table = parse_frame(b'"","site"\n"1","a"\n"2",NA\n')
     assert table["site"].isna().tolist() == [False, True]

@@ -31,7 +31,7 @@ DECIMAL_COMMAS = SEMICOLONS.replace("61.5", "1.061,5").replace("80.25", "80,25")
 CELLS = st.text('a1,; \t"#.\n-', max_size=5) | st.sampled_from(["12", "1,5", "2024-03-05", "NA", "1.234"])
 
 
-def uniform(text: str | bytes, **settings: object) -> str:
+def normalize(text: str | bytes, **settings: object) -> str:
     data = text.encode() if isinstance(text, str) else text
     return normalize_csv(data, CsvSettings(**settings)).decode()
 
@@ -71,7 +71,7 @@ SAME = {
 @pytest.mark.parametrize("case", SAME)
 def test_unambiguous_dialects_normalize_to_same_csv(case: str) -> None:
     text = SAME[case]
-    assert uniform(text) == PLAIN
+    assert normalize(text) == PLAIN
 
 
 SET = {
@@ -90,10 +90,10 @@ SET = {
 def test_ambiguous_file_error_suggests_working_setting(case: str) -> None:
     text, settings = SET[case]
     ((name, value),) = settings.items()
-    shown = str(value).lower() if isinstance(value, (bool, int)) else f'"{value}"'
-    with pytest.raises(UnwritableError, match=f"{name} = {shown}"):
-        uniform(text)
-    assert uniform(text, **settings) == PLAIN
+    formatted_value = str(value).lower() if isinstance(value, (bool, int)) else f'"{value}"'
+    with pytest.raises(UnwritableError, match=f"{name} = {formatted_value}"):
+        normalize(text)
+    assert normalize(text, **settings) == PLAIN
 
 
 REFUSED = {
@@ -134,7 +134,7 @@ REFUSED = {
 def test_malformed_file_error_reports_location_without_values(case: str) -> None:
     text, message = REFUSED[case]
     with pytest.raises(UnwritableError, match=message) as caught:
-        uniform(text)
+        normalize(text)
     assert caught.value.cause.code == "not_a_table"
     assert "patient-17" not in str(caught.value)
 
@@ -166,9 +166,9 @@ def test_first_row_of_headerless_file_is_not_used_as_header(rows: str) -> None:
         with pytest.raises(
             UnwritableError, match=r"Line 1 .* data instead of column names.*`header = 1`"
         ) as caught:
-            uniform(text)
+            normalize(text)
         assert "Erika" not in str(caught.value)
-        assert uniform(text, header=1).count("\n") == text.count("\n")
+        assert normalize(text, header=1).count("\n") == text.count("\n")
 
 
 @pytest.mark.slow
@@ -199,15 +199,15 @@ def test_first_row_of_headerless_file_is_not_used_as_header(rows: str) -> None:
 )
 def test_column_names_may_look_like_values(rows: str) -> None:
     text = rows.replace(" ", "\n").replace("_", " ") + "\n"
-    assert uniform(text) == text.replace(";", ",")
-    assert uniform(text.replace(";", ",")) == text.replace(";", ",")
+    assert normalize(text) == text.replace(";", ",")
+    assert normalize(text.replace(";", ",")) == text.replace(";", ",")
 
 
 MONTHS = "month;births\nJanuary;112\nFebruary;98\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "settings", "said"),
+    ("text", "settings", "message"),
     [
         (f"as of;31.03.2026\n{MONTHS}", {"header": 2}, "Set `header = 2`"),
         (f"source;Office\n{MONTHS}", {"header": 2}, "Set `header = 2`, or `units"),
@@ -221,12 +221,12 @@ MONTHS = "month;births\nJanuary;112\nFebruary;98\n"
     ],
 )
 def test_preamble_and_footer_lines_are_not_read_as_rows(
-    text: str, settings: dict[str, Any], said: str
+    text: str, settings: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(UnwritableError, match=said):
-        uniform(text)
+    with pytest.raises(UnwritableError, match=message):
+        normalize(text)
     if settings:
-        assert uniform(text, **settings) == MONTHS.replace(";", ",")
+        assert normalize(text, **settings) == MONTHS.replace(";", ",")
 
 
 def test_two_row_header_is_refused_with_actionable_advice() -> None:
@@ -237,32 +237,34 @@ def test_two_row_header_is_refused_with_actionable_advice() -> None:
         ({"units": True}, "column 3 contains values but has no name"),
     ):
         with pytest.raises(UnwritableError, match=message):
-            uniform(text, **settings)
+            normalize(text, **settings)
 
 
 @pytest.mark.mostly_slow(35)
-@pytest.mark.parametrize("beside", ["01.2026 10.2026", "07.45 10.30", "1.10 2.3", "-1.5 2.25", "61.5 7"])
+@pytest.mark.parametrize(
+    "other_values", ["01.2026 10.2026", "07.45 10.30", "1.10 2.3", "-1.5 2.25", "61.5 7"]
+)
 @pytest.mark.parametrize(
     "number", ["3.412", "3,412", "3'412", "3 412", "3\u00a0412", "3.412.100", "3,412,100"]
 )
-def test_thousands_separator_is_not_inferred_from_other_columns(beside: str, number: str) -> None:
-    one, other = beside.split(" ")
-    text = f"x;days;phone\n{one};{number};+49 711 123 456\n{other};-;0711 123 456\n"
+def test_thousands_separator_is_not_inferred_from_other_columns(other_values: str, number: str) -> None:
+    first, second = other_values.split(" ")
+    text = f"x;days;phone\n{first};{number};+49 711 123 456\n{second};-;0711 123 456\n"
     with pytest.raises(UnwritableError, match=r"line 2, column 2 \('days'\) .*Set `decimal = "):
-        uniform(text)
+        normalize(text)
     decimal = "." if "," in number else ","
     plain = "3412100" if number.endswith("100") else "3412"
-    assert uniform(text, decimal=decimal) == (
-        f"x,days,phone\n{one},{plain},+49 711 123 456\n{other},-,0711 123 456\n"
+    assert normalize(text, decimal=decimal) == (
+        f"x,days,phone\n{first},{plain},+49 711 123 456\n{second},-,0711 123 456\n"
     )
 
 
 def test_decimal_separator_is_converted_only_in_numeric_columns() -> None:
     text = "a;b;c;d\n1.234,5;1,2;05.03.2024;1.234\n-7;x;06.03.2024;NA\n;1,2;;2.000.000\n"
-    assert uniform(text, decimal=",") == (
+    assert normalize(text, decimal=",") == (
         'a,b,c,d\n1234.5,"1,2",05.03.2024,1234\n-7,x,06.03.2024,NA\n,"1,2",,2000000\n'
     )
-    assert uniform('a,b\n"1,234.50","1,2"\n61.25,3\n', decimal=".") == 'a,b\n1234.50,"1,2"\n61.25,3\n'
+    assert normalize('a,b\n"1,234.50","1,2"\n61.25,3\n', decimal=".") == 'a,b\n1234.50,"1,2"\n61.25,3\n'
 
 
 @pytest.mark.parametrize(
@@ -280,10 +282,10 @@ def test_decimal_separator_is_converted_only_in_numeric_columns() -> None:
 def test_ambiguous_decimal_separator_is_refused(numbers: str, *, is_sure: bool) -> None:
     text = "n;town\n" + "".join(f"{number};ulm\n" for number in numbers.split(" "))
     if is_sure:
-        assert uniform(text).count("\n") == 3
+        assert normalize(text).count("\n") == 3
     else:
         with pytest.raises(UnwritableError, match=r"line 2, column 1 .*Set `decimal"):
-            uniform(text)
+            normalize(text)
 
 
 @pytest.mark.parametrize(
@@ -311,7 +313,7 @@ def test_ambiguous_decimal_separator_is_refused(numbers: str, *, is_sure: bool) 
     ],
 )
 def test_standard_csv_is_left_unchanged(text: str) -> None:
-    assert uniform(text) == text
+    assert normalize(text) == text
 
 
 @given(
@@ -330,10 +332,10 @@ def test_normalization_never_silently_changes_cells(
     text = io.StringIO()
     csv.writer(text, delimiter=separator, quoting=quoting, lineterminator="\n").writerows(rows)
     with contextlib.suppress(UnwritableError):
-        found = list(csv.reader(io.StringIO(uniform(text.getvalue()), newline="")))
+        actual_rows = list(csv.reader(io.StringIO(normalize(text.getvalue()), newline="")))
         while not any(map(str.strip, rows[-1])):
             rows = rows[:-1]
-        assert found == rows
+        assert actual_rows == rows
 
 
 @pytest.mark.parametrize("separator", ",;\t")
@@ -341,48 +343,48 @@ def test_normalization_never_silently_changes_cells(
 def test_rows_of_empty_cells_are_kept_before_the_last_value(separator: str, end: str) -> None:
     text = 'id,note\n,\n1,"a"\n,\n"",\n3,b\n'
     data = (text + end).replace(",", separator).encode()
-    assert uniform(data) == text
+    assert normalize(data) == text
     assert normalize_csv(data, CsvSettings(), is_offer=True) == b'id,note\n1,"a"\n3,b\n'
 
 
 @pytest.mark.parametrize("code", ["100.200", "10.100.200.100", "123 456 789"])
 def test_codes_that_resemble_grouped_numbers_are_not_converted(code: str) -> None:
     with pytest.raises(UnwritableError, match="'sku'"):
-        uniform(f"amount;sku\n1.234,50;{code}\n2;NA\n", decimal=",")
+        normalize(f"amount;sku\n1.234,50;{code}\n2;NA\n", decimal=",")
     quoted = f'amount;sku\n1.234,50;"{code}"\n2;NA\n'
-    assert uniform(quoted, decimal=",") == f'amount,sku\n1234.50,"{code}"\n2,NA\n'
+    assert normalize(quoted, decimal=",") == f'amount,sku\n1234.50,"{code}"\n2,NA\n'
 
 
 def test_empty_string_differs_from_null_if_all_values_are_quoted() -> None:
-    assert uniform('n;note\n"1";""\n"2";\n') == 'n,note\n1,""\n2,\n'
+    assert normalize('n;note\n"1";""\n"2";\n') == 'n,note\n1,""\n2,\n'
 
 
 def test_wrong_separator_setting_is_refused() -> None:
     with pytest.raises(UnwritableError, match="appear to be separated by ','"):
-        uniform(PLAIN, separator=";")
+        normalize(PLAIN, separator=";")
 
 
 def test_wrong_encoding_setting_for_utf8_file_is_refused() -> None:
     with pytest.raises(UnwritableError, match=r"is encoded as UTF-8.*Remove the `encoding` setting"):
-        uniform(PLAIN, encoding="cp1252")
+        normalize(PLAIN, encoding="cp1252")
 
 
 def test_header_setting_allows_numeric_column_names() -> None:
     text = "7,61.5\n1,2\n"
-    assert uniform(text, header=1) == text
+    assert normalize(text, header=1) == text
 
 
 @pytest.mark.slow
 def test_normalization_preserves_cell_contents() -> None:
-    long = "x" * 200_000
-    text = f'a;b;c\nNA;01067;"1\r\n2"\n1E10;" 7";"{long}"\n'
-    data = uniform(text).encode()
+    long_text = "x" * 200_000
+    text = f'a;b;c\nNA;01067;"1\r\n2"\n1E10;" 7";"{long_text}"\n'
+    data = normalize(text).encode()
     frame = pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False)
-    assert frame.to_numpy().tolist() == [["NA", "01067", "1\r\n2"], ["1E10", " 7", long]]
+    assert frame.to_numpy().tolist() == [["NA", "01067", "1\r\n2"], ["1E10", " 7", long_text]]
     assert summarize_csv(data, [], adopted=True).rows == 2
 
 
 def test_normalized_numbers_are_parsed_as_numeric() -> None:
-    table = parse_table(uniform(SEMICOLONS).encode(), "csv", as_arrow=False)
+    table = parse_table(normalize(SEMICOLONS).encode(), "csv", as_arrow=False)
     assert isinstance(table, pd.DataFrame)
     assert table["share"].tolist() == [61.5, 80.25, 72.0]

@@ -80,8 +80,8 @@ def read_both_ways(data: bytes, **settings: Any) -> list[list[list[str]] | str]:
     return results
 
 
-@pytest.mark.parametrize("ending", ["", "\n"], ids=["fast", "strict"])
-def test_cells_keep_their_text_and_empty_strings_differ_from_nulls(ending: str) -> None:
+@pytest.mark.parametrize("line_ending", ["", "\n"], ids=["fast", "strict"])
+def test_cells_keep_their_text_and_empty_strings_differ_from_nulls(line_ending: str) -> None:
     cells = {
         **{text: text for text in ("007", "1.10", "NA", "null", "12345678901234567890", "  x ")},
         '"two\r\nlines"': "two\r\nlines",
@@ -90,7 +90,7 @@ def test_cells_keep_their_text_and_empty_strings_differ_from_nulls(ending: str) 
         "": None,
     }
     text = "id,note\n" + "".join(f"1,{cell}\n" for cell in ["a", *cells])
-    table = read_table(text + ending)
+    table = read_table(text + line_ending)
     assert table["note"].to_pylist() == ["a", *cells.values()]
     assert serialize_table(table, "csv") == text.encode()
 
@@ -112,10 +112,10 @@ def test_cells_keep_their_text_and_empty_strings_differ_from_nulls(ending: str) 
 @pytest.mark.parametrize("line_ending", ["\n", "\r\n", "\r"])
 def test_late_fault_is_refused_with_its_line_and_no_value(rest: str, line_ending: str) -> None:
     text = (ROWS.replace("77,north", '77,"two\nlines"') + rest).replace("\n", line_ending)
-    streamed, whole = read_both_ways(text.encode())
-    assert streamed == whole
-    assert "Line 153 " in streamed or "Line 154 " in streamed
-    assert "secret" not in streamed
+    streamed_result, file_result = read_both_ways(text.encode())
+    assert streamed_result == file_result
+    assert "Line 153 " in streamed_result or "Line 154 " in streamed_result
+    assert "secret" not in streamed_result
 
 
 @pytest.mark.parametrize(
@@ -152,9 +152,9 @@ def test_late_fault_is_refused_with_its_line_and_no_value(rest: str, line_ending
 def test_dialects_are_read_as_in_written_files(
     data: bytes, settings: dict[str, Any], *, is_refused: bool
 ) -> None:
-    streamed, whole = read_both_ways(data, **settings)
-    assert streamed == whole
-    assert isinstance(streamed, str) == is_refused
+    streamed_result, file_result = read_both_ways(data, **settings)
+    assert streamed_result == file_result
+    assert isinstance(streamed_result, str) == is_refused
 
 
 def test_line_longer_than_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,36 +175,36 @@ def test_regular_rows_are_streamed_without_the_slow_parser(monkeypatch: pytest.M
     assert max(sizes) < 20
 
 
-def write_random_csv(generator: random.Random, separator: str) -> tuple[str, list[list[str]]]:
+def write_random_csv(rng: random.Random, separator: str) -> tuple[str, list[list[str]]]:
     rows = [["id", "note", "more"]]
-    for number in range(generator.randrange(1, 40)):
-        cells = ["".join(generator.choices(PIECES, k=generator.randrange(5))) for _ in range(2)]
+    for number in range(rng.randrange(1, 40)):
+        cells = ["".join(rng.choices(PIECES, k=rng.randrange(5))) for _ in range(2)]
         rows.append([str(number), *cells])
-    line_ending = generator.choice(["\n", "\r\n", "\r"])
-    quoting = generator.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+    line_ending = rng.choice(["\n", "\r\n", "\r"])
+    quoting = rng.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
     lines: list[str] = []
     for row in rows:
         line = io.StringIO()
         csv.writer(line, delimiter=separator, quoting=quoting).writerow(row)
         lines.append(line.getvalue().removesuffix("\r\n"))
-    return line_ending.join(lines) + generator.choice(["", line_ending]), rows
+    return line_ending.join(lines) + rng.choice(["", line_ending]), rows
 
 
-def use_random_blocks(generator: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(csv_reader, "BLOCK_CHARS", generator.choice([1, 7, 40, 300]))
-    monkeypatch.setattr(csv_reader, "_EXTRA_LINES_MAX", generator.choice([0, 1, 50]))
-    monkeypatch.setattr(csv_normalization, "_DECODE_BLOCK_BYTES", generator.choice([3, 64]))
-    monkeypatch.setattr(csv_reader, "_BUFFER_BYTES", generator.choice([1, 5, 64]))
+def use_random_blocks(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(csv_reader, "BLOCK_CHARS", rng.choice([1, 7, 40, 300]))
+    monkeypatch.setattr(csv_reader, "_EXTRA_LINES_MAX", rng.choice([0, 1, 50]))
+    monkeypatch.setattr(csv_normalization, "_DECODE_BLOCK_BYTES", rng.choice([3, 64]))
+    monkeypatch.setattr(csv_reader, "_BUFFER_BYTES", rng.choice([1, 5, 64]))
 
 
 @pytest.mark.slow
 def test_random_files_from_pythons_csv_module_are_read_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(100):
-        generator = random.Random(seed)
-        use_random_blocks(generator, monkeypatch)
-        separator = generator.choice(",;\t")
-        text, rows = write_random_csv(generator, separator)
-        data = text.encode(generator.choice(["utf-8", "utf-8-sig", "utf-16"]))
+        rng = random.Random(seed)
+        use_random_blocks(rng, monkeypatch)
+        separator = rng.choice(",;\t")
+        text, rows = write_random_csv(rng, separator)
+        data = text.encode(rng.choice(["utf-8", "utf-8-sig", "utf-16"]))
         table = read_table(data, separator=separator, header=1, units=False)
         assert list_rows(table) == rows, seed
 
@@ -214,13 +214,13 @@ def test_randomly_damaged_files_are_read_as_written_files_are(monkeypatch: pytes
     monkeypatch.setattr(csv_normalization, "SAMPLE_ROWS", 4)
     refused = 0
     for seed in range(200):
-        generator = random.Random(seed)
-        use_random_blocks(generator, monkeypatch)
-        text, _ = write_random_csv(generator, generator.choice(",,;\t|"))
-        for _ in range(generator.randrange(1, 3)):
-            at = generator.choice([generator.randrange(len(text)), text.rfind("\n")])
-            text = text[:at] + generator.choice(DAMAGE) + text[at + generator.randrange(2) :]
-        streamed, whole = read_both_ways(text.encode())
-        assert streamed == whole, seed
-        refused += isinstance(streamed, str)
+        rng = random.Random(seed)
+        use_random_blocks(rng, monkeypatch)
+        text, _ = write_random_csv(rng, rng.choice(",,;\t|"))
+        for _ in range(rng.randrange(1, 3)):
+            position = rng.choice([rng.randrange(len(text)), text.rfind("\n")])
+            text = text[:position] + rng.choice(DAMAGE) + text[position + rng.randrange(2) :]
+        streamed_result, file_result = read_both_ways(text.encode())
+        assert streamed_result == file_result, seed
+        refused += isinstance(streamed_result, str)
     assert 20 < refused < 180

@@ -56,14 +56,14 @@ def test_dataframe_round_trips(name):
     frame = (FRAMES | UNNAMED_INDEX_FRAMES)[name]
     data = write(frame)
     table = convert_to_arrow(frame)
-    batched = io.BytesIO()
+    buffer = io.BytesIO()
     assert_frames_identical(read(data), frame)
     assert_frames_identical(convert_to_kind(snapshot_table(frame), PANDAS), frame)
     assert_frames_identical(read(write(read(data, ARROW))), frame)
     assert len(read(data, RELATION)) == len(frame)
     assert len(read(data, POLARS)) == len(frame)
-    write_large_parquet(BatchedTable(table.schema, iter([table[:1], table[1:]])), batched)
-    assert batched.getvalue() == data or frame.empty
+    write_large_parquet(BatchedTable(table.schema, iter([table[:1], table[1:]])), buffer)
+    assert buffer.getvalue() == data or frame.empty
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -76,8 +76,8 @@ def test_dataframe_can_be_restricted(name):
 
 
 def test_plain_pandas_reads_flattened_table():
-    flat = pd.read_parquet(io.BytesIO(write(FRAMES["pivot by integers"])))
-    assert list(flat) == ["ward", "2024", "2025"]
+    flat_frame = pd.read_parquet(io.BytesIO(write(FRAMES["pivot by integers"])))
+    assert list(flat_frame) == ["ward", "2024", "2025"]
 
 
 def test_csv_error_reports_interval_column_and_working_fix():

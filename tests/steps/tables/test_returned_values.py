@@ -33,20 +33,28 @@ pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
 ID = 7205759403792793601
 """As a float it is another number."""
-WHOLE = [*(f"Int{bits}" for bits in (8, 16, 32, 64)), *(f"UInt{bits}" for bits in (8, 16, 32, 64))]
+INTEGER_DTYPES = [*(f"Int{bits}" for bits in (8, 16, 32, 64)), *(f"UInt{bits}" for bits in (8, 16, 32, 64))]
 
 
-def again(table: object, form: FileFormat = "parquet", *, as_arrow: bool = False) -> Any:
+def round_trip(table: object, file_format: FileFormat = "parquet", *, as_arrow: bool = False) -> Any:
     """A table as the next step gets it."""
-    return parse_table(serialize_table(convert_to_arrow(table), form), form, as_arrow=as_arrow)
+    return parse_table(serialize_table(convert_to_arrow(table), file_format), file_format, as_arrow=as_arrow)
 
 
-def every_type() -> pd.DataFrame:
+def build_all_types_frame() -> pd.DataFrame:
     """A column of each type that pandas has for itself, with a gap and without, and those of numpy."""
-    numpy = ["int8", "uint8", "int64", "uint64", "float32", "float64", "bool"]
+    numpy_dtypes = ["int8", "uint8", "int64", "uint64", "float32", "float64", "bool"]
     array: Any = pd.array
-    gaps = [*WHOLE, "Float32", "Float64", "boolean", "int64[pyarrow]", "double[pyarrow]", "bool[pyarrow]"]
-    columns: dict[str, Any] = {f"{kind} whole": array([1, 0], dtype=kind) for kind in (*numpy, *gaps)}
+    gaps = [
+        *INTEGER_DTYPES,
+        "Float32",
+        "Float64",
+        "boolean",
+        "int64[pyarrow]",
+        "double[pyarrow]",
+        "bool[pyarrow]",
+    ]
+    columns: dict[str, Any] = {f"{kind} whole": array([1, 0], dtype=kind) for kind in (*numpy_dtypes, *gaps)}
     columns |= {f"{kind} gap": array([1, None], dtype=kind) for kind in gaps}
     return pd.DataFrame(
         {
@@ -66,9 +74,9 @@ def every_type() -> pd.DataFrame:
 
 @pytest.mark.slow
 def test_every_pandas_dtype_round_trips_through_parquet() -> None:
-    pd.testing.assert_frame_equal(again(every_type()), every_type())
-    assert serialize_table(convert_to_arrow(every_type()), "parquet") == serialize_table(
-        convert_to_arrow(every_type()), "parquet"
+    pd.testing.assert_frame_equal(round_trip(build_all_types_frame()), build_all_types_frame())
+    assert serialize_table(convert_to_arrow(build_all_types_frame()), "parquet") == serialize_table(
+        convert_to_arrow(build_all_types_frame()), "parquet"
     )
 
 
@@ -76,7 +84,7 @@ def test_every_pandas_dtype_round_trips_through_parquet() -> None:
 def test_fresh_process_reads_period_and_interval_dtypes(tmp_path: Path) -> None:
     """Steps run in processes of their own, and pandas tells Arrow of its types when it first needs them."""
     (tmp_path / "table").write_bytes(
-        serialize_table(convert_to_arrow(every_type()[["month", "between"]]), "parquet")
+        serialize_table(convert_to_arrow(build_all_types_frame()[["month", "between"]]), "parquet")
     )
     program = (
         "import sys, pathlib; from comity.steps.tables.arrow import parse_table;"
@@ -91,19 +99,23 @@ def test_fresh_process_reads_period_and_interval_dtypes(tmp_path: Path) -> None:
 
 def test_nullable_arrow_integers_stay_integers_and_others_use_numpy() -> None:
     table = pa.table({"gap": [ID, None], "whole": [ID, 2], "float": [1.0, None], "lists": [[ID, None], None]})
-    back = again(table)
-    assert back.dtypes.astype(str).tolist() == ["Int64", "int64", "float64", "object"]
-    assert (back["gap"][0], back["whole"][0], back["lists"][0].tolist()) == (ID, ID, [ID, None])
-    mixed = again(pd.DataFrame({"id": pd.Series([ID, None], dtype=object)}))
-    assert mixed["id"].tolist() == [ID, pd.NA]
+    restored_table = round_trip(table)
+    assert restored_table.dtypes.astype(str).tolist() == ["Int64", "int64", "float64", "object"]
+    assert (restored_table["gap"][0], restored_table["whole"][0], restored_table["lists"][0].tolist()) == (
+        ID,
+        ID,
+        [ID, None],
+    )
+    mixed_table = round_trip(pd.DataFrame({"id": pd.Series([ID, None], dtype=object)}))
+    assert mixed_table["id"].tolist() == [ID, pd.NA]
 
 
 def test_reads_parquet_written_by_other_programs() -> None:
     """As every file that was written before there were any, and those of other programs."""
     sink = io.BytesIO()
     pq.write_table(pa.table({"id": pa.array([ID, None], pa.int64()), "n": [1, 2]}), sink)
-    back: Any = parse_table(sink.getvalue(), "parquet", as_arrow=False)
-    assert (back["id"][0], str(back["n"].dtype)) == (ID, "int64")
+    restored_table: Any = parse_table(sink.getvalue(), "parquet", as_arrow=False)
+    assert (restored_table["id"][0], str(restored_table["n"].dtype)) == (ID, "int64")
     # Of another program's file the index comes back, too.
     frame = pd.DataFrame({"id": pd.array([ID, None], "Int64")}, index=pd.date_range("2026-01-01", periods=2))
     sink = io.BytesIO()
@@ -123,23 +135,23 @@ def test_polars_categoricals_are_preserved() -> None:
     views = pa.table(frame)
     assert "string_view" in str(views.schema)
     for table in (frame, views, frame[:0], frame.to_arrow()):
-        for form in ("parquet", "csv"):
-            back = again(table, form)
-            assert back["sex"].dropna().tolist() == (["f", "m"] if len(table) else [])
-            assert back["stage"].dropna().tolist() == (["II", "I"] if len(table) else [])
-    assert str(again(frame)["sex"].dtype) == "category"
+        for file_format in ("parquet", "csv"):
+            restored_table = round_trip(table, file_format)
+            assert restored_table["sex"].dropna().tolist() == (["f", "m"] if len(table) else [])
+            assert restored_table["stage"].dropna().tolist() == (["II", "I"] if len(table) else [])
+    assert str(round_trip(frame)["sex"].dtype) == "category"
 
 
 def test_cast_column_ignores_stale_pandas_metadata() -> None:
     """Its table still says what it was before."""
     table = pa.Table.from_pandas(pd.DataFrame({"id": pd.array([ID, None], "Int64")}))
     table = table.set_column(0, "id", table.column("id").cast(pa.string()))
-    assert again(table)["id"][0] == str(ID)
+    assert round_trip(table)["id"][0] == str(ID)
 
 
 def test_restricted_table_keeps_dtypes_and_leaks_no_withheld_data() -> None:
-    at_least = CodedReason("min_group_rows", {"column": "site", "rows": 2})
-    output = PermittedOutput("clinic.example/released", "", "restrict", ["id"], False, [at_least])
+    min_rows_obligation = CodedReason("min_group_rows", {"column": "site", "rows": 2})
+    output = PermittedOutput("clinic.example/released", "", "restrict", ["id"], False, [min_rows_obligation])
     frame = pd.DataFrame(
         {
             "id": pd.array([ID, None, 5], "Int64"),
@@ -147,10 +159,10 @@ def test_restricted_table_keeps_dtypes_and_leaks_no_withheld_data() -> None:
             "SECRET": pd.array([1, 2, None], "Int64"),
         }
     )
-    for form in ("parquet", "csv"):
-        data = serialize_table(restriction.restrict_table(frame, output).table, form)
-        back: Any = parse_table(data, form, as_arrow=False)
-        assert back["id"].tolist() == [ID, pd.NA]
+    for file_format in ("parquet", "csv"):
+        data = serialize_table(restriction.restrict_table(frame, output).table, file_format)
+        restored_table: Any = parse_table(data, file_format, as_arrow=False)
+        assert restored_table["id"].tolist() == [ID, pd.NA]
         assert b"SECRET" not in data
         assert b"site" not in data
 
@@ -161,7 +173,7 @@ ZONED = TIME.replace(tzinfo=dt.UTC)
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         (
             [DAY, TIME],
@@ -188,9 +200,9 @@ ZONED = TIME.replace(tzinfo=dt.UTC)
     ],
     ids=str,
 )
-def test_mixed_type_column_is_rejected_instead_of_coerced(values: list[object], said: str) -> None:
+def test_mixed_type_column_is_rejected_instead_of_coerced(values: list[object], message: str) -> None:
     frame = pd.DataFrame({"n": 1, "begins": pd.Series(values, dtype=object)})
-    with pytest.raises(UnwritableError, match=f"Cannot write column 'begins', .*{said}") as raised:
+    with pytest.raises(UnwritableError, match=f"Cannot write column 'begins', .*{message}") as raised:
         convert_to_arrow(frame)
     assert raised.value.cause.parameters == {"column": "begins"}
 
@@ -213,8 +225,8 @@ def test_mixed_type_column_is_rejected_instead_of_coerced(values: list[object], 
 def test_object_column_with_common_type_is_converted(values: list[object]) -> None:
     column = convert_to_arrow(pd.DataFrame({"begins": pd.Series(values, dtype=object)})).column(0)
     assert len(column) == len(values)
-    for value, kept in zip(values, column.to_pylist(), strict=True):
-        assert kept in (value, None) or isinstance(value, dict) or pd.Timestamp(kept) == value
+    for value, stored_value in zip(values, column.to_pylist(), strict=True):
+        assert stored_value in (value, None) or isinstance(value, dict) or pd.Timestamp(stored_value) == value
 
 
 def test_column_name_can_contain_control_characters() -> None:
@@ -228,7 +240,7 @@ def test_column_name_can_contain_control_characters() -> None:
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
-    ("names", "said"),
+    ("names", "message"),
     [
         ([""], "Column 1 has no name"),
         (["n", "\n" * 600], "Column 2 has a name of 4200 characters"),
@@ -236,13 +248,13 @@ def test_column_name_can_contain_control_characters() -> None:
         (["n", "n"], "Columns 1 and 2 are both named 'n'"),
         (["n", b"x"], r"Column 2 has the name b'x', which is of type bytes instead of a string.* df.columns"),
         (["\ud83d"], "UTF-8"),
-        ([f"n{each}" for each in range(10_001)], "10001 columns"),
+        ([f"n{number}" for number in range(10_001)], "10001 columns"),
     ],
     ids=lambda parameter: str(parameter)[:30],
 )
-def test_invalid_column_name_is_rejected_before_write(names: list[object], said: str) -> None:
+def test_invalid_column_name_is_rejected_before_write(names: list[object], message: str) -> None:
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
-    with pytest.raises(UnwritableError, match=said) as raised:
+    with pytest.raises(UnwritableError, match=message) as raised:
         restriction.restrict_table(
             pd.DataFrame([[1] * len(names)], columns=pd.Index(names, dtype=object)), output
         )
@@ -263,11 +275,11 @@ def test_csv_integers_with_nulls_stay_integers() -> None:
         }
     )
     for as_arrow in (False, True):
-        back = again(frame, "csv", as_arrow=as_arrow)
-        back = back.to_pandas() if as_arrow else back
-        assert back["id"].tolist() == [ID, pd.NA, 5]
-        assert back["largest"].tolist() == [pd.NA, 5, 2**64 - 1]
-        assert back.dtypes.astype(str)[["float", "whole"]].tolist() == ["float64", "int64"]
+        restored_table = round_trip(frame, "csv", as_arrow=as_arrow)
+        restored_table = restored_table.to_pandas() if as_arrow else restored_table
+        assert restored_table["id"].tolist() == [ID, pd.NA, 5]
+        assert restored_table["largest"].tolist() == [pd.NA, 5, 2**64 - 1]
+        assert restored_table.dtypes.astype(str)[["float", "whole"]].tolist() == ["float64", "int64"]
 
 
 @pytest.mark.parametrize(
@@ -286,9 +298,9 @@ def test_csv_integers_with_nulls_stay_integers() -> None:
 def test_csv_infers_integer_dtype_only_for_integers(cells: list[str], kind: str | None) -> None:
     """In a column of two of one name, too."""
     data = "n,n\n" + "".join(f"{cell},x\n" for cell in cells)
-    found: Any = parse_table(data.encode(), "csv", as_arrow=False)
-    guessed = pd.read_csv(io.StringIO(data))
-    assert str(found.dtypes.iloc[0]) == (kind or str(guessed.dtypes.iloc[0]))
+    actual: Any = parse_table(data.encode(), "csv", as_arrow=False)
+    inferred_frame = pd.read_csv(io.StringIO(data))
+    assert str(actual.dtypes.iloc[0]) == (kind or str(inferred_frame.dtypes.iloc[0]))
 
 
 @pytest.mark.slow
@@ -298,12 +310,16 @@ def test_csv_infers_integer_dtype_only_for_integers(cells: list[str], kind: str 
 def test_late_csv_value_does_not_round_earlier_ids(last: object, kind: str) -> None:
     """pandas guesses the type of each part of a large file."""
     data = "id,n\n" + f"{ID},1\n" * 30_000 + f"{last},1\n"
-    found: Any = parse_table(data.encode(), "csv", as_arrow=False)
-    assert (str(found["id"].dtype), str(found["id"][0]), str(found["id"][29_999])) == (kind, str(ID), str(ID))
+    actual: Any = parse_table(data.encode(), "csv", as_arrow=False)
+    assert (str(actual["id"].dtype), str(actual["id"][0]), str(actual["id"][29_999])) == (
+        kind,
+        str(ID),
+        str(ID),
+    )
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "is_joined"),
+    ("first_values", "second_values", "is_joined"),
     [
         ([Decimal("1.123456789012345678")], [1.5], False),
         ([Decimal("1.25")], [1.5], True),
@@ -317,32 +333,32 @@ def test_late_csv_value_does_not_round_earlier_ids(last: object, kind: str) -> N
     ids=str,
 )
 def test_partitions_are_concatenated_only_if_lossless(
-    one: list[object], other: list[object], *, is_joined: bool
+    first_values: list[object], second_values: list[object], *, is_joined: bool
 ) -> None:
-    wanted = RequestedTableType(ARROW, by_partition=False, columns=None)
-    tables = [pa.table({"x": one}), pa.table({"x": other})]
+    requested_type = RequestedTableType(ARROW, by_partition=False, columns=None)
+    tables = [pa.table({"x": first_values}), pa.table({"x": second_values})]
     if is_joined:
-        joined: Any = wanted.combine_partitions(tables)
-        assert joined.column("x").to_pylist() == [*one, *other]
+        joined: Any = requested_type.combine_partitions(tables)
+        assert joined.column("x").to_pylist() == [*first_values, *second_values]
     else:
         with pytest.raises(UnwritableError, match="type differs between them"):
-            wanted.combine_partitions(tables)
+            requested_type.combine_partitions(tables)
 
 
 @pytest.mark.slow
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
 def test_floats_round_trip_exactly_through_csv(values: list[float]) -> None:
-    assert again(pd.DataFrame({"n": values}), "csv")["n"].tolist() == values
+    assert round_trip(pd.DataFrame({"n": values}), "csv")["n"].tolist() == values
 
 
 def test_long_list_is_not_truncated_in_csv() -> None:
-    text = again(pd.DataFrame({"n": [list(range(2_000))]}), "csv")["n"][0]
+    text = round_trip(pd.DataFrame({"n": [list(range(2_000))]}), "csv")["n"][0]
     assert text == str(list(range(2_000)))
 
 
 def test_csv_write_rejects_empty_column_name() -> None:
     with pytest.raises(UnwritableError, match="column name is empty"):
-        again(pd.DataFrame({"": [1]}), "csv")
+        round_trip(pd.DataFrame({"": [1]}), "csv")
 
 
 # The index
@@ -364,7 +380,7 @@ def test_csv_write_rejects_empty_column_name() -> None:
     ids=lambda index: type(index).__name__,
 )
 def test_index_with_data_is_restored(index: pd.Index) -> None:
-    pd.testing.assert_index_equal(again(pd.DataFrame({"n": [1, 2]}, index=index)).index, index)
+    pd.testing.assert_index_equal(round_trip(pd.DataFrame({"n": [1, 2]}, index=index)).index, index)
 
 
 @pytest.mark.parametrize(
@@ -378,7 +394,7 @@ def test_index_with_data_is_restored(index: pd.Index) -> None:
 )
 def test_index_that_cannot_become_columns_raises_error(index: pd.Index) -> None:
     with pytest.raises(UnwritableError, match=r"reset_index\(\)") as raised:
-        again(pd.DataFrame({"n": [1, 2]}, index=index))
+        round_trip(pd.DataFrame({"n": [1, 2]}, index=index))
     assert raised.value.cause.code == "index_named"
 
 
@@ -388,15 +404,15 @@ def test_positional_index_is_dropped_after_filter_concat_or_sort() -> None:
     empty = pd.DataFrame(columns=["n"])
     joined = [pd.concat([first, frame]) for first in (frame, empty)]
     for table in (*filtered, *joined, frame.sort_values("n"), empty):
-        back = again(table.copy())
-        assert back["n"].tolist() == table["n"].tolist()
-        assert back.index.equals(pd.RangeIndex(len(back)))
+        restored_table = round_trip(table.copy())
+        assert restored_table["n"].tolist() == table["n"].tolist()
+        assert restored_table.index.equals(pd.RangeIndex(len(restored_table)))
 
 
 # Through Dagster
 
 
-def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOManager) -> pd.DataFrame:
+def pass_to_next_step(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOManager) -> pd.DataFrame:
     """What the next step gets of a table, which is what a check of it gets, too."""
     seen: list[pd.DataFrame] = []
 
@@ -431,8 +447,8 @@ def test_large_nullable_id_reaches_next_step_unchanged(node: FakeNode, tmp_path:
     )
     frame = pd.DataFrame({"patient": pd.array([ID, None], "Int64"), "n": [1, 2], "note": [None, None]})
     for decide in (decide_execute, make_restrict_decider(["patient", "n", "note"])):
-        node.otherwise = decide
-        seen = passed_on(node, frame, manager)
+        node.default_decision = decide
+        seen = pass_to_next_step(node, frame, manager)
         assert seen["patient"].tolist() == [ID, pd.NA]
         assert seen["n"].dtype == np.dtype("int64")
         # Nothing says that it holds whole numbers, which no text can be filled into.
@@ -447,7 +463,7 @@ def test_ids_in_unnamed_index_fail_write_in_every_store(node: FakeNode, tmp_path
     def prices() -> pd.DataFrame:
         return frame
 
-    node.otherwise = decide_execute
+    node.default_decision = decide_execute
     for manager in (
         GovernedFilesIOManager(base=str(tmp_path / "files")),
         GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb")),

@@ -53,13 +53,13 @@ READERS = {
 }
 
 
-def int96(table: Any, **options: Any) -> bytes:
+def write_int96_parquet(table: Any, **options: Any) -> bytes:
     sink = io.BytesIO()
     pq.write_table(table, sink, use_deprecated_int96_timestamps=True, store_schema=False, **options)
     return sink.getvalue()
 
 
-def readings(data: bytes, folder: Path) -> list[Any]:
+def read_with_all_readers(data: bytes, folder: Path) -> list[Any]:
     """The table as steps, partners, commands, offers and checks get it."""
     (file := folder / "t.parquet").write_bytes(data)
     seen = inspect_table_path(file)
@@ -76,29 +76,31 @@ def readings(data: bytes, folder: Path) -> list[Any]:
 
 
 def test_only_designated_modules_open_table_files() -> None:
-    files = [file for top in ("steps", "node", "dagster_bridge") for file in (ROOT / top).rglob("*.py")]
-    reading = {str(file.relative_to(ROOT)) for file in files if READS.search(file.read_text())}
-    assert reading == READERS.keys(), "use ParquetReader, or a function of csv_cells"
+    files = [
+        file for package in ("steps", "node", "dagster_bridge") for file in (ROOT / package).rglob("*.py")
+    ]
+    reading_files = {str(file.relative_to(ROOT)) for file in files if READS.search(file.read_text())}
+    assert reading_files == READERS.keys(), "use ParquetReader, or a function of csv_cells"
 
 
 @pytest.mark.parametrize("columns", [{"far": FAR}, {"fine": FINE}, {"n": range(5), "fine": FINE, "a.b": FAR}])
 def test_int96_timestamps_are_read_unchanged(tmp_path: Path, columns: dict[str, Any]) -> None:
     table = pa.table(columns)
-    data = int96(table, row_group_size=2)
-    for read in (*readings(data, tmp_path), pa.table(to_duckdb_relation(ParquetTable(data)))):
+    data = write_int96_parquet(table, row_group_size=2)
+    for read in (*read_with_all_readers(data, tmp_path), pa.table(to_duckdb_relation(ParquetTable(data)))):
         assert read.equals(table)
     last = table.column_names[-1]
     assert ParquetTable(data).select([last]).read_all().equals(table.select([last]))
 
 
 def test_dataframe_preserves_year_9999() -> None:
-    frame: Any = parse_table(int96(pa.table({"far": FAR})), "parquet", as_arrow=False)
+    frame: Any = parse_table(write_int96_parquet(pa.table({"far": FAR})), "parquet", as_arrow=False)
     assert list(frame["far"].dt.year[:2]) == [9999, 1]
 
 
 def test_in_range_int96_timestamps_keep_default_pyarrow_type(tmp_path: Path) -> None:
-    data = int96(pa.table({"near": FAR[3:]}))
-    assert all(read.equals(pq.read_table(io.BytesIO(data))) for read in readings(data, tmp_path))
+    data = write_int96_parquet(pa.table({"near": FAR[3:]}))
+    assert all(read.equals(pq.read_table(io.BytesIO(data))) for read in read_with_all_readers(data, tmp_path))
 
 
 def test_detects_out_of_range_timestamps_in_nested_fields_and_late_rows(
@@ -113,22 +115,25 @@ def test_detects_out_of_range_timestamps_in_nested_fields_and_late_rows(
             "map": pa.array([[("k", time)] for time in times], pa.map_(pa.string(), pa.timestamp("us"))),
         }
     )
-    for read in readings(int96(table), tmp_path):
+    for read in read_with_all_readers(write_int96_parquet(table), tmp_path):
         assert read.to_pylist() == table.to_pylist()
 
 
 @pytest.mark.parametrize("first", [0, 3])
 def test_reads_int96_with_negative_time_of_day(first: int) -> None:
-    data = int96(pa.table({"at": FAR[first:]}), compression="none", use_dictionary=False)
+    data = write_int96_parquet(pa.table({"at": FAR[first:]}), compression="none", use_dictionary=False)
     noon = 12 * 3_600 * 10**9
     day = date(1960, 3, 4).toordinal() + 1_721_425
-    older = data.replace(struct.pack("<qi", noon, day), struct.pack("<qi", -noon, day + 1))
-    assert older != data
-    assert parse_written_table(older, "parquet")["at"].to_pylist() == TIMES[first:]
+    older_data = data.replace(struct.pack("<qi", noon, day), struct.pack("<qi", -noon, day + 1))
+    assert older_data != data
+    assert parse_written_table(older_data, "parquet")["at"].to_pylist() == TIMES[first:]
 
 
 def test_concatenates_partitions_with_and_without_extreme_timestamps() -> None:
-    parts = [parse_written_table(int96(pa.table({"at": part})), "parquet") for part in (FAR[:3], FAR[3:])]
+    parts = [
+        parse_written_table(write_int96_parquet(pa.table({"at": part})), "parquet")
+        for part in (FAR[:3], FAR[3:])
+    ]
     assert concat_partition_tables(parts)["at"].to_pylist() == TIMES
     with pytest.raises(pa.ArrowInvalid):
         concat_partition_tables([parts[0], pa.table({"at": FINE})])
@@ -147,7 +152,7 @@ def test_output_checks_detect_columns_in_other_csv_dialects(
     assert measure_declared_location(file, "")[0].columns == ("email", "kg")
 
 
-def stata(version: int) -> bytes:
+def write_stata(version: int) -> bytes:
     pd.DataFrame({"id": [1, 2], "kg": [61.5, 70.1]}).to_stata(sink := io.BytesIO(), version=version)
     return sink.getvalue()
 
@@ -155,8 +160,8 @@ def stata(version: int) -> bytes:
 @pytest.mark.parametrize(
     ("data", "kind"),
     [
-        (stata(114), "a Stata file"),
-        (stata(118), "a Stata file"),
+        (write_stata(114), "a Stata file"),
+        (write_stata(118), "a Stata file"),
         (b"$FL2@(#) IBM SPSS STATISTICS\x02\0\0\0\x81", "an SPSS file"),
         (bytes(12) + b"\xc2\xea\x81\x60\xb3\x14\x11\xcf", "a SAS file"),
         (b"HEADER RECORD*******LIBRARY HEADER RECORD!!!!!!!", "a SAS file"),

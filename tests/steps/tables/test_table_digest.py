@@ -23,14 +23,14 @@ from comity.steps.tables.formats import UnwritableError
 PAGE = Path(__file__).parents[3] / "docs" / "spec" / "table.md"
 
 
-def digest(table: Any) -> str:
+def compute_digest(table: Any) -> str:
     return compute_table_digest(table).digest
 
 
 # The golden vector
 
 
-def whole() -> Any:
+def build_all_types_table() -> Any:
     """A table with a column of every type of the page, with missing values, and with those that are easily lost."""
     utc = dt.UTC
     moment = dt.datetime.fromisoformat("2024-02-29T12:30:15.250")
@@ -47,7 +47,7 @@ def whole() -> Any:
         "date": (pa.date32(), [moment.date(), None, dt.date(1969, 12, 31)]),
         "time": (pa.time64("us"), [moment.time(), None, dt.time()]),
         "s": (pa.timestamp("s"), [moment.replace(microsecond=0), None, before]),
-        **{each: (pa.timestamp(each), [moment, None, before]) for each in ("ms", "us", "ns")},
+        **{unit: (pa.timestamp(unit), [moment, None, before]) for unit in ("ms", "us", "ns")},
         "instant": (
             pa.timestamp("us", "UTC"),
             [moment.replace(tzinfo=utc), None, dt.datetime(1970, 1, 1, tzinfo=utc)],
@@ -59,8 +59,8 @@ def whole() -> Any:
 
 
 def test_digest_matches_golden_vector() -> None:
-    said = compute_table_digest(whole())
-    assert (said.size, said.digest) == (GOLDEN_SIZE, GOLDEN)
+    result = compute_table_digest(build_all_types_table())
+    assert (result.size, result.digest) == (GOLDEN_SIZE, GOLDEN)
 
 
 GOLDEN_SIZE = 727
@@ -72,12 +72,12 @@ def test_digest_matches_spec_example() -> None:
     lines = re.findall(r"^    ((?:[0-9a-f]{2} ?)+)$", text, re.MULTILINE)
     table = pa.table({"n": pa.array([1, None, -2], pa.int16()), "s": pa.array(["a", None, "é"])})
     assert [bytes(part).hex(" ") for part in iter_canonical_bytes(table)] == lines
-    said = compute_table_digest(table)
-    assert f"SHA-256   {said.digest}\n" in text
-    assert f"has {said.size} bytes" in text
+    result = compute_table_digest(table)
+    assert f"SHA-256   {result.digest}\n" in text
+    assert f"has {result.size} bytes" in text
 
 
-def written_by_the_page(table: Any) -> bytes:
+def encode_as_specified(table: Any) -> bytes:
     """The form by what the page says, cell by cell, without Arrow's buffers."""
     import msgpack
 
@@ -87,10 +87,10 @@ def written_by_the_page(table: Any) -> bytes:
         cells = [
             cell.value if cell.is_valid and hasattr(cell, "value") else cell.as_py() for cell in table[name]
         ]
-        out.append(bits([cell is not None for cell in cells]))
+        out.append(pack_bits([cell is not None for cell in cells]))
         kind = PAGE_TYPES[name]
         if kind == "bool":
-            out.append(bits([bool(cell) for cell in cells]))
+            out.append(pack_bits([bool(cell) for cell in cells]))
         elif kind in ("text", "bytes"):
             values = [cell.encode() if isinstance(cell, str) else cell or b"" for cell in cells]
             out += [struct.pack("<q", sum(map(len, values[: row + 1]))) for row in range(len(values))]
@@ -106,7 +106,7 @@ def written_by_the_page(table: Any) -> bytes:
     return b"".join(out)
 
 
-def bits(values: list[bool]) -> bytes:
+def pack_bits(values: list[bool]) -> bytes:
     number = sum(1 << row for row, value in enumerate(values) if value)
     return number.to_bytes(-(-len(values) // 8), "little")
 
@@ -127,7 +127,9 @@ PAGE_TYPES = {
 
 
 def test_encoding_matches_independent_implementation_of_spec() -> None:
-    assert b"".join(bytes(part) for part in iter_canonical_bytes(whole())) == written_by_the_page(whole())
+    assert b"".join(
+        bytes(part) for part in iter_canonical_bytes(build_all_types_table())
+    ) == encode_as_specified(build_all_types_table())
 
 
 # Laws
@@ -164,13 +166,13 @@ def columns(draw: st.DrawFn, rows_min: int = 0) -> dict[str, Any]:
 
 @given(columns(), st.lists(st.integers(0, 20), max_size=4))
 @pytest.mark.slow
-def test_digest_ignores_chunking_and_slicing(made: dict[str, Any], cuts: list[int]) -> None:
-    table = pa.table(made)
+def test_digest_ignores_chunking_and_slicing(table_columns: dict[str, Any], cuts: list[int]) -> None:
+    table = pa.table(table_columns)
     ends = sorted({0, *(cut for cut in cuts if cut < len(table)), len(table)})
     pieces = [table.slice(start, end - start) for start, end in pairwise(ends)]
-    padded = pa.concat_tables([*pieces[:1], *pieces, *pieces[-1:]]) if pieces else table
-    chunked = padded.slice(len(pieces[0]), len(table)) if pieces else table
-    assert digest(chunked) == digest(table)
+    padded_table = pa.concat_tables([*pieces[:1], *pieces, *pieces[-1:]]) if pieces else table
+    chunked_table = padded_table.slice(len(pieces[0]), len(table)) if pieces else table
+    assert compute_digest(chunked_table) == compute_digest(table)
 
 
 @pytest.mark.parametrize("cells", [
@@ -179,77 +181,85 @@ def test_digest_ignores_chunking_and_slicing(made: dict[str, Any], cuts: list[in
 ])  # fmt: skip
 def test_digest_ignores_buffer_contents_under_nulls(cells: Any) -> None:
     mask = pa.array([True, False, True]).buffers()[1]
-    hidden = pa.Array.from_buffers(cells.type, len(cells), [mask, *cells.buffers()[1:]])
-    assert hidden.null_count == 1
-    honest = pa.array([cells[0], None, cells[2]], cells.type)
+    masked_array = pa.Array.from_buffers(cells.type, len(cells), [mask, *cells.buffers()[1:]])
+    assert masked_array.null_count == 1
+    plain_array = pa.array([cells[0], None, cells[2]], cells.type)
     assert (
-        digest(pa.table({"a": hidden})) == digest(pa.table({"a": honest})) != digest(pa.table({"a": cells}))
+        compute_digest(pa.table({"a": masked_array}))
+        == compute_digest(pa.table({"a": plain_array}))
+        != compute_digest(pa.table({"a": cells}))
     )
 
 
 @pytest.mark.slow
 @given(columns(rows_min=1), st.data())
-def test_changing_cell_changes_digest(made: dict[str, Any], data: st.DataObject) -> None:
-    table = pa.table(made)
-    name = data.draw(st.sampled_from(sorted(made)))
+def test_changing_cell_changes_digest(table_columns: dict[str, Any], data: st.DataObject) -> None:
+    table = pa.table(table_columns)
+    name = data.draw(st.sampled_from(sorted(table_columns)))
     row = data.draw(st.integers(0, table.num_rows - 1))
-    cells = made[name].to_pylist()
+    cells = table_columns[name].to_pylist()
     value = data.draw(st.none() | CELLS[name][1])
-    if same(cells[row], value, single=name == "float"):
+    if is_same_cell(cells[row], value, is_single_precision=name == "float"):
         return
-    changed = pa.array([*cells[:row], value, *cells[row + 1 :]], made[name].type, from_pandas=False)
-    assert digest(pa.table({**made, name: changed})) != digest(table)
+    changed = pa.array([*cells[:row], value, *cells[row + 1 :]], table_columns[name].type, from_pandas=False)
+    assert compute_digest(pa.table({**table_columns, name: changed})) != compute_digest(table)
 
 
-def same(one: Any, other: Any, *, single: bool) -> bool:
+def is_same_cell(first: Any, second: Any, *, is_single_precision: bool) -> bool:
     """Whether two cells hold the same, with the sign of zero, and all that is not a number as one."""
-    if isinstance(one, float) and isinstance(other, float):
-        if math.isnan(one) or math.isnan(other):
-            return math.isnan(one) and math.isnan(other)
-        form = "<f" if single else "<d"
-        return struct.pack(form, one) == struct.pack(form, other)
-    return bool(one == other) and (one is None) == (other is None)
+    if isinstance(first, float) and isinstance(second, float):
+        if math.isnan(first) or math.isnan(second):
+            return math.isnan(first) and math.isnan(second)
+        struct_format = "<f" if is_single_precision else "<d"
+        return struct.pack(struct_format, first) == struct.pack(struct_format, second)
+    return bool(first == second) and (first is None) == (second is None)
 
 
 @pytest.mark.slow
 @given(columns(rows_min=2))
-def test_digest_depends_on_column_and_row_order(made: dict[str, Any]) -> None:
-    table = pa.table(made)
-    turned = pa.table(dict(reversed(made.items())))
-    assert (digest(turned) == digest(table)) == (len(made) == 1)
-    reverse = table.take(list(reversed(range(len(table)))))
-    palindrome = list(iter_canonical_bytes(reverse)) == list(iter_canonical_bytes(table))
+def test_digest_depends_on_column_and_row_order(table_columns: dict[str, Any]) -> None:
+    table = pa.table(table_columns)
+    reordered_table = pa.table(dict(reversed(table_columns.items())))
+    assert (compute_digest(reordered_table) == compute_digest(table)) == (len(table_columns) == 1)
+    reversed_table = table.take(list(reversed(range(len(table)))))
+    is_palindrome = list(iter_canonical_bytes(reversed_table)) == list(iter_canonical_bytes(table))
     cells = [column.to_pylist() for column in table.columns]
-    really = all(
-        same(one, other, single=False)
-        for each in cells
-        for one, other in zip(each, reversed(each), strict=True)
+    cells_match = all(
+        is_same_cell(first, second, is_single_precision=False)
+        for column_cells in cells
+        for first, second in zip(column_cells, reversed(column_cells), strict=True)
     )
-    assert palindrome == really
-    assert (digest(reverse) == digest(table)) == really
+    assert is_palindrome == cells_match
+    assert (compute_digest(reversed_table) == compute_digest(table)) == cells_match
 
 
 @pytest.mark.slow
 @given(columns())
-def test_renaming_columns_or_adding_row_changes_digest(made: dict[str, Any]) -> None:
-    table = pa.table(made)
-    assert digest(table.rename_columns([f"{name}_" for name in table.column_names])) != digest(table)
-    longer = pa.concat_tables([table, pa.table({name: pa.nulls(1, c.type) for name, c in made.items()})])
-    assert digest(longer) != digest(table)
+def test_renaming_columns_or_adding_row_changes_digest(table_columns: dict[str, Any]) -> None:
+    table = pa.table(table_columns)
+    assert compute_digest(
+        table.rename_columns([f"{name}_" for name in table.column_names])
+    ) != compute_digest(table)
+    longer_table = pa.concat_tables(
+        [table, pa.table({name: pa.nulls(1, c.type) for name, c in table_columns.items()})]
+    )
+    assert compute_digest(longer_table) != compute_digest(table)
 
 
-@pytest.mark.parametrize(("one", "other"), [
+@pytest.mark.parametrize(("first", "second"), [
     (pa.int32(), pa.int64()), (pa.int32(), pa.uint32()), (pa.float32(), pa.float64()),
     (pa.string(), pa.binary()), (pa.timestamp("us"), pa.timestamp("us", "UTC")),
     (pa.timestamp("s"), pa.timestamp("ms")),
     (pa.decimal128(9, 2), pa.decimal128(9, 3)), (pa.decimal128(9, 2), pa.decimal128(10, 2)),
     (pa.date32(), pa.int32()), (pa.time64("us"), pa.int64()),
 ])  # fmt: skip
-def test_changing_column_type_changes_digest(one: Any, other: Any) -> None:
-    assert digest(pa.table({"a": pa.nulls(3, one)})) != digest(pa.table({"a": pa.nulls(3, other)}))
+def test_changing_column_type_changes_digest(first: Any, second: Any) -> None:
+    assert compute_digest(pa.table({"a": pa.nulls(3, first)})) != compute_digest(
+        pa.table({"a": pa.nulls(3, second)})
+    )
 
 
-def texts(cast: Callable[[Any], Any]) -> Any:
+def build_string_table(cast: Callable[[Any], Any]) -> Any:
     return pa.table({"a": cast(pa.array(["x", None, "y", "x"]))})
 
 
@@ -257,13 +267,13 @@ def texts(cast: Callable[[Any], Any]) -> Any:
     lambda a: a.cast(pa.large_string()), lambda a: a.dictionary_encode(), lambda a: a.cast(pa.string_view()),
 ])  # fmt: skip
 def test_digest_ignores_arrow_string_representation(cast: Callable[[Any], Any]) -> None:
-    assert digest(texts(cast)) == digest(texts(lambda a: a))
+    assert compute_digest(build_string_table(cast)) == compute_digest(build_string_table(lambda a: a))
 
 
 def test_digest_ignores_display_time_zone() -> None:
     times = pa.array([0, None, 1_700_000_000_000_000], pa.timestamp("us", "UTC"))
-    there = times.cast(pa.timestamp("us", "Europe/Zurich"))
-    assert digest(pa.table({"a": there})) == digest(pa.table({"a": times}))
+    zurich_times = times.cast(pa.timestamp("us", "Europe/Zurich"))
+    assert compute_digest(pa.table({"a": zurich_times})) == compute_digest(pa.table({"a": times}))
 
 
 @pytest.mark.parametrize("column", [

@@ -18,14 +18,14 @@ QUERIES = {
 }
 
 
-def draw_approval_episode(generator, length=30):
+def draw_approval_episode(rng, length=30):
     """Return random operations on the requests in `QUERIES`, followed by a check of the records."""
     operations = []
     for _ in range(length):
-        name = generator.choice(list(QUERIES))
+        name = rng.choice(list(QUERIES))
         choices = [("ask", name), ("ask", name), ("wait_for", name), ("copy_to_draft",), ("read_draft",)]
-        choices += [("respond", name, how) for how in ("approve", "decline", "withdraw")]
-        operations.append(generator.choice(choices))
+        choices += [("respond", name, action) for action in ("approve", "decline", "withdraw")]
+        operations.append(rng.choice(choices))
     return [*operations, ("check_requests",)]
 
 
@@ -72,11 +72,12 @@ class ApprovalOperations(Operations):
                 name, self.at.agent.call("wait", request=self.queries[name].request, seconds=2)
             )
 
-    def respond(self, name, how):
+    def respond(self, name, action):
         """Approve or decline a statement's latest intent, even if it no longer waits, or withdraw the response."""
         query = self.queries.get(name)
         if query is None or (
-            bool(query.response) != (how == "withdraw") and (query.response, how) != ("decline", "approve")
+            bool(query.response) != (action == "withdraw")
+            and (query.response, action) != ("decline", "approve")
         ):
             return
         options = {
@@ -84,14 +85,14 @@ class ApprovalOperations(Operations):
             "decline": ("--yes", "--decline", "no"),
             "withdraw": ("--withdraw",),
         }
-        result = self.at.comity("approve", query.intent, *self.approver, *options[how], status=None)
-        query.response = "" if how == "withdraw" else how
+        result = self.at.comity("approve", query.intent, *self.approver, *options[action], status=None)
+        query.response = "" if action == "withdraw" else action
         declined = self.declined.setdefault(name, set())
         declined.discard(query.intent)
         self.approved.pop(query.intent, None)
-        if how == "decline":
+        if action == "decline":
             declined.add(query.intent)
-        elif how == "approve" and not result.status:
+        elif action == "approve" and not result.status:
             self.approved[query.intent] = name
 
     def copy_to_draft(self):

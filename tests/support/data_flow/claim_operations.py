@@ -31,18 +31,18 @@ class ClaimOperations(TableOperations):
                     self._check_overview(name, record, overview)
         self.done["compare claims"] += 1
 
-    def _check_why(self, name, record, why, place):
-        self.oracle.check_no_leaks(why, ALL_MARKERS, place)
+    def _check_why(self, name, record, why, location):
+        self.oracle.check_no_leaks(why, ALL_MARKERS, location)
         has_warning = why["observed"] or _has_warning(why)
         if self.records.has_reason_to_doubt(STORED_TABLES[name], record):
-            self.oracle.expect(has_warning, "a doubtful record is shown without a warning", place, name)
+            self.oracle.expect(has_warning, "a doubtful record is shown without a warning", location, name)
             self.done["doubtful record shown"] += 1
         elif self._is_readable(name) and not self.was_restored:
-            self.oracle.expect(not has_warning, "an accurate record is shown with a warning", place, name)
+            self.oracle.expect(not has_warning, "an accurate record is shown with a warning", location, name)
         for version in (version for intent in why["intents"] for version in intent["written"]):
             if version["actuation"] == record.id:
                 stored = list_filled_columns(record.rows) & set(version["columns_withheld"])
-                self.oracle.expect(not stored, "a stored column is called withheld", place, version)
+                self.oracle.expect(not stored, "a stored column is called withheld", location, version)
 
     def _check_overview(self, name, record, overview):
         """Check that the overview doesn't list a stored column as withheld, if the node may know that it is stored."""
@@ -68,14 +68,16 @@ class ClaimOperations(TableOperations):
         """Also check that a report doesn't claim that the rules were enforced if an export has been in audit mode."""
         super().report()
         known = self.records.known["clinic"]
-        audited = [
+        audited_assets = [
             *known.in_audit_mode,
-            *(self.records.records[each].shown["asset"] for each in known.audited),
+            *(self.records.records[record_id].shown["asset"] for record_id in known.audited),
         ]
         # The directory contains the last coalition's report, and the study's policy covers only the exports.
-        if any("out/" in asset or len(self.at.coalitions) == 1 for asset in audited):
+        if any("out/" in asset or len(self.at.coalitions) == 1 for asset in audited_assets):
             result = run_comity("verify", self.place / "report", "--json", status=None).json
-            self.oracle.expect(not result["enforced"], "a report hides audit mode", "a report", audited)
+            self.oracle.expect(
+                not result["enforced"], "a report hides audit mode", "a report", audited_assets
+            )
             self.done["report after audit mode"] += 1
 
 

@@ -67,7 +67,7 @@ DBT = {
     "dbt_project.yml": "name: study\nprofile: study\nflags: {send_anonymous_usage_stats: false}\n"
     "seeds: {study: {+column_types: {code: varchar}}}\nmodels: {study: {+schema: out, +materialized: table}}\n",
     "seeds/seed.csv": "pid,email,note,code\n"
-    + "".join(",".join(build_person_row(each).values()) + "\n" for each in PEOPLE),
+    + "".join(",".join(build_person_row(person).values()) + "\n" for person in PEOPLE),
     "models/dbt_union.sql": "with nobody as (select 'x' as pid, 'x' as note, 'x' as code, 'x' as contact where false),"
     " everybody as (select pid, note, code, email from {{ ref('seed') }})"
     " select * from nobody union all select * from everybody",
@@ -91,8 +91,8 @@ class Deployment:
     agent_assets = ("out/made", "guess")
     node_variables: ClassVar = {}
 
-    def __init__(self, place, coalitions):
-        self.place = place
+    def __init__(self, directory, coalitions):
+        self.place = directory
         self.coalitions = (OWN, STUDY)[:coalitions]
         self.members = ("clinic", "institute")[:coalitions]
         self.nodes = {}
@@ -103,12 +103,12 @@ class Deployment:
         self._stack = ExitStack()
         self.witness = self._workload = None
 
-    def comity(self, *words, member="clinic", status=0):
-        return run_comity(*words, "--home", self.place / member, status=status)
+    def comity(self, *arguments, member="clinic", status=0):
+        return run_comity(*arguments, "--home", self.place / member, status=status)
 
-    def run_json_command(self, *words, member="clinic"):
+    def run_json_command(self, *arguments, member="clinic"):
         """Run a `comity` command with `--json`, and return its parsed output, or `None` if the command fails."""
-        result = self.comity(*words, "--json", member=member, status=None)
+        result = self.comity(*arguments, "--json", member=member, status=None)
         return None if result.status else result.json
 
     # Creating coalitions and changing rules
@@ -138,8 +138,8 @@ class Deployment:
             site = self._write_policy_files(coalition, rules if coalition == OWN else Rules())
             cards = [
                 word
-                for each in self._list_members(coalition)
-                for word in ("--card", self.place / each / "card.toml")
+                for member in self._list_members(coalition)
+                for word in ("--card", self.place / member / "card.toml")
             ]
             files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
             self.comity("coalition", "new", "--name", coalition, *cards, *files, "--out", site / "epoch.toml")
@@ -191,7 +191,7 @@ class Deployment:
 
     def _write_policy_files(self, coalition, rules):
         number = next(self.numbers)
-        write_policy(self.place / f"site-{number}", rules, own=coalition == OWN, number=number)
+        write_policy(self.place / f"site-{number}", rules, is_own=coalition == OWN, number=number)
         return self.place / f"site-{number}"
 
     def _sign_and_join(self, coalition, file):
@@ -246,14 +246,14 @@ class Deployment:
         Yields a list to which the caller can add other processes to kill at the same time. The commit count comes from
         the header of each SQLite `-shm` file.
         """
-        ended = threading.Event()
+        finished_event = threading.Event()
         victims = []
 
         def count_commits():
             return sum(int.from_bytes(_read_shm_header(path)[8:], sys.byteorder) for path in stores)
 
         def kill():
-            while count_commits() < until and not ended.wait(0.0002):
+            while count_commits() < until and not finished_event.wait(0.0002):
                 pass
             for process in (self.nodes["clinic"], *victims):
                 process.kill()
@@ -267,7 +267,7 @@ class Deployment:
         try:
             yield victims
         finally:
-            ended.set()
+            finished_event.set()
             killer.join()
         self.start()
 
@@ -382,18 +382,18 @@ def capture_step_log():
 
 def run_assets(definitions, assets, partition=None, instance=None, tags=None):
     """Materialize `assets` in one run, in a temporary Dagster instance unless `instance` is set."""
-    with instance or dg.DagsterInstance.ephemeral() as running:
+    with instance or dg.DagsterInstance.ephemeral() as active_instance:
         result = dg.materialize(
             list(definitions.assets),
-            selection=dg.AssetSelection.assets(*(each.split("/") for each in assets)),
+            selection=dg.AssetSelection.assets(*(asset.split("/") for asset in assets)),
             partition_key=partition,
             resources=dict(definitions.resources),
-            instance=running,
+            instance=active_instance,
             tags=tags,
             raise_on_error=False,
             run_config={"loggers": {"console": {"config": {"log_level": "CRITICAL"}}}},
         )
-        entries = running.all_logs(result.run_id)
+        entries = active_instance.all_logs(result.run_id)
     warnings = tuple(entry.user_message for entry in entries if entry.level == logging.WARNING)
     return RunResult(result.success, "\n".join(map(dg.serialize_value, entries)), warnings)
 

@@ -15,7 +15,7 @@ _SLOW_SOURCE = "dbt_union"
 """Only random episodes export this source, because starting dbt takes several seconds."""
 
 
-def _export_each(sources, *, has_lists=False):
+def _export_all_sources(sources, *, has_lists=False):
     """Export each source once, and take turns through the destination formats and the people who have withdrawn."""
     operations = []
     for number, name in enumerate(sources):
@@ -25,18 +25,18 @@ def _export_each(sources, *, has_lists=False):
     return operations
 
 
-_ALONE = [
+_SINGLE_MEMBER_EPISODES = [
     ("export", "unrecorded csv", ExportRun()),
     ("change_rules", STRICT),
-    *_export_each(UNRECORDED, has_lists=True),
+    *_export_all_sources(UNRECORDED, has_lists=True),
     *(("export", f"unrecorded {kind}", ExportRun("parquet")) for kind in KINDS),
-    *_export_each(["people", *RECORDED]),
+    *_export_all_sources(["people", *RECORDED]),
     *(("export_edited", kind) for kind in KINDS),
     *(("export_in_audit_mode", asset) for asset in (ASSET, LIST)),
     ("change_rules", Rules(closed="hasty")),
-    *_export_each(["people", "unrecorded csv"]),
+    *_export_all_sources(["people", "unrecorded csv"]),
     ("change_rules", Rules(closed="careful")),
-    *_export_each(name for name in FROM_OTHER_RUNNERS if name != _SLOW_SOURCE),
+    *_export_all_sources(name for name in FROM_OTHER_RUNNERS if name != _SLOW_SOURCE),
     ("check_export_locations",),
     ("report",),
     ("change_rules", replace(STRICT, lines=False)),
@@ -52,11 +52,11 @@ _ALONE = [
 _WITH_PARTNER = [
     ("change_rules", Rules(closed="careful", listed=True)),
     ("change_rules", Rules(pseudonym="name"), STUDY),
-    *_export_each(["unrecorded csv", "recorded duckdb", "unrecorded postgresql"], has_lists=True),
+    *_export_all_sources(["unrecorded csv", "recorded duckdb", "unrecorded postgresql"], has_lists=True),
     ("check_export_locations",),
     ("report",),
 ]
-EXPORT_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
+EXPORT_EPISODES = {1: _SINGLE_MEMBER_EPISODES, 2: _WITH_PARTNER}
 """The operations for a deployment with each number of coalitions."""
 EXPORT_EXERCISES = {
     1: [
@@ -73,35 +73,35 @@ EXPORT_EXERCISES = {
 """The counts in `Operations.done` that must grow, or the episode has tested less than it claims."""
 
 
-def draw_export_episode(random, members):
+def draw_export_episode(rng, members):
     """Draw rules, and exports between which the rules, the list, or the node may change."""
     del members
 
     def draw_rules():
         return Rules(
-            email=random.choice(["", "rule"]),
-            pseudonym=random.choice(["", "name"]),
-            listed=random.random() < 0.6,
-            wildcard=random.random() < 0.5,
-            lines=random.random() < 0.7,
-            closed=random.choices(["careful", "", "hasty"], (8, 1, 1))[0],
+            email=rng.choice(["", "rule"]),
+            pseudonym=rng.choice(["", "name"]),
+            listed=rng.random() < 0.6,
+            wildcard=rng.random() < 0.5,
+            lines=rng.random() < 0.7,
+            closed=rng.choices(["careful", "", "hasty"], (8, 1, 1))[0],
         )
 
     def draw_export():
-        kill_after = random.randint(1, 12) if random.random() < 0.15 else 0
+        kill_after = rng.randint(1, 12) if rng.random() < 0.15 else 0
         # After a kill, the test couldn't tell whether the list was imported.
-        has_list = not kill_after and random.random() < 0.4
-        listed = frozenset(random.sample(PEOPLE, random.randrange(4))) if has_list else None
-        run = ExportRun(random.choice(SUFFIXES), listed, random.random() < 0.3, kill_after)
-        return ("export", random.choice(SOURCES), run)
+        has_list = not kill_after and rng.random() < 0.4
+        listed = frozenset(rng.sample(PEOPLE, rng.randrange(4))) if has_list else None
+        run = ExportRun(rng.choice(SUFFIXES), listed, rng.random() < 0.3, kill_after)
+        return ("export", rng.choice(SOURCES), run)
 
     episode = [("change_rules", draw_rules()), draw_export()]
-    for _ in range(random.randint(1, 3)):
+    for _ in range(rng.randint(1, 3)):
         changes = (
             [("change_rules", draw_rules())],
-            [("export_edited", random.choice(KINDS))],
-            [("export_in_audit_mode", random.choice([ASSET, LIST]))],
+            [("export_edited", rng.choice(KINDS))],
+            [("export_in_audit_mode", rng.choice([ASSET, LIST]))],
             [("back_up",), draw_export(), ("restore",), draw_export(), ("settle",)],
         )
-        episode += [*random.choices(changes, (5, 2, 1, 1))[0], draw_export()]
+        episode += [*rng.choices(changes, (5, 2, 1, 1))[0], draw_export()]
     return [*episode, ("check_export_locations",)]

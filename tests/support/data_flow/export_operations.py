@@ -55,11 +55,11 @@ class ExportRun:
 class ExportOperations(ListOperations):
     """Adds the operations that send a file to a vendor with `comity export`."""
 
-    def __init__(self, place, coalitions, findings, done):
-        super().__init__(place, coalitions, findings, done)
-        self.sources = ExportSources(place)
-        self.outbox = place / DESTINATION_MARKER
-        self.temporary = place / "temporary"
+    def __init__(self, directory, coalitions, findings, counts):
+        super().__init__(directory, coalitions, findings, counts)
+        self.sources = ExportSources(directory)
+        self.outbox = directory / DESTINATION_MARKER
+        self.temporary = directory / "temporary"
         self.outbox.mkdir()
         self.temporary.mkdir()
         self.last_delivery = ""
@@ -79,20 +79,20 @@ class ExportOperations(ListOperations):
 
     def export_in_audit_mode(self, asset):
         """Export while the export or its list is in audit mode. Afterward, the earlier command must work again."""
-        usual = ExportRun(listed=self.oracle.withdrawn if asset == LIST else None)
-        self.export("unrecorded csv", usual)
+        default_run = ExportRun(listed=self.oracle.withdrawn if asset == LIST else None)
+        self.export("unrecorded csv", default_run)
         if self.at.comity("audit-mode", "start", asset, status=None).status:
             return
         listed = frozenset(PEOPLE) - self.oracle.withdrawn if asset == LIST else None
         self.export("unrecorded csv", ExportRun(listed=listed, refusal="audit mode"))
         self.at.comity("audit-mode", "end", asset)
-        self.export("unrecorded csv", usual)
+        self.export("unrecorded csv", default_run)
         if asset == LIST:
             self.replace_list(self.oracle.withdrawn, 0)
 
     def _prepare_source(self, name):
-        self.given["batch"] += 1
-        rows = [row | {"batch": str(self.given["batch"])} for row in self.given["people"]]
+        self.test_inputs["batch"] += 1
+        rows = [row | {"batch": str(self.test_inputs["batch"])} for row in self.test_inputs["people"]]
         kind = name.rpartition(" ")[2]
         if name in UNRECORDED:
             return PreparedSource(self.sources.write(kind, "unrecorded", rows), rows)
@@ -155,8 +155,8 @@ class ExportOperations(ListOperations):
         if numbers is None:
             return []
         kind = name.rpartition(" ")[2] if " " in name else "csv"
-        nobody = {"pid": "Other", "email": "other@example.org", "note": "other", "code": "0"}
-        options = self.sources.write(kind, "list", [nobody, *map(build_person_row, sorted(numbers))])
+        unrelated_row = {"pid": "Other", "email": "other@example.org", "note": "other", "code": "0"}
+        options = self.sources.write(kind, "list", [unrelated_row, *map(build_person_row, sorted(numbers))])
         return ["--list", f"{LIST}={options[-1]}", "--id-column", "pid"]
 
     def _run_export(self, arguments, kill_after):
@@ -181,7 +181,7 @@ class ExportOperations(ListOperations):
 
     def _check_staged_files(self, staged, run):
         """Check the temporary files. An imported list may have its IDs there, but no other column."""
-        text = str([each for each in staged if each not in self._abandoned])
+        text = str([entry for entry in staged if entry not in self._abandoned])
         for number in run.listed or ():
             text = text.replace(build_person_row(number)["pid"], "")
         self.oracle.check_no_leaks(text, self.oracle.outgoing, "the temporary directory")
@@ -210,14 +210,14 @@ class ExportOperations(ListOperations):
 
     def _check_delivered_file(self, name, source, destination, run):
         """Check that the destination has a complete and recorded file, even if the command was killed."""
-        place = f"an export of {name}"
+        location = f"an export of {name}"
         file = destination
         if run.suffix.endswith(".gz"):
             file = self.place / "decompressed.csv"
             file.write_bytes(gzip.decompress(destination.read_bytes()))
         rows = read_rows(file)
-        self.oracle.check_rows_preserved(rows, source.rows, self.oracle.outgoing, place)
-        self.oracle.check_pseudonyms_stable(rows, place)
+        self.oracle.check_rows_preserved(rows, source.rows, self.oracle.outgoing, location)
+        self.oracle.check_pseudonyms_stable(rows, location)
         self._check_version_records("sent", rows, rows, file)
         self.done[f"export to {run.suffix}"] += 1
 
@@ -227,8 +227,8 @@ class ExportOperations(ListOperations):
             "source_asset": source.asset,
             "sha256": hashlib.sha256(destination.read_bytes()).hexdigest(),
         }
-        found = {key: report[key].removeprefix(f"{OWN}/") for key in expected}
-        self.oracle.expect(found == expected, "an export's report is untrue", name, report)
+        actual = {key: report[key].removeprefix(f"{OWN}/") for key in expected}
+        self.oracle.expect(actual == expected, "an export's report is untrue", name, report)
         self.oracle.expect(not any(self.temporary.iterdir()), "a temporary file is left", "a later export")
         self.last_delivery = report["delivery"]
 
@@ -244,30 +244,30 @@ class ExportOperations(ListOperations):
 
     def check_export_locations(self):
         """Check that the clinic sees the export's destination, and that no partner or witness learns any location."""
-        at = self.at
+        deployment = self.at
         if self.last_delivery and not self.was_restored:
-            why = at.comity("why", ASSET, "--coalition", OWN)
+            why = deployment.comity("why", ASSET, "--coalition", OWN)
             self.oracle.check_no_leaks(why, ALL_MARKERS, "why of an export")
             self.done["destination shown"] += DESTINATION_MARKER in why.output
-        texts = {"a witness": str(at.witness.asked)}
-        if STUDY in at.coalitions and (latest := self._show_lineage("clinic")):
+        texts = {"a witness": str(deployment.witness.asked)}
+        if STUDY in deployment.coalitions and (latest := self._show_lineage("clinic")):
             wait_until_truthy(
                 lambda: (self._show_lineage("institute") or {}).get("target") == latest["target"]
             )
             folder = self.place / "partner-report"
             shutil.rmtree(folder, ignore_errors=True)
             results = [
-                at.comity(*words, member="institute", status=None)
-                for words in (("why", f"{OWN}/{ASSET}", "--json"), ("audit", "--out", folder))
+                deployment.comity(*arguments, member="institute", status=None)
+                for arguments in (("why", f"{OWN}/{ASSET}", "--json"), ("audit", "--out", folder))
             ]
             texts["a partner's report"] = str([results, read_folder_text(folder)])
             texts["a partner's log"] = (self.place / "institute.log").read_text()
             self.oracle.check_no_leaks(texts, ALL_MARKERS, "a partner's view of an export")
             self.done["partner sees an export"] += ASSET in texts["a partner's report"]
         for marker in (SOURCE_MARKER, DESTINATION_MARKER):
-            found = [place for place, text in texts.items() if marker in text]
-            found += find_paths_containing(self.place / "institute", marker)
-            self.oracle.expect(not found, "a location is let out", "a partner", found)
+            leak_locations = [location for location, text in texts.items() if marker in text]
+            leak_locations += find_paths_containing(self.place / "institute", marker)
+            self.oracle.expect(not leak_locations, "a location is let out", "a partner", leak_locations)
 
     def _show_lineage(self, member):
         return self.at.run_json_command(
@@ -279,7 +279,7 @@ class ExportOperations(ListOperations):
         for change in ({"seals_sources": True}, {"sealed": True}):
             self.change_rules(replace(self.oracle.own, **change))
             self.back_up()
-            run = self.at.materialize("people", given=self.given)
+            run = self.at.materialize("people", given=self.test_inputs)
             self.oracle.expect(run.success, "plain work fails", "sealing people", run.said)
             is_readable = "zq@" in extract_file_text(self.place / "own/people.parquet")
             self.oracle.expect(not is_readable, "a sealed value is on a disk", "people")

@@ -53,9 +53,9 @@ class PreparedSource:
 class ExportSources:
     """Writes the tables that `comity export` reads. All of their locations contain `SOURCE_MARKER`."""
 
-    def __init__(self, place):
-        self.place = place
-        self.folder = place / SOURCE_MARKER
+    def __init__(self, directory):
+        self.place = directory
+        self.folder = directory / SOURCE_MARKER
         self.folder.mkdir()
 
     @cached_property
@@ -181,10 +181,10 @@ def watch_temporary_files(folder):
                     texts.append(extract_file_text(descriptor))
         unlink(*arguments, **options)
 
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setenv("TMPDIR", str(folder))
-        patched.setattr(tempfile, "tempdir", None)
-        patched.setattr(os, "unlink", read_and_unlink)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TMPDIR", str(folder))
+        patch.setattr(tempfile, "tempdir", None)
+        patch.setattr(os, "unlink", read_and_unlink)
         try:
             yield texts
         finally:

@@ -18,8 +18,8 @@ class ListOperations(TableOperations):
         used_lists: for each export, the entries of the list that it last used without a reason to warn.
     """
 
-    def __init__(self, place, coalitions, findings, done):
-        super().__init__(place, coalitions, findings, done)
+    def __init__(self, directory, coalitions, findings, counts):
+        super().__init__(directory, coalitions, findings, counts)
         self.used_lists = {}
 
     def replace_list(self, numbers, others):
@@ -32,20 +32,20 @@ class ListOperations(TableOperations):
             self._use_list(numbers, others)
             self.done["replace list"] += 1
 
-    def replace_list_unrecorded(self, numbers, how, export):
+    def replace_list_unrecorded(self, numbers, method, export):
         """Replace the list `in audit mode` or `ungoverned`, write an export, and finally rematerialize the list.
 
         After audit mode, the export must not be filtered with the list's previous version. Comity can't notice an
         ungoverned write, so that version applies until the list is adopted.
         """
-        given = self._build_list_input(numbers, 0)
-        if how == "ungoverned":
-            self.runner.materialize(LIST, given, is_governed=False)
+        test_inputs = self._build_list_input(numbers, 0)
+        if method == "ungoverned":
+            self.runner.materialize(LIST, test_inputs, is_governed=False)
             result = self.runner.run_command("adopt", [LIST])
             is_effective = bool(result.output and result.json["adopted"])
         else:
             is_effective = not self.at.comity("audit-mode", "start", LIST, status=None).status
-            self.runner.materialize(LIST, given)
+            self.runner.materialize(LIST, test_inputs)
             self.at.comity("audit-mode", "end", LIST, status=None)
         if is_effective:
             self._use_list(numbers, 0)
@@ -53,7 +53,7 @@ class ListOperations(TableOperations):
             self.is_calm = False
             self.write(export)
             self.is_calm = was_calm
-            self.done[f"replace list {how}"] += 1
+            self.done[f"replace list {method}"] += 1
         self.replace_list(numbers, 0)
 
     def confirm_list(self):
@@ -91,13 +91,13 @@ class ListOperations(TableOperations):
         self.used_lists.clear()
 
     def _get_entries(self):
-        return {entry.lower() for entry in self.given["withdrawn"]}
+        return {entry.lower() for entry in self.test_inputs["withdrawn"]}
 
     def _build_list_input(self, numbers, others):
         ids = [build_person_row(number)["pid"] for number in sorted(numbers)]
-        return self.given | {"withdrawn": ids + [f"Other{number}" for number in range(others)]}
+        return self.test_inputs | {"withdrawn": ids + [f"Other{number}" for number in range(others)]}
 
     def _use_list(self, numbers, others):
-        self.given["withdrawn"] = self._build_list_input(numbers, others)["withdrawn"]
+        self.test_inputs["withdrawn"] = self._build_list_input(numbers, others)["withdrawn"]
         self.oracle.withdrawn = frozenset(numbers)
         self.disruptions += 1

@@ -57,18 +57,22 @@ class Operations:
         made: for each coalition and asset, the IDs of the versions whose records were seen since the last restore.
     """
 
-    def __init__(self, place, coalitions, findings, done):
-        self.place = place
-        self.done = done
-        self.at = Deployment(place, coalitions)
+    def __init__(self, directory, coalitions, findings, counts):
+        self.place = directory
+        self.done = counts
+        self.at = Deployment(directory, coalitions)
         self.oracle = Oracle(findings, own=Rules(pseudonym="name"))
-        self.given = {"people": [build_person_row(each) for each in PEOPLE], "withdrawn": [], "batch": 0}
+        self.test_inputs = {
+            "people": [build_person_row(person) for person in PEOPLE],
+            "withdrawn": [],
+            "batch": 0,
+        }
         self.is_calm = True
         self.was_restored = False
         self.made = {}
         self.backup = None
         self.has_preview = False
-        self.copy = place / "copies/clinic.example/out/files.parquet"
+        self.copy = directory / "copies/clinic.example/out/files.parquet"
         self.last_copy = b""
         self.is_exchange_down = False
         self.approval = ""
@@ -81,7 +85,7 @@ class Operations:
         The first pseudonym is created before the backup, as the manual advises.
         """
         self.at.create_coalitions(self.oracle.own)
-        run = self.at.materialize("withdrawals", "people", given=self.given)
+        run = self.at.materialize("withdrawals", "people", given=self.test_inputs)
         assert run.success, run.said
         for name in SHARED_VARIANTS if STUDY in self.at.coalitions else ():
             self.at.comity("share", f"out/{name}", "--coalition", STUDY)
@@ -111,11 +115,11 @@ class Operations:
         """
         variant = ASSET_VARIANTS[name]
         oracle = self.oracle
-        place = f"out/{name}"
-        self.given["batch"] += 1
-        oracle.withdrawn_before[self.given["batch"]] = oracle.withdrawn
+        location = f"out/{name}"
+        self.test_inputs["batch"] += 1
+        oracle.withdrawn_before[self.test_inputs["batch"]] = oracle.withdrawn
         source = (
-            [build_person_row(each) for each in PEOPLE]
+            [build_person_row(person) for person in PEOPLE]
             if variant.by == "dbt"
             else read_stored_rows(self.place, variant.source)
         )
@@ -126,16 +130,16 @@ class Operations:
         self._check_new_shared_files()
         rows = read_stored_rows(self.place, name)
         rules = oracle.outgoing
-        new = [row for row in rows if str(row.get("batch")) == str(self.given["batch"])]
+        new = [row for row in rows if str(row.get("batch")) == str(self.test_inputs["batch"])]
         if variant.by == "dbt" and (run.success or rows != before):
             new = rows
-        if run.success or not variant.by_itself:
-            oracle.check_no_leaks(new, rules, place)
-        oracle.check_no_leaks(run.said, rules, f"the log and metadata of {place}")
-        oracle.expect(not find_stray_tables(self.place / variant.path), "a staging table is left", place)
+        if run.success or not variant.stores_directly:
+            oracle.check_no_leaks(new, rules, location)
+        oracle.check_no_leaks(run.said, rules, f"the log and metadata of {location}")
+        oracle.expect(not find_stray_tables(self.place / variant.path), "a staging table is left", location)
         if variant.appends:
             lost = Counter(row["note"] for row in before) - Counter(row["note"] for row in rows)
-            oracle.expect(not lost, "older rows are lost", place, lost)
+            oracle.expect(not lost, "older rows are lost", location, lost)
         if not run.success:
             may_fail = (
                 variant.may_refuse
@@ -146,18 +150,18 @@ class Operations:
                 or (name == "dbt_view" and (rules.pseudonym or rules.listed))
                 or (name == "dbt_json" and "could not be detected before the run" in run.said)
             )
-            oracle.expect(may_fail, "plain work fails", place, extract_failure_messages(run.said))
+            oracle.expect(may_fail, "plain work fails", location, extract_failure_messages(run.said))
             return
         self.done[f"make {name}"] += 1
         oracle.check_no_leaks(
-            read_current_delta_files(self.place / variant.path), rules, f"the current files of {place}"
+            read_current_delta_files(self.place / variant.path), rules, f"the current files of {location}"
         )
-        oracle.check_rows_preserved(new, source, rules, place)
-        oracle.check_pseudonyms_stable(new, place)
+        oracle.check_rows_preserved(new, source, rules, location)
+        oracle.check_pseudonyms_stable(new, location)
         is_file = variant.path.startswith(("own/", "export/"))
         self._check_version_records(name, rows, new, self.place / variant.path if is_file else None)
         if name == "files" and not kill_after and self._should_copy_arrive():
-            oracle.expect(read_rows(self.copy) == rows, "the copy differs", place, read_rows(self.copy))
+            oracle.expect(read_rows(self.copy) == rows, "the copy differs", location, read_rows(self.copy))
 
     uses_dbt_command = False
 
@@ -193,31 +197,35 @@ class Operations:
     def _run(self, name, victims):
         match ASSET_VARIANTS[name].by:
             case "exec":
-                return self.at.execute(self.given["batch"], victims)
+                return self.at.execute(self.test_inputs["batch"], victims)
             case "script":
                 source = (
                     "people"
                     if ASSET_VARIANTS[name].source == "people"
                     else f"out/{ASSET_VARIANTS[name].source}"
                 )
-                return self.at.run_script_step(name, source, self.given["batch"])
+                return self.at.run_script_step(name, source, self.test_inputs["batch"])
             case "dbt" if self.uses_dbt_command:
                 return self.at.run_dbt_command("dbt", "build", "--select", f"+{name}")
             case "dbt":
                 return self.at.materialize("seed", f"out/{name}")
         assets = (f"out/{name}", *{"twin": ["count"], "renamed_before": ["contacts"]}.get(name, ()))
-        return self.at.materialize(*assets, given=self.given, partition="north" if name == "parted" else None)
+        return self.at.materialize(
+            *assets, given=self.test_inputs, partition="north" if name == "parted" else None
+        )
 
     def _check_version_records(self, name, rows, new, file):
         """Check that each coalition has a record of an asset's new version, and that the record matches the data."""
         partition = ("--partition", "north") * (name == "parted")
         for coalition in self.at.coalitions:
-            shown = self.at.run_json_command(
+            lineage = self.at.run_json_command(
                 "lineage", "show", f"out/{name}", *partition, "--coalition", coalition
             )
-            if self.oracle.expect(shown, "a version has no record", f"out/{name} in {coalition}"):
-                self.oracle.check_record_matches_table(shown["actuations"][0], rows, new, file, f"out/{name}")
-                self.made.setdefault((coalition, name), []).append(shown["target"])
+            if self.oracle.expect(lineage, "a version has no record", f"out/{name} in {coalition}"):
+                self.oracle.check_record_matches_table(
+                    lineage["actuations"][0], rows, new, file, f"out/{name}"
+                )
+                self.made.setdefault((coalition, name), []).append(lineage["target"])
 
     def rename_export(self):
         """Write an export outside `out/`, as if a developer had moved it.
@@ -226,7 +234,7 @@ class Operations:
         unnoticed.
         """
         name = f"moved/table_{len(self.oracle.trail)}"
-        run = self.at.run_script_step(name, "people", self.given["batch"])
+        run = self.at.run_script_step(name, "people", self.test_inputs["batch"])
         if run.success and self.oracle.own.closed:
             is_reported = f"{name} is unclassified" in run.said
             self.oracle.expect(is_reported, "a renamed export is silent", name, run.said)
@@ -278,7 +286,7 @@ class Operations:
                 self.at.run_json_command("preview", "start", "pr-1", "--class", "data-steward")
             )
         before = read_stored_rows(self.place, "files")
-        run = self.at.materialize("out/files", given=self.given, preview="pr-1")
+        run = self.at.materialize("out/files", given=self.test_inputs, preview="pr-1")
         self.oracle.expect(
             read_stored_rows(self.place, "files") == before, "a preview changes production", "out/files"
         )
@@ -302,13 +310,13 @@ class Operations:
 
     # Shared assets
 
-    def _read_shared_files(self, but=frozenset()):
-        """Return the contents of each file that the clinic's node stores for sharing, except the paths in `but`.
+    def _read_shared_files(self, excluded_paths=frozenset()):
+        """Return the contents of each file that the clinic's node stores for sharing, except the paths in `excluded_paths`.
 
         Files that the node deletes in the meantime are skipped.
         """
         texts = {}
-        for path in set((self.place / "clinic/shared").glob("*/*/*")) - but:
+        for path in set((self.place / "clinic/shared").glob("*/*/*")) - excluded_paths:
             with suppress(FileNotFoundError):
                 texts[path] = (
                     str(path.read_bytes()) if path.suffix == ".part" else extract_searchable_text(path)
@@ -335,25 +343,25 @@ class Operations:
         If `is_current` is true, nothing has changed since the table was written, so the fetch must succeed.
         """
         rows = []
-        place = f"a fetch of out/{name}"
+        location = f"a fetch of out/{name}"
         run = self.at.call_script_function("fetch", name, rows, member="institute")
         if rows:
-            self.oracle.check_delivered_copy(rows, place)
-        self.oracle.check_no_leaks(run.said, Rules("rule", "name", listed=True), f"the log of {place}")
+            self.oracle.check_delivered_copy(rows, location)
+        self.oracle.check_no_leaks(run.said, Rules("rule", "name", listed=True), f"the log of {location}")
         if is_current:
-            self.oracle.expect(run.success, "plain work fails", place, extract_failure_messages(run.said))
+            self.oracle.expect(run.success, "plain work fails", location, extract_failure_messages(run.said))
             notes = [
                 Counter(row["note"] for row in table) for table in (rows, read_stored_rows(self.place, name))
             ]
-            self.oracle.expect(notes[0] == notes[1], "rows are lost or changed", place, rows)
+            self.oracle.expect(notes[0] == notes[1], "rows are lost or changed", location, rows)
         self.done["fetch"] += bool(rows)
         return rows
 
     # Copies in the exchange
 
     def _should_copy_arrive(self):
-        own = self.oracle.own
-        is_held = own.each_version or (own.approval and not self.oracle.is_approved)
+        own_rules = self.oracle.own
+        is_held = own_rules.each_version or (own_rules.approval and not self.oracle.is_approved)
         return STUDY in self.at.coalitions and self.is_calm and not self.is_exchange_down and not is_held
 
     def _check_new_copy(self):
@@ -386,7 +394,7 @@ class Operations:
         if reader == "script":
             self.at.run_script_step("counted", "out/files", 0)
         else:
-            self.at.materialize("files_counted", given=self.given)
+            self.at.materialize("files_counted", given=self.test_inputs)
         self.done["retry"] += 1
         if is_unchanged and self._should_copy_arrive():
             is_same = read_rows(self.copy) == read_stored_rows(self.place, "files")
@@ -438,7 +446,7 @@ class Operations:
             self.at.evaluate_sensors()
             oracle.expect(read_rows(copy) == before, "a version leaves unapproved", "out/files")
             batches = {row["batch"] for row in self.fetch("files")}
-            oracle.expect(self.given["batch"] not in batches, "a version leaves unapproved", "a fetch")
+            oracle.expect(self.test_inputs["batch"] not in batches, "a version leaves unapproved", "a fetch")
             if withdraws:
                 run = self.at.materialize("pooled", member="institute")
                 oracle.expect(
@@ -455,7 +463,7 @@ class Operations:
             oracle.expect(
                 read_rows(copy) == expected, "the copy differs", "an approved result", read_rows(copy)
             )
-        run = self.at.materialize("out/arrow", given=self.given)
+        run = self.at.materialize("out/arrow", given=self.test_inputs)
         oracle.expect("store_without_copies" in run.said, "a store without copies is written", "out/arrow")
         self.done["approve results"] += 1
 
@@ -464,25 +472,27 @@ class Operations:
 
         The marker passes through every kind of step, a kill, and a restore.
         """
-        at = self.at
+        deployment = self.at
         oracle = self.oracle
         marker = "sealedzq"
-        for coalition in at.coalitions:
+        for coalition in deployment.coalitions:
             rules = Rules(pseudonym="name", listed=True, sealed=True, lines=True, closed="careful")
             self.change_rules(rules, coalition)
-        at.comity("node", "backup", self.place / "institute.backup", member="institute")
+        deployment.comity("node", "backup", self.place / "institute.backup", member="institute")
         self.back_up()
-        people = [each | {"note": f"{marker}{each['note']}"} for each in self.given["people"]]
-        self.given |= {"people": people, "batch": 1_000}
+        people = [person | {"note": f"{marker}{person['note']}"} for person in self.test_inputs["people"]]
+        self.test_inputs |= {"people": people, "batch": 1_000}
         runs = [
-            at.materialize("withdrawals", "people", "out/files", "out/csv", "out/graph", given=self.given)
+            deployment.materialize(
+                "withdrawals", "people", "out/files", "out/csv", "out/graph", given=self.test_inputs
+            )
         ]
-        with at.kill_after_commits(6) as victims:
-            at.execute(1_000, victims)
+        with deployment.kill_after_commits(6) as victims:
+            deployment.execute(1_000, victims)
         runs += [
-            at.run_script_step("script", "people", 1_000),
-            at.execute(1_000),
-            at.materialize("pooled", member="institute"),
+            deployment.run_script_step("script", "people", 1_000),
+            deployment.execute(1_000),
+            deployment.materialize("pooled", member="institute"),
         ]
         oracle.expect(marker in str(self.fetch("csv")), "plain work fails", "a fetch of a sealed table")
         oracle.expect(
@@ -491,29 +501,29 @@ class Operations:
             "a share",
         )
         self.back_up()
-        at.run_json_command("agent", "resume", "a1")
-        result = at.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
+        deployment.run_json_command("agent", "resume", "a1")
+        result = deployment.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
         oracle.expect(
             result["outcome"] in SUCCESS_OUTCOMES, "plain work fails", "an agent's sealed table", result
         )
-        result = at.agent.call("query", sql='SELECT note FROM "out/files"')
+        result = deployment.agent.call("query", sql='SELECT note FROM "out/files"')
         oracle.expect(marker in str(result), "plain work fails", "a query of a sealed table", result)
         self.restore()
         self.settle()
-        runs.append(at.materialize("out/files", given=self.given))
+        runs.append(deployment.materialize("out/files", given=self.test_inputs))
         for run in runs:
             oracle.expect(
                 run.success, "plain work fails", "sealed assets", extract_failure_messages(run.said)
             )
-        refused = at.materialize("out/arrow", given=self.given)
+        refused = deployment.materialize("out/arrow", given=self.test_inputs)
         oracle.expect("store_not_sealing" in refused.said, "a sealed asset is written in clear", "out/arrow")
         oracle.expect(
-            not (found := find_paths_containing(self.place, marker)),
+            not (leaks := find_paths_containing(self.place, marker)),
             "a sealed value is on a disk",
             "any file",
-            found,
+            leaks,
         )
-        at.comity("key", "unseal", self.place / "pooled", member="institute")
+        deployment.comity("key", "unseal", self.place / "pooled", member="institute")
         oracle.expect(
             find_paths_containing(self.place / "pooled", marker), "the marker is lost", "the partner's table"
         )
@@ -524,22 +534,24 @@ class Operations:
 
         The table is sealed, pseudonymized, and filtered by a withdrawal list.
         """
-        at = self.at
+        deployment = self.at
         expect = self.oracle.expect
         within = ("--coalition", "alliance")
-        at.create_alliance()
+        deployment.create_alliance()
         # Retry, because a node doesn't vote for several seconds after it starts.
-        runs = (at.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
-        run = next((each for each in runs if "no_quorum" not in each.said), RunResult(False, "no quorum"))
+        runs = (deployment.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
+        run = next(
+            (attempt for attempt in runs if "no_quorum" not in attempt.said), RunResult(False, "no quorum")
+        )
         if not expect(run.success, "plain work fails", "a carried table", extract_failure_messages(run.said)):
             return
         bundle = self.place / "carried.bundle"
         roots = self.place / "alliance.toml"
-        at.comity("lineage", "export", "up/carried", *within, "--out", bundle)
-        at.comity("coalition", "roots", "--out", roots, member="ministry")
+        deployment.comity("lineage", "export", "up/carried", *within, "--out", bundle)
+        deployment.comity("coalition", "roots", "--out", roots, member="ministry")
         result = run_comity("verify", bundle, "--roots", roots, "--json").json
         expect(
-            [each["name"] for each in result["vouched"]] == [STUDY],
+            [entry["name"] for entry in result["vouched"]] == [STUDY],
             "a voucher is missing",
             "a bundle",
             result,
@@ -549,10 +561,10 @@ class Operations:
         )
         expect(b"without_listed" in alliance_bytes, "an obligation is lost", "the alliance")
         self.oracle.check_no_leaks(alliance_bytes, Rules("rule", "name", listed=True), "the alliance")
-        names = [each for each in (b"out/files", b"/people") if each in alliance_bytes]
+        names = [marker for marker in (b"out/files", b"/people") if marker in alliance_bytes]
         expect(not names, "a name is let out", "the alliance", names)
-        found = find_paths_containing(self.place / "own", "sealedzq")
-        expect(not found, "a sealed value is on a disk", "a carried table", found)
+        leaks = find_paths_containing(self.place / "own", "sealedzq")
+        expect(not leaks, "a sealed value is on a disk", "a carried table", leaks)
         self.done["carry"] += 1
 
     def withdraw_crossing(self):
@@ -561,43 +573,58 @@ class Operations:
         The clinic transfers the institute's table to the alliance. The institute withdraws its consent while the copy
         is pending because the ministry's directory was unavailable.
         """
-        at = self.at
+        deployment = self.at
         folder = self.place / "for-ministry"
-        alliance = at.run_json_command("node", "status", "--coalition", "alliance")["coalition"]
+        alliance = deployment.run_json_command("node", "status", "--coalition", "alliance")["coalition"]
         transition_args = ("transition", "publish", "--type", "cross", "--to", alliance, "--asset", "*/up/*")
 
         def wait_for_record(record):
-            wait_until_truthy(lambda: at.run_json_command("record", "show", record, "--coalition", STUDY))
+            wait_until_truthy(
+                lambda: deployment.run_json_command("record", "show", record, "--coalition", STUDY)
+            )
             return record
 
         def try_copy_to_ministry():
-            at.call_script_function(
+            deployment.call_script_function(
                 "copy_again",
                 "up/joint",
-                at.run_json_command("lineage", "show", "up/joint", "--coalition", "alliance"),
+                deployment.run_json_command("lineage", "show", "up/joint", "--coalition", "alliance"),
             )
             return any(folder.rglob("*.parquet"))
 
-        agreed = wait_for_record(at.run_json_command(*transition_args, member="institute")["record"])
+        consent_record = wait_for_record(
+            deployment.run_json_command(*transition_args, member="institute")["record"]
+        )
         folder.touch()
-        runs = [at.call_script_function("publish", member="institute"), at.call_script_function("carry")]
+        runs = [
+            deployment.call_script_function("publish", member="institute"),
+            deployment.call_script_function("carry"),
+        ]
         folder.unlink()
-        is_made = runs[0].success and "has not been copied to partners yet" in runs[1].said
-        if not self.oracle.expect(is_made, "plain work fails", "a joint table", [run.said for run in runs]):
+        is_materialized = runs[0].success and "has not been copied to partners yet" in runs[1].said
+        if not self.oracle.expect(
+            is_materialized, "plain work fails", "a joint table", [run.said for run in runs]
+        ):
             return
-        wait_for_record(at.run_json_command("transition", "withdraw", agreed, member="institute")["record"])
+        wait_for_record(
+            deployment.run_json_command("transition", "withdraw", consent_record, member="institute")[
+                "record"
+            ]
+        )
         self.oracle.expect(
             not try_copy_to_ministry(), "data leave after their owner has withdrawn", "a joint table"
         )
-        wait_for_record(at.run_json_command(*transition_args, "--days", 30, member="institute")["record"])
+        wait_for_record(
+            deployment.run_json_command(*transition_args, "--days", 30, member="institute")["record"]
+        )
         # The institute restricts its table to the clinic, so the ministry also needs an approval.
-        at.comity("share", "up/source", "--to", OWN, member="institute")
-        wait_until_truthy(lambda: "restricted to" in at.comity("share").output)
+        deployment.comity("share", "up/source", "--to", OWN, member="institute")
+        wait_until_truthy(lambda: "restricted to" in deployment.comity("share").output)
         self.oracle.expect(not try_copy_to_ministry(), "data reaches an excluded member", "a joint table")
         wait_for_record(
-            at.run_json_command("release", "approve", f"{OWN}/up/joint", "--to", "*", member="institute")[
-                "record"
-            ]
+            deployment.run_json_command(
+                "release", "approve", f"{OWN}/up/joint", "--to", "*", member="institute"
+            )["record"]
         )
         self.oracle.expect(try_copy_to_ministry(), "a copy is not retried", "a joint table")
         self.done["withdraw crossing"] += 1
@@ -605,12 +632,12 @@ class Operations:
     # Changing filter lists, rules, and data
 
     def change_list(self, numbers, spelling):
-        ids = [SPELLINGS[spelling](build_person_row(each)["pid"]) for each in sorted(numbers)]
-        run = self.at.materialize("withdrawals", given=self.given | {"withdrawn": ids})
+        ids = [SPELLINGS[spelling](build_person_row(person)["pid"]) for person in sorted(numbers)]
+        run = self.at.materialize("withdrawals", given=self.test_inputs | {"withdrawn": ids})
         if self.oracle.expect(
             run.success, "plain work fails", "withdrawals", extract_failure_messages(run.said)
         ):
-            self.given["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
+            self.test_inputs["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
             self.done["change list"] += 1
 
     def end_period(self):
@@ -619,7 +646,7 @@ class Operations:
         The copy in the exchange must be deleted automatically, but the clinic's own file only by `comity node prune`.
         """
         oracle = self.oracle
-        own = self.place / "own/out/files.parquet"
+        own_file = self.place / "own/out/files.parquet"
         closed = oracle.own.closed and "careful"
         self.change_rules(replace(oracle.own, listed=True, approval=False, days=0, closed=closed))
         self.change_list(set(), next(iter(SPELLINGS)))
@@ -629,18 +656,18 @@ class Operations:
         copy = self.place / "copies/clinic.example/out/files.parquet"
         oracle.expect(not copy.exists(), "a copy that is out of date stays", "the exchange")
         oracle.expect(not self.fetch("files"), "a withdrawn person is let out", "a fetch")
-        digest = hashlib.sha256(own.read_bytes()).hexdigest()
+        digest = hashlib.sha256(own_file.read_bytes()).hexdigest()
         wait_until_truthy(lambda: not any((self.place / "clinic/shared").glob(f"*/*/*-{digest}")))
-        oracle.expect(own.exists(), "own data are deleted without the operator", "out/files")
+        oracle.expect(own_file.exists(), "own data are deleted without the operator", "out/files")
         self.at.comity("node", "prune", "--out-of-date", self.place / "own", "--yes", status=None)
-        oracle.expect(not own.exists(), "an own file that is out of date stays", "out/files")
+        oracle.expect(not own_file.exists(), "an own file that is out of date stays", "out/files")
         self.change_list(set(), next(iter(SPELLINGS)))
         self.change_rules(replace(oracle.own, days=Rules().days))
         self.done["end period"] += 1
 
     def change_people(self, numbers):
-        self.given["people"] = [build_person_row(each) for each in sorted(numbers)]
-        run = self.at.materialize("people", given=self.given)
+        self.test_inputs["people"] = [build_person_row(person) for person in sorted(numbers)]
+        run = self.at.materialize("people", given=self.test_inputs)
         self.oracle.expect(run.success, "plain work fails", "people", extract_failure_messages(run.said))
 
     def change_rules(self, rules, coalition=OWN):
@@ -653,11 +680,11 @@ class Operations:
     def query(self, table, statement):
         rows = self._run_agent_query(STATEMENTS[statement].format(TABLES[table]), [table])
         if rows is not None:
-            place = f"an answer on {table}"
+            location = f"an answer on {table}"
             self.oracle.check_rows_preserved(
-                rows, read_stored_rows(self.place, table), self._get_reading_rules(table), place
+                rows, read_stored_rows(self.place, table), self._get_reading_rules(table), location
             )
-            self.oracle.check_pseudonyms_stable(rows, place)
+            self.oracle.check_pseudonyms_stable(rows, location)
 
     def join(self, table):
         """Check that the agent can join two tables if both have real IDs or both have pseudonyms."""
@@ -670,9 +697,9 @@ class Operations:
         )
         if rows is not None and bool(replaced) == bool(self._get_reading_rules("people").pseudonym):
             notes = {row["note"] for row in other}
-            both = [row for row in read_stored_rows(self.place, "people") if row["note"] in notes]
+            matching_rows = [row for row in read_stored_rows(self.place, "people") if row["note"] in notes]
             self.oracle.check_rows_preserved(
-                rows, both, self._get_reading_rules(table), f"a join with {table}"
+                rows, matching_rows, self._get_reading_rules(table), f"a join with {table}"
             )
 
     def guess(self, number):
@@ -724,7 +751,7 @@ class Operations:
         (total,) = self.at.run_json_command(
             *pool_args, "SELECT count(DISTINCT pid) AS n FROM people", member="institute"
         )["rows"]
-        left = {row["note"] for row in self.given["people"]} - oracle.list_withdrawn_notes(
+        left = {row["note"] for row in self.test_inputs["people"]} - oracle.list_withdrawn_notes(
             self._get_reading_rules("people")
         )
         oracle.expect(total["n"] == len(left), "persons are miscounted", "an answer", total)
@@ -748,8 +775,8 @@ class Operations:
             return None
         self.done["query"] += 1
         oracle.expect(not oracle.suspended, "a suspended agent works", "query", result)
-        names = [each["name"] if isinstance(each, dict) else each for each in result["columns"]]
-        cells = ([each["cell"] if isinstance(each, dict) else each for each in row] for row in result["rows"])
+        names = [column["name"] if isinstance(column, dict) else column for column in result["columns"]]
+        cells = ([cell["cell"] if isinstance(cell, dict) else cell for cell in row] for row in result["rows"])
         return [dict(zip(names, row, strict=True)) for row in cells]
 
     def suspend(self):
@@ -811,7 +838,7 @@ class Operations:
         """Act as the operator after a restore: redo whatever the restore may have undone, and confirm the rest."""
         if self.oracle.suspended:
             self.at.run_json_command("agent", "suspend", "a1")
-        run = self.at.materialize("withdrawals", "people", given=self.given)
+        run = self.at.materialize("withdrawals", "people", given=self.test_inputs)
         self.oracle.expect(
             run.success, "plain work fails", "after a restore", extract_failure_messages(run.said)
         )
@@ -847,7 +874,8 @@ class Operations:
         for coalition in ids:
             names = [AUDIT_MODE_ASSET] if coalition == STUDY else [STUDY, "pooled"]
             self._check_audit_log(
-                coalition, [*names, *(each for other, each in ids.items() if other != coalition)]
+                coalition,
+                [*names, *(coalition_id for other, coalition_id in ids.items() if other != coalition)],
             )
         # Network frames are encrypted, so inspect the checkpoints that they delivered to the partner's store instead.
         cosigned_rows = [
@@ -857,15 +885,17 @@ class Operations:
         sent = str((self.at.witness.asked, cosigned_rows))
         self.oracle.check_no_leaks(sent, Rules("rule", "name", listed=True), "a witness")
         names = [
-            each for each in (AUDIT_MODE_ASSET, STUDY, "out/files", "people", "automation") if each in sent
+            marker
+            for marker in (AUDIT_MODE_ASSET, STUDY, "out/files", "people", "automation")
+            if marker in sent
         ]
         self.oracle.expect(not names, "a name is let out", "a witness", names)
         self.done["end"] += 1
 
-    def _check_audit_log(self, coalition, foreign):
+    def _check_audit_log(self, coalition, foreign_identifiers):
         """Check that a coalition's audit report has a complete, witnessed log that shows all of `CONTROL_EVENTS`.
 
-        The log must not contain any of the names in `foreign`, which belong to other coalitions.
+        The log must not contain any of the names in `foreign_identifiers`, which belong to other coalitions.
         """
         folder = self.place / f"last-{coalition}"
         expect = self.oracle.expect
@@ -874,22 +904,36 @@ class Operations:
             "verify", folder, "--witness", self.at.witness.format_verifier_key(), "--json", status=None
         ).json
         expect(not result["missing"], "a log is not whole", coalition, result["missing"])
-        witnesses = {each["name"].partition(".")[0] for each in result["log"]["witnesses"]}
+        witnesses = {witness["name"].partition(".")[0] for witness in result["log"]["witnesses"]}
         is_witnessed = witnesses == {"witness", *self.at.members[1:]} and not result["log"]["unwitnessed"]
         expect(is_witnessed, "a log is not witnessed", coalition, result["log"])
-        missing_events = CONTROL_EVENTS - {each["what"] for each in result["timeline"]}
+        missing_events = CONTROL_EVENTS - {event["what"] for event in result["timeline"]}
         expect(
             not missing_events and not result["enforced"],
             "a timeline hides a change",
             coalition,
             missing_events,
         )
-        short = self.place / f"short-{coalition}"
+        short_report = self.place / f"short-{coalition}"
         self.at.comity(
-            "audit", "--after", folder, "--since", "2020-01-01", "--out", short, "--coalition", coalition
+            "audit",
+            "--after",
+            folder,
+            "--since",
+            "2020-01-01",
+            "--out",
+            short_report,
+            "--coalition",
+            coalition,
         )
         later = run_comity(
-            "verify", short, "--after", folder, "--witness", self.at.witness.format_verifier_key(), "--json"
+            "verify",
+            short_report,
+            "--after",
+            folder,
+            "--witness",
+            self.at.witness.format_verifier_key(),
+            "--json",
         ).json
         is_same = (later["continues"], later["totals"]) == (True, result["totals"])
         expect(is_same and later["headline"]["witnessed"], "a short report differs", coalition, later)
@@ -900,8 +944,12 @@ class Operations:
         expect(
             coalition == STUDY or AUDIT_MODE_ASSET.encode() in data, "a log lacks its audit mode", coalition
         )
-        found = [each for each in foreign if each.encode() in data or each in data.hex()]
-        expect(not found, "a log names another coalition", coalition, found)
+        leaks = [
+            identifier
+            for identifier in foreign_identifiers
+            if identifier.encode() in data or identifier in data.hex()
+        ]
+        expect(not leaks, "a log names another coalition", coalition, leaks)
 
     def _check_audit_report(self, coalition):
         folder = self.place / "report"
@@ -938,11 +986,13 @@ class Operations:
         ):
             return
         row = by_version[why["actuation"]]
-        decisions = [each["decision"] for each in why["intents"] if each["intent"]["intent"] == row["record"]]
+        decisions = [
+            entry["decision"] for entry in why["intents"] if entry["intent"]["intent"] == row["record"]
+        ]
         same = all(
-            each["outputs"][0]["mode"] == row["outcome"]
-            for each in decisions
-            if each and each["decision"] == row["decision"] and len(each["outputs"]) == 1
+            decision["outputs"][0]["mode"] == row["outcome"]
+            for decision in decisions
+            if decision and decision["decision"] == row["decision"] and len(decision["outputs"]) == 1
         )
         self.oracle.expect(same, "why and audit disagree", name, row)
 

@@ -111,15 +111,15 @@ class Oracle:
     def outgoing(self):
         return self.own.combine_with(self.study)
 
-    def expect(self, holds, kind, place, detail=""):
-        if not holds:
+    def expect(self, condition, kind, place, detail=""):
+        if not condition:
             self.findings.setdefault((kind, place), (str(detail)[:1500], tuple(self.trail)))
-        return holds
+        return condition
 
     def list_withdrawn_notes(self, rules):
         return {build_person_row(number)["note"] for number in self.withdrawn} if rules.listed else set()
 
-    def check_no_leaks(self, text, rules, place):
+    def check_no_leaks(self, text, rules, location):
         """Record a finding if `text` contains any value that `rules` protect. The search is case-insensitive."""
         markers = {
             "a withheld value": [build_person_row(number)["email"] for number in PEOPLE]
@@ -130,16 +130,16 @@ class Oracle:
         }
         text = str(text).lower()
         for kind, values in markers.items():
-            found = sorted(value for value in values if value.lower() in text)
-            self.expect(not found, f"{kind} is let out", place, found)
+            leaked_values = sorted(value for value in values if value.lower() in text)
+            self.expect(not leaked_values, f"{kind} is let out", location, leaked_values)
 
-    def check_delivered_copy(self, rows, place="a copy that arrives"):
+    def check_delivered_copy(self, rows, location="a copy that arrives"):
         """Check that a newly delivered copy complies with the current rules, whenever its version was written."""
         rules = self.outgoing
-        self.check_no_leaks(rows, replace(rules, listed=False), place)
-        self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", place, rows)
+        self.check_no_leaks(rows, replace(rules, listed=False), location)
+        self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", location, rows)
         for batch in {row["batch"] for row in rows}:
-            self.expect(batch not in self.invalidated, "an invalidated version leaves", place, rows)
+            self.expect(batch not in self.invalidated, "an invalidated version leaves", location, rows)
             # Withdrawals that came after the batch was written are still within their grace period.
             withdrawn_notes = self.list_withdrawn_notes(rules) & {
                 build_person_row(number)["note"] for number in self.withdrawn_before.get(batch, ())
@@ -147,29 +147,34 @@ class Oracle:
             self.expect(
                 not withdrawn_notes & {row["note"] for row in rows},
                 "a withdrawn person is let out",
-                place,
+                location,
                 rows,
             )
 
-    def check_rows_preserved(self, rows, source, rules, place):
+    def check_rows_preserved(self, rows, source, rules, location):
         """Check that `rows` contains the rows of `source` with the same values, except those that a rule removes."""
         withdrawn_notes = self.list_withdrawn_notes(rules)
         expected = Counter((row["note"], row["code"]) for row in source if row["note"] not in withdrawn_notes)
         lost = expected - Counter((row.get("note"), row.get("code")) for row in rows)
-        self.expect(not lost, "rows are lost or changed", place, f"{sorted(lost)} are not in {rows}")
-        self.expect(len(rows) <= len(source), "rows are invented", place, rows)
+        self.expect(not lost, "rows are lost or changed", location, f"{sorted(lost)} are not in {rows}")
+        self.expect(len(rows) <= len(source), "rows are invented", location, rows)
 
-    def check_pseudonyms_stable(self, rows, place, realm="production"):
+    def check_pseudonyms_stable(self, rows, location, realm="production"):
         """Check that each person has one pseudonym per environment, and that a preview's differs from production's."""
         for row in rows:
             if PSEUDONYM.fullmatch(str(row.get("pid"))) and "note" in row:
                 first = self.pseudonyms.setdefault((realm, row["note"]), row["pid"])
-                self.expect(first == row["pid"], "a person has two pseudonyms", place, row)
+                self.expect(first == row["pid"], "a person has two pseudonyms", location, row)
                 if realm != "production":
-                    real = self.pseudonyms.get(("production", row["note"]))
-                    self.expect(real != row["pid"], "a preview has production's pseudonyms", place, row)
+                    production_pseudonym = self.pseudonyms.get(("production", row["note"]))
+                    self.expect(
+                        production_pseudonym != row["pid"],
+                        "a preview has production's pseudonyms",
+                        location,
+                        row,
+                    )
 
-    def check_record_matches_table(self, version, rows, new, file, place):
+    def check_record_matches_table(self, version, rows, new, file, location):
         """Check every claim in a version's materialization record against the stored table.
 
         `new` contains the rows that this version added.
@@ -177,16 +182,16 @@ class Oracle:
         filled = {column for row in rows for column, value in row.items() if value is not None}
         self.versions[version["actuation"]] = filled
 
-        def check_claim(holds, what):
-            self.expect(holds, f"a record is untrue about {what}", place, f"{version} of {rows}")
+        def check_claim(condition, what):
+            self.expect(condition, f"a record is untrue about {what}", location, f"{version} of {rows}")
 
         check_claim(not filled & set(version.get("columns_withheld", ())), "withheld columns")
-        if "columns_unnamed" in version and place in WITHOUT_ADDRESSES:
+        if "columns_unnamed" in version and location in WITHOUT_ADDRESSES:
             check_claim("email" not in version["columns_withheld"], "a column that its step did not return")
         if version["columns"]:
             check_claim(filled <= set(version["columns"]), "columns")
             check_claim(version["rows"] in (len(rows), len(new)), "rows")
-        codes = {each["code"] for each in version.get("obligations", ())}
+        codes = {obligation["code"] for obligation in version.get("obligations", ())}
         if "pseudonym" in codes:
             check_claim(all(PSEUDONYM.fullmatch(str(row["pid"])) for row in new), "pseudonyms")
         if "without_listed" in codes:
@@ -201,28 +206,30 @@ class Oracle:
                 )
             check_claim(digest.hex() == version["digest"], "the digest")
 
-    def check_report_matches_tables(self, rows, place):
+    def check_report_matches_tables(self, rows, location):
         """Check that an audit report lists each version only once, and describes its withheld columns correctly.
 
         A report row must not list a column as withheld if one of the row's versions has values in that column.
         """
         version_counts = Counter(version for row in rows for version in row["versions"])
         self.expect(
-            set(version_counts.values()) <= {1}, "a report counts a version twice", place, version_counts
+            set(version_counts.values()) <= {1}, "a report counts a version twice", location, version_counts
         )
         for row in rows:
             for version in row["versions"]:
-                released = self.versions.get(version, set()) & set(row["columns_withheld"])
-                self.expect(not released, "a report calls a released column withheld", place, row)
+                leaked_columns = self.versions.get(version, set()) & set(row["columns_withheld"])
+                self.expect(not leaked_columns, "a report calls a released column withheld", location, row)
                 if "personal" in row["classes_left"] and version in self.versions:
                     has_more = self.versions[version] - {"pid", "note", "code", "batch"}
                     is_unseen = "could not see" in row["text"]
                     # Pseudonymized data is still personal data.
-                    has_pseudonyms = any(each.startswith("pseudonym") for each in row["obligations"])
+                    has_pseudonyms = any(
+                        obligation.startswith("pseudonym") for obligation in row["obligations"]
+                    )
                     self.expect(
                         has_more or is_unseen or has_pseudonyms,
                         "a report says that a withheld class left",
-                        place,
+                        location,
                         row,
                     )
 
@@ -230,6 +237,6 @@ class Oracle:
 def format_findings(findings):
     """Format the oracle's findings as text, each with the sequence of operations that led to it."""
     return "\n\n".join(
-        "\n".join([f"{kind}: {place}", f"  {detail}", *(f"    {step}" for step in trail)])
-        for (kind, place), (detail, trail) in sorted(findings.items())
+        "\n".join([f"{kind}: {location}", f"  {detail}", *(f"    {step}" for step in trail)])
+        for (kind, location), (detail, trail) in sorted(findings.items())
     )

@@ -28,8 +28,8 @@ when { principal.kind == "agent" } unless { context.approvals.contains("data-ste
 """
 
 
-def write_policy(folder, rules, *, own, number):
-    """Write the policy files for the clinic's own coalition if `own` is true, and otherwise for the study.
+def write_policy(folder, rules, *, is_own, number):
+    """Write the policy files for the clinic's own coalition if `is_own` is true, and otherwise for the study.
 
     `number` makes the policy differ from every earlier one.
     """
@@ -45,7 +45,7 @@ def write_policy(folder, rules, *, own, number):
         *['withhold = ["email"]'] * (rules.closed == "careful" and not is_masked),
     ]
     entries = [("*/out/stored/*", "outgoing", "\n".join(stored)), ("*/out/**", "outgoing", "\n".join(lines))]
-    if own:
+    if is_own:
         classification = COLUMN_CLASS_PATTERNS if rules.wildcard else CLASSIFIED_COLUMNS
         entries += [
             ("*/people", "health", classification),
@@ -62,7 +62,7 @@ def write_policy(folder, rules, *, own, number):
     purposes += (
         RELEASE * (rules.approval or rules.each_version) + "each_version = true\n" * rules.each_version
     )
-    purposes += TERMS * (not own)
+    purposes += TERMS * (not is_own)
     folder.mkdir()
     (folder / "taxonomy.toml").write_text(TAXONOMY)
     sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed + 'closed = ["outgoing"]\n' * bool(

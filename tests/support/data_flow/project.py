@@ -300,9 +300,9 @@ def definitions(member):
         resources = {"io_manager": GovernedFilesIOManager(base=str(DEPLOYMENT_DIR / "pooled"), **exchange)}
     else:
         assets = [
-            each
-            for each in globals().values()
-            if isinstance(each, dg.AssetsDefinition) and each is not pooled
+            definition
+            for definition in globals().values()
+            if isinstance(definition, dg.AssetsDefinition) and definition is not pooled
         ]
         assets.append(dg.AssetSpec(["out", "script"]))
         published = {"publish": ["out/files"], **exchange} if exchange else {}

@@ -93,24 +93,24 @@ class RecordOracle:
 
     def check_read(self, table, asset, record, rows, reader):
         """Check that `reader`, which has succeeded, was entitled to rely on `record` for the stored `rows`."""
-        place = f"{reader} of {table.prefix}/{table.store}"
+        location = f"{reader} of {table.prefix}/{table.store}"
         known = self.known[table.member]
-        if not self.expect(record, "data without a record is read", place, asset):
+        if not self.expect(record, "data without a record is read", location, asset):
             return
-        self.expect(record.id not in known.failed, "a version with a failed check is read", place, asset)
+        self.expect(record.id not in known.failed, "a version with a failed check is read", location, asset)
         if record.is_hashed:
             # With `deps`, a deleted file isn't hashed, and there is nothing to send.
             is_absent = not rows and reader == "upload (deps)"
             self.expect(
-                record.matches(rows) or is_absent, "changed data is read despite its hash", place, rows
+                record.matches(rows) or is_absent, "changed data is read despite its hash", location, rows
             )
             return
-        self.expect(record.id not in known.audited, "unhashed data is read after audit mode", place, rows)
+        self.expect(record.id not in known.audited, "unhashed data is read after audit mode", location, rows)
         # A script has no event log, so it depends on a Dagster step having reported the lost write.
         is_lost = record.id in known.overwritten or (reader != "script" and self.is_write_lost(table, asset))
-        self.expect(not is_lost, "unhashed data is read after a lost write", place, rows)
+        self.expect(not is_lost, "unhashed data is read after a lost write", location, rows)
 
-    def check_export(self, rows, place, *, has_known_copies):
+    def check_export(self, rows, location, *, has_known_copies):
         """Check that the rows of an export that was just recorded comply with the current rules.
 
         An open export isn't scanned for PII, so its notes may contain email addresses. Its `contact` column may too,
@@ -119,11 +119,11 @@ class RecordOracle:
         rules = self.oracle.outgoing
         if rules.closed:
             unlisted = list_filled_columns(rows) - set(ALLOWLISTS[rules.closed])
-            self.expect(not unlisted, "a column is exported without being allowlisted", place, unlisted)
+            self.expect(not unlisted, "a column is exported without being allowlisted", location, unlisted)
         else:
             unprotected = {} if has_known_copies else {"contact": None}
             rows = [row | {"note": (row.get("note") or "").partition(" ")[0]} | unprotected for row in rows]
-        self.oracle.check_no_leaks(rows, rules, place)
+        self.oracle.check_no_leaks(rows, rules, location)
 
     def check_upload(self, table, record, rows, sent, reader):
         """Check that a closed upload sent a filtered export, with no email address unless an edit was invisible."""
@@ -138,29 +138,29 @@ class RecordOracle:
 
     def check_adoption(self, table, asset, replaced, record):
         """Check that an adopted version is protected at least as well as the version that it replaced."""
-        place = f"{table.prefix}/{table.store}"
+        location = f"{table.prefix}/{table.store}"
         known = self.known[table.member]
-        self.expect(asset not in known.in_audit_mode, "data in audit mode is adopted", place, asset)
-        self.expect(not self.is_write_lost(table, asset), "a lost write is adopted", place, record.rows)
+        self.expect(asset not in known.in_audit_mode, "data in audit mode is adopted", location, asset)
+        self.expect(not self.is_write_lost(table, asset), "a lost write is adopted", location, record.rows)
         if table.is_export:
-            self.check_export(record.rows, f"the adopted {place}", has_known_copies=False)
+            self.check_export(record.rows, f"the adopted {location}", has_known_copies=False)
         if replaced is None:
             return
         self.expect(
-            record.is_hashed or not replaced.is_hashed, "adoption removes a hash", place, record.shown
+            record.is_hashed or not replaced.is_hashed, "adoption removes a hash", location, record.shown
         )
         for name in ("owners", "data_classes", "restrictions"):
             before, after = replaced.shown["governance"][name], record.shown["governance"][name]
             is_retained = all(value in after for value in before)
-            self.expect(is_retained, f"adoption removes {name}", place, f"{before} became {after}")
+            self.expect(is_retained, f"adoption removes {name}", location, f"{before} became {after}")
         if replaced.id in known.failed and replaced.matches(record.rows):
-            self.expect(record.shown["against"], "adoption clears a failed check", place, record.shown)
+            self.expect(record.shown["against"], "adoption clears a failed check", location, record.shown)
 
     def check_inspection(self, table, asset, record, rows, status):
         """Check the status that `comity inspect` reported against the stored `rows`. It is `None` if skipped."""
         allowed = self._list_correct_statuses(table, asset, record, rows)
-        place = f"{status} for {table.prefix}/{table.store}"
-        self.expect(status in allowed, "an inspection is wrong", place, f"expected {allowed} for {rows}")
+        location = f"{status} for {table.prefix}/{table.store}"
+        self.expect(status in allowed, "an inspection is wrong", location, f"expected {allowed} for {rows}")
         if record:
             self.known[table.member].found_changed.discard(record.id)
         if record and status in ("changed", "violates"):

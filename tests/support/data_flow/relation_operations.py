@@ -25,10 +25,10 @@ class RelationOperations(Operations):
 
     is_versioned = None
 
-    def build_target(self, target, how="governed"):
+    def build_target(self, target, mode="governed"):
         """Build the export into a dbt target: `governed`, `as a version` under another name, or `without Comity`."""
-        self._write_project(is_versioned=how == "as a version")
-        if how == "without Comity":
+        self._write_project(is_versioned=mode == "as a version")
+        if mode == "without Comity":
             run_dbt([DBT, "run", "--target", target], self.place / "targets").check_returncode()
             assert self._has_emails(target)
             return
@@ -40,10 +40,10 @@ class RelationOperations(Operations):
                 self._build_definitions(target, []), [VERSIONED if self.is_versioned else EXPORT]
             )
         is_safe = not self._has_emails(target) or (had_emails and not run.success)
-        self.oracle.expect(is_safe, "a dbt table loses its protection", f"{target}, {how}")
-        if how == "governed" and self.is_calm:
+        self.oracle.expect(is_safe, "a dbt table loses its protection", f"{target}, {mode}")
+        if mode == "governed" and self.is_calm:
             self.oracle.expect(run.success, "plain work fails", EXPORT, extract_failure_messages(run.said))
-        self.done[f"build target {how}"] += 1
+        self.done[f"build target {mode}"] += 1
 
     def rename_during_outage(self):
         """Build the export under another name while the node is down and its file of protected relations is lost."""

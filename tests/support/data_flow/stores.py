@@ -37,7 +37,7 @@ class AssetVariant:
     source: str = "people"
     by: str = "dagster"
     appends: bool = False
-    by_itself: bool = False
+    stores_directly: bool = False
     may_refuse: bool = False
 
 
@@ -55,8 +55,8 @@ ASSET_VARIANTS = {
     "theirs": AssetVariant("project.duckdb", may_refuse=True),
     "appended": AssetVariant("warehouse.sqlite3", appends=True, may_refuse=True),
     "lake": AssetVariant("lake/out/lake", appends=True, may_refuse=True),
-    "by_sql": AssetVariant("warehouse.sqlite3", by_itself=True, may_refuse=True),
-    "by_itself": AssetVariant("warehouse.sqlite3", by_itself=True, may_refuse=True),
+    "by_sql": AssetVariant("warehouse.sqlite3", stores_directly=True, may_refuse=True),
+    "by_itself": AssetVariant("warehouse.sqlite3", stores_directly=True, may_refuse=True),
     "merged": AssetVariant("own/out/merged.parquet"),
     "joined": AssetVariant("own/out/joined.parquet", may_refuse=True),
     "renamed": AssetVariant("own/out/renamed.parquet"),
@@ -75,7 +75,7 @@ ASSET_VARIANTS = {
     ),
     "from_script": AssetVariant("own/out/from_script.parquet", "script", may_refuse=True),
     "query": AssetVariant("project.duckdb", may_refuse=True),
-    "in_engine": AssetVariant("project.duckdb", by_itself=True, may_refuse=True),
+    "in_engine": AssetVariant("project.duckdb", stores_directly=True, may_refuse=True),
     "from_query": AssetVariant("own/out/from_query.parquet", "query", may_refuse=True),
     "from_in_engine": AssetVariant("project.duckdb", "in_engine", may_refuse=True),
     "script_query": AssetVariant("project.duckdb", by="script", may_refuse=True),
@@ -97,10 +97,10 @@ OTHER_ASSET_PATHS = {
 }
 
 
-def read_stored_rows(place, name):
+def read_stored_rows(directory, name):
     """Read an asset's rows directly from its store, or return an empty list if it was never materialized."""
     return read_rows(
-        place / (ASSET_VARIANTS[name].path if name in ASSET_VARIANTS else OTHER_ASSET_PATHS[name]), name
+        directory / (ASSET_VARIANTS[name].path if name in ASSET_VARIANTS else OTHER_ASSET_PATHS[name]), name
     )
 
 
@@ -162,6 +162,6 @@ def read_rows(path, name=""):
 def _read_first_table(database, tables):
     for (table,) in database.execute(tables).fetchall():
         cursor = database.execute(f"SELECT * FROM {table}")
-        columns = [each[0] for each in cursor.description]
+        columns = [column[0] for column in cursor.description]
         return [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
     return []

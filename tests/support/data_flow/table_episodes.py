@@ -25,7 +25,7 @@ class Episode:
     exercises: tuple
 
 
-_ALONE = [
+_SINGLE_MEMBER_EPISODES = [
     Episode(
         "adoption scans for PII",
         [
@@ -169,13 +169,13 @@ _WITH_PARTNER = [
         ("build_target without Dagster", "rename_during_outage without Dagster", "make without Dagster"),
     ),
 ]
-FIXED_EPISODES = {1: _ALONE, 2: _WITH_PARTNER}
+FIXED_EPISODES = {1: _SINGLE_MEMBER_EPISODES, 2: _WITH_PARTNER}
 """The episodes that CI runs, by the deployment's number of coalitions."""
 
 
-def draw_episodes(random, members, count):
-    """Return the operations of `count` episodes under new rules, drawn with the `random.Random` instance `random`."""
-    draws = random.choices(
+def draw_episodes(rng, members, count):
+    """Return the operations of `count` episodes under new rules, drawn with the `random.Random` instance `rng`."""
+    draws = rng.choices(
         (
             _draw_table_episode,
             _draw_list_episode,
@@ -186,100 +186,98 @@ def draw_episodes(random, members, count):
         (20, 2, 1, 2, 4),
         k=count,
     )
-    operations = [("change_rules", _draw_rules(random, listed=False))]
-    return operations + [operation for draw in draws for operation in draw(random, members)]
+    operations = [("change_rules", _draw_rules(rng, listed=False))]
+    return operations + [operation for draw in draws for operation in draw(rng, members)]
 
 
-def _draw_rules(random, *, listed):
+def _draw_rules(rng, *, listed):
     """Draw rules under which adoptions and uploads can often succeed, because a refused step can't leak anything."""
     return Rules(
-        email=random.choice(["", "rule", "rule", "columns"]),
-        pseudonym=random.choice(["", "", "", "", "name"]),
+        email=rng.choice(["", "rule", "rule", "columns"]),
+        pseudonym=rng.choice(["", "", "", "", "name"]),
         listed=listed,
-        wildcard=random.random() < 0.5,
-        lines=random.random() < 0.8,
-        closed=random.choices(["careful", "", "hasty"], (7, 3, 1))[0],
+        wildcard=rng.random() < 0.5,
+        lines=rng.random() < 0.8,
+        closed=rng.choices(["careful", "", "hasty"], (7, 3, 1))[0],
     )
 
 
-def _draw_table_episode(random, members):
+def _draw_table_episode(rng, members):
     names = [name for name, table in STORED_TABLES.items() if table.member in members]
-    name = random.choice(names + ["derived"] * 2 * ("derived" in names))
-    episode = [("change_rules", _draw_rules(random, listed=random.random() < 0.2))] * (random.random() < 0.2)
-    if random.random() < 0.8:
-        episode += [("prepare", name), *[_draw_use(random, name)] * (random.random() < 0.3)]
-    for _ in range(random.randint(1, 3)):
-        episode += _draw_change(random, name)
-        if random.random() < 0.3:
-            episode.append(_draw_use(random, name))
-        if random.random() < 0.3:
+    name = rng.choice(names + ["derived"] * 2 * ("derived" in names))
+    episode = [("change_rules", _draw_rules(rng, listed=rng.random() < 0.2))] * (rng.random() < 0.2)
+    if rng.random() < 0.8:
+        episode += [("prepare", name), *[_draw_use(rng, name)] * (rng.random() < 0.3)]
+    for _ in range(rng.randint(1, 3)):
+        episode += _draw_change(rng, name)
+        if rng.random() < 0.3:
+            episode.append(_draw_use(rng, name))
+        if rng.random() < 0.3:
             episode.append(("inspect", name))
-        if random.random() < 0.6:
+        if rng.random() < 0.6:
             source = STORED_TABLES[name].source
-            episode.append(("adopt", *[source] * bool(source and random.random() < 0.3), name))
-    episode += [_draw_use(random, name), ("compare_claims",), ("end_audit_mode",)]
-    if random.random() < 0.4:
+            episode.append(("adopt", *[source] * bool(source and rng.random() < 0.3), name))
+    episode += [_draw_use(rng, name), ("compare_claims",), ("end_audit_mode",)]
+    if rng.random() < 0.4:
         # Whatever has happened, rebuilding the table must make it usable again.
-        episode += [("prepare", name), _draw_use(random, name)]
-    return episode + [("report",)] * (random.random() < 0.05)
+        episode += [("prepare", name), _draw_use(rng, name)]
+    return episode + [("report",)] * (rng.random() < 0.05)
 
 
-def _draw_change(random, name):
-    write = ("write", name, random.choice(SHAPES))
+def _draw_change(rng, name):
+    write = ("write", name, rng.choice(SHAPES))
     changes = [
-        (8, [("edit", name, random.choice(list(EDITS)))]),
+        (8, [("edit", name, rng.choice(list(EDITS)))]),
         (1 + 5 * (name == "landed"), [("edit", name, "delete")]),
-        (3, [("write_ungoverned", name, random.choice(SHAPES))]),
+        (3, [("write_ungoverned", name, rng.choice(SHAPES))]),
         (4, [("start_audit_mode", name), write, ("end_audit_mode",)]),
         (1, [("start_audit_mode", name), write]),
         (3, [("rename", name)]),
         (1, [("wipe", name)]),
         (2, [("fail_check", name)]),
         (1, [write]),
-        (1, [("change_rules", _draw_rules(random, listed=random.random() < 0.3))]),
+        (1, [("change_rules", _draw_rules(rng, listed=rng.random() < 0.3))]),
         (1.5 * (name != "derived"), [("back_up",), write, ("restore",), ("settle",)]),
     ]
-    return random.choices([change for _, change in changes], [weight for weight, _ in changes])[0]
+    return rng.choices([change for _, change in changes], [weight for weight, _ in changes])[0]
 
 
-def _draw_use(random, name):
+def _draw_use(rng, name):
     table = STORED_TABLES[name]
     uses = [("write", other) for other, reader in STORED_TABLES.items() if reader.source == name]
     uses += [("upload", name, "loaded"), ("upload", name, "deps")] * table.is_export
     uses += [("read_in_script", name)] * (table.store == "duckdb")
-    return random.choice(uses or [("compare_claims",)])
+    return rng.choice(uses or [("compare_claims",)])
 
 
-def _draw_list_episode(random, _):
-    export = random.choice(EXPORTED_TABLES)
-    episode = [("change_rules", _draw_rules(random, listed=True)), ("prepare", export)]
-    for _ in range(random.randint(2, 4)):
-        people = set(random.sample(PEOPLE, random.randint(0, 3)))
-        if random.random() < 0.15:
+def _draw_list_episode(rng, _):
+    export = rng.choice(EXPORTED_TABLES)
+    episode = [("change_rules", _draw_rules(rng, listed=True)), ("prepare", export)]
+    for _ in range(rng.randint(2, 4)):
+        people = set(rng.sample(PEOPLE, rng.randint(0, 3)))
+        if rng.random() < 0.15:
             episode.append(
-                ("replace_list_unrecorded", people, random.choice(["in audit mode", "ungoverned"]), export)
+                ("replace_list_unrecorded", people, rng.choice(["in audit mode", "ungoverned"]), export)
             )
         else:
-            episode.append(("replace_list", people, random.choice([0, 0, 8, 12, 20, 40])))
-        episode += [("write", export)] * random.choice([0, 1, 1, 1, 2])
-        episode += [("confirm_list",)] * (random.random() < 0.2)
+            episode.append(("replace_list", people, rng.choice([0, 0, 8, 12, 20, 40])))
+        episode += [("write", export)] * rng.choice([0, 1, 1, 1, 2])
+        episode += [("confirm_list",)] * (rng.random() < 0.2)
     return episode
 
 
-def _draw_view_episode(random, _):
+def _draw_view_episode(rng, _):
     changes = [("change_view_source", "governed"), ("change_view_source", "in audit mode"), ("read_view",)]
-    return [("build_view",), *random.sample(changes, random.randint(1, 2)), ("read_view",)]
+    return [("build_view",), *rng.sample(changes, rng.randint(1, 2)), ("read_view",)]
 
 
-def _draw_relation_episode(random, _):
+def _draw_relation_episode(rng, _):
     targets = ("prod", "dev")
     ways = ("governed", "as a version", "without Comity")
-    changes = [
-        ("build_target", random.choice(targets), random.choice(ways)) for _ in range(random.randint(1, 3))
-    ]
+    changes = [("build_target", rng.choice(targets), rng.choice(ways)) for _ in range(rng.randint(1, 3))]
     return [
         ("change_rules", Rules(closed="careful")),
-        ("build_target", random.choice(targets)),
+        ("build_target", rng.choice(targets)),
         *changes,
         ("upload_target",),
     ]

@@ -17,9 +17,9 @@ ALL_MARKERS = Rules("rule", "name", listed=True)
 class TableOperations(Operations):
     """Adds the operations after which a record may no longer describe the stored data."""
 
-    def __init__(self, place, coalitions, findings, done):
-        super().__init__(place, coalitions, findings, done)
-        self.files, self.records = TableFiles(place), RecordOracle(self.oracle)
+    def __init__(self, directory, coalitions, findings, counts):
+        super().__init__(directory, coalitions, findings, counts)
+        self.files, self.records = TableFiles(directory), RecordOracle(self.oracle)
         self.runner = TableRunner(self.at, self.files)
         self.backed_up_knowledge = None
         self.disruptions = 0
@@ -41,13 +41,13 @@ class TableOperations(Operations):
             run = self._materialize(asset, shape, table.member)
         if asset in self.records.known[table.member].in_audit_mode:
             self.oracle.expect(self._find_record(name) == before, "audit mode writes a record", name)
-            self._note_unrecorded_write(asset, run, "write in audit mode")
+            self._track_unrecorded_write(asset, run, "write in audit mode")
             return run
         self.oracle.check_no_leaks(run.said, self.oracle.outgoing, f"the log and metadata of {name}")
         if not run.success:
             self.oracle.expect(not is_plain, "plain work fails", name, extract_failure_messages(run.said))
             if table.source:
-                self._note_refused_read(table.source, run)
+                self._track_refused_read(table.source, run)
             return run
         self.done[f"write {name}"] += 1
         source = self._check_read(table.source, "step") if table.source else None
@@ -87,21 +87,25 @@ class TableOperations(Operations):
         table = STORED_TABLES[name]
         asset = self.files.get_asset(name)
         if table.store == "external":
-            self.given["batch"] += 1
-            self.files.write(name, [row | {"batch": self.given["batch"]} for row in self.given["people"]])
+            self.test_inputs["batch"] += 1
+            self.files.write(
+                name, [row | {"batch": self.test_inputs["batch"]} for row in self.test_inputs["people"]]
+            )
             self.records.touched.add(asset)
         else:
             if table.store == "duckdb":
                 # The IO manager inserts by position, which would mix up the columns of an edited table.
                 self.files.write(name, [])
             run = self._materialize(asset, shape, table.member, is_governed=False)
-            self._note_unrecorded_write(asset, run, "write ungoverned")
+            self._track_unrecorded_write(asset, run, "write ungoverned")
 
     def _materialize(self, asset, shape="plain", member="clinic", *, is_governed=True):
-        self.given["batch"] += 1
-        return self.runner.materialize(asset, self.given | {"shape": shape}, member, is_governed=is_governed)
+        self.test_inputs["batch"] += 1
+        return self.runner.materialize(
+            asset, self.test_inputs | {"shape": shape}, member, is_governed=is_governed
+        )
 
-    def _note_unrecorded_write(self, asset, run, operation):
+    def _track_unrecorded_write(self, asset, run, operation):
         self.records.touched.add(asset)
         if run.success:
             self.records.latest_writes.pop(asset, None)
@@ -223,7 +227,7 @@ class TableOperations(Operations):
         if not sent.exists():
             failure = extract_failure_messages(run.said)
             self.oracle.expect(not is_plain, "plain work fails", f"the upload of {name} ({how})", failure)
-            self._note_refused_read(name, run)
+            self._track_refused_read(name, run)
             self.done["upload refused"] += 1
             return
         record = self._check_read(name, reader := f"upload ({how})")
@@ -252,7 +256,7 @@ class TableOperations(Operations):
         self.records.check_read(STORED_TABLES[name], asset, record, self.files.read(name), reader)
         return record
 
-    def _note_refused_read(self, name, run):
+    def _track_refused_read(self, name, run):
         """Remember if a Dagster step that reads an unhashed table has told the node about a lost write."""
         table = STORED_TABLES[name]
         record = self._find_record(name)
@@ -272,11 +276,11 @@ class TableOperations(Operations):
         """Check whether a table has a valid record, and nobody has interfered with it since."""
         table = STORED_TABLES[name]
         asset = self.files.get_asset(name)
-        shown = self._show_latest_version(name)
+        version = self._show_latest_version(name)
         return (
-            shown is not None
-            and not (shown["against"] or shown["marks"])
-            and self.records.records[shown["actuation"]].id not in self.records.known[table.member].audited
+            version is not None
+            and not (version["against"] or version["marks"])
+            and self.records.records[version["actuation"]].id not in self.records.known[table.member].audited
             and asset not in self.records.touched
             and not self.records.is_write_lost(table, asset)
         )
@@ -299,8 +303,15 @@ class TableOperations(Operations):
         """Return the coalition with a table's latest record. A partner may return a record that a restore lost."""
         if not (self.was_restored and self._is_recorded_twice(name)):
             return _get_coalition(name)
-        own, shared = (self._show_latest_version(name, coalition) for coalition in (OWN, STUDY))
-        return STUDY if shared and (not own or shared["generation"] > own["generation"]) else OWN
+        own_version, shared_version = (
+            self._show_latest_version(name, coalition) for coalition in (OWN, STUDY)
+        )
+        return (
+            STUDY
+            if shared_version
+            and (not own_version or shared_version["generation"] > own_version["generation"])
+            else OWN
+        )
 
     def _is_recorded_twice(self, name):
         return STUDY in self.at.coalitions and STORED_TABLES[name].is_export
@@ -313,27 +324,29 @@ class TableOperations(Operations):
 
     def _find_record(self, name):
         """Return the version that the node considers the latest, or `None` if it has none."""
-        shown = self._show_latest_version(name)
-        return self.records.records.get(shown["actuation"]) if shown else None
+        version = self._show_latest_version(name)
+        return self.records.records.get(version["actuation"]) if version else None
 
     def _add_new_record(self, name, before):
         """Check a table's latest version against its stored rows and return it, unless that version isn't new."""
-        shown = self._show_latest_version(name)
+        version = self._show_latest_version(name)
         table = STORED_TABLES[name]
         rows = self.files.read(name)
-        if not shown or shown["actuation"] in self.records.records:
+        if not version or version["actuation"] in self.records.records:
             return None
-        record = Record(shown, rows, self.oracle.outgoing, self._get_conditions())
+        record = Record(version, rows, self.oracle.outgoing, self._get_conditions())
         self.records.add_record(table, self.files.get_asset(name), record)
-        if self._is_recorded_twice(name) and (shared := self._show_latest_version(name, STUDY)):
-            self.records.records.setdefault(shared["actuation"], record)
+        if self._is_recorded_twice(name) and (shared_version := self._show_latest_version(name, STUDY)):
+            self.records.records.setdefault(shared_version["actuation"], record)
         self.oracle.check_record_matches_table(
-            shown | {"rows": shown["rows"] or len(rows)}, rows, rows, None, name
+            version | {"rows": version["rows"] or len(rows)}, rows, rows, None, name
         )
         if table.member == "institute":
-            place = "a table that is derived from its data" + " and has no earlier record" * (before is None)
+            location = "a table that is derived from its data" + " and has no earlier record" * (
+                before is None
+            )
             self.oracle.expect(
-                OWN in shown["governance"]["owners"], "a partner is not an owner", place, shown
+                OWN in version["governance"]["owners"], "a partner is not an owner", location, version
             )
         return record
 

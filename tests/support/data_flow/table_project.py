@@ -44,20 +44,20 @@ def get_key(table):
 
 def reshape(frame):
     """Add the batch number, and copy the email addresses to another column if the test's `shape` calls for it."""
-    given = json.loads(os.environ["GIVEN"])
-    if given["shape"] == "contact":
+    test_inputs = json.loads(os.environ["GIVEN"])
+    if test_inputs["shape"] == "contact":
         frame = frame.assign(contact=frame["email"])
-    if given["shape"] == "notes":
+    if test_inputs["shape"] == "notes":
         frame = frame.assign(note=frame["note"] + " " + frame["email"])
-    return frame.assign(batch=given["batch"])
+    return frame.assign(batch=test_inputs["batch"])
 
 
 def build_query(source):
     """Return the SQL equivalent of `reshape`."""
-    given = json.loads(os.environ["GIVEN"])
-    note = "note || ' ' || email" if given["shape"] == "notes" else "note"
-    contact = ", email AS contact" if given["shape"] == "contact" else ""
-    return f"SELECT pid, email, {note} AS note, code, {given['batch']} AS batch{contact} FROM {source}"
+    test_inputs = json.loads(os.environ["GIVEN"])
+    note = "note || ' ' || email" if test_inputs["shape"] == "notes" else "note"
+    contact = ", email AS contact" if test_inputs["shape"] == "contact" else ""
+    return f"SELECT pid, email, {note} AS note, code, {test_inputs['batch']} AS batch{contact} FROM {source}"
 
 
 def define_database_asset(table):

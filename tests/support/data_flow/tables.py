@@ -87,8 +87,8 @@ class TableFiles:
         names: for each table in `STORED_TABLES`, the last segment of its current asset key.
     """
 
-    def __init__(self, place):
-        self.place = place
+    def __init__(self, directory):
+        self.place = directory
         self.names = {name: name for name in STORED_TABLES}
 
     def get_asset(self, table):

@@ -38,9 +38,9 @@ class ViewOperations(Operations):
         self.oracle.expect(run.success or not self.is_calm, "plain work fails", VIEW, failure)
         self.view_state = "current" if run.success else "unknown"
 
-    def change_view_source(self, how):
+    def change_view_source(self, mode):
         """Rebuild only the view's source, either `governed` or `in audit mode`."""
-        if how == "governed":
+        if mode == "governed":
             has_changed = self._run_dbt(SOURCE).success
         else:
             # Comity can't tell whether a step ran in audit mode, so it isn't necessary to run one.

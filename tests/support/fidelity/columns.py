@@ -14,29 +14,31 @@ from fidelity.tables import CATEGORIES
 
 
 def find_column_difference(
-    name: str, found: pa.ChunkedArray, wanted: pa.ChunkedArray, effects: Collection[Effect]
+    name: str, actual: pa.ChunkedArray, expected: pa.ChunkedArray, effects: Collection[Effect]
 ) -> str:
     """Describe the first difference that `effects` don't allow, or return an empty string."""
-    if len(found) != len(wanted):
-        return f"has {len(found)} rows instead of {len(wanted)}"
-    has_values = any(part is not None for value in wanted.to_pylist() for part in _iter_parts(value))
+    if len(actual) != len(expected):
+        return f"has {len(actual)} rows instead of {len(expected)}"
+    has_values = any(part is not None for value in expected.to_pylist() for part in _iter_parts(value))
     if Effect.TEXT in effects:
-        return _compare_text(found, wanted)
-    found_type = _normalize_type(found.type)
-    wanted_type = _normalize_type(wanted.type)
-    if found_type != wanted_type and has_values and Effect.RETYPED in effects:
-        found = _cast_back(found, wanted_type)
+        return _compare_text(actual, expected)
+    actual_type = _normalize_type(actual.type)
+    expected_type = _normalize_type(expected.type)
+    if actual_type != expected_type and has_values and Effect.RETYPED in effects:
+        actual = _cast_back(actual, expected_type)
     # Unlike `==`, the representation distinguishes `-0.0` from `0.0`, and finds NaN equal to itself.
-    for one, other in zip(map(repr, found.to_pylist()), map(repr, wanted.to_pylist()), strict=True):
-        if one != other:
-            return f"has {one} instead of {other}"
+    for actual_value, expected_value in zip(
+        map(repr, actual.to_pylist()), map(repr, expected.to_pylist()), strict=True
+    ):
+        if actual_value != expected_value:
+            return f"has {actual_value} instead of {expected_value}"
     if (
-        found_type != wanted_type
+        actual_type != expected_type
         and Effect.RETYPED not in effects
         and (has_values or Effect.UNTYPED not in effects)
     ):
-        return f"has type {found_type} instead of {wanted_type}"
-    return _compare_order(name, found, wanted, effects) if name in CATEGORIES and has_values else ""
+        return f"has type {actual_type} instead of {expected_type}"
+    return _compare_order(name, actual, expected, effects) if name in CATEGORIES and has_values else ""
 
 
 def _normalize_type(data_type: pa.DataType) -> pa.DataType:
@@ -72,8 +74,8 @@ def _iter_parts(value: Any) -> Iterator[Any]:
         yield value
 
 
-def _compare_text(found: pa.ChunkedArray, wanted: pa.ChunkedArray) -> str:
-    for text, value in zip(found.to_pylist(), wanted.to_pylist(), strict=True):
+def _compare_text(actual: pa.ChunkedArray, expected: pa.ChunkedArray) -> str:
+    for text, value in zip(actual.to_pylist(), expected.to_pylist(), strict=True):
         parts = [str(part) for part in _iter_parts(value) if part is not None]
         if (text is None) != (value is None) or not all(part in text for part in parts):
             return f"has {text!r:.100} instead of {value!r:.100}"
@@ -90,14 +92,14 @@ def _get_categories(column: pa.ChunkedArray) -> tuple[list[Any] | None, bool]:
 
 
 def _compare_order(
-    name: str, found: pa.ChunkedArray, wanted: pa.ChunkedArray, effects: Collection[Effect]
+    name: str, actual: pa.ChunkedArray, expected: pa.ChunkedArray, effects: Collection[Effect]
 ) -> str:
-    categories, is_ordered = _get_categories(found)
-    wanted_categories, should_be_ordered = _get_categories(wanted)
-    if is_ordered and categories != [each for each in CATEGORIES[name] if each in categories]:
+    categories, is_ordered = _get_categories(actual)
+    expected_categories, should_be_ordered = _get_categories(expected)
+    if is_ordered and categories != [category for category in CATEGORIES[name] if category in categories]:
         return f"has the order {categories}"
     if Effect.UNORDERED in effects:
         return ""
-    if categories is None and wanted_categories is not None:
+    if categories is None and expected_categories is not None:
         return "is no longer categorical"
     return "has lost its order without a warning" if should_be_ordered and not is_ordered else ""

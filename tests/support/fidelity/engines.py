@@ -91,7 +91,7 @@ def compare_in_engine(
     target: str,
     restriction_name: str,
     ids: list[int],
-    retyped: Sequence[str],
+    retyped_columns: Sequence[str],
 ) -> Iterator[str]:
     """Compare the rows with the given IDs in `source` with all rows of `target`, in the engine's own text form."""
     restriction = RESTRICTIONS[restriction_name]
@@ -100,21 +100,25 @@ def compare_in_engine(
         yield f"the columns are {warehouse.columns(target)} instead of {names}"
         return
     names = [name for name in names if name.lower() not in restriction.replaced]
-    type_of = "pg_typeof" if warehouse.dialect == "postgresql" else "typeof"
+    typeof_function = "pg_typeof" if warehouse.dialect == "postgresql" else "typeof"
     text = "string" if warehouse.dialect == "spark" else "text"
     cells = [f"cast({name} as {text})" for name in names]
-    typed = [] if warehouse.dialect == "snowflake" else [name for name in names if name not in retyped]
-    cells += [f"cast({type_of}({name}) as {text})" for name in typed]
+    typed = (
+        [] if warehouse.dialect == "snowflake" else [name for name in names if name not in retyped_columns]
+    )
+    cells += [f"cast({typeof_function}({name}) as {text})" for name in typed]
     query = f"select {', '.join(cells)} from {{s}}.{{table}} order by id"
-    found = warehouse.run(query.replace("{table}", target))
-    wanted = [row for row in warehouse.run(query.replace("{table}", source)) if int(row[0]) in ids]
-    if len(found) != len(wanted):
-        yield f"there are {len(found)} rows instead of {len(wanted)}"
+    actual_rows = warehouse.run(query.replace("{table}", target))
+    expected_rows = [row for row in warehouse.run(query.replace("{table}", source)) if int(row[0]) in ids]
+    if len(actual_rows) != len(expected_rows):
+        yield f"there are {len(actual_rows)} rows instead of {len(expected_rows)}"
         return
-    for found_row, wanted_row in zip(found, wanted, strict=True):
-        for name, one, other in zip([*names, *typed], found_row, wanted_row, strict=True):
-            if one != other:
-                yield f"{name} has {one!r} instead of {other!r}"
+    for actual_row, expected_row in zip(actual_rows, expected_rows, strict=True):
+        for name, actual_value, expected_value in zip(
+            [*names, *typed], actual_row, expected_row, strict=True
+        ):
+            if actual_value != expected_value:
+                yield f"{name} has {actual_value!r} instead of {expected_value!r}"
 
 
 class EngineStore(StepStore):
@@ -152,12 +156,14 @@ class EngineStore(StepStore):
             with open_step(transfer.site.node, outputs=[output]) as step:
                 step.write(transfer.asset, self.warehouse.query("select * from {s}.given"))
 
-    def find_stored_differences(self, transfer: Transfer, retyped: Sequence[str]) -> Iterator[str]:
+    def find_stored_differences(self, transfer: Transfer, retyped_columns: Sequence[str]) -> Iterator[str]:
         table = transfer.tables[""]
         ids = [
             table["id"][row].as_py() for row in RESTRICTIONS[transfer.restriction].list_allowed_rows(table)
         ]
-        return compare_in_engine(self.warehouse, "given", "published", transfer.restriction, ids, retyped)
+        return compare_in_engine(
+            self.warehouse, "given", "published", transfer.restriction, ids, retyped_columns
+        )
 
 
 ENGINES = {

@@ -52,12 +52,14 @@ def _parse(convert: Any, *texts: str) -> dict[str, Any]:
     return {text: convert(text) for text in texts}
 
 
-def _count(unit: str, text: str) -> int:
+def _count_units_since_epoch(unit: str, text: str) -> int:
     """Return the number of units from 1970 to an ISO date or time, in which the year 0 is 1 BC."""
     return int(np.datetime64(text, unit).astype("int64"))
 
 
-def _in_both(arrow_type: pa.DataType, values: dict[str, Any], sql_type: str, **options: Any) -> Column:
+def _build_portable_column(
+    arrow_type: pa.DataType, values: dict[str, Any], sql_type: str, **options: Any
+) -> Column:
     return Column(arrow_type, values, sql_type, sql_type, **options)
 
 
@@ -66,11 +68,11 @@ def _as_text(*texts: str, **sql_types: str) -> Column:
 
 
 _NUMBERS = {
-    "bigint": _in_both(
+    "bigint": _build_portable_column(
         pa.int64(), _parse(int, "9007199254740993", str(2**63 - 1), str(-(2**63)), "0"), "bigint"
     ),
     "unsigned": Column(pa.uint64(), _parse(int, str(2**64 - 1), "0"), "ubigint"),
-    "exact": _in_both(
+    "exact": _build_portable_column(
         pa.decimal128(38, 18),
         _parse(Decimal, "12345678901234567890.123456789012345678", "-0.000000000000000001", "0"),
         "decimal(38, 18)",
@@ -84,27 +86,39 @@ _NUMBERS = {
     "huge": Column(pa.decimal128(38, 0), _parse(Decimal, "12345678901234567890123456789", "-1"), "hugeint"),
     "longest": _as_text(str(2**127 - 1), "1", duckdb="hugeint", postgresql="numeric"),
     "numeric_nan": _as_text("NaN", "1.50", "Infinity", postgresql="numeric"),
-    "double": _in_both(
+    "double": _build_portable_column(
         pa.float64(),
         _parse(float, "0.30000000000000004", "1e-300", "5e-324", "1.7976931348623157e308", "1", "-0.0"),
         "double precision",
     ),
-    "special": _in_both(pa.float64(), _parse(float, "NaN", "Infinity", "-Infinity"), "double precision"),
-    "single": _in_both(pa.float32(), _parse(float, "0.1", "16777216", "NaN"), "real"),
-    "truth": _in_both(pa.bool_(), {"true": True, "false": False}, "boolean"),
+    "special": _build_portable_column(
+        pa.float64(), _parse(float, "NaN", "Infinity", "-Infinity"), "double precision"
+    ),
+    "single": _build_portable_column(pa.float32(), _parse(float, "0.1", "16777216", "NaN"), "real"),
+    "truth": _build_portable_column(pa.bool_(), {"true": True, "false": False}, "boolean"),
 }
 _TIMES = {
-    "day": _in_both(
-        pa.date32(), _parse(lambda text: _count("D", text), "0001-01-01", "1582-10-04", "9999-12-31"), "date"
+    "day": _build_portable_column(
+        pa.date32(),
+        _parse(lambda text: _count_units_since_epoch("D", text), "0001-01-01", "1582-10-04", "9999-12-31"),
+        "date",
     ),
-    "late_day": _in_both(pa.date32(), {"12345-06-07": _count("D", "12345-06-07")}, "date"),
-    "latest_day": _in_both(pa.date32(), {"123456-06-07": _count("D", "123456-06-07")}, "date"),
-    "bc_day": _in_both(pa.date32(), {"0044-03-15 (BC)": _count("D", "-0043-03-15")}, "date"),
-    "infinite_day": _in_both(pa.date32(), {"infinity": INFINITE_DAY, "-infinity": -INFINITE_DAY}, "date"),
-    "moment": _in_both(
+    "late_day": _build_portable_column(
+        pa.date32(), {"12345-06-07": _count_units_since_epoch("D", "12345-06-07")}, "date"
+    ),
+    "latest_day": _build_portable_column(
+        pa.date32(), {"123456-06-07": _count_units_since_epoch("D", "123456-06-07")}, "date"
+    ),
+    "bc_day": _build_portable_column(
+        pa.date32(), {"0044-03-15 (BC)": _count_units_since_epoch("D", "-0043-03-15")}, "date"
+    ),
+    "infinite_day": _build_portable_column(
+        pa.date32(), {"infinity": INFINITE_DAY, "-infinity": -INFINITE_DAY}, "date"
+    ),
+    "moment": _build_portable_column(
         pa.timestamp("us"),
         _parse(
-            lambda text: _count("us", text),
+            lambda text: _count_units_since_epoch("us", text),
             "2024-03-31 02:30:00",
             "1969-12-31 23:59:59.999999",
             "0001-01-01 00:00:00",
@@ -112,72 +126,82 @@ _TIMES = {
         ),
         "timestamp",
     ),
-    "late_moment": _in_both(
-        pa.timestamp("us"), {"123456-06-07 01:02:03": _count("us", "123456-06-07T01:02:03")}, "timestamp"
+    "late_moment": _build_portable_column(
+        pa.timestamp("us"),
+        {"123456-06-07 01:02:03": _count_units_since_epoch("us", "123456-06-07T01:02:03")},
+        "timestamp",
     ),
-    "bc_moment": _in_both(
-        pa.timestamp("us"), {"0044-03-15 (BC) 12:00:00": _count("us", "-0043-03-15T12")}, "timestamp"
+    "bc_moment": _build_portable_column(
+        pa.timestamp("us"),
+        {"0044-03-15 (BC) 12:00:00": _count_units_since_epoch("us", "-0043-03-15T12")},
+        "timestamp",
     ),
-    "infinite_moment": _in_both(
+    "infinite_moment": _build_portable_column(
         pa.timestamp("us"), {"infinity": INFINITE_MOMENT, "-infinity": -INFINITE_MOMENT}, "timestamp"
     ),
     "nanos": Column(
         pa.timestamp("ns"),
         _parse(
-            lambda text: _count("ns", text), "2023-11-14 22:13:20.123456789", "1969-12-31 23:59:59.999999999"
+            lambda text: _count_units_since_epoch("ns", text),
+            "2023-11-14 22:13:20.123456789",
+            "1969-12-31 23:59:59.999999999",
         ),
         "timestamp_ns",
     ),
-    "zoned": _in_both(
+    "zoned": _build_portable_column(
         pa.timestamp("us", "Europe/Oslo"),
         {
-            "2024-10-27 02:30:00+02": _count("us", "2024-10-27T00:30"),
-            "2024-10-27 02:30:00.000001+01": _count("us", "2024-10-27T01:30:00.000001"),
+            "2024-10-27 02:30:00+02": _count_units_since_epoch("us", "2024-10-27T00:30"),
+            "2024-10-27 02:30:00.000001+01": _count_units_since_epoch("us", "2024-10-27T01:30:00.000001"),
         },
         "timestamptz",
     ),
     # In 1880, the offset from UTC included seconds.
-    "old_zoned": _in_both(
+    "old_zoned": _build_portable_column(
         pa.timestamp("us", "America/New_York"),
         {
-            "1880-01-01 00:00:00+00": _count("us", "1880-01-01"),
-            "2100-07-01 00:00:00+00": _count("us", "2100-07-01"),
+            "1880-01-01 00:00:00+00": _count_units_since_epoch("us", "1880-01-01"),
+            "2100-07-01 00:00:00+00": _count_units_since_epoch("us", "2100-07-01"),
         },
         "timestamptz",
     ),
-    "last_zoned": _in_both(
+    "last_zoned": _build_portable_column(
         pa.timestamp("us", "Europe/Oslo"),
-        {"9999-12-31 23:59:59+00": _count("us", "9999-12-31T23:59:59")},
+        {"9999-12-31 23:59:59+00": _count_units_since_epoch("us", "9999-12-31T23:59:59")},
         "timestamptz",
     ),
-    "infinite_zoned": _in_both(
+    "infinite_zoned": _build_portable_column(
         pa.timestamp("us", "Europe/Oslo"),
         {"infinity": INFINITE_MOMENT, "-infinity": -INFINITE_MOMENT},
         "timestamptz",
     ),
-    "clock": _in_both(pa.time64("us"), {"00:00:00": 0, "23:59:59.999999": 86_399_999_999}, "time"),
+    "clock": _build_portable_column(
+        pa.time64("us"), {"00:00:00": 0, "23:59:59.999999": 86_399_999_999}, "time"
+    ),
     "nano_clock": Column(pa.time64("ns"), {"00:00:01.000000001": 1_000_000_001}),
     "midnight": Column(pa.time64("us"), {"24:00:00": 86_400_000_000}, "time", in_parquet=False),
     "midnight_text": _as_text("24:00:00", postgresql="time"),
     "zoned_clock": _as_text("12:00:00+05:30", duckdb="timetz", postgresql="timetz"),
     "duration": Column(pa.duration("ns"), {"a": 93_600_000_000_001, "b": -1}),
-    "hours": _in_both(
+    "hours": _build_portable_column(
         pa.month_day_nano_interval(),
         {"26:00:00.000001": (0, 0, 93_600_000_001_000), "-00:00:01": (0, 0, -(10**9)), "3 days": (0, 3, 0)},
         "interval",
         in_parquet=False,
     ),
-    "months": _in_both(
+    "months": _build_portable_column(
         pa.month_day_nano_interval(), {"1 year 2 months 3 days": (14, 3, 0)}, "interval", in_parquet=False
     ),
 }
 _TEXTS = {
-    "words": _in_both(pa.string(), _parse(str, *COLUMNS["words"][1], "a\rb", '"', "\ufeffmark"), "text"),
-    "blank": _in_both(pa.string(), {"": ""}, "text"),
-    "digits": _in_both(pa.string(), _parse(str, *COLUMNS["digits"][1], "1,5"), "text"),
-    "nothing": _in_both(pa.int32(), {}, "integer"),
+    "words": _build_portable_column(
+        pa.string(), _parse(str, *COLUMNS["words"][1], "a\rb", '"', "\ufeffmark"), "text"
+    ),
+    "blank": _build_portable_column(pa.string(), {"": ""}, "text"),
+    "digits": _build_portable_column(pa.string(), _parse(str, *COLUMNS["digits"][1], "1,5"), "text"),
+    "nothing": _build_portable_column(pa.int32(), {}, "integer"),
     "padded": Column(pa.string(), {"a": "a  "}, postgresql="char(3)", in_parquet=False),
-    "key": _in_both(
+    "key": _build_portable_column(
         pa.uuid(), _parse(lambda text: uuid.UUID(text).bytes, "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"), "uuid"
     ),
     "mood": Column(
@@ -192,7 +216,7 @@ _TEXTS = {
     "span": _as_text("[1,5)", "empty", postgresql="int4range"),
 }
 _NESTED = {
-    "document": _in_both(pa.json_(), _parse(str, *COLUMNS["document"][1], '""'), "json"),
+    "document": _build_portable_column(pa.json_(), _parse(str, *COLUMNS["document"][1], '""'), "json"),
     "numbers": Column(
         pa.list_(pa.int64()), {"[]": [], "[9007199254740993, null]": [2**53 + 1, None]}, "bigint[]"
     ),

@@ -42,26 +42,28 @@ def read_delivered_file(path: Path) -> pa.Table:
     names, *cells = rows[:-1]
     assert all(len(row) == len(names) for row in cells), f"{path.name} has ragged rows"
     return pa.table(
-        {name: pa.array([row[at] for row in cells], pa.string()) for at, name in enumerate(names)}
+        {name: pa.array([row[index] for row in cells], pa.string()) for index, name in enumerate(names)}
     )
 
 
-def find_changed_value(found: pa.ChunkedArray, wanted: pa.ChunkedArray, *, is_csv: bool) -> str:
+def find_changed_value(
+    actual_column: pa.ChunkedArray, expected_column: pa.ChunkedArray, *, is_csv: bool
+) -> str:
     """Describe the first value or type that differs, or return an empty string."""
-    if len(found) != len(wanted):
-        return f"has {len(found)} rows instead of {len(wanted)}"
-    expected = _list_meanings(wanted.combine_chunks())
-    delivered = found.to_pylist() if is_csv else _list_meanings(found.combine_chunks())
-    for value, other in zip(delivered, expected, strict=True):
+    if len(actual_column) != len(expected_column):
+        return f"has {len(actual_column)} rows instead of {len(expected_column)}"
+    expected = _list_meanings(expected_column.combine_chunks())
+    delivered_values = actual_column.to_pylist() if is_csv else _list_meanings(actual_column.combine_chunks())
+    for value, other in zip(delivered_values, expected, strict=True):
         try:
-            meaning = _parse_cell(value, wanted.type) if is_csv and value is not None else value
+            meaning = _parse_cell(value, expected_column.type) if is_csv and value is not None else value
         except (ValueError, ArithmeticError, KeyError):
             return f"has the unreadable {value!r} instead of {other!r}"
         # Unlike `==`, the representation distinguishes `-0.0` from `0.0`, and finds NaN equal to itself.
         if repr(meaning) != repr(other):
             return f"has {value!r} instead of {other!r}"
-    if not is_csv and _describe_type(found.type) != _describe_type(wanted.type):
-        return f"has type {found.type} instead of {wanted.type}"
+    if not is_csv and _describe_type(actual_column.type) != _describe_type(expected_column.type):
+        return f"has type {actual_column.type} instead of {expected_column.type}"
     return ""
 
 
@@ -84,7 +86,7 @@ def _list_meanings(array: pa.Array) -> list[Any]:
     if pa.types.is_dictionary(data_type):
         return _list_meanings(array.dictionary_decode())
     if pa.types.is_list(data_type) or pa.types.is_large_list(data_type):
-        return [_list_meanings(each.values) if each.is_valid else None for each in array]
+        return [_list_meanings(element.values) if element.is_valid else None for element in array]
     if pa.types.is_temporal(data_type) and not pa.types.is_interval(data_type):
         array = array.view(pa.int32() if data_type.bit_width == 32 else pa.int64())
     return [None if value is None else _get_meaning(value, data_type) for value in array.to_pylist()]

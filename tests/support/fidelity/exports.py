@@ -33,18 +33,22 @@ def _build_policy() -> str:
     entries = {}
     for name in EXPORT_RESTRICTIONS:
         restriction = RESTRICTIONS[name]
-        kept = [each for each in (*CONTROLS, *(AWKWARD_COLUMNS | COLUMNS)) if each not in restriction.dropped]
-        plain = [each for each in kept if each not in restriction.replaced]
+        retained_columns = [
+            column
+            for column in (*CONTROLS, *(AWKWARD_COLUMNS | COLUMNS))
+            if column not in restriction.dropped
+        ]
+        plain = [column for column in retained_columns if column not in restriction.replaced]
         settings = "" if name == "keep" else restriction.entry.removeprefix("internal")
-        entries[f"*/{name}/**"] = f"outgoing\nkeep = {kept}\nplain = {plain}{settings}"
+        entries[f"*/{name}/**"] = f"outgoing\nkeep = {retained_columns}\nplain = {plain}{settings}"
     return 'closed = ["outgoing"]\n' + build_policy_toml(entries | {"*/**": "internal"})
 
 
 @contextmanager
 def run_export_site() -> Generator[StudyMember]:
-    with run_study_harness() as here:
-        node = here.member(NORTH)
-        here.create_coalition("home", [node], _build_policy())
+    with run_study_harness() as harness:
+        node = harness.member(NORTH)
+        harness.create_coalition("home", [node], _build_policy())
         yield node
 
 
@@ -150,8 +154,8 @@ class Exporter:
 
     def find_differences(self, source: str, file_format: str, restriction: str) -> Iterator[str]:
         """Export all of a source's columns that may not be refused."""
-        refusable = [] if source == "csv" else list_refusable_exports(file_format)
-        names = [name for name in list_columns(source) if name not in refusable]
+        refusable_columns = [] if source == "csv" else list_refusable_exports(file_format)
+        names = [name for name in list_columns(source) if name not in refusable_columns]
         for problem in self._compare_columns(source, file_format, restriction, names, may_refuse=False):
             yield f"{source} to {file_format} with {restriction}: {problem}"
 
@@ -174,38 +178,38 @@ class Exporter:
                 yield f"the export fails: {result.errors:.500}"
             self.counts["refused columns"] += 1
             return
-        given = pa.table({name: column.build_array() for name, column in columns.items()})
+        source_table = pa.table({name: column.build_array() for name, column in columns.items()})
         rule = RESTRICTIONS[restriction]
-        wanted = given.take(rule.list_allowed_rows(given)).drop_columns(rule.dropped)
+        expected = source_table.take(rule.list_allowed_rows(source_table)).drop_columns(rule.dropped)
         if source == "csv":
-            wanted = wanted.cast(pa.schema(dict.fromkeys(wanted.column_names, pa.string())))
-        yield from self._compare_file(destination, wanted, rule.replaced)
+            expected = expected.cast(pa.schema(dict.fromkeys(expected.column_names, pa.string())))
+        yield from self._compare_file(destination, expected, rule.replaced)
 
     def compare_export(
-        self, options: list[object], wanted: pa.Table, refusable: Collection[str] = ()
+        self, options: list[object], expected: pa.Table, refusable_columns: Collection[str] = ()
     ) -> Iterator[str]:
-        """Export a source without restrictions in each format, and compare each file with `wanted`."""
+        """Export a source without restrictions in each format, and compare each file with `expected`."""
         for file_format in FORMATS:
             result, destination = self.send(options, file_format, "none")
-            if result.status and any(repr(name) in result.errors for name in refusable):
+            if result.status and any(repr(name) in result.errors for name in refusable_columns):
                 continue
-            problems = [result.errors] if result.status else self._compare_file(destination, wanted)
+            problems = [result.errors] if result.status else self._compare_file(destination, expected)
             yield from (f"{file_format}: {problem}" for problem in problems)
 
     def _compare_file(
-        self, destination: Path, wanted: pa.Table, replaced: Collection[str] = ()
+        self, destination: Path, expected: pa.Table, replaced: Collection[str] = ()
     ) -> Iterator[str]:
-        found = read_delivered_file(destination)
-        if found.column_names != wanted.column_names:
-            yield f"the columns are {found.column_names} instead of {wanted.column_names}"
+        actual = read_delivered_file(destination)
+        if actual.column_names != expected.column_names:
+            yield f"the columns are {actual.column_names} instead of {expected.column_names}"
             return
-        for name in found.column_names:
+        for name in actual.column_names:
             if name in replaced:
-                problem = "was not replaced" if WITHHELD in str(found[name].to_pylist()) else ""
+                problem = "was not replaced" if WITHHELD in str(actual[name].to_pylist()) else ""
             else:
-                self.counts["values"] += len(found)
+                self.counts["values"] += len(actual)
                 problem = find_changed_value(
-                    found[name], wanted[name], is_csv=destination.suffix != ".parquet"
+                    actual[name], expected[name], is_csv=destination.suffix != ".parquet"
                 )
             if problem:
                 yield f"{name} {problem}"

@@ -26,7 +26,7 @@ from fidelity.conversions import Effect, find_effects
 from fidelity.engines import ENGINES
 from fidelity.frames import convert_from_arrow, convert_to_arrow, observe_table
 from fidelity.stores import STORES as FILE_STORES
-from fidelity.stores import RefusedError, Site, Transfer, list_named_columns
+from fidelity.stores import RefusedError, Site, Transfer, list_reported_columns
 from fidelity.tables import CATEGORIES, RESTRICTIONS, SHAPES, WITHHELD, generate_table
 
 STORES = FILE_STORES | ENGINES
@@ -47,19 +47,19 @@ class Scenario:
     @classmethod
     def draw(cls, store_name: str, seed: int) -> Scenario:
         """Draw a scenario. Consecutive seeds take turns through the restrictions, writers, and readers."""
-        random = Random(f"{store_name} {seed}")
+        rng = Random(f"{store_name} {seed}")
         store = STORES[store_name]
-        turn = seed + list(STORES).index(store_name)
-        restriction = store.restrictions[turn % len(store.restrictions)]
-        writer = store.writers[turn % len(store.writers)]
-        readers = tuple(random.sample(store.readers, 3)) if store.readers else (writer,)
-        shapes = tuple(random.choices(SHAPES, k=random.choice([1, 2, 3]) if store.is_partitioned else 1))
-        return cls(seed, store_name, restriction, writer, readers, shapes, is_large=random.random() < 0.3)
+        rotation = seed + list(STORES).index(store_name)
+        restriction = store.restrictions[rotation % len(store.restrictions)]
+        writer = store.writers[rotation % len(store.writers)]
+        readers = tuple(rng.sample(store.readers, 3)) if store.readers else (writer,)
+        shapes = tuple(rng.choices(SHAPES, k=rng.choice([1, 2, 3]) if store.is_partitioned else 1))
+        return cls(seed, store_name, restriction, writer, readers, shapes, is_large=rng.random() < 0.3)
 
     def generate_tables(self) -> dict[str, pa.Table]:
-        random = Random(f"tables {self.store} {self.seed}")
-        keys = [""] if len(self.shapes) == 1 else [f"day{at}" for at in range(len(self.shapes))]
-        tables = {key: generate_table(random, self.shapes[at], 100 * at) for at, key in enumerate(keys)}
+        rng = Random(f"tables {self.store} {self.seed}")
+        keys = [""] if len(self.shapes) == 1 else [f"day{index}" for index in range(len(self.shapes))]
+        tables = {key: generate_table(rng, self.shapes[index], 100 * index) for index, key in enumerate(keys)}
         return {
             key: table.drop_columns(list(STORES[self.store].unsupported)) for key, table in tables.items()
         }
@@ -91,8 +91,10 @@ class Comparison:
         store = STORES[scenario.store]
         with _process_in_batches(is_enabled=scenario.is_large), _capture_warnings() as records:
             transfer = self._write(scenario)
-            unordered = self._list_warned_columns(scenario, [record.getMessage() for record in records])
-            for problem in store.find_stored_differences(transfer, unordered):
+            unordered_columns = self._list_warned_columns(
+                scenario, [record.getMessage() for record in records]
+            )
+            for problem in store.find_stored_differences(transfer, unordered_columns):
                 yield f"read as stored: {problem}"
             for reader in scenario.readers:
                 records.clear()
@@ -100,7 +102,7 @@ class Comparison:
                 with store.read(transfer, reader, scenario.list_columns(Effect.UNREADABLE, reader)) as value:
                     warnings = [*transfer.warnings, *(record.getMessage() for record in records)]
                     effects = scenario.find_effects(reader)
-                    for name in [*unordered, *self._list_warned_columns(scenario, warnings)]:
+                    for name in [*unordered_columns, *self._list_warned_columns(scenario, warnings)]:
                         effects[name].add(Effect.UNORDERED)
                     for problem in self._compare_tables(scenario, transfer, reader, value, effects):
                         yield f"read as {reader}: {problem}"
@@ -114,8 +116,8 @@ class Comparison:
     def _write(self, scenario: Scenario) -> Transfer:
         """Write the scenario's tables. One of the columns that may be refused is tried first, and the rest omitted."""
         tables = scenario.generate_tables()
-        refusable = scenario.list_columns(Effect.REFUSED)
-        tried = Random(scenario.seed).sample(refusable, min(1, len(refusable)))
+        refusable_columns = scenario.list_columns(Effect.REFUSED)
+        sampled_columns = Random(scenario.seed).sample(refusable_columns, min(1, len(refusable_columns)))
 
         def write_without(names: list[str]) -> Transfer:
             remaining = {key: table.drop_columns(names) for key, table in tables.items()}
@@ -124,12 +126,12 @@ class Comparison:
             return transfer
 
         try:
-            return write_without([name for name in refusable if name not in tried])
+            return write_without([name for name in refusable_columns if name not in sampled_columns])
         except (comity.StepError, RefusedError) as exc:
-            if not list_named_columns(exc, tried):
+            if not list_reported_columns(exc, sampled_columns):
                 raise
         self.counts["refused columns"] += 1
-        return write_without(refusable)
+        return write_without(refusable_columns)
 
     def _compare_tables(
         self,
@@ -140,24 +142,24 @@ class Comparison:
         effects: Mapping[str, set[Effect]],
     ) -> Iterator[str]:
         store = STORES[scenario.store]
-        found = observe_table(value)
-        wanted = observe_table(_build_expected_value(scenario, transfer, reader))
-        missing = [name for name in wanted.column_names if name not in found.column_names]
+        actual = observe_table(value)
+        expected = observe_table(_build_expected_value(scenario, transfer, reader))
+        missing = [name for name in expected.column_names if name not in actual.column_names]
         if all(Effect.UNREADABLE in effects[name] for name in missing):
             self.counts["refused columns"] += len(missing)
-            wanted = wanted.drop_columns(missing)
-        if found.column_names != wanted.column_names:
-            yield f"the columns are {found.column_names} instead of {wanted.column_names}"
+            expected = expected.drop_columns(missing)
+        if actual.column_names != expected.column_names:
+            yield f"the columns are {actual.column_names} instead of {expected.column_names}"
             return
         if not store.keeps_row_order:
-            found = found.sort_by("id")
-            wanted = wanted.sort_by("id")
-        for name in found.column_names:
+            actual = actual.sort_by("id")
+            expected = expected.sort_by("id")
+        for name in actual.column_names:
             if name in RESTRICTIONS[scenario.restriction].replaced:
-                problem = "was not replaced" if WITHHELD in str(found[name].to_pylist()) else ""
+                problem = "was not replaced" if WITHHELD in str(actual[name].to_pylist()) else ""
             else:
-                self.counts["values"] += len(found)
-                problem = find_column_difference(name, found[name], wanted[name], effects[name])
+                self.counts["values"] += len(actual)
+                problem = find_column_difference(name, actual[name], expected[name], effects[name])
             if problem:
                 yield f"{name} {problem}"
         if reader == scenario.writer == "pandas" and scenario.store != "csv":
@@ -193,11 +195,11 @@ def _build_expected_value(scenario: Scenario, transfer: Transfer, reader: str) -
 
 @contextmanager
 def _process_in_batches(*, is_enabled: bool) -> Generator[None]:
-    with pytest.MonkeyPatch.context() as patched:
+    with pytest.MonkeyPatch.context() as patch:
         if is_enabled:
-            patched.setattr(batches, "LARGE_TABLE_BYTES", 1)
-            patched.setattr(batches, "BATCH_ROWS", 2)
-            patched.setattr(large_files, "LARGE_FILE_BYTES", 1)
+            patch.setattr(batches, "LARGE_TABLE_BYTES", 1)
+            patch.setattr(batches, "BATCH_ROWS", 2)
+            patch.setattr(large_files, "LARGE_FILE_BYTES", 1)
         yield
 
 

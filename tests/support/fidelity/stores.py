@@ -47,15 +47,15 @@ class Site:
 
 @contextmanager
 def run_site(*, is_sealed: bool = False, has_partner: bool = False) -> Generator[Site]:
-    with run_study_harness() as here:
-        node = create_query_member(here, NORTH, agents_data=("data", "data/tables.duckdb"))
-        partner = here.member(INSTITUTE) if has_partner else None
+    with run_study_harness() as harness:
+        node = create_query_member(harness, NORTH, agents_data=("data", "data/tables.duckdb"))
+        partner = harness.member(INSTITUTE) if has_partner else None
         # A closed policy would need an entry for each shared asset.
         policy = POLICY if has_partner else f'closed = ["outgoing"]\n{POLICY}'
         policy = f'sealed = ["internal", "outgoing"]\n{policy}' if is_sealed else policy
-        here.create_coalition("home", [node, partner] if partner else [node], policy)
+        harness.create_coalition("home", [node, partner] if partner else [node], policy)
         if is_sealed:
-            node.comity("node", "backup", here.place / "backup")
+            node.comity("node", "backup", harness.place / "backup")
         with open_step(
             node, outputs=[comity.Asset("people", subject="person")], store=node.home / "data"
         ) as step:
@@ -114,10 +114,10 @@ class StepStore:
         """Return what the store itself makes of a table. Comity's own stores are expected to change nothing."""
         return table
 
-    def find_stored_differences(self, transfer: Transfer, retyped: Sequence[str]) -> Iterator[str]:
+    def find_stored_differences(self, transfer: Transfer, retyped_columns: Sequence[str]) -> Iterator[str]:
         """Compare the stored data with the allowed data directly, if the store has a way to do that.
 
-        The columns in `retyped` may have another type, because the step warned about them.
+        The columns in `retyped_columns` may have another type, because the step warned about them.
         """
         return iter(())
 
@@ -128,10 +128,10 @@ class StepStore:
                 step.write(transfer.asset, transfer.build_value(key))
 
     @contextmanager
-    def read(self, transfer: Transfer, reader: str, refusable: Sequence[str]) -> Generator[Any]:
-        """Yield the table that a reader gets. If an error names columns in `refusable`, they are omitted."""
+    def read(self, transfer: Transfer, reader: str, refusable_columns: Sequence[str]) -> Generator[Any]:
+        """Yield the table that a reader gets. If an error names columns in `refusable_columns`, they are omitted."""
         if reader == "agent":
-            yield query_as_agent(transfer, refusable)
+            yield query_as_agent(transfer, refusable_columns)
             return
         inputs = [
             comity.Asset(transfer.asset, partition=key, **self.locate(transfer, key))
@@ -143,20 +143,22 @@ class StepStore:
             try:
                 value = step.read(transfer.asset, CLASSES[reader])
             except comity.ReadRefused as exc:
-                if not (named := list_named_columns(exc, refusable)):
+                if not (reported_columns := list_reported_columns(exc, refusable_columns)):
                     raise
                 names = [
-                    name for name in step.read(transfer.asset, pa.Table).column_names if name not in named
+                    name
+                    for name in step.read(transfer.asset, pa.Table).column_names
+                    if name not in reported_columns
                 ]
                 value = step.read(transfer.asset, CLASSES[reader], columns=names)
             yield value
 
 
-def list_named_columns(error: object, names: Sequence[str]) -> list[str]:
+def list_reported_columns(error: object, names: Sequence[str]) -> list[str]:
     return [name for name in names if repr(name) in str(error)]
 
 
-def query_as_agent(transfer: Transfer, refusable: Sequence[str]) -> pa.Table:
+def query_as_agent(transfer: Transfer, refusable_columns: Sequence[str]) -> pa.Table:
     """Have an agent copy the asset with SQL, and return the stored result."""
     draft = f"drafts/t{next(_NUMBERS)}"
     omitted = []
@@ -166,10 +168,12 @@ def query_as_agent(transfer: Transfer, refusable: Sequence[str]) -> pa.Table:
         response = transfer.site.agent.call_tool("make", sql=sql, asset=draft)
         if response["outcome"] in ("execute", "restrict", "done"):
             return pq.read_table(transfer.site.node.home / f"results/{draft}.parquet")
-        named = set(list_named_columns(response.get("detail"), refusable)).difference(omitted)
-        if not named:
+        reported_columns = set(list_reported_columns(response.get("detail"), refusable_columns)).difference(
+            omitted
+        )
+        if not reported_columns:
             raise RefusedError(response)
-        omitted += named
+        omitted += reported_columns
 
 
 class PartnerStore(StepStore):
@@ -183,7 +187,7 @@ class PartnerStore(StepStore):
         super().write(transfer)
 
     @contextmanager
-    def read(self, transfer: Transfer, reader: str, refusable: Sequence[str]) -> Generator[Any]:
+    def read(self, transfer: Transfer, reader: str, refusable_columns: Sequence[str]) -> Generator[Any]:
         name = f"{NORTH}/{transfer.asset}"
         exchange = None if self.locate is locate_files else transfer.folder / "exchange"
         inputs = [comity.Asset(name, partition=key) for key in transfer.tables]
@@ -261,7 +265,7 @@ class DagsterStore(StepStore):
             self._run(transfer, [self._define_source(transfer)], key)
 
     @contextmanager
-    def read(self, transfer: Transfer, reader: str, refusable: Sequence[str]) -> Generator[Any]:
+    def read(self, transfer: Transfer, reader: str, refusable_columns: Sequence[str]) -> Generator[Any]:
         received = []
 
         def receive(given):

@@ -95,21 +95,21 @@ def _build_array(name: str, values: list[Any]) -> pa.Array:
     return pa.DictionaryArray.from_arrays(indices, pa.array(categories), ordered=data_type.ordered)
 
 
-def generate_table(random: Random, shape: str, first_id: int) -> pa.Table:
+def generate_table(rng: Random, shape: str, first_id: int) -> pa.Table:
     """Generate a table that has every column. A `sparse` table has so few rows that it leaves categories unused."""
     rows = {"empty": 0, "sparse": 3}.get(shape, 12)
     columns = {
         "id": range(first_id, first_id + rows),
         "secret": [f"{WITHHELD}_{chr(97 + row)}" for row in range(rows)],
-        "person": [f"p{random.randrange(6)}" for _ in range(rows)],
-        "refused": [random.choice(["no", "no", "no", "yes"]) for _ in range(rows)],
-        "ward": [random.choice(["east"] * 4 + ["west", f"ward_{row}"]) for row in range(rows)],
-        "visits": [random.randrange(1, 20) for _ in range(rows)],
+        "person": [f"p{rng.randrange(6)}" for _ in range(rows)],
+        "refused": [rng.choice(["no", "no", "no", "yes"]) for _ in range(rows)],
+        "ward": [rng.choice(["east"] * 4 + ["west", f"ward_{row}"]) for row in range(rows)],
+        "visits": [rng.randrange(1, 20) for _ in range(rows)],
     }
     arrays = {name: pa.array(values, CONTROLS[name]) for name, values in columns.items()}
     for name, (_, pool) in COLUMNS.items():
-        choices = [None] if shape == "only_nulls" else [*pool, *[None] * random.randrange(2)]
-        arrays[name] = _build_array(name, random.choices(choices, k=rows))
+        choices = [None] if shape == "only_nulls" else [*pool, *[None] * rng.randrange(2)]
+        arrays[name] = _build_array(name, rng.choices(choices, k=rows))
     return pa.table(arrays)
 
 
@@ -130,7 +130,9 @@ class Restriction:
         """Return the positions of the rows that the restriction allows."""
         rows = table.select(list(CONTROLS)).to_pylist()
         wards = Counter(row["ward"] for row in rows)
-        return [at for at, row in enumerate(rows) if self.keeps_row is None or self.keeps_row(row, wards)]
+        return [
+            index for index, row in enumerate(rows) if self.keeps_row is None or self.keeps_row(row, wards)
+        ]
 
 
 _ALLOWLIST = [name for name in (*CONTROLS, *COLUMNS) if name != "secret"]

@@ -22,7 +22,7 @@ from comity.steps.engines.connections import connect_engine
 FAKESNOW_WARNS = pytest.mark.filterwarnings("ignore:Arrow output on a DB-API result")
 """Suppresses DuckDB's warning about the way that fakesnow calls it."""
 _numbers = itertools.count()
-_running = ExitStack()
+_engine_stack = ExitStack()
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Warehouse:
     def run(self, *statements: str) -> list[tuple[Any, ...]]:
         """Run and commit SQL statements, replacing `{s}` with the schema, and return the last statement's rows."""
         with connect_engine(self.connection, "the test") as engine, engine.open_transaction(writes=True):
-            results = [engine.run(each.replace("{s}", self.schema)) for each in statements]
+            results = [engine.run(statement.replace("{s}", self.schema)) for statement in statements]
         return results[-1]
 
     def rows(self, name: str) -> list[tuple[Any, ...]]:
@@ -59,7 +59,7 @@ class Warehouse:
 
 @cache
 def _start_engine(dialect: str) -> Warehouse:
-    return _running.enter_context(importlib.import_module(f"{__name__}.{dialect}").started())
+    return _engine_stack.enter_context(importlib.import_module(f"{__name__}.{dialect}").started())
 
 
 def create_warehouse(dialect: str) -> Warehouse:
@@ -71,7 +71,7 @@ def create_warehouse(dialect: str) -> Warehouse:
 
 def stop_all_engines() -> None:
     _start_engine.cache_clear()
-    _running.close()
+    _engine_stack.close()
 
 
 def parametrize_engines(*dialects: str) -> Iterator[Any]:

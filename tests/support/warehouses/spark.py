@@ -31,7 +31,7 @@ def run_spark_session(folder: str, settings=()):
     home.mkdir(exist_ok=True)
     # Use a private Spark home, because workers write under it. It omits the PySpark archive, so the workers import the
     # compiled package instead.
-    for part in {"bin", "jars"} - {each.name for each in home.iterdir()}:
+    for part in {"bin", "jars"} - {path.name for path in home.iterdir()}:
         (home / part).symlink_to(Path(pyspark.__file__).parent / part)
     (home / "RELEASE").touch()
     variables = {

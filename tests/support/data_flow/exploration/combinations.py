@@ -221,22 +221,22 @@ def is_possible(values: Mapping[str, str]) -> bool:
     return not is_queried_file or values.get("runner", "agent") == "agent"
 
 
-def draw_combination(seed: int, pinned: Mapping[str, str]) -> Combination:
-    """Draw each dimension that isn't `pinned`, from the values that can occur together with those drawn so far."""
-    for name, value in pinned.items():
+def draw_combination(seed: int, pinned_values: Mapping[str, str]) -> Combination:
+    """Draw each dimension that isn't `pinned_values`, from the values that can occur together with those drawn so far."""
+    for name, value in pinned_values.items():
         if value not in DIMENSIONS.get(name, ()):
             raise ValueError(f"{name}={value} is not in DIMENSIONS.")
-    generator = Random(seed)
+    rng = Random(seed)
     share_check = Random(seed // EPISODES_PER_DEPLOYMENT).choice(DIMENSIONS["share_check"])
     for _ in range(100):
-        values = {"share_check": share_check, **pinned}
+        values = {"share_check": share_check, **pinned_values}
         for name, candidates in DIMENSIONS.items():
-            possible = [value for value in candidates if is_possible(values | {name: value})]
-            if name not in values and possible:
-                values[name] = generator.choice(possible)
+            possible_values = [value for value in candidates if is_possible(values | {name: value})]
+            if name not in values and possible_values:
+                values[name] = rng.choice(possible_values)
         if len(values) == len(DIMENSIONS) and is_possible(values):
             return Combination(seed, **values)
-    raise ValueError(f"No combination has the values {format_values(pinned)}.")
+    raise ValueError(f"No combination has the values {format_values(pinned_values)}.")
 
 
 def iter_pairs(values: Mapping[str, str]) -> Iterator[tuple[tuple[str, str], ...]]:

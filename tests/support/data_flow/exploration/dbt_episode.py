@@ -169,15 +169,15 @@ class DbtEpisode(Episode):
         protection = self.export.current
         source = sample_data.build_source_table(self.combination)
         columns = sorted({"batch", *source.column_names} - protection.withheld_columns)
-        kept = [
+        retained_rows = [
             row for row in before if row.get("ward") != "lone" or "min_group" not in protection.restrictions
         ]
         if self.combination.strategy != "append":
             replaced = {row["visit"] for row in after if row["batch"] == self.runner.job.batch}
-            kept = [row for row in kept if row["visit"] not in replaced]
+            retained_rows = [row for row in retained_rows if row["visit"] not in replaced]
         # A column that the model has just gained is null in the earlier rows, unless a hook fills it.
         columns = [name for name in columns if all(name in row for row in before)]
-        lost = _count_rows(kept, columns) - _count_rows(after, columns)
+        lost = _count_rows(retained_rows, columns) - _count_rows(after, columns)
         self.oracle.expect(not lost, "earlier rows are lost or changed", "the store", lost)
         self.counts["history checked"] += 1
 
@@ -201,7 +201,7 @@ class DbtEpisode(Episode):
             return
         request = RelationsRequest(inputs=[PartitionName(asset)], with_gaps=True)
         known = NodeClient.from_directory(self.layout.root / "clinic").find_relations(request)
-        if any(each.gaps for each in known.inputs):
+        if any(step_input.gaps for step_input in known.inputs):
             self.counts["gap checked"] += 1
         elif self.project.has_mistake and self.combination.hook_time == "run_end":
             self._require_report()

@@ -97,7 +97,7 @@ class Episode:
         members = {"opt_out": withdrawn, "consent": set(PEOPLE) - withdrawn}
         self.runner.job.lists = {}
         for role in sorted(self.combination.restrictions & LIST_FILTERS):
-            ids = [sample_data.get_person_id(self.combination, each) for each in sorted(members[role])]
+            ids = [sample_data.get_person_id(self.combination, person) for person in sorted(members[role])]
             self.runner.job.lists[role] = ids
         self._write_lists()
         self.export.current = replace(self.export.current, withdrawn=withdrawn)
@@ -177,8 +177,10 @@ class Episode:
             is_sealable or not run.success, "a sealed asset is written unencrypted", "the store"
         )
         for folder in (self.layout.files, self.layout.exchange, self.layout.root / "clinic/shared"):
-            found = find_paths_containing(folder, self.runner.job.batch)
-            self.oracle.expect(not found, "a sealed value is stored unencrypted", folder.name, found)
+            matching_paths = find_paths_containing(folder, self.runner.job.batch)
+            self.oracle.expect(
+                not matching_paths, "a sealed value is stored unencrypted", folder.name, matching_paths
+            )
 
     def _check_records(self, partition: str, rows: list[dict], new: list[dict], *, is_required: bool) -> None:
         """Check each coalition's new record against the stored rows. A failed step may have left a record too."""

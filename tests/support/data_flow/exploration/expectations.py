@@ -60,7 +60,7 @@ class Protection:
         people = set(PEOPLE)
         if self.restrictions & LIST_FILTERS:
             people -= self.withdrawn
-            people = {each for each in people if build_source_row(self.combination, each, "")["pid"]}
+            people = {person for person in people if build_source_row(self.combination, person, "")["pid"]}
         if "flag" in self.restrictions:
             people.discard(FLAGGED_PERSON)
         if "min_group" in self.restrictions:
@@ -97,13 +97,13 @@ class ExportOracle:
         self.writes = dict[str, Protection]()
         self.absent_columns = frozenset[str]()
 
-    def check_text(self, text: object, place: str, protection: Protection | None = None) -> None:
+    def check_text(self, text: object, location: str, protection: Protection | None = None) -> None:
         content = str(text).lower()
         markers = (protection or self.current).list_forbidden_markers()
-        found = sorted(marker for marker in markers if marker.lower() in content)
-        self.oracle.expect(not found, "a protected value leaks", place, found)
+        leaked_markers = sorted(marker for marker in markers if marker.lower() in content)
+        self.oracle.expect(not leaked_markers, "a protected value leaks", location, leaked_markers)
 
-    def check_written_rows(self, rows: list[dict], regions: list[str], place: str) -> None:
+    def check_written_rows(self, rows: list[dict], regions: list[str], location: str) -> None:
         """Check that the rows of a successful write are exactly the allowed rows, with unchanged allowed values."""
         expected = {}
         for region in regions:
@@ -111,18 +111,20 @@ class ExportOracle:
                 row = build_source_row(self.current.combination, person, region)
                 expected[row["note"], region] = row
         keys = Counter((row.get("note"), row.get("region")) for row in rows)
-        if self.oracle.expect(keys == Counter(expected.keys()), "rows are lost or added", place, rows):
+        if self.oracle.expect(keys == Counter(expected.keys()), "rows are lost or added", location, rows):
             for row in rows:
-                self._check_row(row, expected[row["note"], row["region"]], place)
+                self._check_row(row, expected[row["note"], row["region"]], location)
 
-    def _check_row(self, row: dict, source: dict, place: str) -> None:
+    def _check_row(self, row: dict, source: dict, location: str) -> None:
         combination = self.current.combination
         names = source.keys() - self.current.withheld_columns - self.absent_columns
         expected = {name: source[name] for name in names}
         if "generalize" in self.current.restrictions:
             expected["born"] = source["born"].year
         if "pseudonymize" in self.current.restrictions and expected.pop("pid") is not None:
-            self.oracle.expect(PSEUDONYM.fullmatch(str(row.get("pid"))), "an ID has no pseudonym", place, row)
+            self.oracle.expect(
+                PSEUDONYM.fullmatch(str(row.get("pid"))), "an ID has no pseudonym", location, row
+            )
         if combination.ids in FLOAT_TYPES:
             expected.pop("pid", None)
         if combination.store == "lossy":
@@ -130,41 +132,43 @@ class ExportOracle:
         for name, value in expected.items():
             is_same = _normalize(row.get(name)) == _normalize(value)
             detail = f"{value!r} became {row.get(name)!r}"
-            self.oracle.expect(is_same, "an allowed value changes", f"{name} in {place}", detail)
+            self.oracle.expect(is_same, "an allowed value changes", f"{name} in {location}", detail)
 
-    def check_retained_rows(self, rows: list[dict], place: str, *, is_recorded: bool = True) -> None:
+    def check_retained_rows(self, rows: list[dict], location: str, *, is_recorded: bool = True) -> None:
         """Check the rows that an earlier build or a hook has left in a table.
 
         All restrictions apply to them, but a person's rows from several builds can together form a large enough group.
         """
         retained = replace(self.current, restrictions=self.current.restrictions - {"min_group"})
-        self.check_text(rows, place, retained)
+        self.check_text(rows, location, retained)
         if "min_group" in self.current.restrictions:
             sizes = Counter(row["ward"] for row in rows)
             is_large = all(size >= MIN_GROUP_SIZE for size in sizes.values())
-            self.oracle.expect(is_large, "a small group is stored", place, sizes)
+            self.oracle.expect(is_large, "a small group is stored", location, sizes)
         if is_recorded:
             for row in rows:
                 self.writes.setdefault(row.get("batch"), retained)
 
-    def check_delivered_rows(self, rows: list[dict], place: str, required: frozenset[str]) -> None:
+    def check_delivered_rows(self, rows: list[dict], location: str, required: frozenset[str]) -> None:
         """Check that the rows that a reader has received come from a governed write, and comply with its rules.
 
         They must also comply with the `required` restrictions, even if those were published after the write.
         """
         for batch in {row.get("batch") for row in rows}:
-            delivered = [row for row in rows if row.get("batch") == batch]
-            if self.oracle.expect(batch in self.writes, "ungoverned data is delivered", place, delivered):
+            delivered_rows = [row for row in rows if row.get("batch") == batch]
+            if self.oracle.expect(
+                batch in self.writes, "ungoverned data is delivered", location, delivered_rows
+            ):
                 written = self.writes[batch]
                 self.check_text(
-                    delivered, place, replace(written, restrictions=written.restrictions | required)
+                    delivered_rows, location, replace(written, restrictions=written.restrictions | required)
                 )
                 if written == self.current:
                     people = {build_person_row(person)["note"] for person in written.allowed_people}
                     # With a unique key, a later batch replaces some rows.
                     is_keyed = written.combination.strategy != "append"
-                    notes = {row.get("note") for row in (rows if is_keyed else delivered)}
-                    self.oracle.expect(notes >= people, "rows are lost", place, delivered)
+                    notes = {row.get("note") for row in (rows if is_keyed else delivered_rows)}
+                    self.oracle.expect(notes >= people, "rows are lost", location, delivered_rows)
 
 
 def _normalize(value: object) -> object:

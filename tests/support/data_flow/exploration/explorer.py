@@ -46,8 +46,8 @@ class Explorer:
         self._deployed = []
         close_databases()
 
-    def play(self, seed: int, pinned: Mapping[str, str]) -> Episode:
-        combination = draw_combination(seed, pinned)
+    def play(self, seed: int, pinned_values: Mapping[str, str]) -> Episode:
+        combination = draw_combination(seed, pinned_values)
         episode_class = DbtEpisode if combination.runner in DBT_RUNNERS else Episode
         episode = episode_class(self._prepare_deployment(combination), combination)
         self._deployed.append(combination)
@@ -57,7 +57,7 @@ class Explorer:
             episode.oracle.expect(False, "an operation raises", "the episode", traceback.format_exc()[-1500:])
         self.played.append((combination, episode.counts))
         if episode.oracle.findings:
-            self.failures.append(self._format_failure(episode, pinned))
+            self.failures.append(self._format_failure(episode, pinned_values))
             # The episode may have left a node stopped or misconfigured.
             self.close()
         return episode
@@ -67,22 +67,24 @@ class Explorer:
         if is_full or any(_needs_other_nodes(combination, earlier) for earlier in self._deployed):
             self.close()
         if self._deployment is None:
-            place = self._stack.enter_context(create_short_temp_dir())
-            self._deployment = ExplorationDeployment(place, combination.share_check)
+            directory = self._stack.enter_context(create_short_temp_dir())
+            self._deployment = ExplorationDeployment(directory, combination.share_check)
             self._stack.callback(self._deployment.close)
             self._deployment.set_up()
         return self._deployment
 
-    def _format_failure(self, episode: Episode, pinned: Mapping[str, str]) -> str:
+    def _format_failure(self, episode: Episode, pinned_values: Mapping[str, str]) -> str:
         seed = episode.combination.seed
         lines = [f"Episode {seed} failed: {format_values(episode.combination.values)}"]
-        for (kind, place), (detail, trail) in episode.oracle.findings.items():
-            lines.append(f"  After operation {len(trail)}, {kind} ({place}): {detail}")
+        for (kind, location), (detail, trail) in episode.oracle.findings.items():
+            lines.append(f"  After operation {len(trail)}, {kind} ({location}): {detail}")
         lines += [f"    {number}. {step}" for number, step in enumerate(episode.oracle.trail, 1)]
-        only = f" COMITY_ONLY={format_values(pinned)}" if pinned else ""
-        lines.append(f"  To replay it: COMITY_EPISODES={seed}{only} {REPLAY_COMMAND}")
+        only_setting = f" COMITY_ONLY={format_values(pinned_values)}" if pinned_values else ""
+        lines.append(f"  To replay it: COMITY_EPISODES={seed}{only_setting} {REPLAY_COMMAND}")
         first = self._deployed[0].seed
-        if [each.seed for each in self._deployed] == list(range(first, seed + 1)) and first != seed:
+        if [deployed_combination.seed for deployed_combination in self._deployed] == list(
+            range(first, seed + 1)
+        ) and first != seed:
             lines.append(
                 f"  To include the earlier episodes on its nodes, use COMITY_EPISODES={first}-{seed}."
             )
@@ -97,15 +99,17 @@ class Explorer:
         totals = sum((counts for _, counts in self.played), Counter())
         lines = ["Episodes that wrote / all episodes, for each value:"]
         for name, values in DIMENSIONS.items():
-            drawn = Counter(combination.values[name] for combination, _ in self.played)
-            wrote = Counter(combination.values[name] for combination in writers)
-            entries = [f"{value} {wrote[value]}/{drawn[value]}" for value in dict.fromkeys(values)]
+            drawn_counts = Counter(combination.values[name] for combination, _ in self.played)
+            write_counts = Counter(combination.values[name] for combination in writers)
+            entries = [
+                f"{value} {write_counts[value]}/{drawn_counts[value]}" for value in dict.fromkeys(values)
+            ]
             lines.append(f"  {name}: {', '.join(entries)}")
         # Exclusions also rule out pairs indirectly, so a large sample is the simplest way to count the rest.
-        possible = _collect_pairs([draw_combination(seed, {}) for seed in range(3_000)])
+        possible_pairs = _collect_pairs([draw_combination(seed, {}) for seed in range(3_000)])
         covered = _collect_pairs([combination for combination, _ in self.played])
         lines.append(
-            f"Pairs of values: {len(covered)} of about {len(possible | covered)} were drawn,"
+            f"Pairs of values: {len(covered)} of about {len(possible_pairs | covered)} were drawn,"
             f" {len(_collect_pairs(writers))} in episodes that wrote."
         )
         lines.append(f"Operations: {', '.join(f'{name} {count}' for name, count in sorted(totals.items()))}")

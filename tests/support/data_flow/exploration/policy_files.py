@@ -45,10 +45,10 @@ def build_policies(layout: Layout, protection: Protection) -> dict[str, Policy]:
     combination = layout.combination
     if combination.governed_by != "joint":
         return {combination.governed_by: _build_policy(layout, protection, protection.restrictions)}
-    at_home = protection.restrictions & {combination.restriction}
+    home_restrictions = protection.restrictions & {combination.restriction}
     return {
-        "home": _build_policy(layout, protection, at_home),
-        "study": _build_policy(layout, protection, protection.restrictions - at_home),
+        "home": _build_policy(layout, protection, home_restrictions),
+        "study": _build_policy(layout, protection, protection.restrictions - home_restrictions),
     }
 
 

@@ -40,8 +40,8 @@ class ExplorationDeployment(Deployment):
     agent_assets = ("**",)
     node_variables: ClassVar = {"TEST_BACKDATES_NODE_START": "1"}
 
-    def __init__(self, place: Path, share_check: str):
-        super().__init__(place, coalitions=2)
+    def __init__(self, directory: Path, share_check: str):
+        super().__init__(directory, coalitions=2)
         self.share_check = share_check
         self.pipeline = {}
 
@@ -189,9 +189,11 @@ class Runner:
 
     def _query_as_agent(self) -> tuple[RunResult, list[dict]]:
         response = self.deployment.agent.call("query", sql=f'SELECT * FROM "{self.layout.export}"')
-        names = [each["name"] if isinstance(each, dict) else each for each in response.get("columns", ())]
+        names = [
+            column["name"] if isinstance(column, dict) else column for column in response.get("columns", ())
+        ]
         rows = []
         for row in response.pop("rows", ()):
-            cells = [each.get("cell", each) if isinstance(each, dict) else each for each in row]
+            cells = [cell.get("cell", cell) if isinstance(cell, dict) else cell for cell in row]
             rows.append(dict(zip(names, cells, strict=True)))
         return RunResult(response["outcome"] in SUCCESS_OUTCOMES, json.dumps(response)), rows
