@@ -8,7 +8,7 @@ the permit afterward, in the pipeline's process (see `steps/enforcement/existing
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
@@ -181,12 +181,7 @@ class AdoptionPlanner:
         versions = list(self._iter_latest_versions(asset))
         inherited = self._merge_parents(asset)
         partners = {find_partner_writer(self._core, asset)}.union(*(each.partner_owners for each in versions))
-        classes = self._list_policy_classes(asset) | {
-            (core, name)
-            for each in versions
-            for core, record in each.records
-            for name in (record.header.governance.data_classes if record.header.governance else ())
-        }
+        classes = self._list_policy_classes(asset) | _collect_recorded_classes(versions)
         is_observed = bool(versions) and asset not in self._changed and all(map(_is_observed, versions))
         return _Origin(
             inherited.partners | (partners - {""}),
@@ -196,22 +191,19 @@ class AdoptionPlanner:
         )
 
     def _iter_latest_versions(self, asset: str) -> Iterator[ReplacedVersion]:
-        heads = (
-            head
-            for core in self._core.coalitions
-            for head in list_effective_heads(core, asset, None, self._realm)
-        )
-        for partition in {head.partition for head in heads}:
+        partitions: set[str] = set()
+        for core in self._core.coalitions:
+            partitions.update(head.partition for head in list_effective_heads(core, asset, None, self._realm))
+        for partition in partitions:
             if version := ReplacedVersion.find(self._core, asset, partition, self._realm):
                 yield version
 
     def _list_policy_classes(self, asset: str) -> set[tuple[CoalitionCore, str]]:
-        cores = self._core.coalitions.list_active_cores()
-        return {
-            (core, rule.data_class)
-            for core in cores
-            for rule in require_governance(core).list_asset_rules(asset)
-        }
+        classes: set[tuple[CoalitionCore, str]] = set()
+        for core in self._core.coalitions.list_active_cores():
+            for rule in require_governance(core).list_asset_rules(asset):
+                classes.add((core, rule.data_class))
+        return classes
 
     @cached_property
     def _open_exports(self) -> dict[str, str]:
@@ -244,6 +236,16 @@ class AdoptionPlanner:
 def _has_same_content(candidate: AdoptionCandidate, version: ReplacedVersion) -> bool:
     content = version.body.content
     return version.is_hashed and (content.digest.hex(), content.size) == (candidate.digest, candidate.size)
+
+
+def _collect_recorded_classes(versions: Iterable[ReplacedVersion]) -> set[tuple[CoalitionCore, str]]:
+    """Return the asset classes in the versions' records, each with the coalition in which it applies."""
+    classes: set[tuple[CoalitionCore, str]] = set()
+    for version in versions:
+        for core, record in version.records:
+            if record.header.governance:
+                classes.update((core, name) for name in record.header.governance.data_classes)
+    return classes
 
 
 def _is_observed(version: ReplacedVersion) -> bool:

@@ -417,21 +417,30 @@ def _build_explain_response(
             )
             for remedy in explanation.unblocking_sets
         ],
-        warnings=[
-            f"{group.asset}: {warning}"
-            for group, verdict in zip(context.intent.body.classes, outcomes, strict=True)
-            for warning in list_counting_warnings(context, group, verdict.obligations)
-        ],
-        weights=[
-            AssetWeight(
-                asset=group.asset,
-                ppm=trace.judgement.weight,
-                terms=[WeightComponent(*support) for support in trace.supports],
-                checks=list(trace.input_checks),
-            )
-            for group, trace in zip(context.intent.body.classes, evaluation.trace.classes, strict=True)
-        ],
+        warnings=_list_output_warnings(context, evaluation),
+        weights=_list_asset_weights(context, evaluation),
     )
+
+
+def _list_output_warnings(context: EvaluationContext, evaluation: Evaluation) -> list[str]:
+    """Return the counting warnings for all of a step's outputs, each prefixed with its asset."""
+    warnings: list[str] = []
+    for group, group_evaluation in zip(context.intent.body.classes, evaluation.classes, strict=True):
+        group_warnings = list_counting_warnings(context, group, group_evaluation.outcome.obligations)
+        warnings.extend(f"{group.asset}: {warning}" for warning in group_warnings)
+    return warnings
+
+
+def _list_asset_weights(context: EvaluationContext, evaluation: Evaluation) -> list[AssetWeight]:
+    weights: list[AssetWeight] = []
+    for group, trace in zip(context.intent.body.classes, evaluation.trace.classes, strict=True):
+        terms = [WeightComponent(*support) for support in trace.supports]
+        weights.append(
+            AssetWeight(
+                asset=group.asset, ppm=trace.judgement.weight, terms=terms, checks=list(trace.input_checks)
+            )
+        )
+    return weights
 
 
 def _predict_permitted_outputs(

@@ -26,6 +26,7 @@ from comity.node.intents.deciding.intent_submission import can_run_start_intent,
 from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, draft_step_intents
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import CoalitionStepRequest
+from comity.protocol.bodies.contradictions import VersionSlot
 
 
 def register_second_intent(
@@ -62,17 +63,13 @@ def register_second_intent(
         raise _build_rerun_error(
             "The step is now governed by an additional coalition, which did not vote on its original intent."
         )
-    read_slots = {
-        slot
-        for linked in original_intents
-        for slots in get_crossing_slots(*linked).values()
-        for slot in slots
-    }
-    read_slots |= {
-        (core.identity.member, group.asset, item.partition, item.generation)
-        for group in groups
-        for item in group.items
-    }
+    read_slots: set[VersionSlot] = set()
+    for linked in original_intents:
+        for slots in get_crossing_slots(*linked).values():
+            read_slots.update(slots)
+    for group in groups:
+        for item in group.items:
+            read_slots.add((core.identity.member, group.asset, item.partition, item.generation))
     read_slots |= {
         (core.identity.member, resolve_asset_id(core, entry.asset), entry.partition, entry.generation)
         for entry in request.inputs

@@ -151,11 +151,9 @@ class _CrossingPlanner:
         crossed: dict[bytes, tuple[VersionSlot, ...]] = {}
         vouchable: set[bytes] = set()
         for asset, output in outputs.items():
-            data = [
-                batch
-                for name in sorted(output.inputs)
-                for batch in self._list_cross_coalition_batches(core, name, asset)
-            ]
+            data: list[_VersionBatch] = []
+            for name in sorted(output.inputs):
+                data.extend(self._list_cross_coalition_batches(core, name, asset))
             data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
             if data:
                 _require_owner_consent(core, asset, self._purpose, data)
@@ -434,9 +432,13 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
         )
         raise RequestRefusedError("crossing_not_possible", message, 422)
     names = {name for part in parts for name in part.columns}
-    columns = {name: frozenset(key for part in parts for key in part.columns.get(name, ())) for name in names}
+    columns = {name: _merge_column_keys(parts, name) for name in names}
     slots = tuple(sorted({slot for part in parts for slot in part.slots}))
     return _VersionBatch(slots, state, columns, any(part.is_tainted for part in parts))
+
+
+def _merge_column_keys(parts: Sequence[_VersionBatch], name: str) -> frozenset[bytes]:
+    return frozenset(key for part in parts for key in part.columns.get(name, ()))
 
 
 def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
@@ -515,11 +517,7 @@ def _require_owner_consent(
             409,
             suggest_upgrade(core.name),
         )
-    if any(
-        GRACE_PERIOD_PARAMETER in restriction.parameters
-        for batch in data
-        for restriction in batch.state.restrictions
-    ):
+    if any(_has_grace_period(batch.state) for batch in data):
         require_withdrawal_period_support(core)
     outside = {owner for batch in data for owner in batch.state.owners} - core.record_set.epoch.members.keys()
     missing_consent: list[str] = []
@@ -545,6 +543,10 @@ def _require_owner_consent(
             f"Ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()} --asset"
             f" {quote_for_shell(asset)} --coalition {quote_for_shell(next(owner_coalitions, 'NAME'))}",
         )
+
+
+def _has_grace_period(state: GovernanceState) -> bool:
+    return any(GRACE_PERIOD_PARAMETER in restriction.parameters for restriction in state.restrictions)
 
 
 def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:

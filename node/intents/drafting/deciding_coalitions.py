@@ -288,13 +288,7 @@ def _find_owner_coalitions(
     """
     owner_coalitions: set[CoalitionCore] = set()
     for version in versions:
-        exempt_regions = {
-            region
-            for core, state in version.get_governance_states().items()
-            for region in (version.records if state.vouched and core in alliances else ())
-            if any(is_placeholder_owner(owner, region.coalition) for owner in state.owners)
-            and _is_released_to_alliance(version, region, core)
-        }
+        exempt_regions = _find_exempt_regions(version, alliances)
         for owner, coalitions in version.map_owners_to_coalitions().items():
             if not coalitions:
                 text = (
@@ -308,6 +302,19 @@ def _find_owner_coalitions(
     return owner_coalitions
 
 
+def _find_exempt_regions(version: InputVersion, alliances: Sequence[CoalitionCore]) -> set[CoalitionCore]:
+    """Return the source coalitions (regions) that have vouched for a version and released it to one of `alliances`."""
+    exempt_regions: set[CoalitionCore] = set()
+    for core, state in version.get_governance_states().items():
+        if not state.vouched or core not in alliances:
+            continue
+        for region in version.records:
+            is_source = any(is_placeholder_owner(owner, region.coalition) for owner in state.owners)
+            if is_source and _is_released_to_alliance(version, region, core):
+                exempt_regions.add(region)
+    return exempt_regions
+
+
 def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, alliance: CoalitionCore) -> bool:
     """Check whether a source coalition (region) allows every member of an alliance to receive a version.
 
@@ -316,15 +323,16 @@ def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, allia
     record = version.records[region]
     governance = require_governance(region)
     now = region.clock.now()
-    return not any(bundle.policy.releases for bundle in governance.policies) or all(
-        was_exported_to(alliance.record_set, version.records[alliance], member)
+    if not any(bundle.policy.releases for bundle in governance.policies):
+        return True
+    for member in alliance.record_set.epoch.members.keys() - {alliance.identity.member}:
+        if was_exported_to(alliance.record_set, version.records[alliance], member):
+            continue
+        blockers = find_release_needs(region.record_set, governance, record, member, now)
         # A version with a per-version approval can still be declined or become outdated.
-        or not (
-            (blockers := find_release_needs(region.record_set, governance, record, member, now))
-            or blockers.each_version
-        )
-        for member in alliance.record_set.epoch.members.keys() - {alliance.identity.member}
-    )
+        if blockers or blockers.each_version:
+            return False
+    return True
 
 
 def _require_unexpired_certificates(cores: Iterable[CoalitionCore]) -> None:

@@ -199,12 +199,11 @@ def _list_modes_by_policy(
 ) -> list[frozenset[str]]:
     """Return the execution modes allowed for a step's purpose, as one set for each policy that specifies any."""
     purpose = resolve_purpose(core, request.purpose or defaults.purpose)
-    return [
-        frozenset(entry.ways)
-        for bundle in core.policies
-        for entry in bundle.policy.purposes
-        if entry.name == purpose and entry.ways
-    ]
+    modes: list[frozenset[str]] = []
+    for bundle in core.policies:
+        entries = [entry for entry in bundle.policy.purposes if entry.name == purpose and entry.ways]
+        modes.extend(frozenset(entry.ways) for entry in entries)
+    return modes
 
 
 def list_allowed_execution_modes(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from itertools import chain
@@ -53,7 +53,7 @@ def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepReq
     names |= {
         asset: sorted(set[str]().union(*names.values())) for asset in names if is_site_response_asset(asset)
     }
-    list_ids = {resolve_asset_id(core, name) for lists in names.values() for name in lists}
+    list_ids = {resolve_asset_id(core, name) for name in _iter_list_names(names)}
     for entry in request.inputs:
         if entry.generation and resolve_asset_id(core, entry.asset) in list_ids:
             text = f"{entry.asset} is a filter list, so a step must read its latest version."
@@ -61,9 +61,7 @@ def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepReq
                 "input_without_lineage", text, 409, "Materialize it with this dbt target."
             )
     known = names.keys() | {resolve_asset_id(core, entry.asset) for entry in request.inputs}
-    new = sorted(
-        {name for lists in names.values() for name in lists if resolve_asset_id(core, name) not in known}
-    )
+    new = sorted({name for name in _iter_list_names(names) if resolve_asset_id(core, name) not in known})
     outputs = [
         output
         if output.reads is None
@@ -110,14 +108,16 @@ def _find_filter_lists_by_output(core: CoalitionCore, request: StepRequest) -> d
 
     The result is empty if no policy has a rule with a filter list.
     """
-    policies = (
-        policy
-        for coalition_core in core.coalitions.list_cores_with_replacement(core)
-        for policy in coalition_core.policies
-    )
-    bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
+    bundles: list[CompiledPolicy] = []
+    for coalition_core in core.coalitions.list_cores_with_replacement(core):
+        bundles.extend(bundle for bundle in coalition_core.policies if "_listed" in bundle.policy.rules)
     assets = resolve_output_asset_ids(core, request).values() if bundles else ()
     return {asset: _find_asset_filter_lists(bundles, asset) for asset in assets}
+
+
+def _iter_list_names(names_by_output: Mapping[str, list[str]]) -> Iterator[str]:
+    for names in names_by_output.values():
+        yield from names
 
 
 def _find_asset_filter_lists(bundles: Iterable[CompiledPolicy], asset: str) -> list[str]:
@@ -217,7 +217,7 @@ def require_step_filter_lists_current(
         return
     realm = predict_environment(core, request.credential, request.ticket)
     if not is_restored:
-        if find_filter_list_gap(core, (name for lists in names.values() for name in lists), realm):
+        if find_filter_list_gap(core, _iter_list_names(names), realm):
             require_current_filter_lists(core, get_filter_list_ids(core, obligations) - names.keys(), realm)
         return
     slots = ((resolve_asset_id(core, version.asset), version.partition) for version in request.inputs)

@@ -26,6 +26,7 @@ from comity.attestation.state_machines.releases import (
 )
 from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
 from comity.node.access_checks.copy_status import (
+    CopyStatus,
     build_copy_request,
     iter_partition_copy_statuses,
     list_copy_blockers,
@@ -145,12 +146,10 @@ def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_n
     _record_awaiting_approval(request)
     clear_copy_refusals(core, version, receiver)
     if record is None:
-        approvals = (
-            approval.id
-            for counterpart in request.records
-            for approval in list_version_approvals(*counterpart, receiver)
-        )
         now = core.clock.now()
+        approvals: list[bytes] = []
+        for counterpart in request.records:
+            approvals.extend(approval.id for approval in list_version_approvals(*counterpart, receiver))
         copy = sign_copy_record(
             core.identity.signing_identity, version, receiver, now, *approvals, through_node=through_node
         )
@@ -221,12 +220,10 @@ def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersio
     This generator yields `None` after each partition so that other tasks can run, and yields the complete list last.
     """
     partitions: list[RetainedVersions] = []
-    heads = (
-        (coalition, head)
-        for coalition in core.coalitions.list_active_cores()
-        for head in iter_heads_needing_approval(coalition)
-    )
-    slots = {(head.asset, head.partition): (coalition, head.actuation) for coalition, head in heads}
+    slots: dict[tuple[str, str], tuple[CoalitionCore, bytes]] = {}
+    for coalition in core.coalitions.list_active_cores():
+        for head in iter_heads_needing_approval(coalition):
+            slots[head.asset, head.partition] = (coalition, head.actuation)
     for coalition, version_id in slots.values():
         version = get_version_record(coalition, version_id)
         retained = _find_versions_to_retain(
@@ -248,11 +245,7 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
     """
     results = [
         result
-        for coalition in core.coalitions.list_active_cores()
-        for head in coalition.store.list_heads(
-            build_head_name(asset, realm), partition, coalition=coalition.coalition
-        )
-        for result in iter_partition_copy_statuses(coalition, head)
+        for coalition, result in _iter_copy_statuses(core, asset, partition, realm)
         if not result.reason
         and not is_version_out_of_date(coalition.record_set, result.version.id, core.clock.now())
     ]
@@ -268,6 +261,19 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
     return RetainedVersions(asset, partition, "", sorted(set(digests.values())), approved)
 
 
+def _iter_copy_statuses(
+    core: CoalitionCore, asset: str, partition: str, realm: str
+) -> Iterator[tuple[CoalitionCore, CopyStatus]]:
+    """Yield the approval statuses of a partition's recent versions in every active coalition, with that coalition."""
+    for coalition in core.coalitions.list_active_cores():
+        heads = coalition.store.list_heads(
+            build_head_name(asset, realm), partition, coalition=coalition.coalition
+        )
+        for head in heads:
+            for status in iter_partition_copy_statuses(coalition, head):
+                yield coalition, status
+
+
 def refuse_if_version_approval_required(
     core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
 ) -> None:
@@ -280,7 +286,10 @@ def refuse_if_version_approval_required(
     if get_extract_source(asset) or intent.run.is_adoption:
         return
     policies = [bundle.policy for bundle in core.policies]
-    recipients = {name for policy in policies for entry in policy.releases for name in entry.recipients}
+    recipients: set[str] = set()
+    for policy in policies:
+        for entry in policy.releases:
+            recipients.update(entry.recipients)
     for output in iter_permitted_partitions(intent, permit, asset, partition):
         state = output.claim.state
         if any(

@@ -147,14 +147,12 @@ def _iter_writing_runs(
     intent = core.record_set.get(version.body.intent, Intent) if version is not None else None
     since, own_intents = (intent.header.at, [intent.id]) if intent is not None else (0, [])
     restores = core.restore_state.read_restores()[-1:]
-    return (
-        start.body.run.run
-        for start in iter_unfinished_starts(core, slot, since, own_intents)
-        if start.id not in core.failed_starts
-        and start.header.at > core.clock.now() - WRITE_DURATION_MAX_S
+    for start in iter_unfinished_starts(core, slot, since, own_intents):
+        if start.id in core.failed_starts or start.header.at <= core.clock.now() - WRITE_DURATION_MAX_S:
+            continue
         # A partner may return a start from before a restore without its result.
-        and all(restore.is_before_record(start.record) for restore in restores)
-    )
+        if all(restore.is_before_record(start.record) for restore in restores):
+            yield start.body.run.run
 
 
 def _build_details(result: InspectionResult) -> InspectionDetails:

@@ -389,13 +389,10 @@ class InputMaskingAnalyzer:
         conditions = find_applied_filter_lists(
             core, output_obligations, find_input_versions(core, version)[0]
         )
-        flags = (
-            name
-            for obligation in output_obligations
-            if obligation.code == WITHOUT_FLAGGED
-            for name in resolve_obligation_columns(obligation.parameters)
-        )
-        conditions |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
+        for obligation in output_obligations:
+            if obligation.code == WITHOUT_FLAGGED:
+                flags = resolve_obligation_columns(obligation.parameters)
+                conditions |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
         classified = get_listed_column_classes(require_governance(core), version.body.asset)
         keys = {key for label in classified if f"class={label[0]}" == column for key in classified[label]}
         applied = {

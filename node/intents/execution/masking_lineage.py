@@ -124,19 +124,22 @@ def collect_version_obligations(
         restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
         return tuple(obligation for obligation in restrictions if obligation.code in REPLACEMENTS)
     # A class-based obligation is recorded only in the coalition that required it.
-    counterparts = (
-        find_permitted_partition(counterpart.body, coalition.record_set.get)
-        for coalition, counterpart in core.coalitions.find_counterpart_records(core, version)
-    )
-    others = (
-        obligation
-        for counterpart in counterparts
-        if counterpart
-        for obligation in add_column_keys_to_obligations(counterpart)
-        if CLASS_KEYS in obligation.parameters
-    )
+    others = _iter_counterpart_class_obligations(core, version)
     names = list(map(unescape_column_name, version.body.content.columns))
     return tuple(expand_class_obligations([*add_column_keys_to_obligations(permitted), *others], names))
+
+
+def _iter_counterpart_class_obligations(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> Iterator[Obligation]:
+    """Yield the obligations that target a column class from the version's permits in other coalitions."""
+    for coalition, counterpart in core.coalitions.find_counterpart_records(core, version):
+        permitted = find_permitted_partition(counterpart.body, coalition.record_set.get)
+        if not permitted:
+            continue
+        for obligation in add_column_keys_to_obligations(permitted):
+            if CLASS_KEYS in obligation.parameters:
+                yield obligation
 
 
 def expand_class_obligations(
@@ -302,16 +305,17 @@ class MaskingTracer:
             for obligation in obligations
             if obligation.code in LIST_FILTERS
         ]
-        tables = (
-            TracedInput(
+        tables: list[TracedInput] = []
+        for coalition, version in input_versions:
+            if any(resolve_asset_id(coalition, name) == version.body.asset for name in lists):
+                continue
+            table = TracedInput(
                 format_local_asset_name(coalition, version.body.asset),
                 normalize_column_names(version.body.content.columns),
                 self.trace(coalition, version),
                 version.body.subjects is not None,
             )
-            for coalition, version in input_versions
-            if all(resolve_asset_id(coalition, name) != version.body.asset for name in lists)
-        )
+            tables.append(table)
         return list(dict.fromkeys(tables))
 
     def trace(self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> MaskingTrace:
@@ -436,11 +440,9 @@ def _add_extract_pseudonyms(
     ):
         new = replace(template, code=PSEUDONYM, kind=kind, keys=(key,))
         same_kind = {old for old in maskings if old.code == PSEUDONYM and old.kind == kind and old.column}
-        replaced_again = {
-            replaced
-            for old in same_kind
-            for replaced in add_masked_column({old}, replace(new, column=old.column))
-        }
+        replaced_again: set[MaskedColumn] = set()
+        for old in same_kind:
+            replaced_again.update(add_masked_column({old}, replace(new, column=old.column)))
         maskings = maskings - same_kind | (replaced_again or {new})
     return maskings
 

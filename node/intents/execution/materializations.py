@@ -523,24 +523,28 @@ def _commit_versions(
     rejected = core.admit_records(new_records, own=True, durable=True, notify=False).rejected
     if rejected:
         raise RequestRefusedError("actuation_unwritable", describe_validation_error(rejected[0][1]), 422)
-    core.store.save_withheld(
-        WithheldRow(
-            intent=candidate.work.intent.id,
-            asset=candidate.work.asset,
-            obligation=entry.obligation,
-            column=entry.column,
-            rows=entry.rows,
-            values=() if entry.values and _has_sealed_data(core, candidate) else tuple(entry.values),
-            partition=candidate.request.partition,
-        )
-        for candidate in candidates[: len(ids)]
-        if candidate.existing_record is None
-        for entry in candidate.request.withheld
-    )
+    core.store.save_withheld(_iter_withheld_rows(core, candidates[: len(ids)]))
     return [
         MaterializationResponse(actuation=version_id.hex(), sidecar=build_sidecar(core, version_id, own=True))
         for version_id in ids
     ]
+
+
+def _iter_withheld_rows(core: CoalitionCore, candidates: Iterable[_PendingVersion]) -> Iterator[WithheldRow]:
+    """Yield summaries of the data that the policy withheld from each version that wasn't already recorded."""
+    for candidate in candidates:
+        if candidate.existing_record is not None:
+            continue
+        for entry in candidate.request.withheld:
+            yield WithheldRow(
+                intent=candidate.work.intent.id,
+                asset=candidate.work.asset,
+                obligation=entry.obligation,
+                column=entry.column,
+                rows=entry.rows,
+                values=() if entry.values and _has_sealed_data(core, candidate) else tuple(entry.values),
+                partition=candidate.request.partition,
+            )
 
 
 def _has_sealed_data(core: CoalitionCore, candidate: _PendingVersion) -> bool:
@@ -819,11 +823,9 @@ def _require_classes_preserved(
     governance = core.record_set.get_governance()
     if previous_version is None or previous_version.header.governance is None or governance is None:
         return
-    listed = {
-        compute_column_key(column.name)
-        for rule in governance.list_asset_rules(body.asset)
-        for column in rule.columns
-    }
+    listed: set[bytes] = set()
+    for rule in governance.list_asset_rules(body.asset):
+        listed.update(compute_column_key(column.name) for column in rule.columns)
     names = [
         name for name in map(escape_column_name, retained_columns) if compute_column_key(name) not in listed
     ]

@@ -55,13 +55,7 @@ def compute_out_of_date_page(
             that may still have a copy there are listed. A copy whose deletion has been recorded doesn't count.
     """
     page: list[OutOfDateVersion] = []
-    coalition_by_version = {
-        version_id: coalition
-        for coalition in core.coalitions
-        for report in _iter_out_of_date_reports(coalition)
-        for version_id in report.header.subject
-        if location != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
-    }
+    coalition_by_version = _map_reported_versions_to_coalitions(core, location)
     remaining = sorted(version_id for version_id in coalition_by_version if version_id.hex() > after)
     for number, version_id in enumerate(remaining, 1):
         if old := describe_out_of_date_version(coalition_by_version[version_id], version_id, location):
@@ -71,6 +65,17 @@ def compute_out_of_date_page(
         if number % PAGE_SIZE == 0:
             yield None
     yield page
+
+
+def _map_reported_versions_to_coalitions(core: CoalitionCore, location: str) -> dict[bytes, CoalitionCore]:
+    """Map each version reported as out of date to its coalition, skipping those known to have no copy in `location`."""
+    coalition_by_version: dict[bytes, CoalitionCore] = {}
+    for coalition in core.coalitions:
+        for report in _iter_out_of_date_reports(coalition):
+            for version_id in report.header.subject:
+                if location != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ()):
+                    coalition_by_version[version_id] = coalition
+    return coalition_by_version
 
 
 def _iter_out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
@@ -91,17 +96,10 @@ def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) 
 
     `present` caches the reported IDs whose records the node already has. The function adds to this set in place.
     """
-    reports = (
-        report
-        for report in core.record_set.list_by_type(Observation)
-        if report.member != core.identity.member
-    )
-    reported = {
-        version_id
-        for report in reports
-        if is_out_of_date_report(report.body)
-        for version_id in report.header.subject
-    }
+    reported: set[bytes] = set()
+    for report in core.record_set.list_by_type(Observation):
+        if report.member != core.identity.member and is_out_of_date_report(report.body):
+            reported.update(report.header.subject)
     present.update(
         version_id for version_id in reported - present if core.record_set.get(version_id) is not None
     )

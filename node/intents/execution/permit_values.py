@@ -131,12 +131,12 @@ def _select_production_extracts(intent: VerifiedRecord[Intent], assets: set[str]
 
 
 def _list_outputs_with_opt_out_list(response: StepResponse, name: str) -> set[str]:
-    return {
-        output.asset
-        for output in response.outputs
-        for obligation in output.obligations
-        if (obligation.code, obligation.parameters.get("list")) == (WITHOUT_LISTED, name)
-    }
+    assets: set[str] = set()
+    for output in response.outputs:
+        for obligation in output.obligations:
+            if (obligation.code, obligation.parameters.get("list")) == (WITHOUT_LISTED, name):
+                assets.add(output.asset)
+    return assets
 
 
 def _get_authorized_pseudonym_key(

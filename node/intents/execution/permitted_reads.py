@@ -103,11 +103,9 @@ def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]
     """
     body = permit.body
     record_set = core.record_set
-    dependency_ids = (
-        record_id
-        for vote_request in record_set.get_all([body.ask], VoteRequest)
-        for record_id in vote_request.body.relied
-    )
+    dependency_ids: list[bytes] = []
+    for vote_request in record_set.get_all([body.ask], VoteRequest):
+        dependency_ids.extend(vote_request.body.relied)
     ids = (permit.id, body.intent, body.ask, *body.votes, *dependency_ids)
     decision = [record for record in map(record_set.get, ids) if record]
     signers = (record.authority for record in decision if record.authority)

@@ -21,7 +21,7 @@ import structlog
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
-from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
 from comity.node.access_checks.authorization import AccessGrant, iter_unmet_conditions
 from comity.node.access_checks.request import AccessRequest, list_step_permits
 from comity.node.client.key_transport import KeysByHeader, KeysRequest, Recipient, wrap_keys
@@ -68,6 +68,7 @@ from comity.protocol.exchange.sealing import (
     encode_recipient_statement,
 )
 from comity.protocol.limits import KEYS_MAX
+from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 KeyUse: TypeAlias = Literal["own_key", "partner_key", "check", "look"]
@@ -103,11 +104,9 @@ def record_start_and_issue_key(
     """
     asset = resolve_asset_id(core, request.asset)
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
-    sealed = [
-        output
-        for coalition, intent, permit in permits
-        for output in list_outputs_to_seal(coalition, intent.body, permit.body, asset)
-    ]
+    sealed: list[PermittedGroup] = []
+    for coalition, intent, permit in permits:
+        sealed.extend(list_outputs_to_seal(coalition, intent.body, permit.body, asset))
     if not sealed:
         return starts.record_start(core, request, since)
     if (recipient := request.recipient) is None:
@@ -209,13 +208,11 @@ def find_already_released_versions(core: CoalitionCore, release_template: ShareR
         if release_template.permit is not None
         else []
     )
-    own = (release.body for release in releases if release.member == core.identity.member)
-    return {
-        version_id
-        for release in own
-        if release.files == release_template.files
-        for version_id in release.versions
-    }
+    version_ids: set[bytes] = set()
+    for release in releases:
+        if release.member == core.identity.member and release.body.files == release_template.files:
+            version_ids.update(release.body.versions)
+    return version_ids
 
 
 def record_release(
@@ -226,16 +223,17 @@ def record_release(
     Raises:
         `RequestRefusedError`: `store_set_back` or `key_refused`.
     """
-    records = [
-        core.identity.signing_identity.create_record(
-            "share_release",
-            msgspec.structs.replace(release_template, versions=tuple(chunk)),
-            core.clock.now(),
-            subject=(compute_key_release_subject(asset), *filter(None, [release_template.permit])),
-        )
-        for asset, ids in by_asset.items()
-        for chunk in _chunk_version_ids(ids)
-    ]
+    permit_ids = [release_template.permit] if release_template.permit else []
+    records: list[SignedRecord] = []
+    for asset, ids in by_asset.items():
+        for chunk in _chunk_version_ids(ids):
+            record = core.identity.signing_identity.create_record(
+                "share_release",
+                msgspec.structs.replace(release_template, versions=tuple(chunk)),
+                core.clock.now(),
+                subject=(compute_key_release_subject(asset), *permit_ids),
+            )
+            records.append(record)
     # The reader's node also stores the record, so that the writer can recover it after restoring from a backup.
     reader = [permit.member for permit in core.record_set.get_all([release_template.permit], Permit)]
     if core.publish(records, reader, durable=True).rejected:

@@ -483,12 +483,15 @@ def _release_approved_versions(core: CoalitionCore, files: SharedFileStore, head
 def _iter_usable_versions(core: CoalitionCore, versions: Iterable[VersionRecord]) -> Iterator[VersionRecord]:
     """Yield the versions that are not invalidated, not out of date, and sealed if the current policy requires it."""
     for version in versions:
-        findings = (
-            finding
-            for record in list_records_across_coalitions(core, version)
-            for finding in list_adverse_findings(*record)
-        )
-        if any(finding.cause.code != _CHECK_FAILED for finding in findings):
+        if _has_blocking_finding(core, version):
             continue
         if version.body.seal or not must_be_sealed(core, version):
             yield version
+
+
+def _has_blocking_finding(core: CoalitionCore, version: VersionRecord) -> bool:
+    """Check whether any coalition has a finding against a version, other than a failed check."""
+    for record in list_records_across_coalitions(core, version):
+        if any(finding.cause.code != _CHECK_FAILED for finding in list_adverse_findings(*record)):
+            return True
+    return False

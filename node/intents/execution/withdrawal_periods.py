@@ -185,12 +185,11 @@ def _find_referenced_lists(core: CoalitionCore, substring: str) -> set[str]:
     texts |= {
         policy.body.rules for record_set in record_sets for policy in record_set.list_by_type(OwnerPolicy)
     }
-    return {
-        resolve_asset_id(core, name)
-        for text in texts
-        if substring in text
-        for name in _parse_list_names(text)
-    }
+    list_ids: set[str] = set()
+    for text in texts:
+        if substring in text:
+            list_ids.update(resolve_asset_id(core, name) for name in _parse_list_names(text))
+    return list_ids
 
 
 @lru_cache(maxsize=256)

@@ -316,18 +316,17 @@ def _collect_findings_by_asset(
     inputs = sorted(audit_mode_inputs)[:STORED_INPUTS_MAX]
     in_own_store = {resolve_asset_id(core, output.asset) for output in request.outputs if not output.isolates}
     derived_outputs = {name: _find_outputs_derived_from(core, request, name) for name in inputs}
-    return {
-        asset: [
-            msgspec.structs.replace(
-                finding,
-                inputs=inputs,
-                of_others=[name for name in inputs if asset not in derived_outputs[name]],
-                own_store=asset in in_own_store,
+    annotated_findings: dict[str, list[AuditModeOutcome]] = {}
+    for asset in _list_recordable_outputs(core, request):
+        annotated_findings[asset] = []
+        for finding in findings_by_asset.get(asset, common_findings):
+            of_others = [name for name in inputs if asset not in derived_outputs[name]]
+            annotated_findings[asset].append(
+                msgspec.structs.replace(
+                    finding, inputs=inputs, of_others=of_others, own_store=asset in in_own_store
+                )
             )
-            for finding in findings_by_asset.get(asset, common_findings)
-        ]
-        for asset in _list_recordable_outputs(core, request)
-    }
+    return annotated_findings
 
 
 def _find_outputs_derived_from(core: CoalitionCore, request: StepRequest, name: str) -> set[str]:

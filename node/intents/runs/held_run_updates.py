@@ -98,11 +98,9 @@ def update_held_run(
         for launched_step, response in step_responses
         if response.outcome != "ungoverned"
     ]
-    output_assets = {
-        resolve_asset_id(core, output.asset)
-        for launched_step in (*request.steps, *request.later)
-        for output in launched_step.outputs
-    }
+    output_assets: set[str] = set()
+    for launched_step in (*request.steps, *request.later):
+        output_assets.update(resolve_asset_id(core, output.asset) for output in launched_step.outputs)
     # Preserve a ticket that someone signed while the run was being requested without it.
     ticket = (
         stored_run.ticket if stored_run is not None and len(stored_run.ticket) > len(request.ticket) else ""
