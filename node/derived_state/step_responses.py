@@ -320,7 +320,8 @@ def build_outputs_from_claims(
     """
     outputs: list[PermittedOutput] = []
     for permitted in list_permitted_groups(intent, claims):
-        group, claim = permitted.group, permitted.claim
+        group = permitted.group
+        claim = permitted.claim
         columns = list(map(unescape_column_name, permitted.list_allowed_columns()))
         keys = b"".join(sorted(permitted.get_withheld_keys()))
         obligations = [

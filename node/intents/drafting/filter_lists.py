@@ -225,9 +225,7 @@ def require_step_filter_lists_current(
     applied = collect_applied_restrictions(
         core, (record for version in versions if version for record in version.records.values())
     )
-    lists, outputs = (
-        get_filter_list_ids(core, (*applied, *obligations)),
-        set(resolve_output_asset_ids(core, request).values()),
-    )
+    lists = get_filter_list_ids(core, (*applied, *obligations))
+    outputs = set(resolve_output_asset_ids(core, request).values())
     # Exempt the step that rematerializes a list, because it may read a table to which that list was applied.
     require_current_filter_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)
