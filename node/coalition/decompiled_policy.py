@@ -144,7 +144,8 @@ def _format_class_tables(policy: Policy, entries: Sequence[_Entry]) -> list[str]
     for data_class in sorted({entry.rule.data_class for entry in entries}):
         members = [entry for entry in entries if is_class_within(entry.rule.data_class, data_class)]
         common: list[ColumnClass] = []
-        for column in list(max((entry.classes for entry in members), key=len)):
+        most_classified = max(members, key=lambda entry: len(entry.classes))
+        for column in list(most_classified.classes):
             affected = [entry for entry in members if column.name not in _list_exempt_columns(entry)]
             kinds = [kind for kind, _ in groupby(c.column_class for c in (*common, column))]
             if len(kinds) > len(set(kinds)) or any(entry.classes[:1] != [column] for entry in affected):
