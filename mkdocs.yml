@@ -40,8 +40,8 @@ nav:
       - Warehouses: warehouses.md
       - Spark: spark.md
       - Delta and Iceberg: lakes.md
-      - dbt: dbt.md
-      - dbt without Dagster: dbt-command.md
+      - dbt: dbt-command.md
+      - How dbt models are restricted: dbt.md
       - Overlapping dbt jobs: dbt-jobs.md
       - dbt on warehouses: dbt-warehouses.md
       - dbt targets and versions: dbt-relations.md
