@@ -170,6 +170,8 @@ def check(
 ) -> None:
     """Verify hardware attestation evidence, and show the highest trust tier it supports.
 
+    Tiers 2 and 3 are experimental, because no step has run with them on real hardware.
+
     The command accepts TPM, AMD SEV-SNP, Azure, Intel TDX, and AWS Nitro evidence. It runs several checks,
     and prints the highest trust tier that each check allows. The overall tier is the lowest of those tiers.
     If the overall tier is 1 or higher, the command also prints the platform and firmware values to pass to

@@ -46,7 +46,7 @@ _EXIT_STATUS_HELP: Final = (
 )
 _FROM_HELP: Final = (
     "A .csv or .parquet file (path or URL), or, with --table, a postgresql:// or snowflake:// URL or a"
-    " DuckDB file."
+    " DuckDB file. Snowflake is experimental."
 )
 _TO_HELP: Final = "A .csv, .csv.gz, or .parquet file: a path, or an s3://, gs://, az://, or sftp:// URL."
 _BUNDLE_HELP: Final = "Write a bundle for the recipient. It reveals your policy and upstream asset names."
