@@ -56,7 +56,7 @@ FIRST_SEED = int(os.environ.get("COMITY_SEED", "1"))
 
 ways = st.sampled_from(list(ASSET_VARIANTS))
 statements = st.sampled_from(list(STATEMENTS))
-scripts = st.sampled_from([name for name, variant in ASSET_VARIANTS.items() if variant.by == "script"])
+scripts = st.sampled_from([name for name, variant in ASSET_VARIANTS.items() if variant.runner == "script"])
 tables = st.sampled_from([*TABLES, "people", "people", "files"])
 rules = st.builds(
     Rules,
@@ -331,7 +331,7 @@ class Clinic(RuleBasedStateMachine):
             if coalitions == 1
             else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *SHARING, *LATE_COPIES]
         )
-        self.stack.callback(self.operations.at.close)
+        self.stack.callback(self.operations.deployment.close)
 
     @rule(data=st.data())
     def episode(self, data):
@@ -345,14 +345,14 @@ class Clinic(RuleBasedStateMachine):
     def teardown(self):
         with self.stack:
             if self.operations.oracle.trail:
-                if STUDY in self.operations.at.coalitions:
+                if STUDY in self.operations.deployment.coalitions:
                     # It comes last, because most ways of writing are refused under its rule.
                     self.operations.do("settle")
                     self.operations.do("end_period")
                     self.operations.do("approve_results")
                 self.operations.do("report")
                 self.operations.do("end")
-                if STUDY in self.operations.at.coalitions:
+                if STUDY in self.operations.deployment.coalitions:
                     # The other operations read the stores without Comity.
                     self.operations.do("settle")
                     self.operations.do("seal")
@@ -376,11 +376,11 @@ class RandomClinic(Clinic):
         if not self.operations.oracle.trail:
             self.operations.do("begin")
         earlier_findings = set(self.operations.oracle.findings)
-        operations += draw_episodes(self.generator, self.operations.at.members, 3)
+        operations += draw_episodes(self.generator, self.operations.deployment.members, 3)
         for operation in [*operations, ("clean_up",)]:
             with self._report_exceptions(operation[0]):
                 self.operations.do(*operation)
-        self.operations.done["episodes"] += 4
+        self.operations.counts["episodes"] += 4
         self._print_progress(earlier_findings)
 
     def _print_progress(self, earlier_findings):
@@ -390,7 +390,7 @@ class RandomClinic(Clinic):
             for key, value in self.operations.oracle.findings.items()
             if key not in earlier_findings
         }
-        print(f"episodes: {self.operations.done['episodes']}", format_findings(new), flush=True)  # noqa: T201
+        print(f"episodes: {self.operations.counts['episodes']}", format_findings(new), flush=True)  # noqa: T201
 
     def teardown(self):
         with self._report_exceptions("teardown"):
@@ -450,7 +450,7 @@ def test_records_are_trusted_only_while_they_describe_stored_data(coalitions, mo
     counts = Counter()
     with create_short_temp_dir() as directory:
         operations = AllOperations(directory, coalitions, findings, counts)
-        with closing(operations.at):
+        with closing(operations.deployment):
             operations.do("begin")
             for episode in FIXED_EPISODES[coalitions]:
                 before = counts.copy()
@@ -467,7 +467,7 @@ def test_export_command_sends_only_permitted_data(coalitions):
     counts = Counter()
     with create_short_temp_dir() as directory:
         operations = AllOperations(directory, coalitions, findings, counts)
-        with closing(operations.at):
+        with closing(operations.deployment):
             for operation in [("begin",), *EXPORT_EPISODES[coalitions]]:
                 operations.do(*operation)
     print(f"done: {dict(sorted(counts.items()))}")  # noqa: T201  for `pytest -s`
@@ -505,7 +505,7 @@ def test_agent_receives_only_what_approvers_allowed(coalitions):
     rng = random.Random(FIRST_SEED + coalitions)
     with create_short_temp_dir() as directory:
         operations = AllOperations(directory, coalitions, findings, counts)
-        with closing(operations.at):
+        with closing(operations.deployment):
             for operation in [("begin",), *APPROVALS, *draw_approval_episode(rng)]:
                 operations.do(*operation)
     assert not findings, format_findings(findings)

@@ -88,7 +88,7 @@ def test_restored_node_has_its_lost_records_even_if_the_partner_is_late(monkeypa
         north = harness.member(NORTH)
         harness.create_coalition("study", [north, harness.member(INSTITUTE)], STUDY_POLICY)
         backup = back_up_node(north)
-        north.make("released")
+        north.materialize("released")
         monkeypatch.setattr(CoalitionService, "_sync_with_peer", sync_late_with_north)
 
         restore_node(harness, north, backup)

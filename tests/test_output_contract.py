@@ -194,7 +194,7 @@ class Clinic:
             with open_step(node, outputs=[f"raw/{case}"], store=self.data) as block:
                 block.write(f"raw/{case}", query_table(CASES[case].sql))
 
-    def stored(self, path, name):
+    def read_stored(self, path, name):
         assert extract_searchable_text(path).count(SECRET) == 0
         return read_rows(path, name)
 
@@ -205,11 +205,11 @@ class Clinic:
 
     def step_files(self, case, name):
         self.step(case, name)
-        return self.stored(self.data / f"out/{name}.parquet", name)
+        return self.read_stored(self.data / f"out/{name}.parquet", name)
 
     def step_duckdb(self, case, name):
         self.step(case, name, store=self.folder / f"{name}.duckdb")
-        return self.stored(self.folder / f"{name}.duckdb", name)
+        return self.read_stored(self.folder / f"{name}.duckdb", name)
 
     def step_saved(self, case, name):
         parts = [query_table(CASES[case].older)] if CASES[case].older else []
@@ -217,8 +217,8 @@ class Clinic:
         self.step(case, name, load=load, save=parts.append)
         return load().to_pylist()
 
-    def lake(self, case, name, form):
-        stored = LakeTable(form, self.folder, name)
+    def lake(self, case, name, table_format):
+        stored = LakeTable(table_format, self.folder, name)
         if CASES[case].older:
             stored.write(query_table(CASES[case].older))
         return stored
@@ -280,18 +280,18 @@ class Clinic:
 
     def dagster_files(self, case, name):
         self.dagster(case, name, GovernedFilesIOManager(base=str(self.data)), pd.DataFrame)
-        return self.stored(self.data / f"out/{name}.parquet", name)
+        return self.read_stored(self.data / f"out/{name}.parquet", name)
 
     def dagster_duckdb(self, case, name, manager=GovernedDuckDBIOManager, kind=pa.Table):
         self.dagster(case, name, manager(database=str(self.folder / f"{name}.duckdb")), kind)
-        return self.stored(self.folder / f"{name}.duckdb", name)
+        return self.read_stored(self.folder / f"{name}.duckdb", name)
 
     def dagster_own_database(self, case, name):
         return self.dagster_duckdb(case, name, DuckDBPandasIOManager, pd.DataFrame)
 
     def dagster_pickles(self, case, name):
         self.dagster(case, name, dg.FilesystemIOManager(base_dir=str(self.folder)), pd.DataFrame)
-        return self.stored(self.folder / "out" / name, name)
+        return self.read_stored(self.folder / "out" / name, name)
 
     def dagster_delta(self, case, name):
         stored = self.lake(case, name, "delta")
@@ -314,13 +314,13 @@ class Clinic:
         result = workspace.run()
         if result.status:
             raise RefusedError(result.errors)
-        return self.stored(workspace.own / "made.parquet", name)
+        return self.read_stored(workspace.own / "made.parquet", name)
 
     def agents_query(self, case, name):
         response = self.agent.call_tool("make", sql=f'SELECT * FROM "raw/{case}"', asset=f"out/{name}")
         if response["outcome"] not in ("execute", "restrict", "done"):
             raise RefusedError(response)
-        return self.stored(self.node.home / f"results/out/{name}.parquet", name)
+        return self.read_stored(self.node.home / f"results/out/{name}.parquet", name)
 
     def dbt(self, case, name):
         log = self.dbt_log
@@ -375,7 +375,7 @@ class Clinic:
         assert set(map(unescape_column_name, version["columns_withheld"])) == missing
         assert version.get("columns_unnamed") == 0 or not missing
 
-    def outcome(self, case, write_path):
+    def get_outcome(self, case, write_path):
         """The filled cells of each row with the classes of the recorded columns, or the refusal."""
         name = f"{case}_by_{write_path}"
         try:
@@ -466,11 +466,11 @@ def test_every_write_path_produces_same_values_and_classes_or_same_refusal(clini
     permitted = (
         REDUCED_BY_DBT[case] if write_path == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
     )
-    assert clinic.outcome(case, write_path) == (permitted, CASES[case].classes)
+    assert clinic.get_outcome(case, write_path) == (permitted, CASES[case].classes)
 
 
 @pytest.mark.xdist_group("spark")
 @pytest.mark.parametrize("write_path", SPARK_WRITE_PATHS)
 @pytest.mark.parametrize("case", [name for name, case in EXPORTS.items() if not case.older])
 def test_export_safeguards_are_enforced_in_spark(clinic, case, write_path):
-    assert clinic.outcome(case, write_path) == (CASES[case].permitted, CASES[case].classes)
+    assert clinic.get_outcome(case, write_path) == (CASES[case].permitted, CASES[case].classes)

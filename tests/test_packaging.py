@@ -58,7 +58,7 @@ class Installation:
         assert result.returncode == 0, result.stderr
         return result.stdout
 
-    def cost(self, program: str, *arguments: str) -> float:
+    def measure_cpu_time(self, program: str, *arguments: str) -> float:
         """The CPU time of a run, in seconds."""
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
         self.run(program, *arguments)
@@ -161,8 +161,8 @@ def test_cli_help_starts_quickly(installation: Installation) -> None:
     """It costs little more than what draws it, by turns in one run: a machine of another speed changes both."""
     assert "Usage" in installation.run("comity", "--help")
     ratios = (
-        installation.cost("comity", "--help")
-        / installation.cost("python", "-c", "import typer.main, typer.rich_utils")
+        installation.measure_cpu_time("comity", "--help")
+        / installation.measure_cpu_time("python", "-c", "import typer.main, typer.rich_utils")
         for _ in range(4)
     )
     assert any(ratio < HELP_FLOORS_MAX for ratio in ratios)

@@ -81,7 +81,7 @@ def _create_deployment(place: Path, home: NodeDirectory, kind: str) -> Any:
 def _wait_and_measure_run(deployment: DagsterDeployment, run: str) -> float:
     """Wait for a run to succeed, and return the seconds between its enqueue and success events."""
     deployment.wait_for_run(run, "SUCCESS")
-    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(deployment.place))) as instance:
+    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(deployment.directory))) as instance:
         event_times = {
             entry.dagster_event.event_type_value: entry.timestamp
             for entry in instance.all_logs(run)

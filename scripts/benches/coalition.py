@@ -95,8 +95,8 @@ def issue_credential_chains(
             record = organization.credential(
                 subject,
                 kind="automation" if is_leaf else "person",
-                under=parent,
-                held_by="node/n1" if is_leaf else None,
+                delegator=parent,
+                holder_key="node/n1" if is_leaf else None,
                 delegations=CHAIN_LENGTH - depth,
                 not_before=since,
             )

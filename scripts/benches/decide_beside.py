@@ -51,11 +51,11 @@ class SubprocessStudies(StudyHarness):
     """A test harness that runs each organization's node as a subprocess and kills it when the exit stack closes."""
 
     def __init__(self, place: Path, stack: ExitStack) -> None:
-        self.place = place
+        self.directory = place
         self._stack = stack
 
     def member(self, name: str) -> StudyMember:
-        member = StudyMember(f"{name}.example", self.place / name)
+        member = StudyMember(f"{name}.example", self.directory / name)
         (port,) = find_free_ports(1)
         run_comity("node", "init", "--member", member.name, "--listen", f"127.0.0.1:{port}", member.home)
         return member

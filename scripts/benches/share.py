@@ -62,7 +62,7 @@ class SharingPair:
     """Two members: a writer that shares the asset `released`, and the reader that it is shared with."""
 
     def __init__(self, place: Path, writer: ProcessMember, reader: ProcessMember) -> None:
-        self.place = place
+        self.directory = place
         self.writer = writer
         self.reader = reader
         (place / "code").mkdir()
@@ -75,8 +75,8 @@ class SharingPair:
         The asset named `folder` is transferred through a shared folder.
         """
         home = (self.reader if "/" in asset else self.writer).home
-        exchange = self.place / "exchange" if asset.endswith("folder") else ""
-        argv = (sys.executable, self.place / "code/step.py", home, asset, megabytes, partitions, exchange)
+        exchange = self.directory / "exchange" if asset.endswith("folder") else ""
+        argv = (sys.executable, self.directory / "code/step.py", home, asset, megabytes, partitions, exchange)
         return subprocess.Popen(list(map(str, argv)), stdout=subprocess.PIPE, text=True)
 
     def measure_read(self) -> list[float]:
@@ -111,7 +111,7 @@ def start_pair(part: str) -> Generator[SharingPair]:
             studies.member(INSTITUTE),
         ]
         studies.create_coalition("study", members, build_policy_toml({"*/**": "open"}))
-        yield SharingPair(studies.place, members[0], members[-1])
+        yield SharingPair(studies.directory, members[0], members[-1])
 
 
 def wait_for_output(process: subprocess.Popen[str]) -> str:
@@ -146,7 +146,7 @@ def measure_baseline_transfer(pair: SharingPair, kind: str) -> tuple[float, floa
     for extra_arguments in ([], ["receive"]):
         endpoints.append(
             endpoint := subprocess.Popen(
-                argv + extra_arguments, stdout=subprocess.PIPE, text=True, cwd=pair.place, env=variables
+                argv + extra_arguments, stdout=subprocess.PIPE, text=True, cwd=pair.directory, env=variables
             )
         )
         assert endpoint.stdout is not None
@@ -161,7 +161,7 @@ def measure_loopback(pair: SharingPair, taken: Samples, megabytes: float, rounds
     Memory is the peak increase over a node that has transferred only one small table.
     """
     key = "-x509 -newkey ed25519 -nodes -subj /CN=bare -keyout tls.pem -out tls.pem"
-    subprocess.run(["openssl", "req", *key.split()], cwd=pair.place, check=True, capture_output=True)
+    subprocess.run(["openssl", "req", *key.split()], cwd=pair.directory, check=True, capture_output=True)
     wait_for_output(pair.start_step("released"))
     pair.measure_read()
     nodes = {"writer": pair.writer, "reader": pair.reader}

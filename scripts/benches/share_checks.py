@@ -104,9 +104,9 @@ def measure_checks(samples: defaultdict[str, list[float]], megabytes: float, rou
             writer.comity("share", asset)
         assert writer.stop is not None
         writer.stop()
-        (script := studies.place / "code/step.py").parent.mkdir()
+        (script := studies.directory / "code/step.py").parent.mkdir()
         script.write_text(STEP)
-        write_source(source := studies.place / "source.parquet", megabytes)
+        write_source(source := studies.directory / "source.parquet", megabytes)
         for _, asset, level in itertools.product(range(rounds), ASSETS, LEVELS):
             print(f"Measuring the {asset} export with the check {level!r}", file=sys.stderr)
             with run_writer(writer, level) as pid:

@@ -136,7 +136,7 @@ def _spawn_process(
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            alone=True,
+            start_new_session=True,
             folder=cwd,
             user=account.uid,
             umask=UMASK,

@@ -68,10 +68,10 @@ def test_partner_remains_an_owner_or_the_asset_is_skipped(project, has_own_coali
         project.set_policy({})
     shared = {"*/sales": "internal", "*/buyers": "internal"} if has_own_coalition else {"*/**": "internal"}
     project.harness.create_coalition("study", [project.node, partner], build_policy_toml(shared))
-    partner.make("sales")
+    partner.materialize("sales")
     wait_until_truthy(lambda: project.node.list_records("study", "actuation"))
-    project.node.make("buyers", f"{INSTITUTE}/sales")
-    project.node.make("totals", "buyers")
+    project.node.materialize("buyers", f"{INSTITUTE}/sales")
+    project.node.materialize("totals", "buyers")
     project.add("buyers", build_table(1), deps=[dg.AssetKey([INSTITUTE, "sales"])])
     project.add("totals", build_table(1), deps=["buyers"])
     project.add("renamed", build_table(1), deps=["buyers"])

@@ -291,7 +291,7 @@ def test_failed_partitions_are_listed(project):
 
 
 def test_sealed_data_is_listed_as_unchecked(project):
-    project.set_policy({"export": KEEP}, top='sealed = ["outgoing"]\n')
+    project.set_policy({"export": KEEP}, top_level_settings='sealed = ["outgoing"]\n')
     back_up_node(project.node)
     project.add("export", build_table(1), "files")
     assert project.run().success
@@ -350,7 +350,7 @@ def test_preview_inspects_its_own_data(project, monkeypatch):
 
 
 def test_steps_that_store_nothing_are_skipped(project):
-    project.set_policy({"export": KEEP, "upload": "outgoing"}, top='closed = ["outgoing"]\n')
+    project.set_policy({"export": KEEP, "upload": "outgoing"}, top_level_settings='closed = ["outgoing"]\n')
     project.add("export", build_table(1))
     project.add("upload", None, "nowhere", deps=["export"])
     project.add("notification", None, "nowhere", deps=["export"])

@@ -75,8 +75,10 @@ def build_permitted_output(
     return PermittedOutput("t", "", "restrict", columns, all_columns=True, obligations=terms, values=VALUES)
 
 
-def apply_obligations(obliges: str, **columns) -> dict:
-    return restrict_table(pa.table(columns), build_permitted_output(obliges, list(columns))).table.to_pydict()
+def apply_obligations(obligations: str, **columns) -> dict:
+    return restrict_table(
+        pa.table(columns), build_permitted_output(obligations, list(columns))
+    ).table.to_pydict()
 
 
 def lint_obligations(obligations: str, *columns: str) -> list[tuple[str, str, str]]:

@@ -47,8 +47,8 @@ def test_quickstart_walkthrough_governs_existing_project(temp_dir: Path) -> None
             output = terminal.type(CHOSEN.get(step.command, step.command))
             step.assert_output_matches(output)
             if "read_pickle" in step.command:
-                assert output.split() == " ".join(step.shown).split()
-                tables.append(step.shown[0].split())
+                assert output.split() == " ".join(step.expected_lines).split()
+                tables.append(step.expected_lines[0].split())
         run_policy_page_commands(terminal)
     finally:
         terminal.type("comity node stop")
@@ -66,7 +66,7 @@ def test_readme_example_matches_the_quickstart() -> None:
     assert project in readme
     assert entry in readme
     tested_commands = {
-        step.command: step.shown
+        step.command: step.expected_lines
         for step in iter_page_steps(quickstart)
         if isinstance(step, DocumentedCommand)
     }

@@ -18,7 +18,7 @@ def test_audit_mode_report_asks_for_an_allowlist_before_enforcement(tmp_path):
         project.add("upload", None, "nowhere", deps=["export"])
 
         def list_suggested_commands(entry):
-            project.set_policy({"export": entry, "upload": "outgoing"}, top=CLOSED)
+            project.set_policy({"export": entry, "upload": "outgoing"}, top_level_settings=CLOSED)
             with project.audit_mode("export", "upload"):
                 assert project.run().success
                 report = project.node.comity("audit-mode", "report")
@@ -34,7 +34,8 @@ def test_review_does_not_list_an_opt_out_list_as_a_source(tmp_path):
         project.add("optouts", pd.DataFrame({"id": [2]}), metadata={"comity/subject": "id"})
         project.add("export", pd.DataFrame({"id": [1, 2]}), deps=["people", "optouts"])
         project.set_policy(
-            {"export": 'outgoing\nkeep = ["id"]\nwithout_listed = { id = "optouts" }'}, top=CLOSED
+            {"export": 'outgoing\nkeep = ["id"]\nwithout_listed = { id = "optouts" }'},
+            top_level_settings=CLOSED,
         )
         assert project.run().success
         (export,) = NodeClient.from_directory(project.node.home, "reader").list_exports().exports
@@ -44,7 +45,7 @@ def test_review_does_not_list_an_opt_out_list_as_a_source(tmp_path):
 def test_violation_that_adoption_finds_is_shown_until_the_export_is_rebuilt(tmp_path):
     with open_project(tmp_path) as project:
         project.add("export", pd.DataFrame({"city": ["a"], "name": "x", "phone": "y"}))
-        project.set_policy({"export": 'outgoing\nkeep = ["city"]'}, top=CLOSED)
+        project.set_policy({"export": 'outgoing\nkeep = ["city"]'}, top_level_settings=CLOSED)
         assert project.run().success
         project.write_outside()
         assert "phone" in project.adopt()["export"]

@@ -83,9 +83,9 @@ def temp_dir() -> Iterator[Path]:
 
 def test_fourth_organization_joins_by_following_docs(running_demo: ServedDemo, temp_dir: Path) -> None:
     assert running_demo.running, "the demo has ended: the test that looks at its end comes after this one"
-    assert str(GUIDE_PATH) in "".join(running_demo.told)
+    assert str(GUIDE_PATH) in "".join(running_demo.stderr_lines)
     contact, *members = (
-        Terminal(temp_dir, str(running_demo.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS)
+        Terminal(temp_dir, str(running_demo.directory / f"as-{name}")) for name in (DRAFTER, *MEMBERS)
     )
     with closing(QuickTerminal(temp_dir / "east")) as invitee_terminal:
         names = {"study": "'survival study'"}
@@ -94,12 +94,12 @@ def test_fourth_organization_joins_by_following_docs(running_demo: ServedDemo, t
         ).run_guide(first_step=False)
         (invitee_terminal.folder / "definitions.py").write_text(DEFINITIONS)
         invitee_terminal.type(
-            f"export DAGSTER_HOME=$PWD/dagster COMITY_EXCHANGE={running_demo.place}/exchange"
+            f"export DAGSTER_HOME=$PWD/dagster COMITY_EXCHANGE={running_demo.directory}/exchange"
         )
         for step in iter_page_steps(FIRST_STEP):
             assert isinstance(step, DocumentedCommand)
             step.assert_output_matches(invitee_terminal.type(step.command))
-        assert_four_members_vote(invitee_terminal, running_demo.place)
+        assert_four_members_vote(invitee_terminal, running_demo.directory)
 
 
 def assert_four_members_vote(invitee: Terminal, demo_dir: Path) -> None:

@@ -132,9 +132,9 @@ def test_two_organization_demo_runs_and_passes_audit(temp_dir: Path) -> None:
 @pytest.mark.xdist_group("demo")
 def test_full_demo_confirms_all_its_claims(running_demo: ServedDemo) -> None:
     status = running_demo.stop()
-    log_text = "".join(running_demo.told)
+    log_text = "".join(running_demo.stderr_lines)
     summary = running_demo.parse_result()
-    directory = running_demo.place
+    directory = running_demo.directory
     assert status == 0, log_text
     assert f"comity verify {directory}/results/survival.bundle" in log_text
     assert summary["organizations"] == 4

@@ -210,7 +210,7 @@ def test_agent_is_limited_to_delegated_scope(coalition: MemoryCoalition) -> None
     agent = institute.credential(
         "agent/finder",
         kind="agent",
-        under="operator/7f3a",
+        delegator="operator/7f3a",
         classes=("analyst/agent",),
         assets=(f"{INSTITUTE}/drafts/**",),
         delegations=0,

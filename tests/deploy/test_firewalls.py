@@ -60,7 +60,7 @@ class Site:
         self.variables = {k: v for k, v in build_clean_environment().items() if k not in proxies}
         self.variables |= {"COMITY_HOME": str(self.folder / "node"), "COLUMNS": "300", **variables}
 
-    def begin(self, command, stderr=PIPE):
+    def spawn(self, command, stderr=PIPE):
         process = ComityProcess(
             shlex.split(command),
             self.variables,
@@ -75,21 +75,21 @@ class Site:
         return process
 
     def type(self, command, status=0):
-        return wait_for_output(self.begin(command), status)
+        return wait_for_output(self.spawn(command), status)
 
     def start(self):
         with (self.folder / "node.log").open("a") as log:
-            self.node = self.begin("node start", log.fileno())
+            self.node = self.spawn("node start", log.fileno())
         assert "is ready" in self.node.stdout.readline(), (self.folder / "node.log").read_text()
 
-    def until(self, command, condition):
+    def wait_until(self, command, condition):
         wait = PollTimer(WITHIN_S)
         while not condition(output := json.loads(self.type(f"{command} --json"))):
             wait.pause(output)
         return output
 
     def open_proposal(self):
-        (proposal,) = self.until(
+        (proposal,) = self.wait_until(
             "coalition proposals --coalition study", lambda proposals: proposals and proposals[0]["yours"]
         )
         return proposal["draft"][:16]
@@ -111,10 +111,10 @@ def wait_for_output(process, status=0):
 
 def admit(inviter, invitee, others, options):
     """One command at each organization. Only the code and the digits of keys pass between them."""
-    invite_process = inviter.begin(f"coalition invite {options} --expect-key {invitee.key} --json")
+    invite_process = inviter.spawn(f"coalition invite {options} --expect-key {invitee.key} --json")
     invitation = json.loads(invite_process.stdout.readline())
     assert "code" in invitation, invitation
-    join_process = invitee.begin(
+    join_process = invitee.spawn(
         f"coalition join {invitation['code']} --expect-key {inviter.key} --automation data-steward"
     )
     wait_for_output(invite_process)
@@ -173,7 +173,9 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
         admit(institute, registry, [north, south], "--coalition study")
         # South may learn of the last member later than the others.
         expected_relays = {north.member: institute.member, registry.member: institute.member}
-        south.until("node status --coalition study", lambda status: get_relays(status) == expected_relays)
+        south.wait_until(
+            "node status --coalition study", lambda status: get_relays(status) == expected_relays
+        )
         assert f"depends on {institute.member}" in south.type("node status --coalition study")
         assert run_step(south) == ["ward,days", "7,3"]
 
@@ -185,7 +187,7 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
             draft = site.open_proposal()
             site.type(f"coalition sign {draft}")
         for site in sites:
-            site.until("coalition show --coalition study", lambda coalition: coalition["epoch"] == 3)
+            site.wait_until("coalition show --coalition study", lambda coalition: coalition["epoch"] == 3)
         assert run_step(north) == ["days", "3"]
 
         north.type(f"lineage export visits --coalition study --out {directory}/visits.bundle")

@@ -82,7 +82,7 @@ class Machine:
     first: int
     """Its process, as it is numbered here."""
 
-    def line(self, *arguments: str) -> list[str]:
+    def build_command(self, *arguments: str) -> list[str]:
         env_prefix = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
         return [
             require_tool("nsenter", "util-linux"),
@@ -95,7 +95,7 @@ class Machine:
 
     def run(self, *arguments: str, status: int = 0) -> str:
         result = subprocess.run(
-            self.line(*arguments), capture_output=True, text=True, timeout=START_S, check=False
+            self.build_command(*arguments), capture_output=True, text=True, timeout=START_S, check=False
         )
         assert result.returncode == status, result.stdout + result.stderr + self.read_journal()
         return result.stdout
@@ -106,7 +106,7 @@ class Machine:
         return self.run("runuser", "-u", "comity", "--", *environment, "/opt/comity/bin/comity", *arguments)
 
     def read_journal(self) -> str:
-        line = self.line("journalctl", "--no-pager", "--unit", UNIT)
+        line = self.build_command("journalctl", "--no-pager", "--unit", UNIT)
         return subprocess.run(line, capture_output=True, text=True, timeout=START_S, check=False).stdout[
             -4_000:
         ]
@@ -129,10 +129,12 @@ class Machine:
         """What the store calls itself. While that stays, peers go on reading where they were."""
         return self.run("env", "LD_LIBRARY_PATH=/opt/python/lib", PYTHON, "-c", INCARNATION)
 
-    def until(self, text: str, times: int) -> None:
+    def wait_for_log(self, text: str, times: int) -> None:
         """Wait until the service's journal has said these words so many times."""
         deadline = time.monotonic() + START_S
-        follow_command = self.line("journalctl", "--follow", "--lines=all", "--output=cat", "--unit", UNIT)
+        follow_command = self.build_command(
+            "journalctl", "--follow", "--lines=all", "--output=cat", "--unit", UNIT
+        )
         with subprocess.Popen(follow_command, stdout=subprocess.PIPE, bufsize=0) as process:
             assert process.stdout is not None
             output = b""
@@ -287,7 +289,7 @@ def test_systemd_sandboxes_node_and_restarts_after_crash_but_not_config_error(
 
     before = machine.incarnation()
     machine.run("systemctl", "kill", "--signal=KILL", UNIT)
-    machine.until("is ready", times=2)
+    machine.wait_for_log("is ready", times=2)
     assert machine.service("NRestarts") == {"NRestarts": "1"}
     assert machine.incarnation() == before
     assert "was written without 1 column" in machine.run_comity("why", "partner_export")
@@ -295,7 +297,7 @@ def test_systemd_sandboxes_node_and_restarts_after_crash_but_not_config_error(
     machine.run("systemctl", "stop", UNIT)
     stopped_state = {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
     assert machine.service(*stopped_state) == stopped_state
-    machine.until("node_stopped", times=1)
+    machine.wait_for_log("node_stopped", times=1)
 
     machine.run("sh", "-c", f"echo nonsense >> {HOME}/node.toml")
     machine.run("systemctl", "start", UNIT, status=1)

@@ -62,7 +62,7 @@ class Services(StudyHarness):
     """Each node is a process under the filter."""
 
     def __init__(self, directory: Path, filter_command: list[str]) -> None:
-        self.place = directory
+        self.directory = directory
         self._filtered = filter_command
         self.processes: list[subprocess.Popen[bytes]] = []
 
@@ -90,7 +90,7 @@ class Services(StudyHarness):
         member.stop = process.terminate
 
     def member(self, name: str) -> StudyMember:
-        member = StudyMember(name, self.place / name.partition(".")[0])
+        member = StudyMember(name, self.directory / name.partition(".")[0])
         listen = f"127.0.0.1:{find_free_ports(1)[0]}"
         run_comity("node", "init", "--member", name, "--listen", listen, "--purpose", "study", member.home)
         return member

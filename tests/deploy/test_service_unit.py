@@ -166,7 +166,7 @@ def test_unit_limits_restarts_and_allows_graceful_shutdown() -> None:
 def start(directory: Path, **more: str) -> ComityProcess:
     home = create_coalition(directory, (NORTH,))[NORTH]
     arguments = ["node", "start", "--json", "--home", str(home.path), "--log-file", str(directory / "log")]
-    return ComityProcess(arguments, build_clean_environment(**more), stdout=PIPE, alone=True)
+    return ComityProcess(arguments, build_clean_environment(**more), stdout=PIPE, start_new_session=True)
 
 
 @pytest.mark.slow

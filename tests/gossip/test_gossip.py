@@ -59,7 +59,7 @@ async def test_message_reaches_all_peers_over_multiple_hops(
     for recorder in recorders[1:]:
         assert (await recorder.wait_for_message(payload)).author == sites[0].name
     # Who speaks does not hear itself.
-    assert recorders[0].heard == []
+    assert recorders[0].messages == []
 
 
 @pytest.mark.slow
@@ -73,9 +73,9 @@ async def test_messages_from_unknown_author_are_dropped(
     near = GossipRecorder(south, nursery)
     payload = await publish_until_received(north, near, b"of a stranger")
     later = await publish_until_received(south, recorder, b"of a member")
-    assert {message.author for message in recorder.heard} == {south.name}
-    assert payload not in [m.payload for m in recorder.heard]
-    assert later in [m.payload for m in recorder.heard]
+    assert {message.author for message in recorder.messages} == {south.name}
+    assert payload not in [m.payload for m in recorder.messages]
+    assert later in [m.payload for m in recorder.messages]
 
 
 async def test_publish_rejects_oversized_message(gossip_harness: TransportHarness) -> None:

@@ -25,11 +25,11 @@ class RouterProbe:
 
     def __init__(self, router: Any) -> None:
         self.router = router
-        self.said: list[tuple[ID, rpc_pb2.RPC]] = []
+        self.sent_rpcs: list[tuple[ID, rpc_pb2.RPC]] = []
         router.send_rpc = self._send
 
     def _send(self, to: ID, rpc: rpc_pb2.RPC, **_options: object) -> None:
-        self.said.append((to, rpc))
+        self.sent_rpcs.append((to, rpc))
 
     def cache_messages(self, count: int) -> list[bytes]:
         """Messages that it could forward now. Returns their ids."""
@@ -48,13 +48,13 @@ class RouterProbe:
 
     @property
     def list_forwarded(self) -> list[bytes]:
-        return [msg.from_id + msg.seqno for _, rpc in self.said for msg in rpc.publish]
+        return [msg.from_id + msg.seqno for _, rpc in self.sent_rpcs for msg in rpc.publish]
 
     @property
     def wanted(self) -> list[bytes]:
         return [
             message_id
-            for _, rpc in self.said
+            for _, rpc in self.sent_rpcs
             for iwant in rpc.control.iwant
             for message_id in iwant.messageIDs
         ]
@@ -116,7 +116,7 @@ async def test_ids_requested_after_ihave_are_deduplicated_and_limited(router: Ro
     ids = [number.to_bytes(46, "big") for number in range(2 * ADVERTISED_IDS_MAX)]
     await router.receive_control(build_ihave(*[message_id for message_id in ids for _ in range(2)]))
     assert len(router.wanted) == len(set(router.wanted)) == IDS_MAX
-    assert {to for to, _ in router.said} == {LIAR}
+    assert {to for to, _ in router.sent_rpcs} == {LIAR}
 
 
 async def test_seen_ids_in_ihave_do_not_crowd_out_unseen_ids(router: RouterProbe) -> None:
@@ -137,6 +137,6 @@ async def test_control_entries_beyond_limit_are_ignored(router: RouterProbe) -> 
     other.graft.add(topicID=TOPIC)
     other.prune.add(topicID=TOPIC)
     await router.receive_control(other)
-    assert router.said == []
+    assert router.sent_rpcs == []
     assert LIAR not in router.router.mesh[TOPIC]
     assert router.router.back_off == {}

@@ -46,7 +46,7 @@ class Invitation:
         self.is_relayed = is_relayed
         self.scope = trio.CancelScope()
 
-    async def expect(self, seed: bytes = SEED) -> Any:
+    async def expect_invitee(self, seed: bytes = SEED) -> Any:
         async def receive(task_status: trio.TaskStatus[bool]) -> None:
             transport: Any = self.north.transport
             via = self.south.name if self.is_relayed else None
@@ -83,7 +83,7 @@ class Invitation:
 async def invitation(request: pytest.FixtureRequest, nursery: trio.Nursery) -> Invitation:
     north, south = await TransportHarness("noise", nursery).start_pair(echo_payload, echo_payload)
     pending_invitation = Invitation(nursery, north, south, is_relayed=request.param == "relayed")
-    assert await pending_invitation.expect() is True
+    assert await pending_invitation.expect_invitee() is True
     return pending_invitation
 
 
@@ -169,7 +169,7 @@ async def test_relay_limits_invitees_per_member_and_requires_member_connection(
     south.transport.set_peers([north.peer])
     await invitation.until(None)
     accepted_flags = [
-        await invitation.expect(derive_seed(f"guest {n}")) for n in range(INVITEES_PER_PEER_MAX)
+        await invitation.expect_invitee(derive_seed(f"guest {n}")) for n in range(INVITEES_PER_PEER_MAX)
     ]
     assert accepted_flags == [True] * (INVITEES_PER_PEER_MAX - 1) + [False]
 

@@ -113,7 +113,7 @@ async def test_gossip_is_isolated_between_coalitions(nursery: trio.Nursery) -> N
     assert all(
         message.payload.startswith(key[1])
         for key, recorder in recorders.items()
-        for message in recorder.heard
+        for message in recorder.messages
     )
     assert all(
         set(transport.gossip.running.peer_topics) == {build_coalition_topic(key[1])}

@@ -272,7 +272,7 @@ async def test_peer_restart_fails_pending_request_and_next_request_succeeds(
         await south.stop()
     await north.wait_for_peer(south, up=False)
     await assert_request_fails(RequestFailureReason.UNREACHABLE, fetch(north, south))
-    south = await noise_harness.start("south", echo_payload, again=south)
+    south = await noise_harness.start("south", echo_payload, previous=south)
     south.transport.set_file_handler(respond_with_part)
     south.transport.set_peers([north.peer])
     await north.wait_for_peer(south)

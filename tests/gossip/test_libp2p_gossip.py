@@ -99,7 +99,7 @@ async def test_messages_from_restarted_publisher_are_delivered(
     await north.stop()
     await south.wait_for_peer(north, up=False)
     restarted_north = await noise_harness.start(
-        "north", echo_payload, again=north, topic=TOPIC, first_number=2 * NANOSECONDS
+        "north", echo_payload, previous=north, topic=TOPIC, first_number=2 * NANOSECONDS
     )
     introduce_peers(restarted_north, south)
     await south.wait_for_peer(restarted_north)
@@ -189,7 +189,7 @@ async def test_malicious_rpcs_do_not_block_other_members_messages(
         await send_rpc(stream, rpc)
     assert await attacker.request_cosignature(south, b"still") == b"still"
     await publish_until_received(north, recorder, b"after")
-    assert {m.author for m in recorder.heard} == {north.name}
+    assert {m.author for m in recorder.messages} == {north.name}
     assert get_gossip(south).failures == 0
     pubsub = get_gossip(south).running
     assert set(pubsub.peer_topics) <= {TOPIC}
@@ -219,7 +219,7 @@ async def test_flooding_member_is_rate_limited_without_affecting_others(
         await send_rpc(stream, build_signed_rpc("liar", number))
     assert await attacker.request_cosignature(south, b"still") == b"still"
     await publish_until_received(north, recorder, b"after")
-    accepted_payloads = [m.payload for m in recorder.heard if m.author == attacker.name]
+    accepted_payloads = [m.payload for m in recorder.messages if m.author == attacker.name]
     assert (
         0
         < len(accepted_payloads)
@@ -275,7 +275,7 @@ async def test_forged_messages_do_not_consume_claimed_authors_rate_limit(
     await read_so_far(attacker, south, stream)
     get_gossip(north).publish(b"after")
     await recorder.wait_for_message(b"after")
-    assert b"x" not in [m.payload for m in recorder.heard]
+    assert b"x" not in [m.payload for m in recorder.messages]
 
 
 async def test_forwarder_flood_causes_bounded_signature_checks_and_blocks_no_author(
@@ -315,7 +315,7 @@ async def test_duplicates_consume_neither_author_nor_forwarder_rate_limit(
         for number in range(3, 3 + 2 * BURST):
             await send_rpc(stream, build_signed_rpc("liar", number))
         await read_so_far(attacker, south, stream)
-    assert [m.payload for m in recorder.heard] == [b"first", b"second", *[b"x"] * (BURST - 2)]
+    assert [m.payload for m in recorder.messages] == [b"first", b"second", *[b"x"] * (BURST - 2)]
     assert len(verified_messages) == 2 + 2 * BURST
 
 
@@ -336,7 +336,7 @@ async def test_replayed_old_messages_do_not_consume_authors_rate_limit(
     # What is late, and not so old, may be new here.
     await send_rpc(stream, build_signed_rpc("liar", NANOSECONDS + 1, data=b"late"))
     await recorder.wait_for_message(b"late")
-    assert [m.payload for m in recorder.heard] == [b"new", b"late"]
+    assert [m.payload for m in recorder.messages] == [b"new", b"late"]
     assert len(verified_messages) == 2
 
 
@@ -365,7 +365,7 @@ async def test_message_with_additional_topic_is_dropped(
     await send_rpc(stream, build_signed_rpc("liar", 1, topics=(TOPIC, "other"), data=b"two"))
     await send_rpc(stream, build_signed_rpc("liar", 2, data=b"one"))
     await recorder.wait_for_message(b"one")
-    assert [m.payload for m in recorder.heard] == [b"one"]
+    assert [m.payload for m in recorder.messages] == [b"one"]
 
 
 @pytest.mark.quick
@@ -396,7 +396,7 @@ async def test_peers_listed_in_prune_are_not_dialed(
         while ID(attacker_id) not in get_gossip(south).running.router.back_off.get(TOPIC, {}):
             await trio.lowlevel.checkpoint()
     assert dial_calls == []
-    assert recorder.heard == []
+    assert recorder.messages == []
 
 
 async def test_gossip_restarts_after_crash_without_affecting_requests(

@@ -107,7 +107,7 @@ async def test_gossip_flood_is_rate_limited_per_author(
         for _ in range(10 * BURST):
             get_gossip(a).publish(b"much")
         await trio.testing.wait_all_tasks_blocked()
-        assert len(recorder.heard) == count
+        assert len(recorder.messages) == count
     # It is one author's, and not everybody's.
     get_gossip(b).publish(b"a word")
     await recorder.wait_for_message(b"a word")

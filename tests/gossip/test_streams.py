@@ -60,14 +60,14 @@ class FakeByteStream:
         self.writes.append(data)
         self.wrote.set()
 
-    def frames(self) -> list[Frame]:
+    def parse_frames(self) -> list[Frame]:
         return FrameReader().feed(b"".join(self.writes))
 
-    async def heard(self, count_requests: int) -> list[Frame]:
-        while len(self.frames()) < count_requests:
+    async def wait_for_frames(self, count_requests: int) -> list[Frame]:
+        while len(self.parse_frames()) < count_requests:
             self.wrote = trio.Event()
             await self.wrote.wait()
-        return self.frames()
+        return self.parse_frames()
 
 
 @asynccontextmanager
@@ -127,7 +127,7 @@ async def test_queued_frames_are_batched_into_one_write() -> None:
         request_nursery.start_soon(send_request, stream, bytes(BATCH_BYTES), responses)
         await trio.testing.wait_all_tasks_blocked()
         wire.gate.set()
-        frames = await wire.heard(7)
+        frames = await wire.wait_for_frames(7)
         assert [len(FrameReader().feed(write)) for write in wire.writes] == [1, 5, 1]
         wire.say(*(build_response(frame.request_id, frame.payload) for frame in frames))
     assert len(responses) == 7
@@ -145,7 +145,7 @@ async def test_request_that_times_out_in_queue_is_never_sent(autojump_clock: Moc
         wire.gate.set()
         await trio.testing.wait_all_tasks_blocked()
     assert responses == [RequestFailureReason.TIMEOUT] * 2
-    assert len(wire.frames()) == 1
+    assert len(wire.parse_frames()) == 1
 
 
 async def test_stream_closes_after_consecutive_timeouts(autojump_clock: MockClock) -> None:
@@ -188,20 +188,20 @@ async def test_invalid_response_frame_closes_stream(invalid_frame: bytes) -> Non
     wire, stream, responses = create_requester()
     async with run_stream(stream) as stopped_event, trio.open_nursery() as request_nursery:
         request_nursery.start_soon(send_request, stream, b"", responses)
-        await wire.heard(1)
+        await wire.wait_for_frames(1)
         wire.say(invalid_frame)
         await stopped_event.wait()
     assert responses == [RequestFailureReason.CLOSED]
     assert not stream.is_unresponsive
 
 
-@pytest.mark.parametrize("method_name", ["end", "snap"])
+@pytest.mark.parametrize("method_name", ["end", pytest.param("break_connection", id="snap")])
 async def test_pending_requests_fail_when_stream_closes(method_name: str) -> None:
     wire, stream, responses = create_requester()
     async with run_stream(stream) as stopped_event, trio.open_nursery() as request_nursery:
         request_nursery.start_soon(send_request, stream, b"", responses)
         request_nursery.start_soon(send_request, stream, b"", responses)
-        await wire.heard(2)
+        await wire.wait_for_frames(2)
         getattr(wire, method_name)()
         await stopped_event.wait()
     assert responses == [RequestFailureReason.CLOSED] * 2
@@ -216,7 +216,7 @@ async def test_peer_cannot_report_local_only_failure_reasons() -> None:
             wire.say(Frame(FrameKind.FAILURE, number, reason))
             async with trio.open_nursery() as request_nursery:
                 request_nursery.start_soon(send_request, stream, b"", responses)
-                await wire.heard(number + 1)
+                await wire.wait_for_frames(number + 1)
                 wire.say(Frame(FrameKind.FAILURE, number, reason))
     assert responses == [
         RequestFailureReason.BUSY,
@@ -229,13 +229,13 @@ async def test_duplicate_and_unsolicited_responses_are_ignored() -> None:
     wire, stream, responses = create_requester()
     async with run_stream(stream), trio.open_nursery() as request_nursery:
         request_nursery.start_soon(send_request, stream, b"", responses)
-        await wire.heard(1)
+        await wire.wait_for_frames(1)
         wire.say(build_response(0, b"one"))
         await trio.testing.wait_all_tasks_blocked()
         wire.say(build_response(0, b"two"), build_response(1, b"too soon"))
         await trio.testing.wait_all_tasks_blocked()
         request_nursery.start_soon(send_request, stream, b"", responses)
-        await wire.heard(2)
+        await wire.wait_for_frames(2)
         wire.say(build_response(1, b"three"))
     assert responses == [b"one", b"three"]
 
@@ -247,7 +247,7 @@ async def test_invalid_request_frame_closes_stream(invalid_frame: bytes) -> None
     wire = FakeByteStream()
     async with run_stream(ResponseStream(PEER, wire, echo_payload, ConnectionLimits())) as stopped_event:
         wire.say(build_request(0, b"fine"))
-        assert await wire.heard(1) == [build_response(0, b"fine")]
+        assert await wire.wait_for_frames(1) == [build_response(0, b"fine")]
         wire.say(invalid_frame)
         await stopped_event.wait()
 
@@ -282,10 +282,10 @@ async def test_hanging_handler_times_out_and_frees_its_slot(autojump_clock: Mock
         started_at = trio.current_time()
         wire.say(build_request(0), build_request(1))
         failed = Frame(FrameKind.FAILURE, 0, b"failed")
-        assert await wire.heard(2) == [Frame(FrameKind.FAILURE, 1, b"busy"), failed]
+        assert await wire.wait_for_frames(2) == [Frame(FrameKind.FAILURE, 1, b"busy"), failed]
         assert trio.current_time() - started_at == pytest.approx(HANDLER_S_MAX)
         wire.say(build_request(2))
-        assert (await wire.heard(3))[2] == Frame(FrameKind.FAILURE, 2, b"failed")
+        assert (await wire.wait_for_frames(3))[2] == Frame(FrameKind.FAILURE, 2, b"failed")
 
 
 async def test_handler_exception_details_are_not_sent_to_peer(caplog: pytest.LogCaptureFixture) -> None:
@@ -296,4 +296,4 @@ async def test_handler_exception_details_are_not_sent_to_peer(caplog: pytest.Log
     with caplog.at_level(logging.CRITICAL):
         async with run_stream(ResponseStream(PEER, wire, raise_error, ConnectionLimits())):
             wire.say(build_request(5, b"body"))
-            assert await wire.heard(1) == [Frame(FrameKind.FAILURE, 5, b"failed")]
+            assert await wire.wait_for_frames(1) == [Frame(FrameKind.FAILURE, 5, b"failed")]

@@ -178,7 +178,7 @@ async def test_reconnects_after_peer_restarts(transport_harness: TransportHarnes
     await south.stop()
     await north.wait_for_peer(south, up=False)
     await assert_request_fails(RequestFailureReason.UNREACHABLE, north.request_cosignature(south, b""))
-    restarted_south = await transport_harness.start("south", echo_payload, again=south)
+    restarted_south = await transport_harness.start("south", echo_payload, previous=south)
     restarted_south.transport.set_peers([north.peer])
     await north.wait_for_peer(restarted_south)
     await restarted_south.wait_for_peer(north)

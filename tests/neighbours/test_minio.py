@@ -199,7 +199,7 @@ def test_sealing_leaves_no_unencrypted_object_version(server, study, monkeypatch
         monkeypatch.setenv(f"AWS_{name}", server[option])
     for number in range(3):
         study.release(number, **shared)
-    study.here.change_policy("study", [study.north, study.institute], SEALED_POLICY, RULE)
+    study.harness.change_policy("study", [study.north, study.institute], SEALED_POLICY, RULE)
     assert study.north.comity("key", "seal", shared["exchange"])["changed"]
     study.release(**shared)
     assert not has_the_person(server, "sealed")

@@ -374,11 +374,11 @@ async def test_node_handles_sigterm_immediately_after_readiness(temp_dir: Path) 
                 create_coalition(temp_dir, SOLO)[NORTH], stop=None, readiness=EndedAtOnce()
             )
             with trio.move_on_after(DEADLINE_S):
-                await node.ended.wait()
+                await node.stopped.wait()
             node_group.nursery.cancel_scope.cancel()
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert node.ended.is_set()
+    assert node.stopped.is_set()
     assert missed == []
 
 

@@ -94,8 +94,8 @@ def test_first_segment_is_member_only_if_domain_is_known() -> None:
 
 @pytest.mark.slow
 @given(PARTS.filter(lambda part: "*" not in part), PARTS.filter(lambda part: "*" not in part))
-def test_literal_pattern_matches_asset_with_same_name(one: str, other: str) -> None:
-    for name in (one, f"{one}/{other}"):
+def test_literal_pattern_matches_asset_with_same_name(part: str, other: str) -> None:
+    for name in (part, f"{part}/{other}"):
         pattern = qualify_asset_pattern(name, member="a.example", domains=("a.example",))
         assert matches_pattern(pattern, escape_asset_name(f"a.example/{name}"))
 

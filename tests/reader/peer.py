@@ -306,7 +306,7 @@ class PeerNode:
         self.library = library
         self.decline = decline
         self.incarnation = hashlib.sha256(b"incarnation" + seed).digest()[:16]
-        self.asked: list[Record] = []
+        self.vote_requests: list[Record] = []
         self.requests: list[str] = []
         self.positions: dict[ID, tuple[bytes, int]] = {}
         swarm: Any = new_swarm(
@@ -420,7 +420,7 @@ class PeerNode:
             missing = [request_record.header["authority"]] if is_waiting else []
             return declined("records_missing" if is_waiting else "ask_unreadable", missing)
         vote_request = verified[0]
-        self.asked.append(vote_request)
+        self.vote_requests.append(vote_request)
         required_ids = [vote_request.body["intent"], *vote_request.body["relied"]]
         return self.decline(vote_request, [i for i in required_ids if i not in self.library.held])
 

@@ -49,8 +49,8 @@ Records = dict[bytes, Record]
 class Mark(NamedTuple):
     """A valid cosignature. `member` is empty for an outside witness."""
 
-    place: int
-    at: int
+    position: int
+    timestamp: int
     member: str
     key: bytes
 
@@ -481,13 +481,14 @@ class Report:
             )
 
     def includes_bounds(self, marks: list[Mark]) -> bool:
-        limit = min((m.place for m in marks if m.at >= self.since - LATE_S), default=self.size)
-        older_marks = [m for m in marks if m.at < self.since - LATE_S and m.place <= limit]
+        limit = min((m.position for m in marks if m.timestamp >= self.since - LATE_S), default=self.size)
+        older_marks = [m for m in marks if m.timestamp < self.since - LATE_S and m.position <= limit]
         first = max(
-            (m.place for m in [m for m in older_marks if m.member != self.member] or older_marks), default=0
+            (m.position for m in [m for m in older_marks if m.member != self.member] or older_marks),
+            default=0,
         )
         later = [m for m in marks if m.member != self.member] or marks
-        end = min((m.place for m in later if m.at >= self.before + LATE_S), default=self.size)
+        end = min((m.position for m in later if m.timestamp >= self.before + LATE_S), default=self.size)
         return bool(self.log["headers"] and self.log["headers"][0] <= first and end <= self.log["headers"][1])
 
     def check_headers(self) -> None:
@@ -659,20 +660,25 @@ class Report:
         )
         return {member for epoch in self.epochs[first:] for member in list_member_ids(epoch)} - {self.member}
 
-    def witnesses(self, named: set[bytes]) -> Map:
+    def witnesses(self, required_witnesses: set[bytes]) -> Map:
         """Section 6, and the tone of a report that is enforced and whole."""
         marks, latest = (
             [m for m in self.marks if m.member != self.member],
             self.statement["made"] + COSIGNED_AHEAD_S,
         )
-        ensure(named <= {mark.key for mark in marks}, "a named witness has not cosigned")
+        ensure(required_witnesses <= {mark.key for mark in marks}, "a named witness has not cosigned")
         marks = [
-            m for m in marks if m.key in named or (m.at <= latest and m.member in self.members_since(m.at))
+            m
+            for m in marks
+            if m.key in required_witnesses
+            or (m.timestamp <= latest and m.member in self.members_since(m.timestamp))
         ]
         until = {}
         for mark in sorted(marks) if self.includes_bounds(marks) else []:
-            later = [header["at"] - 1 for position, header in self.headers.items() if position >= mark.place]
-            until[mark.member or mark.key.hex()] = min([mark.at, *later])
+            later = [
+                header["at"] - 1 for position, header in self.headers.items() if position >= mark.position
+            ]
+            until[mark.member or mark.key.hex()] = min([mark.timestamp, *later])
         confirming_witnesses = {
             witness for witness, timestamp in until.items() if timestamp >= self.before - 1
         }
@@ -683,7 +689,7 @@ class Report:
         return {
             "witnessed": bool(confirming_witnesses),
             "witnessed_until": max(until.values(), default=None),
-            "unwitnessed": self.size - max((mark.place for mark in marks), default=0),
+            "unwitnessed": self.size - max((mark.position for mark in marks), default=0),
             "tone": "calm" if is_calm else "green" if is_green else "warning",
         }
 

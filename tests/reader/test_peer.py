@@ -75,7 +75,7 @@ class PeerHarness:
         ]
         self.memory_coalition.distribute_records(*self.certificates)
         north.node = north.build_node_identity("n2", self.certificates[0])
-        self.automation = north.credential("automation/two", kind="automation", held_by="node/n2")
+        self.automation = north.credential("automation/two", kind="automation", holder_key="node/n2")
         self.clock = TrioClock()
         identity = NodeIdentity(NORTH, f"spiffe://{NORTH}/node/n2", north.node)
         self.store = MemoryStore(b"incarnation of north")
@@ -213,8 +213,8 @@ async def test_node_sends_missing_records_to_peer_and_records_its_decline() -> N
         intent = harness.memory_coalition[NORTH].intent("plain/a", who="automation/two")
         await harness.service.call(lambda: harness.core.submit_intent(intent, ()))
         # It has gone through no page yet: what the ask relies on is missing, and comes with the second.
-        await harness.until(lambda: len(harness.peer.asked) == 2)
-        first, second = harness.peer.asked
+        await harness.until(lambda: len(harness.peer.vote_requests) == 2)
+        first, second = harness.peer.vote_requests
         assert first.id == second.id
         assert harness.automation.id in harness.missing
         assert harness.automation.id in harness.library.held

@@ -110,7 +110,7 @@ class Writer:
         self.used: set[str] = set()
         self.ids: dict[str, bytes] = {}
         self.records: dict[bytes, bytes] = {}
-        self.said: dict[str, tuple[Any, ...]] = {}
+        self.record_specs: dict[str, tuple[Any, ...]] = {}
         self.dependencies: dict[bytes, list[bytes]] = {}
 
     def changed(self, name: str, value: Any) -> Any:
@@ -124,7 +124,7 @@ class Writer:
 
     def record(self, label: str, kind: str, signer: str, body: dict[str, Any], **header: Any) -> bytes:
         """Signs as `a` (an organization), `a.ballot`, `a.node` or `a.subject`. Its id is kept under the label."""
-        self.said[label] = (kind, signer, body, header)
+        self.record_specs[label] = (kind, signer, body, header)
         signer = self.changed(f"{label}.signer", signer)
         body = self.changed(f"{label}.body", {**body, "salt": compute_digest(label)})
         body_bytes = self.changed(f"{label}.spelled", encode(body))
@@ -161,7 +161,7 @@ class Writer:
 
     def again(self, label: str, other: str) -> bytes:
         """The same, with another salt, under another label."""
-        kind, signer, body, header = self.said[label]
+        kind, signer, body, header = self.record_specs[label]
         return self.record(other, kind, signer, body, **header)
 
     def member(self, name: str) -> dict[str, Any]:

@@ -77,15 +77,15 @@ class Study:
 
     folder: Path
     release: Path
-    made: dict[str, Any]
+    manifest: dict[str, Any]
 
     def comity(self, command: str, home: str = "clinic") -> Any:
         home_option = () if command.startswith("verify ") else ("--home", home)
-        return run_comity(*command.format(**self.made["ids"]).split(), *home_option, "--json").json
+        return run_comity(*command.format(**self.manifest["ids"]).split(), *home_option, "--json").json
 
     def pipeline(self, home: str = "clinic", **variables: str) -> Pipeline:
         """The definitions of the clinic, or of its partner."""
-        credential = self.made["ids"].get("automation", "") if home == "clinic" else ""
+        credential = self.manifest["ids"].get("automation", "") if home == "clinic" else ""
         return Pipeline(
             self.release / "definitions.py", self.folder, home, CREDENTIAL=credential, **variables
         )
@@ -241,7 +241,7 @@ def assert_outputs_unchanged(study: Study) -> None:
     """Commands say what they said."""
     changes = [
         f"{command}: {change}"
-        for command, recorded_output in study.made["said"].items()
+        for command, recorded_output in study.manifest["said"].items()
         for change in iter_missing_output(recorded_output, study.comity(command))
     ]
     assert not changes, "\n".join(changes)
@@ -281,8 +281,8 @@ def make_next_versions(study: Study) -> None:
 
 def resume_deferred_steps(study: Study) -> None:
     """What waited for an approval, and for a member, is permitted under the same intent."""
-    ids = study.made["ids"]
-    steps = study.made["steps"]
+    ids = study.manifest["ids"]
+    steps = study.manifest["steps"]
     officer = "--key officer.pem --credential {officer} --passphrase-file passphrase --yes"
     study.comity("approve {deferred} " + officer)
     for name, intent in (("letters/second", ids["deferred"]), ("held", ids["held"])):
@@ -343,7 +343,7 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
         harness.start(StudyMember("institute.example", study.folder / "institute"))
         study.comity("node status --until all --coalition study")
         assert_outputs_unchanged(study)
-        tables = study.made["tables"]
+        tables = study.manifest["tables"]
         assert read(study.pipeline()) == tables
         # New versions have the pseudonyms of the old ones.
         clinic = study.pipeline(WITHDRAWN="Ab-12 Ab-13")
@@ -366,7 +366,7 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
 @pytest.mark.parametrize("study", [FOURTH], indirect=True)
 def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -> None:
     program = runpy.run_path(str(study.release / "program.py"))
-    tables = study.made["tables"]
+    tables = study.manifest["tables"]
     clinic, institute, ministry = (study.folder / name for name in ("clinic", "institute", "ministry"))
     derive = program["derive"]
     with run_study_harness() as harness:
@@ -426,7 +426,7 @@ def test_rule_lines_and_proposed_rules_write_what_they_wrote(
     Both nodes stop a step if the project's `policy.toml` no longer compiles to the policy in force.
     """
     project = study.folder / f"{home}-project"
-    tables = study.made["tables"][home]
+    tables = study.manifest["tables"][home]
     member = StudyMember(f"{home}.example", study.folder / home)
     monkeypatch.chdir(project)
 
@@ -455,7 +455,7 @@ def move_offered_files(folder: Path) -> None:
 
 @pytest.mark.parametrize("study", [FIFTH], indirect=True)
 def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
-    (total, first), (subgroup, second) = study.made["answers"].items()
+    (total, first), (subgroup, second) = study.manifest["answers"].items()
     assert [[row["exact"] for row in response["rows"]] for response in (first, second)] == [
         [True, True],
         [False, True],
@@ -512,7 +512,7 @@ def test_shares_closed_exports_data_cuts_and_renewals_survive_the_upgrade(study:
 
 def check_shares(study: Study) -> None:
     """Fetch the versions that 0.5.0 stored. `--to` still excludes the practice from one share."""
-    fetched = study.made["tables"]["fetched"]
+    fetched = study.manifest["tables"]["fetched"]
     institute = study.pipeline("institute")
     assert institute.run("survival", "all_days").success
     assert institute.names["READ"] == fetched
@@ -532,7 +532,7 @@ def check_shares(study: Study) -> None:
 
 def check_closed_exports(study: Study) -> None:
     """Add a column upstream. Neither the local export nor the share gains it."""
-    tables = study.made["tables"]
+    tables = study.manifest["tables"]
     project = study.folder / "project"
     with chdir(project):
         clinic = Pipeline(project / "definitions.py", study.folder, EXTRA_COLUMN="diagnosis")
@@ -552,7 +552,7 @@ def check_data_cuts(study: Study, requester: StudyMember) -> None:
     assert (row["visits"], row["exact"]) == (160, True)
     table_one = ("--describe", "visits", "--by", "sex", "--columns", "ward,days")
     requester.comity("pool", *table_one, "--wait", 30, "--proof", "later.proof")
-    before = study.made["said"]["verify table-one.proof --roots study-roots.toml"]
+    before = study.manifest["said"]["verify table-one.proof --roots study-roots.toml"]
     after = study.comity("verify later.proof --roots study-roots.toml")
     assert (after["cuts"], after["pooled"]["rows"]) == (before["cuts"], before["pooled"]["rows"])
 
@@ -564,7 +564,7 @@ def check_renewed_credential(study: Study) -> None:
         rows = study.comity("credential list --coalition study --member clinic.example")
         return {row["credential"]: row["state"] for row in rows}
 
-    original = study.made["ids"]["original_credential"]
+    original = study.manifest["ids"]["original_credential"]
     (renewal,) = list_statuses().keys() - {original}
     study.comity(f"credential revoke {renewal} --coalition study")
     assert list_statuses() == {original: "revoked", renewal: "revoked"}
@@ -583,7 +583,7 @@ def test_adopted_tables_opt_outs_and_trusted_workloads_survive_the_upgrade(study
         assert_outputs_unchanged(study)
         institute = study.pipeline("institute")
         assert institute.run("survival").success
-        assert institute.names["READ"] == study.made["tables"]["fetched"]
+        assert institute.names["READ"] == study.manifest["tables"]["fetched"]
         check_adopted_tables(study)
         check_opt_outs(study)
         check_trusted_workload(study, members[0])
@@ -599,7 +599,7 @@ def test_adopted_tables_opt_outs_and_trusted_workloads_survive_the_upgrade(study
 
 def move_workload_issuer(study: Study, url: str) -> None:
     """Point the trusted workload at a running issuer, because the doctor fetches the issuer's keys."""
-    (workload,) = study.made["said"]["worker list"]
+    (workload,) = study.manifest["said"]["worker list"]
     issuer = workload["trust"]["issuer"]
     file = study.folder / "clinic/workers/prod.json"
     file.write_text(file.read_text().replace(issuer["url"], url))
@@ -620,7 +620,7 @@ def check_adopted_tables(study: Study) -> None:
     """Read a derived table and a compliant export that 0.6.0 adopted, and then replace them with governed writes."""
     assert "not_inspected" in list_warning_codes(study, "ward_export")
     for rebuilt in ((), ("contacts", "ward_export")):
-        assert run_clinic_project(study, *rebuilt, "overview") == study.made["tables"]["adopted"]
+        assert run_clinic_project(study, *rebuilt, "overview") == study.manifest["tables"]["adopted"]
     assert "not_inspected" not in list_warning_codes(study, "ward_export")
 
 
@@ -632,7 +632,7 @@ def list_warning_codes(study: Study, asset: str) -> set[str]:
 
 def check_opt_outs(study: Study) -> None:
     """Filter an export with the list that 0.6.0 indexed, and then with a longer version of that list."""
-    export = study.made["tables"]["export"]
+    export = study.manifest["tables"]["export"]
     file = "clinic-tables/registry_export.parquet"
     run_clinic_project(study, "registry_export")
     assert pd.read_parquet(file).to_dict("list") == export
@@ -669,7 +669,7 @@ def test_checked_shares_inspections_and_blocked_steps_survive_the_upgrade(study:
         # The clinic requires the full check, so it serves this file only if it remembers having checked it.
         institute = Pipeline(study.folder / "definitions.py", study.folder, "institute")
         assert institute.run("survival").success
-        assert institute.names["READ"] == study.made["tables"]["fetched"]
+        assert institute.names["READ"] == study.manifest["tables"]["fetched"]
         assert "not_inspected" not in list_warning_codes(study, "ward_export")
         with WebUiSession(members[0].comity("page")["link"]) as session:
             (stop,) = session.get("overview")["stopped"]
@@ -727,11 +727,11 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded_outputs = {
         command: recorded_outputs
-        for command, recorded_outputs in study.made["said"].items()
+        for command, recorded_outputs in study.manifest["said"].items()
         if command.startswith("verify ")
     }
     assert len(recorded_outputs) >= 3
-    set_clock(monkeypatch, study.made["at"] + CENTURY)
+    set_clock(monkeypatch, study.manifest["at"] + CENTURY)
     assert [
         change
         for command, before in recorded_outputs.items()
@@ -743,11 +743,11 @@ def test_bundles_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatc
     """At the level that they had, which is that every vote was judged again."""
     recorded_outputs = {
         command: recorded_outputs
-        for command, recorded_outputs in study.made["said"].items()
+        for command, recorded_outputs in study.manifest["said"].items()
         if command.startswith("verify ")
     }
     assert [output["level"] for output in recorded_outputs.values()] == ["re-judged"] * 2
-    for now in (study.made["at"], study.made["at"] + CENTURY):
+    for now in (study.manifest["at"], study.manifest["at"] + CENTURY):
         set_clock(monkeypatch, now)
         assert [
             change

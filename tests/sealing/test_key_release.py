@@ -162,11 +162,11 @@ def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(study_ha
     study_harness.wait_until_connected(institute, "study")
     assert fetch_decryption_keys(institute, permitted)
 
-    north.comity("coalition", "dismiss", institute.name, "--out", study_harness.place / "next.toml")
+    north.comity("coalition", "dismiss", institute.name, "--out", study_harness.directory / "next.toml")
     for member in (south, east, institute):
-        member.comity("coalition", "sign", study_harness.place / "next.toml")
+        member.comity("coalition", "sign", study_harness.directory / "next.toml")
     for member in (north, south, east):
-        member.comity("coalition", "join", study_harness.place / "next.toml")
+        member.comity("coalition", "join", study_harness.directory / "next.toml")
     wait_until_truthy(lambda: get_refusal(key_requests))
     with pytest.raises(comity.StepError):
         study.read_as_institute(wait_max_s=0.0)
@@ -207,7 +207,7 @@ def test_only_attested_process_gets_keys_at_tier_two(study_harness, key_requests
     study = create_sealed_study(study_harness, SEALED_POLICY, rule)
     institute = study.institute
     tpm = FakeTpm()
-    root = study_harness.place / "root.crt"
+    root = study_harness.directory / "root.crt"
     study.release()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
     monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)

@@ -148,27 +148,29 @@ def test_partner_cannot_confirm_guess_about_pending_or_declined_result(study_har
     assert "Showing 3 of 3 rows" in output
     institute.step("pooled", RELEASED)
     wait_for_version(study, versions[2])
-    north.comity("audit", "--out", study_harness.place / "report")
+    north.comity("audit", "--out", study_harness.directory / "report")
     for kind in ("in-toto", "prov", "dsse"):
         north.comity(
             "lineage",
             "export",
             "released",
             "--out",
-            study_harness.place / kind,
+            study_harness.directory / kind,
             "--format",
             kind,
             status=None,
         )
     digest = north.get_latest_version("released")["digest"]
-    assert digest not in (study_harness.place / "prov").read_text(), "it is not the SHA-256 of a file"
+    assert digest not in (study_harness.directory / "prov").read_text(), "it is not the SHA-256 of a file"
     assert guesses[1] == guesses[2]
     assert len({body.content.digest for _, body in list_materializations(north)}) == len(set(salts)) == 3
-    assert [name for guess in guesses for name in find_files_with_digest(guess, study_harness.place)] == []
+    assert [
+        name for guess in guesses for name in find_files_with_digest(guess, study_harness.directory)
+    ] == []
     assert {
         Path(name).relative_to(north.home).parts[0]
         for salt in salts
-        for name in find_files_containing(salt, study_harness.place)
+        for name in find_files_containing(salt, study_harness.directory)
     } == {"data"}
 
     # Only `.results` still has the version in the middle.
@@ -189,7 +191,7 @@ def test_partner_cannot_confirm_guess_about_pending_or_declined_result(study_har
     assert institute.comity(*verify_command, copied)["outcome"] == "passed"
     assert north.comity(*verify_command, own_path, status=1)["outcome"] == "differs"
     assert "no salt was found in" in north.run_for_output(
-        *verify_command, shutil.copy(copied, study_harness.place / "alone"), status=2
+        *verify_command, shutil.copy(copied, study_harness.directory / "alone"), status=2
     )
     copied.write_bytes(guesses[0])
     with pytest.raises(comity.ReadRefused, match="does not match the version that"):
@@ -285,7 +287,7 @@ def test_no_write_path_leaks_unsalted_digest_of_sealed_data(study_harness, tmp_p
         run_source_step(comity.Asset("drafts/no", subject="name"), build_marked_table(), **north_options)
     assert len({body.subjects for name, body in list_materializations(north) if name == "drafts/no"}) == 2
 
-    monkeypatch.chdir(study_harness.place)
+    monkeypatch.chdir(study_harness.directory)
     Path("step.toml").write_text(
         f'step = "count"\n[outputs.b]\nasset = "drafts/count"\nfile = "{own_dir}/count.txt"\nformat = "file"\n'
         'media_type = "text/plain"\n'
@@ -325,11 +327,11 @@ def test_no_write_path_leaks_unsalted_digest_of_sealed_data(study_harness, tmp_p
     ]
     assert b"35" in plain
     for guess in (*plain, *extracts, pickle.dumps(35)):
-        assert find_files_with_digest(guess, study_harness.place) == []
+        assert find_files_with_digest(guess, study_harness.directory) == []
     salts = {
         read_sidecar_salt(data) for name, data in read_all_files(opened).items() if name.endswith(".comity")
     }
-    assert [name for salt in salts for name in find_files_containing(salt, study_harness.place)] == []
+    assert [name for salt in salts for name in find_files_containing(salt, study_harness.directory)] == []
     assert all(body.content.salted for _, body in list_materializations(north))
     sealed = (study.shared / f"{RELEASED}.parquet").read_bytes()
     assert sealed.startswith(MAGIC)
@@ -353,7 +355,7 @@ def test_step_without_salt_support_is_refused_and_leaks_no_digest(study_harness)
     assert raised.value.code == "salt_needed"
     north.bridge.record_discard(DiscardRequest(*content, []))
     assert [body.content.salted for _, body in list_materializations(north)] == [True]
-    assert find_files_with_digest(guess, study_harness.place) == []
+    assert find_files_with_digest(guess, study_harness.directory) == []
 
     study.release()
     version = north.get_latest_version("released")
@@ -367,7 +369,7 @@ def test_step_without_salt_support_is_refused_and_leaks_no_digest(study_harness)
     def released() -> object:
         return 35
 
-    resources = {"io_manager": GovernedFilesIOManager(base=str(study_harness.place / "values"))}
+    resources = {"io_manager": GovernedFilesIOManager(base=str(study_harness.directory / "values"))}
     defs = dg.Definitions([released], resources=resources)
     govern(defs, home=north.home, purpose="study", code_root=Path(__file__).parent)
     run = dg.materialize([released], resources=resources, raise_on_error=False)
@@ -390,7 +392,7 @@ def test_fourth_edition_coalition_salts_digests_after_upgrade(study_harness):
     assert "any member can use it to confirm a guess" in output
     assert "comity coalition upgrade --coalition study" in output
 
-    draft = study_harness.place / "next.toml"
+    draft = study_harness.directory / "next.toml"
     assert "salted digest" in " ".join(
         north.run_for_output("coalition", "upgrade", "--coalition", "study", "--out", draft).split()
     )
@@ -405,4 +407,4 @@ def test_fourth_edition_coalition_salts_digests_after_upgrade(study_harness):
     study.release(2)
     versions = [north.get_latest_version("released", name) for name in ("study", "home", "older")]
     assert {(version["digest"], version["salted"]) for version in versions} == {(versions[0]["digest"], True)}
-    assert find_files_with_digest(own_path.read_bytes(), study_harness.place) == []
+    assert find_files_with_digest(own_path.read_bytes(), study_harness.directory) == []

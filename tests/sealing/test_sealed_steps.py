@@ -62,7 +62,7 @@ def test_script_and_partner_read_sealed_asset_only_under_permit(study_harness):
     assert run_copy_step("patients", "drafts/groups", **north_options).versions[0].rows_withheld == 3
     copied = study.shared / f"{RELEASED}.parquet"
     assert copied.read_bytes().startswith(MAGIC)
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
 
     with (
         pytest.raises(comity.ReadRefused, match="available only to a governed step"),
@@ -74,7 +74,7 @@ def test_script_and_partner_read_sealed_asset_only_under_permit(study_harness):
         run_copy_step(RELEASED, "groups", **study.build_step_options(institute)).versions[0].rows_withheld
         == 3
     )
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
     assert study.read_as_institute().equals(build_marked_table())
     assert (f"{INSTITUTE}/{AUTOMATION}", "permit", 1) in study.list_key_holders()
     assert (
@@ -99,7 +99,7 @@ def test_script_and_partner_read_sealed_asset_only_under_permit(study_harness):
 
     with (
         pytest.raises(comity.StepRefused, match="would write it unencrypted"),
-        comity.step(outputs=["patients"], home=north.home, store=study_harness.place / "own.duckdb"),
+        comity.step(outputs=["patients"], home=north.home, store=study_harness.directory / "own.duckdb"),
     ):
         pytest.fail("the work has begun")
     with pytest.raises(comity.StepRefused, match="until the sealing secret has been backed up"):
@@ -143,9 +143,9 @@ def test_dagster_seals_graphs_and_checks_and_denies_ungoverned_reads(study_harne
         def text() -> object:
             return MARKER
 
-        @dg.asset(key=["drafts", "own"], metadata={"comity/data": str(study_harness.place / "own.csv")})
+        @dg.asset(key=["drafts", "own"], metadata={"comity/data": str(study_harness.directory / "own.csv")})
         def own():
-            return build_marked_table().to_csv(study_harness.place / "own.csv")
+            return build_marked_table().to_csv(study_harness.directory / "own.csv")
 
         @dg.asset(key=["drafts", "typed"], dagster_type=REPORTING_TYPE)
         def typed():
@@ -176,9 +176,9 @@ def test_dagster_seals_graphs_and_checks_and_denies_ungoverned_reads(study_harne
     assert study.north.comity("key", "seal", base)["problems"] == []
     (base / ".intermediate/older").write_bytes(b"a pickle")
     assert "unencrypted intermediate op outputs" in study.north.run_for_output("key", "seal", base, status=1)
-    pickles = dg.FilesystemIOManager(base_dir=str(study_harness.place / "pickles"))
+    pickles = dg.FilesystemIOManager(base_dir=str(study_harness.directory / "pickles"))
     assert "would write it unencrypted" in str(get_step_failure(run("patients", manager=pickles), "patients"))
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
 
     assert "the keys for sealed assets" in str(
         get_step_failure(run("released", build_assets()), "released.names")
@@ -191,7 +191,7 @@ def test_command_and_agent_get_plaintext_only_in_memory(study_harness, tmp_path,
     study = create_sealed_study(study_harness)
     north = study.north
     run_source_step("patients", build_marked_table(), **study.build_step_options(north, format="csv"))
-    monkeypatch.chdir(study_harness.place)
+    monkeypatch.chdir(study_harness.directory)
     Path("step.toml").write_text(
         f'step = "copy"\n[inputs.a]\nasset = "patients"\nfile = "{north.home}/data/patients.csv"\n'
         f'[outputs.b]\nasset = "released"\nfile = "{north.home}/data/released.csv"\nformat = "csv"\n'
@@ -209,7 +209,7 @@ def test_command_and_agent_get_plaintext_only_in_memory(study_harness, tmp_path,
     assert agent.query_rows('SELECT min(name) FROM "drafts/names"') == [(MARKER,)]
     assert (f"{NORTH}/{agent.name}", "permit", 1) in study.list_key_holders()
     assert find_unencrypted_files(tmp_path)
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
     north.stop()
     assert read_all_files(tmp_path) == {}
 
@@ -231,7 +231,7 @@ def test_officer_previews_and_approves_sealed_result_before_partner_reads(study_
     assert (f"{NORTH}/{officer.name}", "look", 1) in study.list_key_holders()
     approval = north.comity("release", "approve", "released", *key_options, "--yes")
     assert store.copy_approved(north.bridge) == (["released"], [])
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
     assert study.read_as_institute().equals(build_marked_table())
     north.comity("release", "withdraw", *map(str, _get_records(approval)), *key_options)
     with pytest.raises(comity.ReadRefused, match="requires approval"):
@@ -270,7 +270,7 @@ def test_versions_can_be_sealed_in_place_restored_and_unsealed(study_harness, mo
     assert [
         north.comity("key", "seal", directory)["changed"] for directory in (own_dir, study.shared, own_dir)
     ] == [2, 1, 0]
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
     assert study.read_as_institute().equals(build_marked_table(2))
     assert "could read it without a permit" in north.run_for_output("key", "unseal", study.shared, status=1)
 
@@ -279,7 +279,7 @@ def test_versions_can_be_sealed_in_place_restored_and_unsealed(study_harness, mo
         (MAGIC, "truncated or modified"),
         (b"other", "does not match the recorded version"),
     ):
-        other = study_harness.place / problem.replace(" ", "_")
+        other = study_harness.directory / problem.replace(" ", "_")
         north.comity("key", "unseal", shutil.copytree(own_dir, other))
         (other / "released.parquet").write_bytes(invalid_content)
         result = north.comity("key", "seal", other, status=1)
@@ -290,7 +290,7 @@ def test_versions_can_be_sealed_in_place_restored_and_unsealed(study_harness, mo
     run_source_step("released", build_marked_table(3), **north_options)
     assert study.read_as_institute().equals(build_marked_table(3))
     north.stop()
-    key = (north.home / "keys/organization.pem").replace(study_harness.place / "organization.pem")
+    key = (north.home / "keys/organization.pem").replace(study_harness.directory / "organization.pem")
     shutil.rmtree(north.home)
     command_line.run_comity("node", "restore", study.backup, north.home, "--organization-key", key, status=0)
     study_harness.start(north)

@@ -93,7 +93,7 @@ def test_own_policy_seals_study_copy_and_withdrawal_revokes_key_access(study_har
     run_source_step("cohort", build_marked_table(), **north_options)
     version = run_copy_step("cohort", "released", **north_options).versions[0].record
     assert (study.shared / f"{RELEASED}.parquet").read_bytes().startswith(MAGIC)
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
     # A later request for `pooled` would bring its version to the clinic.
     permitted = institute.step("pooled", RELEASED)
     check = Recipient(KeyUnwrapper().public)
@@ -130,7 +130,7 @@ def test_own_policy_seals_study_copy_and_withdrawal_revokes_key_access(study_har
     wait_until_truthy(lambda: list_deletion_flags() == [1])
 
     for member in (north, institute):
-        report = study_harness.place / f"report-{member.name}"
+        report = study_harness.directory / f"report-{member.name}"
         member.comity("audit", "--out", report, "--coalition", "study")
         command_line.run_comity("verify", report, "--roots", report / "roots.toml", status=0)
 
@@ -219,7 +219,7 @@ def test_data_stays_sealed_with_rollback_preview_worker_and_large_table(study_ha
         monkeypatch.setenv(name, value)
     run_copy_step("patients", "released", store=north_options["store"])
     assert read("released", home=None).equals(build_marked_table(1))
-    assert find_unencrypted_files(study_harness.place) == []
+    assert find_unencrypted_files(study_harness.directory) == []
 
 
 def test_sealed_output_to_older_edition_coalition_is_refused(study_harness):
@@ -236,7 +236,7 @@ def test_sealed_output_to_older_edition_coalition_is_refused(study_harness):
 @pytest.mark.quick
 def test_sealing_reports_file_unknown_to_restored_node(study_harness):
     north = study_harness.member(NORTH)
-    own_dir = study_harness.place / "own"
+    own_dir = study_harness.directory / "own"
     study_harness.create_coalition("home", [north], SEALED_POLICY)
     file = back_up_node(north)
     run_source_step("patients", build_marked_table(), home=north.home, store=own_dir)

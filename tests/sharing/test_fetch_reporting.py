@@ -53,7 +53,7 @@ def copy_records(study):
 
 def build_report(study, name, *arguments):
     """The rows about copies, and the page, of a report that verifies."""
-    folder = study.here.place / name
+    folder = study.harness.directory / name
     study.north.run_for_output("audit", "--out", folder, *arguments)
     command("verify", folder)
     rows = [row for row in read_decision_rows(folder) if not (row["asked_at"] or row["change"])]
@@ -96,7 +96,7 @@ def test_overview_gives_only_the_real_cause_of_a_withheld_copy(study_harness, ca
 
 def test_decision_list_marks_a_permit_that_was_narrowed(study_harness, call_clinic):
     north, _ = create_clinic_and_institute(study_harness, build_asset_rule("released", SMALL_GROUPS))
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     north.step("released", "secret_patients")
     rows = call_clinic(lambda service: service.call(build_decided_view, service.core))["rows"]
     assert sorted(row["is_replaced"] for row in rows) == [False, True]
@@ -185,7 +185,7 @@ def test_result_with_maximum_number_of_approvals_can_be_fetched(study_harness):
     study.release(1)
     (row,) = study.north.comity("release", "list")
     # All approvals arrive while the node has no file to release.
-    folder = (study.north.home / "shared").rename(study_harness.place / "away")
+    folder = (study.north.home / "shared").rename(study_harness.directory / "away")
     sign_approvals(study, row, LISTED_APPROVALS_MAX)
     folder.rename(study.north.home / "shared")
     study_harness.restart(study.north)

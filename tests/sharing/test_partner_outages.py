@@ -88,7 +88,7 @@ def test_placeholder_is_replaced_by_asset_merged_later(tmp_path):
 def test_partner_outage_and_dismissal_fail_only_dependent_step(study_harness):
     others = [study_harness.member(SOUTH), study_harness.member(EAST)]
     study = create_shared_study(study_harness, UNSEALED_POLICY, "", *others)
-    draft = study_harness.place / "next.toml"
+    draft = study_harness.directory / "next.toml"
     study.release()
     load_uncached(study)
     study.north.stop()

@@ -163,7 +163,7 @@ def test_report_lists_changes_and_filters_them_by_partner(harness, north):
     update(north, "lists/reported", SOUTH, stop=True)
     expected = [(INSTITUTE, "added"), (SOUTH, "added"), (SOUTH, "removed")]
     for name, options, changes in (("all", (), expected), ("one", ("--partner", INSTITUTE), expected[:1])):
-        folder = harness[0].place / name
+        folder = harness[0].directory / name
         north.run_for_output("audit", "--out", folder, *options)
         rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
         listed = [(row["recipient"], row["change"]) for row in rows if row["asset"].endswith("reported")]
@@ -172,7 +172,7 @@ def test_report_lists_changes_and_filters_them_by_partner(harness, north):
 
 def test_verify_rejects_a_recipient_that_the_node_did_not_sign(harness, north, tmp_path):
     update(north, "lists/forged", INSTITUTE)
-    folder = harness[0].place / "forged"
+    folder = harness[0].directory / "forged"
     north.run_for_output("audit", "--out", folder)
     rows = read_decision_rows(folder)
     row = next(row for row in rows if row["asset"].endswith("forged"))

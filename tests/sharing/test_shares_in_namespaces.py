@@ -45,7 +45,7 @@ class RelayedStudy(SharedStudy):
 
     def wait_until_connected(self) -> None:
         for member in (self.north, self.institute):
-            self.here.wait_until_connected(member, "study")
+            self.harness.wait_until_connected(member, "study")
 
     def read_waiting(self, wait_s: float) -> pd.DataFrame:
         """Read in a step that waits so long for the writer. Its decision may take longer on a busy machine."""
@@ -84,7 +84,7 @@ class RelayedStudy(SharedStudy):
 def create_relayed_study(harness: ProcessStudyHarness, network: IsolatedNetwork) -> RelayedStudy:
     proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
     command = build_tinyproxy_command(
-        harness.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
+        harness.directory, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT]
     )
     network.start(network.bridge.wrap_command(*command), "Accepting connections")
     writer_host = network.add_host()
@@ -121,7 +121,7 @@ def release_across_a_kill(study: RelayedStudy, rows: pd.DataFrame, monkeypatch: 
         study.north.stop()
         assert [path.suffix for path in (study.north.home / "shared").glob("*/*/*")] == [".part"]
         assert study.institute.bridge.list_partner_assets() == []
-        study.here.start(study.north)
+        study.harness.start(study.north)
         release_future.result(WITHIN_S)
     assert study.list_shared_generations() == ["1"]
     study.wait_until_connected()

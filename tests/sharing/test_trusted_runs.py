@@ -82,7 +82,7 @@ def test_sealed_partitions_reach_a_partner_despite_a_retry_a_restart_and_an_issu
         study_harness, "study", [NORTH, INSTITUTE], SEALED_POLICY, ONLY_WORKLOADS
     )
     study_harness.create_coalition("home", [north], SEALED_POLICY, ONLY_WORKLOADS)
-    north.comity("node", "backup", study_harness.place / "north.backup")
+    north.comity("node", "backup", study_harness.directory / "north.backup")
     north.comity("share", "released", "--to", INSTITUTE, "--coalition", "study")
     writer = trust(north)
     reader = trust(institute)
@@ -162,7 +162,7 @@ def test_copy_sensor_fails_as_a_launcher_and_works_as_a_separate_workload(study_
         study_harness, "study", [NORTH, INSTITUTE], UNSEALED_POLICY + EACH_VERSION
     )
     workload = trust(north)
-    exchange = study_harness.place / "exchange"
+    exchange = study_harness.directory / "exchange"
     store = {"exchange": str(exchange), "publish": ["released"]}
     run_assets(workload, north, [dg.asset(name="released")(lambda: build_marked_table(1))], **store)
     assert not find_unencrypted_files(exchange)
@@ -216,7 +216,7 @@ def test_pooled_query_belongs_to_the_workload_that_submitted_it(study_harness, t
 def test_workload_with_a_revoked_credential_cannot_use_a_persons_permit(study_harness, trust):
     (north,) = create_members(study_harness, "home", [NORTH])
     client = trust(north).create_client()
-    file = study_harness.place / "ticket"
+    file = study_harness.directory / "ticket"
     person = CredentialHolder.create(north, "person").issue_credential("--asset", "**")
     signer = ("--key", person.key, "--credential", person.credential)
     north.comity("ticket", *signer, "--job", "job", "--asset", "released", "--out", file)

@@ -31,7 +31,7 @@ class MemberState(NamedTuple):
     prepared: tuple[bytes, ...]
     committed: tuple[bytes, ...]
 
-    def said(self) -> MemberBallotState:
+    def get_ballot_state(self) -> MemberBallotState:
         commits = [BallotChoice(ballot, epoch) for ballot, epoch in enumerate(self.committed) if epoch]
         active_ballots = [
             b for b, epochs in enumerate(zip(self.prepared, self.committed, strict=True)) if any(epochs)
@@ -73,7 +73,9 @@ class ModelChecker:
             (item, choice) for item in self.rules.items() for choice in self.choices
         ):
             part = verb == "commits"
-            if not member_state[part][choice.ballot] and rule(member_state.said(), choice, prepared):
+            if not member_state[part][choice.ballot] and rule(
+                member_state.get_ballot_state(), choice, prepared
+            ):
                 epochs = list(member_state[part])
                 epochs[choice.ballot] = choice.epoch
                 after = (

@@ -58,7 +58,7 @@ def build_simulation(seed: int) -> BallotSimulation:
         memory_coalition=coalition,
         byzantine_members=byzantine_members,
         silent=silent_members,
-        apart=disconnected_pair,
+        disconnected_pair=disconnected_pair,
         restores=restores,
         loses_keys=loses_keys,
     )

@@ -47,7 +47,7 @@ def is_over(simulation: CrashSimulation) -> bool:
     names = set(simulation.memory_coalition.members)
     expected_outputs = {(name, asset) for name in names for asset in ("plain/a", "plain/b")}
     return (
-        expected_outputs <= simulation.made
+        expected_outputs <= simulation.materialized
         and {(name, "forbidden/a") for name in names} <= simulation.refused
         and None not in simulation.cores.values()
     )
@@ -60,8 +60,10 @@ def run_simulation(seed: int) -> CrashSimulation:
         simulation.run_until(lambda: is_over(simulation), DEADLINE_S)
         simulation.check()
         simulation.check_slots()
-        assert is_over(simulation), f"after the storm only {simulation.made} and refused {simulation.refused}"
-        assert not {name for name, asset in simulation.made if asset == "forbidden/a"}
+        assert is_over(simulation), (
+            f"after the storm only {simulation.materialized} and refused {simulation.refused}"
+        )
+        assert not {name for name, asset in simulation.materialized if asset == "forbidden/a"}
     except Exception as exc:
         exc.add_note(f"weather({seed}) repeats it")
         raise

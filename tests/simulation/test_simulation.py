@@ -52,8 +52,8 @@ def build_simulation(
         organization = coalition[name]
         right = organization.intent(f"plain/a{index}", run=f"right-{index}")
         forbidden_intent = organization.intent(f"forbidden/a{index}", run=f"wrong-{index}")
-        simulation.submit_intent(right, at=rng.uniform(0, 5))
-        simulation.submit_intent(forbidden_intent, at=rng.uniform(0, 5))
+        simulation.submit_intent(right, scheduled_time=rng.uniform(0, 5))
+        simulation.submit_intent(forbidden_intent, scheduled_time=rng.uniform(0, 5))
         intents += [right, forbidden_intent]
     return simulation, intents
 

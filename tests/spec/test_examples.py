@@ -179,7 +179,7 @@ def test_delegation_example_evaluates_as_documented() -> None:
             name: tuple(link[name]) for name in ("classes", "actions", "assets", "realms")
         }
         record = institute.credential(
-            subject, kind=link["subject_kind"], under=delegator, delegations=link["delegations"], **grants
+            subject, kind=link["subject_kind"], delegator=delegator, delegations=link["delegations"], **grants
         )
         coalition.distribute_records(record)
         names[subject] = record

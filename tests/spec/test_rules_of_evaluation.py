@@ -190,7 +190,7 @@ def test_order_of_governance_sets_does_not_affect_evaluation() -> None:
         institute = coalition[INSTITUTE]
         grants = {name: value[::direction] for name, value in credential_options.items()}
         coalition.distribute_records(
-            institute.credential("automation/sets", kind="automation", held_by="node/n1", **grants)
+            institute.credential("automation/sets", kind="automation", holder_key="node/n1", **grants)
         )
         intent = institute.intent("plain/a", who="automation/sets")
         tracked = coalition.decide(intent, (institute.evidence(intent),))

@@ -52,7 +52,7 @@ def members():
         north = harness.member(NORTH)
         institute = harness.member(INSTITUTE)
         settings = north.home / "node.toml"
-        file = harness.place / "policy.toml"
+        file = harness.directory / "policy.toml"
         write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
         file.write_text(POLICY)
         for member in (north, institute):
@@ -99,7 +99,7 @@ def test_unpublished_edit_blocks_only_steps_it_would_restrict(north, caplog):
 
 
 def test_unpublished_input_class_blocks_step_that_would_drop_column(north):
-    north.make("patients")
+    north.materialize("patients")
     edit("patients", 'column_classes = { personal = ["name"] }')
     assert (
         "more input columns that have class personal"

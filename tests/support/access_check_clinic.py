@@ -98,7 +98,7 @@ class TrialVersions:
 
 @dataclass
 class AccessCheckClinic:
-    here: object
+    harness: object
     services: dict = field(default_factory=dict)
     """The running service for each pair of member name and coalition name."""
     requests: list = field(default_factory=list)
@@ -107,7 +107,7 @@ class AccessCheckClinic:
 
     def set_up(self, monkeypatch):
         self._install_spies(monkeypatch)
-        harness = self.here
+        harness = self.harness
         self.north, self.south = create_query_member(harness, NORTH), harness.member(SOUTH)
         self.institute = harness.member(INSTITUTE)
         harness.create_coalition("region", [self.north, self.south], REGION_POLICY)
@@ -115,10 +115,10 @@ class AccessCheckClinic:
         recognition_entry = build_recognition_entry(harness, self.north, "region", 'regional = "pooled"')
         self.in_alliance = build_policy_toml(ALLIANCE_ASSET_CLASSES, more=recognition_entry)
         self.alliance = harness.create_coalition("alliance", [self.institute, self.north], self.in_alliance)
-        self.north.comity("node", "backup", harness.place / "first.backup")
+        self.north.comity("node", "backup", harness.directory / "first.backup")
         self.store = comity.Files(
             self.north.home / "data",
-            exchange={INSTITUTE: harness.place / "shared"},
+            exchange={INSTITUTE: harness.directory / "shared"},
             publish=["regional", "result"],
         )
         publish_cross_transition(self.north, "region", OTHER_COALITION_ID.hex(), "*/**")
@@ -154,7 +154,7 @@ class AccessCheckClinic:
         monkeypatch.setattr(key_routes, "_fetch_keys_from_writer", record_key_request)
 
     def run_in_event_loop(self, function, *arguments):
-        return trio.from_thread.run(function, *arguments, trio_token=self.here._token)
+        return trio.from_thread.run(function, *arguments, trio_token=self.harness._token)
 
     def call_with_core(self, member, coalition, function):
         service = self.services[member, coalition]
@@ -204,17 +204,17 @@ class AccessCheckClinic:
         run_source_step(comity.Asset("people", subject="id"), table, home=self.north.home, store=self.store)
 
     def restart(self):
-        self.here.start(self.north)
+        self.harness.start(self.north)
         self.wait_for_peers()
 
     def wait_for_peers(self):
         for member, coalition in ((self.south, "region"), (self.institute, "alliance")):
-            self.here.wait_until_connected(self.north, coalition)
-            self.here.wait_until_connected(member, coalition)
+            self.harness.wait_until_connected(self.north, coalition)
+            self.harness.wait_until_connected(member, coalition)
 
     def change_policy(self, coalition, members, text, rules=""):
         before = self.services[NORTH, coalition].core.record_set.epoch.id
-        self.here.change_policy(coalition, members, text, rules)
+        self.harness.change_policy(coalition, members, text, rules)
         for member in members:
             wait_until_truthy(
                 lambda member=member: self.services[member.name, coalition].core.record_set.epoch.id != before
@@ -281,7 +281,9 @@ class AccessCheckClinic:
 
     @property
     def _south_store(self):
-        return comity.Files(self.south.home / "data", exchange=self.here.place / "region", publish=["source"])
+        return comity.Files(
+            self.south.home / "data", exchange=self.harness.directory / "region", publish=["source"]
+        )
 
     def prepare(self):
         """Create new versions and permits that pass the access checks for every use."""
@@ -361,7 +363,7 @@ class AccessCheckClinic:
         ).wrapped
 
     def _attempt_copy(self, asset, version):
-        file = self.here.place / f"shared/{NORTH}/{asset}.parquet"
+        file = self.harness.directory / f"shared/{NORTH}/{asset}.parquet"
         copies = self.store.get_partner_copies(NORTH, AssetPartition((asset,)))
         shutil.rmtree(file.parent, ignore_errors=True)
         copies.write_copies(self.north.bridge, version, None, read_sidecar(copies.source_path))

@@ -43,12 +43,12 @@ class Libp2pStudyHarness(StudyHarness):
     """A variant of `StudyHarness` in which each node is a separate process and the nodes communicate over libp2p."""
 
     def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
-        self.place = directory
+        self.directory = directory
         self._stack = stack
         self._ports = iter(find_free_ports(8))
 
     def member(self, name: str) -> StudyMember:
-        member = StudyMember(name, self.place / name.partition(".")[0])
+        member = StudyMember(name, self.directory / name.partition(".")[0])
         listen = f"127.0.0.1:{next(self._ports)}"
         run_comity("node", "init", "--member", name, "--listen", listen, "--purpose", "study", member.home)
         return member
@@ -76,7 +76,7 @@ def build_recognition_entry(
     harness: StudyHarness, member: StudyMember, coalition: str, classes: str = CLASS_MAPPING
 ) -> str:
     """Return a policy entry that recognizes `coalition`, using the roots exported by `member`."""
-    roots = harness.place / f"{coalition}-roots.toml"
+    roots = harness.directory / f"{coalition}-roots.toml"
     member.comity("coalition", "roots", "--out", roots, "--force", "--coalition", coalition)
     return f'[[recognises]]\nroots = "../{roots.name}"\ntier = 1\nclasses = {{ {classes} }}\n'
 
@@ -94,9 +94,9 @@ class Region:
     members: Sequence[StudyMember]
 
     @classmethod
-    def create(cls, here: StudyHarness, name: str, size: int = 3) -> Region:
-        members = [here.member(f"{name}{number}.example") for number in range(size)]
-        here.create_coalition(name, members, REGION_POLICY, SMALL_GROUP_RULE)
+    def create(cls, harness: StudyHarness, name: str, size: int = 3) -> Region:
+        members = [harness.member(f"{name}{number}.example") for number in range(size)]
+        harness.create_coalition(name, members, REGION_POLICY, SMALL_GROUP_RULE)
         return cls(name, members)
 
     @property
@@ -106,8 +106,10 @@ class Region:
     def pool_released_data(self) -> None:
         """Have every clinic except the carrier release a table, and have the carrier combine those tables."""
         for member in self.members[1:]:
-            member.make("secret_released")
-        self.carrier.make("secret_pool", *(f"{member.name}/secret_released" for member in self.members[1:]))
+            member.materialize("secret_released")
+        self.carrier.materialize(
+            "secret_pool", *(f"{member.name}/secret_released" for member in self.members[1:])
+        )
 
     def publish_cross_transitions(self, to: str, asset: str = "*/regional") -> list[str]:
         record_ids = [publish_cross_transition(member, self.name, to, asset) for member in self.members[1:]]
@@ -129,21 +131,21 @@ class Alliance:
 
     @classmethod
     def create(
-        cls, here: StudyHarness, *regions: Region, rules: str = VOUCHER_RULE, later: bool = False
+        cls, harness: StudyHarness, *regions: Region, rules: str = VOUCHER_RULE, later: bool = False
     ) -> Alliance:
         """Create an alliance of an institute and the carriers of `regions`.
 
         If `later` is true, the regions are recognized by a later policy change instead of by the initial policy.
         """
-        institute = here.member(INSTITUTE)
-        entries = "".join(build_recognition_entry(here, r.carrier, r.name) for r in regions)
+        institute = harness.member(INSTITUTE)
+        entries = "".join(build_recognition_entry(harness, r.carrier, r.name) for r in regions)
         members = [institute, *(region.carrier for region in regions)]
         text = build_policy_toml(ALLIANCE_ASSET_CLASSES, more=entries)
-        alliance_id = here.create_coalition(
+        alliance_id = harness.create_coalition(
             "alliance", members, build_policy_toml(ALLIANCE_ASSET_CLASSES) if later else text, rules
         )
         if later:
-            here.change_policy("alliance", members, text, rules)
+            harness.change_policy("alliance", members, text, rules)
         return cls(alliance_id, institute, regions, text)
 
     @property
@@ -179,5 +181,5 @@ def set_up_carried_asset(harness, size=2, **options):
     alliance = Alliance.create(harness, north, **options)
     north.pool_released_data()
     transition_ids = north.publish_cross_transitions(alliance.id)
-    north.carrier.make("regional", "secret_pool")
+    north.carrier.materialize("regional", "secret_pool")
     return north, alliance, transition_ids

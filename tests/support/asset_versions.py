@@ -24,14 +24,14 @@ from virtual_time_nodes import VirtualTimeNode
 
 async def request_permit(
     node: VirtualTimeNode,
-    world: MemoryCoalition,
+    coalition: MemoryCoalition,
     output: str,
     *inputs: str,
     run: str = "1",
     reversible: bool = True,
     who: str = "automation/main",
 ) -> StepResponse:
-    credential = world[node.name].credentials[who][1]
+    credential = coalition[node.name].credentials[who][1]
     body: Any = decode_body(credential)
     realm = get_credential_environment(body)
     for name in inputs:

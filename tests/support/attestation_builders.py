@@ -100,7 +100,7 @@ class AttestationRecords:
 
 
 def build_attestation(
-    by: MemoryOrganization,
+    organization: MemoryOrganization,
     intent: bytes,
     device: Callable[[bytes], SyntheticEvidence] | None,
     challenges: Sequence[SignedRecord] = (),
@@ -113,7 +113,7 @@ def build_attestation(
     a software measurement.
     """
     ids = tuple(challenge.id for challenge in challenges)
-    binding = compute_evidence_binding(intent, by.node.signer.key_id, context_key, context, ids)
+    binding = compute_evidence_binding(intent, organization.node.signer.key_id, context_key, context, ids)
     evidence = (
         device(binding)
         if device is not None
@@ -137,9 +137,11 @@ def build_attestation(
             "platforms": (compute_platform_digest(evidence.kind, verdict),),
             "roots": (evidence.root,),
         }
-    endorsement_records = [by.owner.create_record("endorsement", file, START - 60) for file in files]
+    endorsement_records = [
+        organization.owner.create_record("endorsement", file, START - 60) for file in files
+    ]
     return AttestationRecords(
-        by.node.create_record("attestation", body, START), challenges, endorsement_records, machines
+        organization.node.create_record("attestation", body, START), challenges, endorsement_records, machines
     )
 
 

@@ -124,7 +124,7 @@ def resign_report(folder: Path, node, *, with_page: bool = False) -> Path:
 
 @dataclass
 class AuditScenario:
-    place: Path
+    directory: Path
     north: InProcessNode
     south: InProcessNode
     intents: dict[str, str] = field(default_factory=dict)
@@ -135,7 +135,7 @@ class AuditScenario:
     ) -> tuple[Path, Any]:
         """Run `comity audit`, and return the folder of the new report and the command's JSON output."""
         self.reports += 1
-        folder = self.place / f"report-{self.reports}"
+        folder = self.directory / f"report-{self.reports}"
         return folder, (
             await run_cli(node or self.north, "audit", *arguments, "--out", folder, "--json", status=status)
         ).json
@@ -162,7 +162,7 @@ async def run_audit_scenario(directory: Path, *, with_activity: bool = True) -> 
 
 async def _simulate_activity(scenario: AuditScenario) -> None:
     north = scenario.north
-    key = scenario.place / "anna.pem"
+    key = scenario.directory / "anna.pem"
     await materialize_released_asset(north)
     await materialize_and_invalidate(north)
     officer = ("--key", key, "--credential", await create_approver(north, key, "data-protection-officer"))

@@ -68,7 +68,7 @@ def build_ballot_coalition(size: int) -> MemoryCoalition:
     return coalition
 
 
-FAULT_RATES = FaultRates(death=0.01, power=0.5, set_back=0.0, full=0.002, broken_links=3, loss=0.1)
+FAULT_RATES = FaultRates(crash=0.01, power=0.5, set_back=0.0, full=0.002, broken_links=3, loss=0.1)
 
 
 def build_ballot_roster(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tuple[bytes, int]]:
@@ -96,7 +96,7 @@ class BallotSimulation(CrashSimulation):
         liars: Members that prepare and commit every draft, and send different statements to each member.
         silent: Members that never send anything.
         restores: Whether one member is restored from an old backup every time it crashes.
-        apart: Two members that can never reach each other directly, even after the fault period.
+        disconnected_pair: Two members that can never reach each other directly, even after the fault period.
         loses_keys: Whether crashing nodes may also lose their keys, after which their organizations certify new keys.
         drafts: All drafts, grouped by the ID of the epoch that they follow.
         rolls: For each epoch and draft, its members, their ballot key IDs, and since when each key has been listed.
@@ -105,7 +105,7 @@ class BallotSimulation(CrashSimulation):
     fault_rates: FaultRates = FAULT_RATES
     byzantine_members: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()
-    apart: frozenset[str] = frozenset()
+    disconnected_pair: frozenset[str] = frozenset()
     restores: bool = True
     loses_keys: bool = False
     slow: float = 0.1
@@ -138,7 +138,7 @@ class BallotSimulation(CrashSimulation):
         for name, core in self.cores.items():
             self._clock_lags[name] = self._clocks[name]
             if core is not None and isinstance(core.clock, SimulatedClock):
-                core.clock.behind = self._clocks[name]
+                core.clock.lag_s = self._clocks[name]
             self.cores[name] = None if name in self.silent or name not in genesis.members else core
             for other in names:
                 if other != name and not {name, other} & self.silent:
@@ -203,7 +203,7 @@ class BallotSimulation(CrashSimulation):
         core = self.cores[name]
         self._clocks[name] = self._clock_lags[name] = -offset_s
         if core is not None and isinstance(core.clock, SimulatedClock):
-            core.clock.behind = -offset_s
+            core.clock.lag_s = -offset_s
             self.call_node(name, CoalitionCore.process_timers)
 
     def back_up_stores(self) -> None:
@@ -303,8 +303,8 @@ class BallotSimulation(CrashSimulation):
         """
         return self.cores[name] is not None
 
-    def send(self, source: str, target: str, action: Any, *, lives: int | None = None) -> None:
-        if {source, target} == self.apart:
+    def send(self, source: str, target: str, action: Any, *, incarnation: int | None = None) -> None:
+        if {source, target} == self.disconnected_pair:
             return
         if self.is_fault_phase:
             for (since, until), side in zip(self._parted, self._sides, strict=True):
@@ -314,10 +314,12 @@ class BallotSimulation(CrashSimulation):
             if self._random.random() < self.slow:
                 self.schedule_after(
                     self._random.uniform(0, MESSAGE_DELAY_MAX_S),
-                    lambda: super(BallotSimulation, self).send(source, target, action, lives=lives),
+                    lambda: super(BallotSimulation, self).send(
+                        source, target, action, incarnation=incarnation
+                    ),
                 )
                 return
-        super().send(source, target, action, lives=lives)
+        super().send(source, target, action, incarnation=incarnation)
 
     def pull_periodically(self, name: str, source: str) -> None:
         self.schedule_after(
@@ -338,7 +340,7 @@ class BallotSimulation(CrashSimulation):
             response = self.handle_peer_request(source, frame or b"", name)
             if response is not None:
                 self.send(
-                    source, name, lambda: self.read_feed_page(name, source, response), lives=incarnation
+                    source, name, lambda: self.read_feed_page(name, source, response), incarnation=incarnation
                 )
 
         if frame is not None:
@@ -482,7 +484,7 @@ class BallotSimulation(CrashSimulation):
         ]
 
     def propose_drafts(self, draft_count: int = 1) -> None:
-        """Create `draft_count` competing drafts of the next epoch, each signed by a quorum and delivered to one member."""
+        """Create `draft_count` competing drafts of the next epoch, each signed by a quorum and sent to one member."""
         before = self.find_newest_epoch()
         for _ in range(draft_count):
             draft = self.build_random_draft(before)

@@ -34,7 +34,7 @@ class ComityProcess:
     Args:
         words: The command's arguments, without `comity`.
         stdin, stdout, stderr: `PIPE`, `DEVNULL`, an open file descriptor, or `None` to inherit the test's stream.
-        alone: Whether the process starts its own session, as a service does.
+        start_new_session: Whether the process starts its own session, as a service does.
         folder: The working directory. Defaults to the test's working directory.
         user: The user and group ID to run as. Requires root.
         network: The path of the network namespace to enter. Requires root.
@@ -49,7 +49,7 @@ class ComityProcess:
         stdin: int | None = None,
         stdout: int | None = None,
         stderr: int | None = None,
-        alone: bool = False,
+        start_new_session: bool = False,
         folder: Path | None = None,
         user: int | None = None,
         umask: int | None = None,
@@ -85,7 +85,7 @@ class ComityProcess:
             "words": list(arguments),
             "environment": dict(environment),
             "folder": str(folder or Path.cwd()),
-            "alone": alone,
+            "alone": start_new_session,
             "user": user,
             "umask": umask,
             "network": network,

@@ -184,7 +184,7 @@ class _VectorBuilder:
         self.edition = edition
         self.votes: list[bytes] = []
         self.inputs: list[bytes] = []
-        self.made = b""
+        self.version_id = b""
 
     def request_votes(self, intent: SignedRecord, *offered: SignedRecord) -> Any:
         tracked = self.memory_coalition.decide(intent, offered)
@@ -330,7 +330,7 @@ def _add_lineage_vectors(builder: _VectorBuilder) -> None:
     )
     builder.request_votes(institute.intent("plain/after", inputs=(materialization.id,)))
     builder.request_votes(institute.intent("plain/unknown", inputs=(sha256(b"no such actuation"),)))
-    builder.made = materialization.id
+    builder.version_id = materialization.id
 
 
 def _add_tier_vectors(builder: _VectorBuilder) -> None:
@@ -378,12 +378,16 @@ def _add_delegation_vectors(builder: _VectorBuilder) -> None:
     institute = builder.memory_coalition[INSTITUTE]
     institute.credential("operator/lead", delegations=2)
     institute.credential(
-        "agent/fitter", kind="agent", under="operator/lead", assets=(f"{INSTITUTE}/plain/**",), delegations=0
+        "agent/fitter",
+        kind="agent",
+        delegator="operator/lead",
+        assets=(f"{INSTITUTE}/plain/**",),
+        delegations=0,
     )
-    institute.credential("agent/wide", kind="agent", under="operator/lead", delegations=2)
-    institute.credential("automation/old", kind="automation", held_by="node/n1", not_after=START)
+    institute.credential("agent/wide", kind="agent", delegator="operator/lead", delegations=2)
+    institute.credential("automation/old", kind="automation", holder_key="node/n1", not_after=START)
     institute.credential(
-        "automation/preview", kind="automation", held_by="node/n1", realms=("preview/feature",)
+        "automation/preview", kind="automation", holder_key="node/n1", realms=("preview/feature",)
     )
     coalition.distribute_records(*(record for _, record in institute.credentials.values()))
     builder.request_votes(
@@ -409,7 +413,7 @@ def _add_delegation_vectors(builder: _VectorBuilder) -> None:
     single_use_ticket = institute.ticket("agent/fitter", ["plain/**"], run="")
     for run, asset in (("run-7", "plain/one"), ("run-7", "plain/two"), ("run-8", "plain/one")):
         builder.request_votes(
-            institute.intent(asset, who="agent/fitter", run=run, under=single_use_ticket), single_use_ticket
+            institute.intent(asset, who="agent/fitter", run=run, ticket=single_use_ticket), single_use_ticket
         )
     builder.request_votes(institute.intent("plain/one", who="agent/fitter", run="run-9"), single_use_ticket)
     builder.request_votes(institute.intent("plain/old", who="automation/old"))
@@ -507,7 +511,7 @@ def _add_adverse_record_vectors(builder: _VectorBuilder) -> None:
         asset=f"{INSTITUTE}/plain/mixed",
         items=(
             OutputPartition(generation=1, partition="a", inputs=(own_version.id,)),
-            OutputPartition(generation=1, partition="b", inputs=(builder.made,)),
+            OutputPartition(generation=1, partition="b", inputs=(builder.version_id,)),
         ),
     )
     builder.request_votes(institute.intent(groups=(mixed_group,)))
@@ -516,7 +520,7 @@ def _add_adverse_record_vectors(builder: _VectorBuilder) -> None:
     builder.request_votes(corroborated_intent)
     coalition.distribute_records(institute.observe(own_version.id, "failed"))
     builder.request_votes(institute.intent("plain/failed", inputs=(own_version.id,)))
-    institute.credential("automation/lost", kind="automation", held_by="node/n1")
+    institute.credential("automation/lost", kind="automation", holder_key="node/n1")
     lost = institute.credentials["automation/lost"][1]
     coalition.distribute_records(lost, institute.revoke(lost.id))
     builder.request_votes(institute.intent("plain/lost", who="automation/lost"))
@@ -618,7 +622,7 @@ def _add_revoked_credential_vectors(builder: _VectorBuilder) -> None:
     builder.request_votes(institute.intent("plain/marked", inputs=builder.inputs, run="often"))
     # The vote request depends on another intent whose credential was revoked. The step reads nothing that was
     # materialized under that credential.
-    other = institute.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
+    other = institute.credential("automation/other", kind="automation", holder_key="node/n1", delegations=1)
     coalition.distribute_records(other, institute.revoke(other.id))
     builder.request_votes(
         institute.intent("plain/beside"), institute.intent("plain/x", who="automation/other", run="x")
@@ -636,18 +640,18 @@ def _add_invalidated_ancestor_vectors(builder: _VectorBuilder) -> None:
     board = coalition[BOARD]
     for run, observations in (
         ("below", ()),
-        ("of-a-stranger", (board.observe(builder.made, "disputed", claim=ANCESTOR_FAILED),)),
-        ("below-marked", (south.observe(builder.made, "disputed", claim=ANCESTOR_FAILED),)),
+        ("of-a-stranger", (board.observe(builder.version_id, "disputed", claim=ANCESTOR_FAILED),)),
+        ("below-marked", (south.observe(builder.version_id, "disputed", claim=ANCESTOR_FAILED),)),
         (
             "below-often",
             tuple(
-                institute.observe(builder.made, "disputed", claim=ANCESTOR_FAILED, weight=n)
+                institute.observe(builder.version_id, "disputed", claim=ANCESTOR_FAILED, weight=n)
                 for n in range(ADVERSE_PER_VOTE_MAX + 4)
             ),
         ),
     ):
         coalition.distribute_records(*observations)
-        builder.request_votes(institute.intent("plain/below", inputs=(builder.made,), run=run))
+        builder.request_votes(institute.intent("plain/below", inputs=(builder.version_id,), run=run))
     if builder.edition >= Edition.FOURTH:
         _add_withdrawal_vectors(builder)
     # When its subject is not a materialization record, this report has the same effect as any other report.
@@ -897,7 +901,9 @@ def _add_code_review_vectors(builder: _VectorBuilder) -> None:
     coalition.distribute_records(
         north.credential("person/author", **both_actions),
         north.credential("person/reviewer", **both_actions),
-        north.credential("agent/coder", kind="agent", under="person/author", delegations=0, **both_actions),
+        north.credential(
+            "agent/coder", kind="agent", delegator="person/author", delegations=0, **both_actions
+        ),
         north.credential("automation/ci", kind="automation", classes=("agent",), **both_actions),
     )
     claims_by_asset = {

@@ -108,13 +108,13 @@ class SimulatedClock:
 
     shared_time: list[float]
     started: int
-    behind: int = 0
+    lag_s: int = 0
 
     def now(self) -> int:
         return int(self.get_precise_time())
 
     def get_precise_time(self) -> float:
-        return self.shared_time[0] - self.behind
+        return self.shared_time[0] - self.lag_s
 
     def monotonic(self) -> float:
         return self.shared_time[0] - START
@@ -132,17 +132,17 @@ class CrashScenario:
     memory_coalition: MemoryCoalition
     victim: str
     crash_index: int | None
-    death: CrashKind
+    crash_kind: CrashKind
     time: list[float] = field(default_factory=lambda: [float(START)])
     cores: dict[str, CoalitionCore] = field(default_factory=dict)
     stores: dict[str, CrashableMemoryStore] = field(default_factory=dict)
     passed: int = 0
     has_crashed: bool = False
-    begun: bool = False
+    has_started: bool = False
     wakeups: list[tuple[float, str]] = field(default_factory=list)
     pending_messages: deque[tuple[str, Any]] = field(default_factory=deque)
-    asked: list[OutgoingVoteRequest] = field(default_factory=list)
-    behind: dict[str, int] = field(default_factory=dict)
+    vote_requests: list[OutgoingVoteRequest] = field(default_factory=list)
+    clock_lags: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.auditor = RecordSet(ENGINES)
@@ -153,7 +153,7 @@ class CrashScenario:
             self.cores[name] = self.create_core(name, START - 3600)
             self.cores[name].admit_records(self.memory_coalition.common)
             self.cores[name].drain_outbox()
-        self.begun = True
+        self.has_started = True
 
     def create_core(self, name: str, started: int, clock_lag_s: int = 0) -> CoalitionCore:
         member = self.memory_coalition[name]
@@ -169,12 +169,12 @@ class CrashScenario:
 
     def pass_crash_point(self, name: str) -> None:
         """Count a point just before or after a side effect, and crash the victim's node if this is the chosen point."""
-        if name != self.victim or not self.begun or self.has_crashed:
+        if name != self.victim or not self.has_started or self.has_crashed:
             return
         self.passed += 1
         if self.crash_index is not None and self.passed > self.crash_index:
             self.has_crashed = True
-            raise StoreError("no space is left") if self.death == "disk" else ProcessKilledError
+            raise StoreError("no space is left") if self.crash_kind == "disk" else ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
         """Call `call` with a node's core and queue its outgoing messages. Return `None` if the node crashed."""
@@ -186,7 +186,7 @@ class CrashScenario:
             return None
         for item in outgoing:
             if isinstance(item, ScheduledWakeup):
-                self.wakeups.append((item.at + self.behind.get(name, 0), name))
+                self.wakeups.append((item.at + self.clock_lags.get(name, 0), name))
             else:
                 self.pending_messages.append((name, item))
         return result
@@ -196,8 +196,8 @@ class CrashScenario:
         self.pending_messages = deque(entry for entry in self.pending_messages if entry[0] != name)
         self.wakeups = [wake for wake in self.wakeups if wake[1] != name]
         self.time[0] += 2
-        self.stores[name] = self.stores[name].recover_after_crash(self.death)
-        clock_lag_s = self.behind[name] = CLOCK_ROLLBACK_S if self.death == "set_back" else 0
+        self.stores[name] = self.stores[name].recover_after_crash(self.crash_kind)
+        clock_lag_s = self.clock_lags[name] = CLOCK_ROLLBACK_S if self.crash_kind == "set_back" else 0
         self.cores[name] = self.create_core(name, int(self.time[0]) - clock_lag_s, clock_lag_s)
         # On a real node, the coalition file and anti-entropy restore the governance records.
         self.call_node(name, lambda core: core.admit_records(self.memory_coalition.common))
@@ -208,7 +208,7 @@ class CrashScenario:
 
     def provoke_double_votes(self, name: str) -> None:
         """Resend every earlier vote request to a node, after giving the node a dispute that would change its vote."""
-        for item in tuple(self.asked):
+        for item in tuple(self.vote_requests):
             requester = item.vote_request.header.member
             if requester == name:
                 # Don't dispute the node's own intent.
@@ -235,7 +235,9 @@ class CrashScenario:
                 self.call_node(name, lambda core: core.process_timers())
             else:
                 self.time[0] += 1
-        raise AssertionError(f"it does not come to an end: {self.victim} {self.death} at {self.crash_index}")
+        raise AssertionError(
+            f"it does not come to an end: {self.victim} {self.crash_kind} at {self.crash_index}"
+        )
 
     def deliver_message(self, sender: str, item: Any) -> None:
         """Deliver one message to all its recipients and pass back their responses.
@@ -245,7 +247,7 @@ class CrashScenario:
         match item:
             case OutgoingVoteRequest():
                 self.audit_request(item.to_frame())
-                self.asked.append(item)
+                self.vote_requests.append(item)
                 for member in item.members:
                     if not self.survives_crash_point(sender):
                         return
@@ -328,7 +330,7 @@ class CrashScenario:
                 )
             if self.execute_step(name, response):
                 return
-        raise AssertionError(f"it is never made: {self.victim} {self.death} at {self.crash_index}")
+        raise AssertionError(f"it is never made: {self.victim} {self.crash_kind} at {self.crash_index}")
 
     def get_intent_status(self, name: str, response: StepResponse) -> str:
         """Return the status of an intent, or an empty string if its node has forgotten the intent."""

@@ -61,7 +61,7 @@ class FaultRates:
     """The rates of the node and network faults that a simulation injects during its fault phase.
 
     Args:
-        death: the probability that a node crashes just before or after a commit or a message.
+        crash: the probability that a node crashes just before or after a commit or a message.
         power: the probability that a crash is a power loss, which discards everything that was not fsynced.
         set_back: the probability that a node's clock turns out to have been fast, and is moved back when the node
             restarts.
@@ -71,7 +71,7 @@ class FaultRates:
         replay: the probability that a vote request is delivered again later.
     """
 
-    death: float = 0.02
+    crash: float = 0.02
     power: float = 0.5
     set_back: float = 0.2
     full: float = 0.01
@@ -84,13 +84,13 @@ class FaultRates:
 class RecordObserver:
     """Tracks the records that nodes emit, and detects a signer that issues two where only one is allowed."""
 
-    said: dict[tuple[Any, ...], bytes] = field(default_factory=dict)
+    record_ids: dict[tuple[Any, ...], bytes] = field(default_factory=dict)
     conflicts: list[str] = field(default_factory=list)
     promised: dict[str, set[bytes]] = field(default_factory=dict)
 
     def observe_record(self, record: SignedRecord) -> None:
         unique_key = _get_uniqueness_key(record)
-        if unique_key is not None and self.said.setdefault(unique_key, record.id) != record.id:
+        if unique_key is not None and self.record_ids.setdefault(unique_key, record.id) != record.id:
             self.conflicts.append(
                 f"{record.header.member} says two things of one {record.header.kind}: {unique_key[1:]}"
             )
@@ -124,7 +124,7 @@ class CrashSimulation:
     cores: dict[str, CoalitionCore | None] = field(default_factory=dict)
     stores: dict[str, CrashableMemoryStore] = field(default_factory=dict)
     observer: RecordObserver = field(default_factory=RecordObserver)
-    made: set[tuple[str, str]] = field(default_factory=set)
+    materialized: set[tuple[str, str]] = field(default_factory=set)
     refused: set[tuple[str, str]] = field(default_factory=set)
     counts: dict[str, int] = field(default_factory=dict)
 
@@ -160,7 +160,7 @@ class CrashSimulation:
         for name, core in self.cores.items():
             self._clock_lags[name] = 0
             if core is not None and isinstance(core.clock, SimulatedClock):
-                core.clock.behind = 0
+                core.clock.lag_s = 0
 
     # Time
 
@@ -212,7 +212,7 @@ class CrashSimulation:
         if is_committing and self.time[0] < self._full_until[name]:
             self.count("full")
             raise StoreError("no space is left")
-        if self._random.random() < self.fault_rates.death:
+        if self._random.random() < self.fault_rates.crash:
             raise ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
@@ -295,10 +295,12 @@ class CrashSimulation:
 
     # Messages
 
-    def send(self, source: str, target: str, action: Callable[[], None], *, lives: int | None = None) -> None:
+    def send(
+        self, source: str, target: str, action: Callable[[], None], *, incarnation: int | None = None
+    ) -> None:
         """Deliver a message by calling `action` after a random delay, unless a network fault drops the message.
 
-        If `lives` is given, the message is delivered only if the target has crashed exactly that many times. This
+        If `incarnation` is given, the message is delivered only if the target has crashed exactly that many times. This
         prevents a response from reaching a later process than the one that awaits it.
         """
         if self.is_fault_phase and any(
@@ -311,7 +313,7 @@ class CrashSimulation:
             return
 
         def deliver() -> None:
-            if self.cores[target] is not None and lives in (None, self._incarnations[target]):
+            if self.cores[target] is not None and incarnation in (None, self._incarnations[target]):
                 action()
 
         self.schedule_after(self._random.uniform(0.001, 0.3), deliver)
@@ -366,7 +368,7 @@ class CrashSimulation:
             if response is not None and self.survives_send(member):
                 self.observe_response(member, response)
                 receive = lambda core: core.receive_vote_response(member, item.vote_request.id, response)  # noqa: E731
-                self.send(member, name, lambda: self.call_node(name, receive), lives=incarnation)
+                self.send(member, name, lambda: self.call_node(name, receive), incarnation=incarnation)
 
         self.send(name, member, deliver_request)
         if self.is_fault_phase and self._random.random() < self.fault_rates.replay:
@@ -433,7 +435,7 @@ class CrashSimulation:
         )
 
         def poll_step() -> None:
-            if (name, asset) in self.made or (name, asset) in self.refused:
+            if (name, asset) in self.materialized or (name, asset) in self.refused:
                 return
             self.schedule_after(self._random.uniform(1.0, 3.0) * (1 if self.is_fault_phase else 5), poll_step)
             response = self.call_node(name, lambda core: decisions.submit_step(core, request, defaults))
@@ -458,11 +460,11 @@ class CrashSimulation:
         except RequestRefusedError as exc:
             if exc.code in ("permit_used", "slot_taken"):
                 # The asset was materialized, but the response was lost when the node crashed.
-                self.made.add((name, asset))
+                self.materialized.add((name, asset))
             return
         if result is not None:
             self.observe_stored_record(name, bytes.fromhex(result.actuation))
-            self.made.add((name, asset))
+            self.materialized.add((name, asset))
 
     def observe_stored_record(self, name: str, record_id: bytes) -> None:
         """Report to the observer that a node has confirmed a start or materialization record to the orchestrator.

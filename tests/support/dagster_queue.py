@@ -65,12 +65,12 @@ class RunQueue:
         job: str = IMPLICIT_JOB,
         run_id: str | None = None,
         config: Mapping[str, object] | None = None,
-        again: str | None = None,
+        parent_run_id: str | None = None,
     ) -> str:
         """Queue a run of the given assets, as the Dagster UI does, and return the run ID.
 
         Args:
-            again: The ID of the run to re-execute.
+            parent_run_id: The ID of the run to re-execute.
         """
         workspace = self.process.create_request_context()
         (location,) = workspace.code_locations
@@ -101,8 +101,8 @@ class RunQueue:
             run_config=config or {},
             status=dg.DagsterRunStatus.NOT_STARTED,
             tags=run_tags,
-            root_run_id=again,
-            parent_run_id=again,
+            root_run_id=parent_run_id,
+            parent_run_id=parent_run_id,
             step_keys_to_execute=None,
             execution_plan_snapshot=plan.execution_plan_snapshot,
             job_snapshot=remote_job.job_snapshot,
@@ -188,8 +188,8 @@ def _create_instance_template() -> tempfile.TemporaryDirectory[str]:
 
 
 @contextmanager
-def open_run_queue(place: Path, definitions: Path, home: Path, **settings: Any) -> Generator[RunQueue]:
-    """Open a Dagster instance in the folder `place`, with the file `definitions` as its code location."""
+def open_run_queue(directory: Path, definitions: Path, home: Path, **settings: Any) -> Generator[RunQueue]:
+    """Open a Dagster instance in the folder `directory`, with the file `definitions` as its code location."""
     config = {
         "inner": {"module": "recording_launcher", "class": "RecordingLauncher"},
         "home": str(home),
@@ -200,11 +200,11 @@ def open_run_queue(place: Path, definitions: Path, home: Path, **settings: Any) 
         "run_coordinator": {**COORDINATOR, "config": settings.pop("queue", {})},
         **settings,
     }
-    if not place.exists():
-        shutil.copytree(_create_instance_template().name, place)
+    if not directory.exists():
+        shutil.copytree(_create_instance_template().name, directory)
     RecordingLauncher.clear()
     sys.modules.pop(definitions.stem, None)
-    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(place), overrides=overrides)) as instance:
+    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(directory), overrides=overrides)) as instance:
         origin = InProcessCodeLocationOrigin(
             LoadableTargetOrigin(
                 executable_path=sys.executable,

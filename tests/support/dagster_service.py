@@ -34,7 +34,7 @@ class DagsterDeployment:
     everything again.
     """
 
-    place: Path
+    directory: Path
     definitions: Path
     port: int
     code_port: int
@@ -53,11 +53,11 @@ class DagsterDeployment:
             "daemon": ["dagster._daemon", "run", *code],
         }
         commands["code"] += ["-f", str(self.definitions)]
-        log = (self.place / f"{name}.log").open("ab")
+        log = (self.directory / f"{name}.log").open("ab")
         self.processes[name] = subprocess.Popen(
             [sys.executable, "-m", *commands[name]],
             cwd=self.definitions.parent,
-            env={**os.environ, "DAGSTER_HOME": str(self.place), "DAGSTER_DISABLE_TELEMETRY": "1"},
+            env={**os.environ, "DAGSTER_HOME": str(self.directory), "DAGSTER_DISABLE_TELEMETRY": "1"},
             stdout=log,
             stderr=subprocess.STDOUT,
         )
@@ -84,10 +84,10 @@ class DagsterDeployment:
             self.pause.wait(POLL_INTERVAL_S)
 
     def read_log_tail(self, name: str) -> str:
-        return (self.place / f"{name}.log").read_text(errors="replace")[-3_000:]
+        return (self.directory / f"{name}.log").read_text(errors="replace")[-3_000:]
 
-    def launch(self, *assets: str, job: str = "__ASSET_JOB", **wanted: Any) -> str:
-        return self.web.launch(Launch(self.web.find(job), assets, **wanted))
+    def launch(self, *assets: str, job: str = "__ASSET_JOB", **options: Any) -> str:
+        return self.web.launch(Launch(self.web.find(job), assets, **options))
 
     def wait_for_run(self, run: str, *statuses: str, **tags: str) -> RunState:
         """Wait until a run has one of `statuses` and the given `comity/` tags, and return its state."""
@@ -116,10 +116,10 @@ _EVENTS_QUERY = """query($run: ID!) { logsForRun(runId: $run) { ... on EventConn
 
 @contextmanager
 def run_dagster_deployment(
-    place: Path, definitions: Path, home: Path, **settings: Any
+    directory: Path, definitions: Path, home: Path, **settings: Any
 ) -> Generator[DagsterDeployment]:
     """Run a Dagster deployment that uses Comity's run launcher and coordinator, unless `settings` overrides them."""
-    place.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     config = {
         "telemetry": {"enabled": False},
         "run_launcher": {
@@ -134,12 +134,12 @@ def run_dagster_deployment(
         },
     } | settings
     # JSON is valid YAML.
-    (place / "dagster.yaml").write_text(json.dumps(config))
+    (directory / "dagster.yaml").write_text(json.dumps(config))
     # Create the instance's tables first, because the processes would conflict if they did so concurrently.
-    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(place))) as instance:
+    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(directory))) as instance:
         instance.get_runs(limit=1)
     port, code_port = find_free_ports(2)
-    deployment = DagsterDeployment(place, definitions, port, code_port)
+    deployment = DagsterDeployment(directory, definitions, port, code_port)
     try:
         deployment.start_process("code")
         deployment.wait_until(

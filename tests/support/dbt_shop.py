@@ -32,7 +32,7 @@ class Shop:
 
     def __init__(self, harness):
         self.harness = harness
-        self.folder = shutil.copytree(EXAMPLE, harness.place / "shop")
+        self.folder = shutil.copytree(EXAMPLE, harness.directory / "shop")
         self.node = create_query_member(harness, NORTH, agents_data=(str(self.folder / "shop.duckdb"),))
 
     def start(self, rules="", policy=POLICY, **settings):

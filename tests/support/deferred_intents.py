@@ -27,7 +27,7 @@ class DeferredIntents:
         self.inputs = tuple(
             materialize_released_asset(self.memory_coalition, name).id for name in (NORTH, SOUTH)
         )
-        self.lacked = self.share_lineage(omitted_kind)
+        self.missing_records = self.share_lineage(omitted_kind)
         officer = self.memory_coalition[SOUTH].credential(
             "operator/dpo",
             classes=("data-protection-officer",),

@@ -25,7 +25,7 @@ class EngineDialect:
         examples: The number of random tables tested in an ordinary run. If it is 1, many other tests are skipped too.
         nested: One value of each type that has named fields.
         prepare: A setup statement that the other snippets depend on.
-        chance: An expression for a random number from 0 to 1.
+        random_expression: An expression for a random number from 0 to 1.
         hard_name: The most awkward table name that the engine accepts.
     """
 
@@ -34,7 +34,7 @@ class EngineDialect:
     examples: int
     nested: tuple[str, ...]
     prepare: str = "select 1"
-    chance: str = "random()"
+    random_expression: str = "random()"
     hard_name: str = 'Q3."final" it\'s'
 
 
@@ -65,7 +65,7 @@ ENGINES = {
         _DUCKDB_TEMP_TABLES_SQL,
         6,
         ("parse_json('{}')",),
-        chance="ascii(uuid_string()) * ascii(right(uuid_string(), 1)) / 9000",
+        random_expression="ascii(uuid_string()) * ascii(right(uuid_string(), 1)) / 9000",
         hard_name="Q3.final; x",
     ),
     "spark": EngineDialect(

@@ -64,7 +64,7 @@ def read_sent_rows(name: str = "vendor.csv") -> dict[str, list[str]]:
 def open_export_shop() -> Generator[ExportShop]:
     """Create a node without a coalition, and change to a directory that contains `customers.csv`."""
     with run_study_harness() as harness:
-        folder = harness.place / "work"
+        folder = harness.directory / "work"
         folder.mkdir()
         (folder / "customers.csv").write_text(CUSTOMERS)
         with chdir(folder):

@@ -83,9 +83,9 @@ class ExporterExample:
 def run_exporter_example() -> Generator[ExporterExample]:
     """Start the example's node. The jobs use local directories, unless the test changes their variables."""
     with run_study_harness() as harness:
-        directory = shutil.copytree(EXAMPLE, harness.place / "example")
+        directory = shutil.copytree(EXAMPLE, harness.directory / "example")
         (directory / "outbound").mkdir()
-        node = StudyMember("clinic.example", harness.place / "node")
+        node = StudyMember("clinic.example", harness.directory / "node")
         with chdir(directory):
             node.comity("init", node.name, "--address", "none")
             config = node.home / "node.toml"

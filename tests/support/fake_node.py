@@ -174,9 +174,9 @@ class FakeNode:
     """The steps of each run that was submitted for a decision before launch, by run ID and step name."""
     held_run_ids: list[str] = field(default_factory=list)
     """The run IDs that the node reports as held."""
-    held_already: str = ""
+    already_held_run_id: str = ""
     """The ID of the run that the node reports as already held for the same work as a recurring run."""
-    stands: dict[str, Any] = field(default_factory=dict)
+    run_statuses: dict[str, Any] = field(default_factory=dict)
     """Run statuses, by run ID, that override the status derived from the run's steps."""
     _step_requests: dict[str, StepRequest] = field(default_factory=dict)
 
@@ -298,9 +298,9 @@ class FakeNode:
             script = script.pop(0) if len(script) > 1 else script[0]
         return script(request)
 
-    def _step(self, form: StepRequest) -> StepResponse:
-        response = self._decide(form)
-        self._step_requests[response.intent] = form
+    def _step(self, request: StepRequest) -> StepResponse:
+        response = self._decide(request)
+        self._step_requests[response.intent] = request
         return response
 
     def _launch(self, request: LaunchRequest) -> LaunchResponse:
@@ -309,7 +309,9 @@ class FakeNode:
             {step_request.step: step_request for step_request in immediate_steps}
         )
         later_steps = [self._explain(build_step_request(request, unit)) for unit in request.later]
-        held_run_id = self.held_already if request.recurring and request.run != self.held_already else ""
+        held_run_id = (
+            self.already_held_run_id if request.recurring and request.run != self.already_held_run_id else ""
+        )
         return LaunchResponse(
             [self._step(step_request) for step_request in immediate_steps], later_steps, held_run_id
         )
@@ -327,17 +329,17 @@ class FakeNode:
             }
             is_waiting = any(step_response.outcome in ("defer", "held") for step_response in steps.values())
             status: Any = "waits" if is_waiting else "decided" if steps else "unknown"
-            statuses.append(HeldRunStatus(run, self.stands.get(run, status), steps))
+            statuses.append(HeldRunStatus(run, self.run_statuses.get(run, status), steps))
         return statuses
 
-    def _explain(self, form: StepRequest) -> ExplainResponse:
-        response = self._decide(form)
+    def _explain(self, request: StepRequest) -> ExplainResponse:
+        response = self._decide(request)
         return ExplainResponse(outcome=response.outcome, causes=response.causes, needs=response.needs)
 
-    def _start(self, form: StartRequest) -> StartResponse:
+    def _start(self, request: StartRequest) -> StartResponse:
         if self.starts:
-            return self.starts.pop(0)(form)
-        return StartResponse("57" * 32, 1, also=[StartResponse("57" * 32, 1) for _ in form.also])
+            return self.starts.pop(0)(request)
+        return StartResponse("57" * 32, 1, also=[StartResponse("57" * 32, 1) for _ in request.also])
 
     def _publish(self, request: PublicationRequest) -> GovernanceSummary:
         return GovernanceSummary(1, "production", [MEMBER], "care", 0, data_classes=["health"])
@@ -351,32 +353,32 @@ class FakeNode:
     def _discard(self, request: DiscardRequest) -> DiscardResponse:
         return DiscardResponse("5a" * 32, "fa" * 32)
 
-    def _check(self, form: CheckRequest) -> CheckResponse:
+    def _check(self, request: CheckRequest) -> CheckResponse:
         if self.on_check is not None:
-            self.on_check(form)
+            self.on_check(request)
         return CheckResponse("0b" * 32, counts=True)
 
-    def _read(self, form: ReadRequest) -> ReadResponse:
+    def _read(self, request: ReadRequest) -> ReadResponse:
         if self.on_read is not None:
-            self.on_read(form)
+            self.on_read(request)
         asset = (
-            form.asset
-            if form.asset.count("/") and "." in form.asset.split("/")[0]
-            else f"{MEMBER}/{form.asset}"
+            request.asset
+            if request.asset.count("/") and "." in request.asset.split("/")[0]
+            else f"{MEMBER}/{request.asset}"
         )
-        digest, record_id = self.ledger.get((asset, form.partition), ("", ""))
-        if not form.sidecar and asset != form.asset and digest == form.digest:
+        digest, record_id = self.ledger.get((asset, request.partition), ("", ""))
+        if not request.sidecar and asset != request.asset and digest == request.digest:
             # The node knows its own assets without a sidecar, and returns a sidecar to store next to the file.
             sidecar = json.dumps({"asset": asset, "digest": digest, "actuation": record_id})
             encoded = base64.b64encode(sidecar.encode()).decode()
             return ReadResponse(admitted=True, actuation=record_id, sidecar=encoded)
-        if not form.sidecar:
+        if not request.sidecar:
             cause = CodedReason("lineage_missing", message="nothing vouches for it")
-            if digest and asset != form.asset:
+            if digest and asset != request.asset:
                 cause = CodedReason("content_changed", {"asset": asset}, message="the bytes were changed")
             return ReadResponse(admitted=False, causes=[cause])
-        sidecar_fields = json.loads(base64.b64decode(form.sidecar))
-        if digest != form.digest or sidecar_fields["digest"] != form.digest:
+        sidecar_fields = json.loads(base64.b64decode(request.sidecar))
+        if digest != request.digest or sidecar_fields["digest"] != request.digest:
             cause = CodedReason(
                 "digest_differs", {"asset": asset}, message="the bytes are not those that were made"
             )

@@ -108,13 +108,13 @@ class IsolatedNetwork(ExitStack):
         finally:
             _run_ip_commands(self.bridge, f"link set dev {host.bridge_port} master switch")
 
-    def start(self, words: Sequence[str], ready: str) -> subprocess.Popen[str]:
+    def start(self, arguments: Sequence[str], ready: str) -> subprocess.Popen[str]:
         """Start a program, and wait until a line of its output contains `ready`."""
         process = self.enter_context(
-            subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
         self.callback(process.kill)
-        assert any(ready in line for line in process.stdout), words
+        assert any(ready in line for line in process.stdout), arguments
         return process
 
     def _create_namespace(self) -> Host:

@@ -24,7 +24,12 @@ class _ForkedJobProcess(JobProcess):
         ):
             return super()._spawn()
         process: Any = ComityProcess(
-            self._command[2:], self._environment, stdin=PIPE, stdout=PIPE, alone=True, folder=Path("/")
+            self._command[2:],
+            self._environment,
+            stdin=PIPE,
+            stdout=PIPE,
+            start_new_session=True,
+            folder=Path("/"),
         )
         # Jobs are written as bytes, without buffering.
         process.stdin = process.stdin.detach().detach()

@@ -26,20 +26,20 @@ class GossipRecorder:
     """A recorder of the gossip messages that one node receives."""
 
     def __init__(self, site: TransportNode, nursery: trio.Nursery) -> None:
-        self.heard: list[GossipMessage] = []
+        self.messages: list[GossipMessage] = []
         self._more = trio.Event()
         nursery.start_soon(self._listen, get_gossip(site).subscribe_to_messages())
 
     async def _listen(self, channel: trio.MemoryReceiveChannel[GossipMessage]) -> None:
         async for message in channel:
-            self.heard.append(message)
+            self.messages.append(message)
             self._more.set()
             self._more = trio.Event()
 
     async def wait_for_message(self, payload: bytes) -> GossipMessage:
         with trio.fail_after(DELIVERY_TIMEOUT_S):
             while True:
-                message = next((m for m in self.heard if m.payload == payload), None)
+                message = next((m for m in self.messages if m.payload == payload), None)
                 if message is not None:
                     return message
                 await self._more.wait()

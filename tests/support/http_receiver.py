@@ -25,18 +25,18 @@ class Receiver:
     """
 
     url: str
-    told: queue.Queue[tuple[dict[str, str], bytes]] = field(
+    accepted_requests: queue.Queue[tuple[dict[str, str], bytes]] = field(
         default_factory=queue.Queue[tuple[dict[str, str], bytes]]
     )
     statuses: list[int] = field(default_factory=list[int])
-    asked: int = 0
+    request_count: int = 0
 
     async def receive_json(self) -> Any:
         """Wait for the next accepted request, and return its parsed JSON body."""
         return (await self.receive_with_headers())[1]
 
     async def receive_with_headers(self) -> tuple[dict[str, str], Any]:
-        headers, body = await trio.to_thread.run_sync(lambda: self.told.get(timeout=DEADLINE_S))
+        headers, body = await trio.to_thread.run_sync(lambda: self.accepted_requests.get(timeout=DEADLINE_S))
         return headers, json.loads(body)
 
 
@@ -48,13 +48,13 @@ def run_receiver(
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["content-length"]))
             status = state.statuses.pop(0) if state.statuses else 200
-            state.asked += 1
+            state.request_count += 1
             with contextlib.suppress(OSError):
                 while status == 100:
                     self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             if status == 200:
                 # Queue the request before responding, so that the next request can't overtake it.
-                state.told.put((dict(self.headers.items()), body))
+                state.accepted_requests.put((dict(self.headers.items()), body))
             self.send_response(status)
             if status == 302:
                 self.send_header("location", state.url + "/elsewhere")

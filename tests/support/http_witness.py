@@ -68,7 +68,7 @@ class HttpWitness:
         keys: The verifier key of each registered log, by origin.
         notes: The latest checkpoint note that the witness has cosigned, by origin.
         lie: If set, produces the response to `add-checkpoint` instead of the correct response.
-        shown: If set, replaces the correct response to a monitor's request for a checkpoint.
+        monitor_response: If set, replaces the correct response to a monitor's request for a checkpoint.
         drips: Receives `begun` and `ended` for each endless response.
     """
 
@@ -77,9 +77,9 @@ class HttpWitness:
     signer: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     keys: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
-    asked: list[tuple[str, bytes]] = field(default_factory=list)
+    requests: list[tuple[str, bytes]] = field(default_factory=list)
     forge_response: Callable[[str], WitnessResponse] | None = None
-    shown: WitnessResponse | None = None
+    monitor_response: WitnessResponse | None = None
     endless_response_events: queue.Queue[str] = field(default_factory=queue.Queue)
 
     def format_verifier_key(self, kind: int = 4) -> str:
@@ -135,8 +135,8 @@ class HttpWitness:
     def get_checkpoint(self, path: str) -> WitnessResponse:
         for origin, note in self.notes.items():
             if path.endswith(f"/{hashlib.sha256(origin.encode()).hexdigest()}/checkpoint"):
-                return self.shown or (200, note.encode())
-        return self.shown or (404, b"")
+                return self.monitor_response or (200, note.encode())
+        return self.monitor_response or (404, b"")
 
 
 @contextmanager
@@ -144,7 +144,7 @@ def run_http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> G
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["content-length"]))
-            witness.asked.append((self.path, body))
+            witness.requests.append((self.path, body))
             with lock:
                 response = (
                     witness.add_checkpoint(body) if self.path == f"{PREFIX}/add-checkpoint" else (404, b"")
@@ -152,7 +152,7 @@ def run_http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> G
             self.write_response(*response)
 
         def do_GET(self) -> None:
-            witness.asked.append((self.path, b""))
+            witness.requests.append((self.path, b""))
             self.write_response(*witness.get_checkpoint(self.path))
 
         def write_response(self, status: int, body: bytes) -> None:

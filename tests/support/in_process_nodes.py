@@ -128,10 +128,10 @@ def join_coalition(file: CoalitionFile, home: NodeDirectory) -> None:
 
 
 def create_coalition(
-    place: Path, members: Sequence[str] = FOUR_MEMBERS, **options: Any
+    directory: Path, members: Sequence[str] = FOUR_MEMBERS, **options: Any
 ) -> dict[str, NodeDirectory]:
     """Create a coalition that all `members` have signed and joined, and return their node directories by name."""
-    node_dirs = {member: create_member(place, member) for member in members}
+    node_dirs = {member: create_member(directory, member) for member in members}
     file = draft_test_coalition(list(node_dirs.values()), **options)
     for home in node_dirs.values():
         file = sign_coalition_file(file, home)
@@ -159,7 +159,7 @@ class InProcessNode:
     home: NodeDirectory
     ready: NodeReadyInfo
     stop: trio.Event
-    ended: trio.Event
+    stopped: trio.Event
 
     def create_client(self, role: Any = "bridge") -> NodeClient:
         return NodeClient.from_directory(self.home.path, role)
@@ -190,7 +190,7 @@ class InProcessNode:
 
     async def shut_down(self) -> None:
         self.stop.set()
-        await self.ended.wait()
+        await self.stopped.wait()
 
 
 @dataclass

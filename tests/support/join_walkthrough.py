@@ -70,11 +70,13 @@ class JoinWalkthrough:
         expected = DocumentedCommand(
             step.who,
             self._substitute_placeholders(step.command),
-            tuple(map(self._substitute_placeholders, step.shown)),
+            tuple(map(self._substitute_placeholders, step.expected_lines)),
         )
         if "DIGITS" in expected.command:
             key = tomllib.loads((self.home / "card.toml").read_text())["organization_key"]["public"]
-            expected = DocumentedCommand(step.who, expected.command.replace("DIGITS", key), expected.shown)
+            expected = DocumentedCommand(
+                step.who, expected.command.replace("DIGITS", key), expected.expected_lines
+            )
         output = (
             retry_until_output_matches(expected, terminal)
             if step.command.startswith(_POLLED_COMMANDS)

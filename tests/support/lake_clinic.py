@@ -158,18 +158,18 @@ class LakeTable:
         log = self.path / f"_delta_log/{self.load().version() + 1:020}.json"
         log.write_text("\n".join(map(json.dumps, actions)))
 
-    def alter_column(self, column: str, to: str = "", *, anew: bool = False) -> None:
-        """Rename a column to `to` or drop it, without changing data files. With `anew`, add it back as a new column."""
+    def alter_column(self, column: str, to: str = "", *, add_back: bool = False) -> None:
+        """Rename a column to `to` or drop it, without changing data files. `add_back` re-adds it as a new column."""
         if self.format == "iceberg":
             with self.load().update_schema() as change:
                 change.rename_column(column, to) if to else change.delete_column(column)
-            if anew:
+            if add_back:
                 self.load().update_schema().union_by_name(build_visits_table().schema).commit()
             return
         metadata = self.read_last_delta_action("metaData")
         schema = json.loads(metadata["schemaString"])
         (field,) = (field for field in schema["fields"] if field["name"] == column)
-        if anew:
+        if add_back:
             field["metadata"] = {
                 "delta.columnMapping.id": 99,
                 "delta.columnMapping.physicalName": "col-" + "0" * 36,

@@ -60,10 +60,10 @@ GOVERN
 
 @contextmanager
 def open_launch_queue(
-    place: Path, node: FakeNode, govern: str = "", definitions: str = DEFINITIONS, **settings: Any
+    directory: Path, node: FakeNode, govern: str = "", definitions: str = DEFINITIONS, **settings: Any
 ) -> Generator[RunQueue]:
-    file = place / "launched_definitions.py"
-    line = govern or f'govern(defs, home="{node.home}", purpose="care", code_root="{place}")'
+    file = directory / "launched_definitions.py"
+    line = govern or f'govern(defs, home="{node.home}", purpose="care", code_root="{directory}")'
     file.write_text(textwrap.dedent(definitions).replace("GOVERN", line))
-    with open_run_queue(place / "dagster", file, node.home, **settings) as run_queue:
+    with open_run_queue(directory / "dagster", file, node.home, **settings) as run_queue:
         yield run_queue

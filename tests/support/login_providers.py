@@ -67,7 +67,7 @@ class FakeOidcProvider:
     metadata: dict[str, Any] = field(default_factory=dict[str, Any])
     user: dict[str, Any] = field(default_factory=lambda: {"sub": "anna"})
     refusal: tuple[int, str] | None = None
-    forms: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
+    request_bodies: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
     takes_codes: threading.Event = field(default_factory=threading.Event)
 
     def handle_request(self, path: str, form: dict[str, str]) -> tuple[int, Any]:
@@ -81,7 +81,7 @@ class FakeOidcProvider:
                 name: f"{self.issuer}/{to}" for name, to in {**paths, "userinfo_endpoint": "user"}.items()
             }
             return 200, {"issuer": self.issuer, **endpoints, **self.metadata}
-        self.forms.append(form)
+        self.request_bodies.append(form)
         if "code" in form:
             self.takes_codes.wait(60)
         if self.refusal is not None:
@@ -94,7 +94,11 @@ class FakeOidcProvider:
             if self.sign
             else jwt.encode({"alg": "ES256", "kid": self.key.kid}, claims, self.key)
         )
-        tokens = {"access_token": "a", "refresh_token": f"refresh {len(self.forms)}", "id_token": token}
+        tokens = {
+            "access_token": "a",
+            "refresh_token": f"refresh {len(self.request_bodies)}",
+            "id_token": token,
+        }
         return 200, _drop_none_values(tokens | self.tokens)
 
 

@@ -196,7 +196,7 @@ class FailureTrial:
     """A trial that repeatedly kills and restarts one node.
 
     Attributes:
-        told: The IDs of the records that the node has returned to a pipeline.
+        acknowledged_ids: The IDs of the records that the node has returned to a pipeline.
         interrupted: The restart number and run number of each run that a kill interrupted.
     """
 
@@ -205,7 +205,7 @@ class FailureTrial:
     partners: dict[str, InProcessNode]
     pipe: Connection
     random: Random
-    told: set[bytes] = field(default_factory=set)
+    acknowledged_ids: set[bytes] = field(default_factory=set)
     interrupted: list[tuple[int, int]] = field(default_factory=list)
 
     async def start(self, number: int) -> InProcessNode:
@@ -228,7 +228,7 @@ class FailureTrial:
         """Run a step as an orchestrator does. Every third step writes a forbidden asset and must be refused."""
         client = node.create_client()
         is_refused = run % 3 == 2
-        acknowledged = self.told if node.home == self.home else set()
+        acknowledged = self.acknowledged_ids if node.home == self.home else set()
         asset = f"{'forbidden' if is_refused else 'plain'}/a{restart_number}"
         response = client.submit_step(
             build_step_request(asset, run=f"run-{restart_number}-{run}", wait_s=60.0)
@@ -291,7 +291,9 @@ class FailureTrial:
         }
         lost = [kind for i, kind in sent.items() if i not in stored]
         assert not lost, f"partners hold records that the node has lost: {lost}"
-        assert self.told <= stored.keys(), "a pipeline was told of a record that the node has lost"
+        assert self.acknowledged_ids <= stored.keys(), (
+            "a pipeline was told of a record that the node has lost"
+        )
         return sent
 
     async def check_final_state(self, running_node: InProcessNode) -> None:

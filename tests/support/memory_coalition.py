@@ -222,22 +222,22 @@ class MemoryOrganization:
         who: str,
         *,
         kind: str = "person",
-        under: str | None = None,
-        held_by: str | None = None,
+        delegator: str | None = None,
+        holder_key: str | None = None,
         **changes: Any,
     ) -> SignedRecord:
         """Issue a credential to `who`, such as `operator/7f3a`.
 
         Args:
-            under: the credential holder that delegates the new credential. By default, the organization issues it.
-            held_by: the name of the key that holds the credential, such as `node/n1` for automation.
+            delegator: the credential holder that delegates the new credential. By default, the organization issues it.
+            holder_key: the name of the key that holds the credential, such as `node/n1` for automation.
         """
         subject = f"spiffe://{self.name}/{who}"
         body = Credential(
             salt=NO_SALT,
             subject=subject,
             subject_kind=kind,
-            key=derive_test_key(f"{self.name}/{held_by or who}").public_key,
+            key=derive_test_key(f"{self.name}/{holder_key or who}").public_key,
             classes=("data-steward",),
             actions=("materialize",),
             assets=(f"{self.name}/**",),
@@ -247,11 +247,11 @@ class MemoryOrganization:
             delegations=1,
         )
         body = msgspec.structs.replace(body, **changes)
-        issuer = self.owner if under is None else self.credentials[under][0]
+        issuer = self.owner if delegator is None else self.credentials[delegator][0]
         record = issuer.create_record("credential", body, START - 500, name=who)
         holder = SigningIdentity(
             self.name,
-            derive_test_key(f"{self.name}/{held_by or who}"),
+            derive_test_key(f"{self.name}/{holder_key or who}"),
             sha256(f"salt {subject}".encode()),
             record.id,
             self.coalition,
@@ -303,14 +303,14 @@ class MemoryOrganization:
         realm: str = "production",
         author: SigningIdentity | None = None,
         groups: tuple[PartitionGroup, ...] | None = None,
-        at: int = START,
-        under: SignedRecord | None = None,
+        timestamp: int = START,
+        ticket: SignedRecord | None = None,
         **changes: Any,
     ) -> SignedRecord:
         """Sign an intent to materialize `assets`, or the partition groups in `groups` if those are given.
 
-        An asset name without a member prefix refers to this organization's asset. `under` is the launch ticket that the
-        intent runs under, if any.
+        An asset name without a member prefix refers to this organization's asset. `ticket` is the launch ticket that
+        the intent runs under, if any.
         """
         classes = groups or tuple(
             PartitionGroup(
@@ -337,9 +337,9 @@ class MemoryOrganization:
         return (author or self.node).create_record(
             "intent",
             msgspec.structs.replace(body, **changes),
-            at,
+            timestamp,
             realm=realm,
-            subject=(under.id,) if under is not None else (),
+            subject=(ticket.id,) if ticket is not None else (),
         )
 
     def ticket(self, who: str, assets: Sequence[str], run: str = "run-1", **changes: Any) -> SignedRecord:
@@ -521,7 +521,7 @@ class MemoryCoalition:
         ]
         for member in self.members.values():
             self.common.append(
-                member.credential("automation/main", kind="automation", held_by="node/n1", delegations=1)
+                member.credential("automation/main", kind="automation", holder_key="node/n1", delegations=1)
             )
         self.distribute_records(*self.common)
 

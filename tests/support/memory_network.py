@@ -171,7 +171,7 @@ class MemoryTransport:
         self._peers: dict[PeerName, Peer] = {}
         self._links: dict[PeerName, MemoryTransport] = {}
         self._calls: dict[PeerName, set[_PendingRequest]] = {}
-        self._places: dict[tuple[PeerName, bool], trio.CapacityLimiter] = {}
+        self._request_limiters: dict[tuple[PeerName, bool], trio.CapacityLimiter] = {}
         self._active_request_counts: dict[bytes, int] = {}
         self._presence = PresenceTracker()
         self._nursery: trio.Nursery | None = None
@@ -280,7 +280,7 @@ class MemoryTransport:
         calls = self._calls.setdefault(peer, set())
         calls.add(call)
         allowed = FILE_REQUESTS_MAX if call.is_for_files else self._bounds.in_flight
-        limiter = self._places.setdefault((peer, call.is_for_files), trio.CapacityLimiter(allowed))
+        limiter = self._request_limiters.setdefault((peer, call.is_for_files), trio.CapacityLimiter(allowed))
         try:
             with trio.move_on_after(max(0.0, timeout_s)) as deadline:
                 async with limiter:
@@ -304,7 +304,7 @@ class MemoryTransport:
             self._nursery.start_soon(self._serve, sender, call, payload)
 
     def update_connections(self, running_transports: dict[bytes, MemoryTransport]) -> None:
-        """Add and drop connections to match the `running_transports` nodes and the current partitions. The network calls this."""
+        """Add and drop connections to match `running_transports` and the current partitions. The network calls this."""
         links: dict[PeerName, MemoryTransport] = {}
         for name, peer in self._peers.items():
             remote = running_transports.get(peer.transport_key)

@@ -63,7 +63,7 @@ class MemoryStore:
         self._closed = False
         self._undo: list[tuple[dict[Any, Any], Any, Any]] = []
         self._records: dict[bytes, SignedRecord] = {}
-        self._places: dict[bytes, int] = {}
+        self._positions: dict[bytes, int] = {}
         self._ids: dict[int, bytes] = {}
         self._fetch_rows: dict[tuple[type, object], dict[TableRow, None]] = {}
         """Table rows, grouped by row type and first field. Within a group, the most recently saved row is last."""
@@ -162,8 +162,8 @@ class MemoryStore:
         existing = self._records.get(record.id)
         if existing is None:
             self._set_with_undo(self._records, record.id, record)
-            self._set_with_undo(self._places, record.id, len(self._places) + 1)
-            self._set_with_undo(self._ids, len(self._places), record.id)
+            self._set_with_undo(self._positions, record.id, len(self._positions) + 1)
+            self._set_with_undo(self._ids, len(self._positions), record.id)
             self._index_by_asset(record)
             for subject in record.header.subject:
                 self._set_with_undo(self._about.setdefault(subject, {}), record.id, None)
@@ -187,7 +187,7 @@ class MemoryStore:
         return existing is None
 
     def _index_by_asset(self, record: SignedRecord) -> None:
-        for row in derive_index_rows(build_record_row(record, self._places[record.id])):
+        for row in derive_index_rows(build_record_row(record, self._positions[record.id])):
             self.save(row)
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
@@ -230,7 +230,7 @@ class MemoryStore:
         self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[RecordRow]:
         with self._lock:
-            return self._list_rows_after((self._places[i] for i in self._about.get(subject, ())), after)[
+            return self._list_rows_after((self._positions[i] for i in self._about.get(subject, ())), after)[
                 :limit
             ]
 
@@ -277,7 +277,8 @@ class MemoryStore:
 
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
         matches = (
-            self._places[entry.id] for entry in self.find_by_kind(kind, since=since, limit=len(self._records))
+            self._positions[entry.id]
+            for entry in self.find_by_kind(kind, since=since, limit=len(self._records))
         )
         return sorted(row_number for row_number in matches if row_number > after)
 
@@ -364,9 +365,9 @@ class MemoryStore:
         )
         return self.get_by_row_numbers(positions[:limit])
 
-    def add_input(self, version: bytes, made: bytes) -> None:
-        if made in self._places:
-            self.save(InputRow(version, promoted=True, row=self._places[made]))
+    def add_input(self, version: bytes, output_version: bytes) -> None:
+        if output_version in self._positions:
+            self.save(InputRow(version, promoted=True, row=self._positions[output_version]))
 
     def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
         return {row.row for version in versions for row in self._list_table_rows(InputRow, version)}

@@ -32,17 +32,17 @@ EAST = "clinic-east.example"
 
 
 def build_next_epoch(
-    world: MemoryCoalition, started: int, *, after: SignedRecord | None = None, **changes: Any
+    coalition: MemoryCoalition, started: int, *, after: SignedRecord | None = None, **changes: Any
 ) -> SignedRecord:
     """Build a signed epoch that follows `after`, or follows the first epoch by default.
 
     Args:
-        changes: Fields to replace in the first epoch's body. There are two special keys: `removed_members` lists the members
-            that leave, and `signers` lists the members that sign if not all of them do.
+        changes: Fields to replace in the first epoch's body. There are two special keys: `removed_members` lists the
+            members that leave, and `signers` lists the members that sign if not all of them do.
     """
-    founder = next(iter(world.members))
-    genesis = world[founder].record_set.epochs[world.genesis.id]
-    previous = after or world.genesis
+    founder = next(iter(coalition.members))
+    genesis = coalition[founder].record_set.epochs[coalition.genesis.id]
+    previous = after or coalition.genesis
     removed_members = changes.pop("without", ())
     signers = changes.pop("signers", ())
     members = tuple(member for member in genesis.body.members if member.id not in removed_members)
@@ -56,8 +56,8 @@ def build_next_epoch(
         genesis.body, **{"previous": previous.id, "started": started, "members": members, **changes}
     )
     author = (signers or (NORTH,))[0]
-    record = world[author].owner.create_record("epoch", body, started, number=previous.header.number + 1)
-    for name in sorted(signers or {*world.members, *(member.id for member in body.members)}):
+    record = coalition[author].owner.create_record("epoch", body, started, number=previous.header.number + 1)
+    for name in sorted(signers or {*coalition.members, *(member.id for member in body.members)}):
         record = add_signature(record, derive_test_key(name))
     return record
 

@@ -27,12 +27,12 @@ class ProcessMember(StudyMember):
 
 class ProcessStudyHarness(StudyHarness):
     def __init__(self, directory: Path, stack: ExitStack) -> None:
-        self.place = directory
+        self.directory = directory
         self._stack = stack
 
     def member(self, name: str, *options: str, network: str | None = None, **variables: str) -> ProcessMember:
         """Create a member by running `comity node init` with `options`. With no options, the node only dials out."""
-        member = ProcessMember(name, self.place / name.partition(".")[0], None, network, variables)
+        member = ProcessMember(name, self.directory / name.partition(".")[0], None, network, variables)
         options = options or ("--address", "none")
         run_comity("node", "init", "--member", name, "--purpose", "study", *options, member.home)
         return member

@@ -80,7 +80,9 @@ class OrganizationProcess:
 
     def start(self) -> None:
         arguments = ["node", "start", "--json", "--home", str(self.home), "--log-file", str(self.log)]
-        self.process = ComityProcess(arguments, build_clean_environment(), stdout=PIPE, alone=True)
+        self.process = ComityProcess(
+            arguments, build_clean_environment(), stdout=PIPE, start_new_session=True
+        )
 
     def wait_until_ready(self) -> Any:
         """Wait for the JSON line that the node prints when it is ready, and return the parsed line."""

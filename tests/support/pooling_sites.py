@@ -77,48 +77,49 @@ class Site:
         history = ResponseHistory.open(path, KEY)
         assert history
         self.path = path
-        self.memory = history
-        self.asked = 0
+        self.history = history
+        self.query_count = 0
 
     def offer(
         self,
         source: Any,
         terms: TableTerms = VISITS,
         *,
-        kept: Sequence[int] | None = None,
+        kept_positions: Sequence[int] | None = None,
         values: Mapping[str, Mapping[str, str]] | None = None,
         zone: str = "",
         cut: DataCut | None = None,
         **columns: str,
     ) -> None:
-        positions = pa.array(np.arange(len(source)) if kept is None else kept, pa.int64())
+        positions = pa.array(np.arange(len(source)) if kept_positions is None else kept_positions, pa.int64())
         permitted = source.drop_columns([columns.get(terms.person, terms.person)] if terms.person else [])
-        permitted = permitted if kept is None else permitted.take(positions)
+        permitted = permitted if kept_positions is None else permitted.take(positions)
         self.table = SiteTable(
-            source, permitted, positions, terms, columns, values or {}, self.memory, zone=zone, cut=cut
+            source, permitted, positions, terms, columns, values or {}, self.history, zone=zone, cut=cut
         )
 
     def draft_response(self, sql: str, *, let_go: bool = False, lost: bool = False) -> ResponseDraft:
         terms = self.table.terms
         plan = compile_pooled_query(sql, [terms]).plan
         draft = draft_response(
-            self.table, plan, terms.least_group, None if lost else self.memory, let_go=let_go
+            self.table, plan, terms.least_group, None if lost else self.history, let_go=let_go
         )
         require_poolable_response(terms, plan, decode_site_response(msgspec.json.encode(draft.response)))
         return draft
 
     def respond_to_query(self, sql: str, **options: bool) -> SiteResponse:
         draft = self.draft_response(sql, **options)
-        self.asked += 1
-        self.memory.save_draft(str(self.asked), draft.entry)
-        assert self.memory.commit_draft(str(self.asked))
+        self.query_count += 1
+        self.history.save_draft(str(self.query_count), draft.entry)
+        assert self.history.commit_draft(str(self.query_count))
         return draft.response
 
-    def query_cells(self, aggregates: str, where: str = "", by: str = "", **options: bool) -> list[str]:
-        """Run a pooled query that selects the aggregates in `aggregates`, and return its cells as strings, row by row."""
-        clauses = f"{where and 'WHERE'} {where} {by and 'GROUP BY'} {by}"
+    def query_cells(self, aggregates: str, where: str = "", group_by: str = "", **options: bool) -> list[str]:
+        """Run a pooled query that selects `aggregates`, and return its cells as strings, row by row."""
+        clauses = f"{where and 'WHERE'} {where} {group_by and 'GROUP BY'} {group_by}"
         response = self.respond_to_query(
-            f"SELECT {by and f'{by},'} {aggregates} FROM {self.table.terms.name} {clauses}", **options
+            f"SELECT {group_by and f'{group_by},'} {aggregates} FROM {self.table.terms.name} {clauses}",
+            **options,
         )
         return [format_cell(cell) for row in response.rows for cell in row.cells]
 
@@ -129,7 +130,7 @@ def open_site(path: Path) -> Generator[Site]:
     try:
         yield site
     finally:
-        site.memory.close()
+        site.history.close()
 
 
 def format_cell(cell: Cell) -> str:

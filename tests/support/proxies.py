@@ -33,7 +33,7 @@ class Proxy:
     """A running mock proxy's URL, and the request line and `Proxy-Authorization` header of each request to it."""
 
     url: str
-    asked: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
+    requests: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
 
 
 @contextmanager
@@ -50,7 +50,7 @@ def run_proxy(ports_by_address: Mapping[str, int], refusal_status: int = 0) -> G
             """Suppress request logging."""
 
         def _connect_upstream(self, address: str) -> socket.socket | None:
-            proxy_state.asked.append((self.requestline, self.headers.get("Proxy-Authorization", "")))
+            proxy_state.requests.append((self.requestline, self.headers.get("Proxy-Authorization", "")))
             if refusal_status or address not in ports_by_address:
                 self.send_error(refusal_status or 502)
                 return None

@@ -33,7 +33,7 @@ class QuickTerminal(Terminal):
     def _spawn(self, command: str, log: IO[str]) -> Any:
         if not _SIMPLE_COMITY_COMMAND.fullmatch(command):
             return super()._spawn(command, log)
-        return self._fork_comity(command, stdout=PIPE, stderr=log.fileno(), alone=True)
+        return self._fork_comity(command, stdout=PIPE, stderr=log.fileno(), start_new_session=True)
 
     def _fork_comity(self, command: str, **streams: Any) -> ComityProcess:
         env_result = subprocess.run(

@@ -82,7 +82,7 @@ class Agent:
             stdout=subprocess.PIPE,
             text=True,
         )
-        self.asked = 0
+        self.request_count = 0
         client = {"name": "test", "version": "1"}
         self._send_request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
         self._send(method="notifications/initialized")
@@ -97,10 +97,12 @@ class Agent:
         return self._send_request("tools/call", name=tool, arguments=arguments)["structuredContent"]
 
     def _send_request(self, method, **params):
-        self.asked += 1
-        self._send(id=self.asked, method=method, params=params)
+        self.request_count += 1
+        self._send(id=self.request_count, method=method, params=params)
         return next(
-            message for message in map(json.loads, self.server.stdout) if message.get("id") == self.asked
+            message
+            for message in map(json.loads, self.server.stdout)
+            if message.get("id") == self.request_count
         )["result"]
 
     def _send(self, **message):

@@ -82,7 +82,7 @@ def run_script_clinic() -> Generator[ScriptClinic]:
 def run_documented_clinic() -> Generator[StudyMember]:
     """Run a node for the example in `docs/python.md`, under the policy that is generated from its script."""
     with run_study_harness() as harness:
-        site = harness.place / "script"
+        site = harness.directory / "script"
         site.mkdir()
         (site / "export.py").write_text(list_code_blocks("python")[0])
         command_line.run_comity("policy", "template", site, "--scripts", site, "--closed")

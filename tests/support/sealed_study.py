@@ -41,17 +41,17 @@ def find_unencrypted_files(folder: Path) -> list[str]:
 
 @dataclass
 class SealedStudy:
-    here: StudyHarness
+    harness: StudyHarness
     north: StudyMember
     institute: StudyMember
 
     @property
     def shared(self) -> Path:
-        return self.here.place / "shared"
+        return self.harness.directory / "shared"
 
     @property
     def backup(self) -> Path:
-        return self.here.place / "north.backup"
+        return self.harness.directory / "north.backup"
 
     def build_step_options(self, member: StudyMember, **options: Any) -> dict[str, Any]:
         """Return the `comity.step` keyword arguments that select a member's node and store."""

@@ -20,11 +20,11 @@ READY_MESSAGE = "Each organization's files are under"
 
 @dataclass
 class ServedDemo:
-    """A `scripts/demo` process. `told` contains the standard error output that has been read so far."""
+    """A `scripts/demo` process. `stderr_lines` contains the standard error output that has been read so far."""
 
-    place: Path
+    directory: Path
     process: subprocess.Popen[str]
-    told: list[str] = field(default_factory=list[str])
+    stderr_lines: list[str] = field(default_factory=list[str])
     output: str = ""
 
     @classmethod
@@ -47,11 +47,11 @@ class ServedDemo:
         )
         assert demo.process.stderr is not None
         for line in demo.process.stderr:
-            demo.told.append(line)
+            demo.stderr_lines.append(line)
             if READY_MESSAGE in line:
                 return demo
         demo.stop()
-        raise AssertionError("".join(demo.told))
+        raise AssertionError("".join(demo.stderr_lines))
 
     @property
     def running(self) -> bool:
@@ -64,7 +64,7 @@ class ServedDemo:
         if self.running:
             self.process.send_signal(signal.SIGINT)
         self.output, errors = self.process.communicate(timeout=SHUTDOWN_TIMEOUT_S)
-        self.told.append(errors)
+        self.stderr_lines.append(errors)
         return self.process.returncode
 
     def parse_result(self) -> Any:
@@ -73,4 +73,4 @@ class ServedDemo:
 
     def remove(self) -> None:
         self.stop()
-        shutil.rmtree(self.place.parent, ignore_errors=True)
+        shutil.rmtree(self.directory.parent, ignore_errors=True)

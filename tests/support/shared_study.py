@@ -25,7 +25,7 @@ def build_large_table(megabytes: float, seed: int = 1) -> pd.DataFrame:
 
 @dataclass
 class SharedStudy:
-    here: StudyHarness
+    harness: StudyHarness
     north: StudyMember
     institute: StudyMember
 

@@ -21,19 +21,19 @@ _SIGN_COMMANDS = {
 class KeyService:
     """A directory that contains a private key and a signing script that counts its calls."""
 
-    place: Path
+    directory: Path
 
     @property
     def address(self) -> str:
-        return f"command:sh {self.place / 'sign'}?public-key={self.place / 'public.pem'}"
+        return f"command:sh {self.directory / 'sign'}?public-key={self.directory / 'public.pem'}"
 
     @property
     def calls(self) -> int:
-        return len((self.place / "calls").read_text())
+        return len((self.directory / "calls").read_text())
 
     def fail_after(self, signatures: int) -> None:
         """Allow `signatures` more signatures, after which the signing command fails."""
-        (self.place / "most").write_text(str(self.calls + signatures))
+        (self.directory / "most").write_text(str(self.calls + signatures))
 
 
 def make_key_service(directory: Path, suite: str = "p256", command_suffix: str = "") -> KeyService:

@@ -167,8 +167,8 @@ def run_exports(harness: StudyHarness) -> tuple[StudyMember, StudyMember]:
     harness.create_coalition("study", [north, institute], EXPORT_POLICY)
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     record_export(north, "exports/unconfirmed")
-    north.make("lists/optouts", orchestrator="comity-export-list")
-    north.make("exports/pipeline")
+    north.materialize("lists/optouts", orchestrator="comity-export-list")
+    north.materialize("exports/pipeline")
     settle()
     return north, institute
 

@@ -54,19 +54,19 @@ class StoppedClinic:
     summary: Any
     refusal: str
 
-    def copy(self, place: Path, script: str = "") -> StoppedClinic:
+    def copy(self, directory: Path, script: str = "") -> StoppedClinic:
         home = NodeDirectory(
-            Path(shutil.copytree(self.home.path, place / f"home{len(list(place.iterdir()))}"))
+            Path(shutil.copytree(self.home.path, directory / f"home{len(list(directory.iterdir()))}"))
         )
         with closing(sqlite3.connect(home.store)) as store:
             store.executescript(script)
         return StoppedClinic(home, self.first, self.summary, self.refusal)
 
-    def audit(self, *words: object, status: int = 0) -> tuple[Path, Any]:
+    def audit(self, *arguments: object, status: int = 0) -> tuple[Path, Any]:
         """Generate an audit report, assert that `comity verify` agrees with it, and return its path and summary."""
         out = self.home.path.with_name(f"report{time.monotonic_ns()}")
         summary = run_comity(
-            "audit", "--home", self.home.path, "--out", out, "--json", *words, status=status
+            "audit", "--home", self.home.path, "--out", out, "--json", *arguments, status=status
         ).json
         checked = run_comity("verify", out, "--json", status=status).json
         assert [

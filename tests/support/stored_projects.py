@@ -74,13 +74,15 @@ class Project:
     def file(self) -> Path:
         return self.folder / "code" / "stored_definitions.py"
 
-    def set_policy(self, entries: Mapping[str, str], rules: str = "", more: str = "", top: str = "") -> None:
+    def set_policy(
+        self, entries: Mapping[str, str], rules: str = "", more: str = "", top_level_settings: str = ""
+    ) -> None:
         """Create the coalition `home` or change its policy. With `has_default`, other assets are internal."""
         assets = {
             **{f"*/{name}": entry for name, entry in entries.items()},
             **({f"{NORTH}/**": "internal"} if self.has_default else {}),
         }
-        policy = top + build_policy_toml(assets, more=more)
+        policy = top_level_settings + build_policy_toml(assets, more=more)
         (self.file.parent / "comity").mkdir(exist_ok=True)
         (self.file.parent / "comity/policy.toml").write_text(policy)
         if self.node.stop is None:
@@ -217,8 +219,8 @@ class Project:
         yield
         self.node.comity("audit-mode", "end", *patterns)
 
-    def call(self, *words: str, status: int | None = None) -> CommandResult:
-        return run_comity(*words, "--file", self.file, "--home", self.node.home, status=status)
+    def call(self, *arguments: str, status: int | None = None) -> CommandResult:
+        return run_comity(*arguments, "--file", self.file, "--home", self.node.home, status=status)
 
     def adopt(self, selection: str = "*", *arguments: str) -> dict[str, str]:
         """Run `comity adopt`, and return `adopted` or the reason for skipping each asset that isn't current."""

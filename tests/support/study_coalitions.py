@@ -164,7 +164,9 @@ class StudyMember:
         settle()
         return responses
 
-    def make(self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any) -> Any:
+    def materialize(
+        self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any
+    ) -> Any:
         output = OutputSpec(asset, columns=None if columns is None else list(columns), reversible=True)
         return self.record_outputs(self.step([output], *inputs, **changes))[asset]
 
@@ -197,7 +199,7 @@ class StudyHarness:
     """Creates the organizations and coalitions in a test, and starts and stops their nodes."""
 
     def __init__(self, directory: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
-        self.place = directory
+        self.directory = directory
         self._nursery = nursery
         self._token = token
         self.lines: list[Any] = []
@@ -207,14 +209,14 @@ class StudyHarness:
         return self._networks[coalition]
 
     def member(self, name: str) -> StudyMember:
-        member = StudyMember(name, self.place / name.partition(".")[0])
+        member = StudyMember(name, self.directory / name.partition(".")[0])
         run_comity(
             "node", "init", "--member", name, "--listen", "127.0.0.1:0", "--purpose", "study", member.home
         )
         return member
 
     def write_policy_files(self, name: str, text: str, rules: str = "") -> Path:
-        site = self.place / f"site-{name}-{next(_RUNS)}"
+        site = self.directory / f"site-{name}-{next(_RUNS)}"
         site.mkdir()
         for file, content in (
             ("taxonomy.toml", TAXONOMY),
@@ -386,7 +388,7 @@ def restore_node(harness: StudyHarness, member: StudyMember, file: Path) -> dict
     The organization key is put back afterward, so that later commands can find it.
     """
     member.stop()
-    key = (member.home / "keys/organization.pem").replace(harness.place / "organization.pem")
+    key = (member.home / "keys/organization.pem").replace(harness.directory / "organization.pem")
     shutil.rmtree(member.home)
     result = run_comity(
         "node", "restore", file, member.home, "--organization-key", key, "--json", status=0

@@ -1,8 +1,9 @@
 """Builds deterministic AWS Nitro, AMD SEV-SNP, and Intel TDX evidence that chains to test root certificates.
 
-`build_nitro_evidence`, `build_snp_evidence`, and `build_tdx_evidence` take a nonce, a time, and options that alter the evidence. The same arguments always produce
-the same bytes. `machine` is the name of the simulated machine, from which its keys are derived. All machines of the
-same kind and product share a root. This module shares no code with the verifiers.
+`build_nitro_evidence`, `build_snp_evidence`, and `build_tdx_evidence` take a nonce, a time, and options that alter
+the evidence. The same arguments always produce the same bytes. `machine` is the name of the simulated machine, from
+which its keys are derived. All machines of the same kind and product share a root. This module shares no code with
+the verifiers.
 """
 
 from __future__ import annotations
@@ -386,7 +387,7 @@ def create_pck_signer(machine: str = "a") -> EcdsaSigner:
 def build_tcb_level(
     status: str, sgx: int = 3, pcesvn: int = 11, tdx: Sequence[int] = (5, 0, 2)
 ) -> dict[str, Any]:
-    """Build one level of an Intel TCB info document. The defaults exactly match the machines that `build_tdx_evidence` simulates."""
+    """Build one level of an Intel TCB info document. The defaults exactly match `build_tdx_evidence`'s machines."""
     components = [{"svn": number} for number in (*tdx, *[0] * (16 - len(tdx)))]
     tcb = {"sgxtcbcomponents": [{"svn": sgx}] * 16, "pcesvn": pcesvn, "tdxtcbcomponents": components}
     return {"tcb": tcb, "tcbStatus": status}

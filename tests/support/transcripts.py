@@ -21,12 +21,12 @@ class DocumentedCommand:
 
     who: str
     command: str
-    shown: tuple[str, ...] = ()
+    expected_lines: tuple[str, ...] = ()
 
     def assert_output_matches(self, output: str) -> None:
         """Assert that `output` contains the lines that the manual page shows, in order, ignoring spacing."""
         rest = _normalize_whitespace(output)
-        for line in self.shown:
+        for line in self.expected_lines:
             before, match, rest = rest.partition(_normalize_whitespace(line))
             assert match, f"{self.command}\ndoes not say {line!r} after {before!r} but:\n{output}"
 

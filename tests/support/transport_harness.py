@@ -95,14 +95,14 @@ class TransportHarness:
         handler: RequestHandler,
         *,
         bounds: ConnectionLimits | None = None,
-        again: TransportNode | None = None,
+        previous: TransportNode | None = None,
         topic: str = "",
         first_number: int = 1,
     ) -> TransportNode:
         """Start a test peer that handles requests with `handler`.
 
         Args:
-            again: an earlier instance of the same peer, whose addresses are reused to simulate a restart.
+            previous: an earlier instance of the same peer, whose addresses are reused to simulate a restart.
             topic: the gossip topic to join, if any.
         """
         if self.kind == "memory":
@@ -112,7 +112,7 @@ class TransportHarness:
             from comity.gossip.libp2p_gossip import GossipSettings
             from comity.gossip.libp2p_transport import Libp2pTransport
 
-            listen = again.peer.addresses if again is not None else ("/ip4/127.0.0.1/tcp/0",)
+            listen = previous.peer.addresses if previous is not None else ("/ip4/127.0.0.1/tcp/0",)
             libp2p_transport = Libp2pTransport(
                 derive_seed(name),
                 listen,

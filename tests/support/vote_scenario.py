@@ -32,7 +32,7 @@ class VoteScenario:
     ) -> None:
         self.memory_coalition = coalition or MemoryCoalition()
         self.institute = self.memory_coalition[INSTITUTE]
-        self.relied: list[SignedRecord] = [self.institute.credentials[who][1]]
+        self.relied_records: list[SignedRecord] = [self.institute.credentials[who][1]]
         self.intent = self.verify_record(self.institute.intent(*(assets or ("plain/a",)), who=who, **intent))
         epoch = self.institute.record_set.epoch
         body = VoteRequest(
@@ -43,7 +43,9 @@ class VoteScenario:
             relied=(),
         )
         realm = self.intent.header.realm
-        self.ask = self.verify_record(self.institute.node.create_record("ask", body, START, realm=realm))
+        self.vote_request = self.verify_record(
+            self.institute.node.create_record("ask", body, START, realm=realm)
+        )
 
     def verify_record(self, record: SignedRecord) -> VerifiedRecord[Any]:
         admission = self.institute.record_set.admit([record])
@@ -58,8 +60,8 @@ class VoteScenario:
         context = EvaluationContext(
             governance=governance,
             intent=self.intent,
-            vote_request=self.ask,
-            dependency_records={record.id: self.verify_record(record) for record in self.relied},
+            vote_request=self.vote_request,
+            dependency_records={record.id: self.verify_record(record) for record in self.relied_records},
             candidates=tuple(self.verify_record(record) for record in candidates),
             known={self.institute.certificate.id: self.verify_record(self.institute.certificate)},
         )

@@ -132,14 +132,18 @@ class Simulation:
             return self.memory_coalition[name].voter.handle(int(self.now), event)
         return self.memory_coalition[name].requester.handle(self.now, event)
 
-    def submit_intent(self, intent: SignedRecord, *offered: SignedRecord, at: float = 0.0) -> None:
+    def submit_intent(
+        self, intent: SignedRecord, *offered: SignedRecord, scheduled_time: float = 0.0
+    ) -> None:
         name = intent.header.member
-        self.schedule_at(START + at, lambda: self.drive_requester(name, IntentFiled(intent, tuple(offered))))
+        self.schedule_at(
+            START + scheduled_time, lambda: self.drive_requester(name, IntentFiled(intent, tuple(offered)))
+        )
 
     def propagate_record(
         self, record: SignedRecord, scheduled_time: float, recipients: tuple[str, ...] | None = None
     ) -> None:
-        """Deliver a record to each member at a random time after `scheduled_time`, as background synchronization would."""
+        """Deliver a record to each member at a random time after `scheduled_time`, as background sync would."""
         for name in recipients or tuple(self.memory_coalition.members):
 
             def deliver_when_up(name: str = name) -> None:
@@ -168,9 +172,9 @@ class Simulation:
                     pass
 
     def _send_vote_request(
-        self, source: str, target: str, ask: SignedRecord, attached: tuple[SignedRecord, ...]
+        self, source: str, target: str, vote_request: SignedRecord, attached: tuple[SignedRecord, ...]
     ) -> None:
-        arrival = VoteRequestArrived(ask, attached)
+        arrival = VoteRequestArrived(vote_request, attached)
 
         def deliver() -> None:
             organization = self.memory_coalition[target]

@@ -120,10 +120,10 @@ def import_key(page: Page, file: Path, passphrase: str = "") -> None:
 
 
 async def issue_browser_credential(
-    node: InProcessNode, place: Path, public: dict[str, str], **changes: Any
+    node: InProcessNode, directory: Path, public: dict[str, str], **changes: Any
 ) -> SignedRecord:
     """Have the organization issue an approver's credential for a browser's public key."""
-    file = place / f"{public['public'][:12]}.pub.json"
+    file = directory / f"{public['public'][:12]}.pub.json"
     file.write_text(json.dumps(public))
     credential_options = replace(
         CredentialOptions(

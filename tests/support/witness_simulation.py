@@ -100,7 +100,7 @@ class ObservedTransport(MemoryTransport):
         if isinstance(frame, CosignFrame) and frame.request:
             self.member.check_sent_checkpoint(parse_add_checkpoint_request(frame.request).note)
         response = await super().request(peer, payload, timeout_s=timeout_s)
-        if isinstance(frame, CosignFrame) and peer != self.member.coalition.liar.peer.name:
+        if isinstance(frame, CosignFrame) and peer != self.member.simulation.liar.peer.name:
             self.member.observe_witness_response(response)
         return response
 
@@ -117,7 +117,7 @@ class SimulatedMember:
     transport: ObservedTransport
 
     def __init__(self, coalition: WitnessSimulation, name: str) -> None:
-        self.coalition = coalition
+        self.simulation = coalition
         self.name = name
         self.organization = coalition.memory_coalition[name]
         self.peer = Peer(f"spiffe://{name}/node/n1", sha256(name.encode()))
@@ -128,8 +128,8 @@ class SimulatedMember:
         self.warned: int | None = None
 
     def inject_power_loss(self) -> None:
-        if self.coalition.is_fault_phase and self.coalition.random.random() < POWER_LOSS_PROBABILITY:
-            self.coalition.counts["power"] += 1
+        if self.simulation.is_fault_phase and self.simulation.random.random() < POWER_LOSS_PROBABILITY:
+            self.simulation.counts["power"] += 1
             self.process.cancel()
             raise ProcessKilledError
 
@@ -142,15 +142,15 @@ class SimulatedMember:
                 pass
             self.store = self.next_store or self.store.recover_after_crash("power")
             self.next_store = None
-            await sleep_virtual_time(self.coalition.random.uniform(1, 20))
+            await sleep_virtual_time(self.simulation.random.uniform(1, 20))
 
     async def _run(self) -> None:
-        coalition = self.coalition.memory_coalition
+        coalition = self.simulation.memory_coalition
         store = self.store
         # Change the store's incarnation, as happens on a real disk after a power loss or a copy. Peers then read the
         # feed from the beginning.
-        store._incarnation = self.coalition.random.randbytes(16)
-        clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
+        store._incarnation = self.simulation.random.randbytes(16)
+        clock = TrioClock(self.simulation.clock.now(), self.simulation.clock.zero)
         identity = NodeIdentity(self.name, self.peer.name, self.author)
         bodies = [decode_body(certificate, NodeCertificate) for certificate in self.certificates]
         store.node_keys = frozenset(compute_key_id(body.key) for body in bodies)
@@ -161,16 +161,16 @@ class SimulatedMember:
         self.service = CoalitionService(self.core, InlineRunner())
         witness_task = WitnessTask(self.service)
         self.transport = ObservedTransport(
-            self.coalition.network, self.peer.transport_key, self._handle_request
+            self.simulation.network, self.peer.transport_key, self._handle_request
         )
         self.transport.member = self
-        self.transport.set_peers([member.peer for member in self.coalition.members if member is not self])
+        self.transport.set_peers([member.peer for member in self.simulation.members if member is not self])
         async with trio.open_nursery() as nursery:
             await nursery.start(self.transport.run)
             await nursery.start(self.service.run, self.transport)
             nursery.start_soon(witness_task.run)
-            rng = self.coalition.random
-            while self.coalition.is_fault_phase and not self.core.is_disk_reverted:
+            rng = self.simulation.random
+            while self.simulation.is_fault_phase and not self.core.is_disk_reverted:
                 await self.service.call(add_records, self.core, rng.choice((1, 2, 30)), rng)
                 if rng.random() < 0.2:
                     await witness_task.refresh_cosignatures()
@@ -178,21 +178,21 @@ class SimulatedMember:
 
     async def _handle_request(self, peer: str, payload: bytes) -> bytes:
         data = await self.service.handle_request(peer, payload)
-        if self is self.coalition.liar and self.coalition.is_fault_phase:
+        if self is self.simulation.liar and self.simulation.is_fault_phase:
             response = decode_response(data)
             return self._forge_response(response) if isinstance(response, CosignatureFrame) else data
         return data
 
     def _forge_response(self, response: CosignatureFrame) -> bytes:
-        rng = self.coalition.random
+        rng = self.simulation.random
         signer = self.author.signer
         name = self.peer.name[9:]
-        known_notes = list(self.coalition.notes)
+        known_notes = list(self.simulation.notes)
         if not known_notes:
             return b"\xff"
         note = parse_note(rng.choice(response.held or known_notes))
         future_checkpoint = Checkpoint(parse_checkpoint(note).origin, 2**40, bytes(32))
-        self.coalition.counts["lie"] += 1
+        self.simulation.counts["lie"] += 1
         forgeries = (
             replace(response, held=tuple(rng.sample(known_notes, min(len(known_notes), 8)))),
             CosignatureFrame(
@@ -222,8 +222,8 @@ class SimulatedMember:
             "it left before it was synced"
         )
         assert self.warned is None or stored is None or stored.at <= self.warned, "it signed after a warning"
-        self.coalition.notes[note] = None
-        self.coalition.histories[self.name, checkpoint.origin].add(tuple(leaves))
+        self.simulation.notes[note] = None
+        self.simulation.histories[self.name, checkpoint.origin].add(tuple(leaves))
 
     def observe_witness_response(self, data: bytes) -> None:
         response = decode_response(data)
@@ -239,12 +239,12 @@ class SimulatedMember:
         """Stop the node's current process, and have the next process start from `store`."""
         if with_new_key:
             signer = derive_test_key(f"{self.name} {len(self.certificates)}")
-            now = self.coalition.clock.now()
+            now = self.simulation.clock.now()
             body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public_key)
             self.certificates.append(
                 self.organization.owner.create_record("node_certificate", body, now, name="n1")
             )
-            genesis = self.coalition.memory_coalition.genesis.id
+            genesis = self.simulation.memory_coalition.genesis.id
             self.author = SigningIdentity(
                 self.name, signer, sha256(b"salt"), self.certificates[-1].id, genesis
             )

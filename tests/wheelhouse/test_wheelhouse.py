@@ -102,19 +102,19 @@ def test_sbom_is_complete_valid_and_reproducible() -> None:
 
 
 class FakeOsvHandler(http.server.BaseHTTPRequestHandler):
-    """An OSV service that warns of `warned`, and remembers the packages that it was asked about."""
+    """An OSV service that warns of `vulnerable_packages`, and remembers the packages that it was asked about."""
 
-    warned: tuple[str, ...]
-    asked: set[str]
+    vulnerable_packages: tuple[str, ...]
+    queried_packages: set[str]
 
     def do_POST(self) -> None:
         query = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         package = query["package"]["name"]
-        self.asked.add(package)
+        self.queried_packages.add(package)
         events = [{"introduced": "0"}, {"fixed": "9999"}]
         affected = {"package": query["package"], "ranges": [{"type": "ECOSYSTEM", "events": events}]}
         known = {"id": f"OSV-{package}", "summary": "planted", "affected": [affected]}
-        body = json.dumps({"vulns": [known]} if package in self.warned else {}).encode()
+        body = json.dumps({"vulns": [known]} if package in self.vulnerable_packages else {}).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -127,7 +127,7 @@ class FakeOsvHandler(http.server.BaseHTTPRequestHandler):
 @pytest.fixture
 def osv_url() -> Iterator[str]:
     """The URL of an OSV service. Tests set what it warns of."""
-    FakeOsvHandler.warned, FakeOsvHandler.asked = ("django",), set()
+    FakeOsvHandler.vulnerable_packages, FakeOsvHandler.queried_packages = ("django",), set()
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), FakeOsvHandler) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
@@ -139,20 +139,20 @@ def osv_url() -> Iterator[str]:
 def test_advisory_check_covers_all_packages_and_exemptions_expire(
     osv_url: str, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    FakeOsvHandler.warned = ("django", "msgpack")
+    FakeOsvHandler.vulnerable_packages = ("django", "msgpack")
     expired_waivers, valid_waivers = (
         {"OSV-msgpack": {"until": dt.date(year, 1, 1)}} for year in (2025, 9999)
     )
     assert packages.check_advisories(osv_url, expired_waivers) == 1
     assert "OSV-msgpack" in capsys.readouterr().out
-    assert FakeOsvHandler.asked == set(packages.brought(distributions())) - {"comity"} | {"django"}
+    assert FakeOsvHandler.queried_packages == set(packages.brought(distributions())) - {"comity"} | {"django"}
     # One package is enough to show that its advisory is accepted.
     monkeypatch.setattr(packages, "brought", lambda _: {"msgpack": set()})
     assert packages.check_advisories(osv_url, valid_waivers) == 0
 
 
 def test_unreachable_or_empty_advisory_service_does_not_pass(osv_url: str) -> None:
-    FakeOsvHandler.warned = ()
+    FakeOsvHandler.vulnerable_packages = ()
     with socket.socket() as closed:
         # It is bound and does not listen: connections are refused.
         closed.bind(("127.0.0.1", 0))

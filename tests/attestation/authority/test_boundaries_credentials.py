@@ -91,7 +91,7 @@ def test_delegated_credential_expires_with_its_parent(coalition: MemoryCoalition
     institute = coalition[INSTITUTE]
     lead_credential = institute.credential("operator/lead", not_before=START - 20, not_after=START + 10)
     below = institute.credential(
-        "agent/a", under="operator/lead", delegations=0, not_before=START - 20, not_after=START + 10
+        "agent/a", delegator="operator/lead", delegations=0, not_before=START - 20, not_after=START + 10
     )
     assert isinstance(verify_chain(coalition, below, lead_credential, t=START + 9), CredentialChain)
     assert (
@@ -104,7 +104,9 @@ def build_chain(coalition: MemoryCoalition, links: int) -> list[SignedRecord]:
     records: list[SignedRecord] = []
     for number in range(links):
         parent = f"agent/{number - 1}" if number else None
-        records.append(institute.credential(f"agent/{number}", under=parent, delegations=links - 1 - number))
+        records.append(
+            institute.credential(f"agent/{number}", delegator=parent, delegations=links - 1 - number)
+        )
     return records[::-1]
 
 
@@ -367,7 +369,7 @@ def test_only_automation_using_intent_signing_key_needs_no_ticket(coalition: Mem
         ("automation/apart", "automation", None, "ticket_missing"),
     )
     for who, kind, held_by, code in cases:
-        institute.credential(who, kind=kind, held_by=held_by)
+        institute.credential(who, kind=kind, holder_key=held_by)
         result = find_ticket(coalition, institute.intent("plain/a", who=who), who=who)
         assert (None if result is None else get_cause_code(result)) == code, who
 
@@ -381,13 +383,13 @@ class ApprovalScenario:
     def __init__(self, *assets: str) -> None:
         self.memory_coalition = MemoryCoalition()
         self.intent = self.memory_coalition[INSTITUTE].intent(*(assets or ("pooled",)), run="asked")
-        self.officer()
+        self.add_officer()
 
-    def officer(self, member: str = SOUTH, **changes: Any) -> SignedRecord:
+    def add_officer(self, member: str = SOUTH, **changes: Any) -> SignedRecord:
         fields: dict[str, Any] = {"classes": (DPO,), "actions": ("approve",), "assets": ASSETS, **changes}
         return self.memory_coalition[member].credential(APPROVER, **fields)
 
-    def approvals(
+    def evaluate_approvals(
         self,
         *approvals: SignedRecord,
         without_chain: bool = False,
@@ -424,8 +426,8 @@ def scenario() -> ApprovalScenario:
 
 def test_approval_carries_authority_classes_of_approver(scenario: ApprovalScenario) -> None:
     approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
-    assert scenario.approvals(approval) == (frozenset({DPO}), [])
-    assert scenario.approvals() == (frozenset(), [])
+    assert scenario.evaluate_approvals(approval) == (frozenset({DPO}), [])
+    assert scenario.evaluate_approvals() == (frozenset(), [])
 
 
 def test_approval_with_other_outcome_is_rejected(scenario: ApprovalScenario) -> None:
@@ -434,7 +436,7 @@ def test_approval_with_other_outcome_is_rejected(scenario: ApprovalScenario) -> 
     approval = holder.create_record(
         "observation", body, START, subject=(scenario.intent.id,), outcome="passed"
     )
-    assert scenario.approvals(approval) == (frozenset(), ["not_an_approval"])
+    assert scenario.evaluate_approvals(approval) == (frozenset(), ["not_an_approval"])
 
 
 @pytest.mark.parametrize("signer", ["owner", "node"])
@@ -447,12 +449,12 @@ def test_approval_signed_by_organization_or_node_key_is_rejected(
     approval = author.create_record(
         "observation", body, START, subject=(scenario.intent.id,), outcome="approved"
     )
-    assert scenario.approvals(approval) == (frozenset(), ["not_an_approval"])
+    assert scenario.evaluate_approvals(approval) == (frozenset(), ["not_an_approval"])
 
 
 def test_non_approval_observation_is_ignored(scenario: ApprovalScenario) -> None:
     approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent, claim="check")
-    assert scenario.approvals(approval) == (frozenset(), [])
+    assert scenario.evaluate_approvals(approval) == (frozenset(), [])
 
 
 def test_approval_for_another_intent_is_rejected(scenario: ApprovalScenario) -> None:
@@ -461,39 +463,41 @@ def test_approval_for_another_intent_is_rejected(scenario: ApprovalScenario) -> 
     holder, _ = scenario.memory_coalition[SOUTH].credentials[APPROVER]
     body = Observation(salt=NO_SALT, claim="approval", shown=scenario.intent.header.body.digest)
     approval = holder.create_record("observation", body, START, subject=(other.id,), outcome="approved")
-    assert scenario.approvals(approval) == (frozenset(), ["another_intent"])
+    assert scenario.evaluate_approvals(approval) == (frozenset(), ["another_intent"])
 
 
 @pytest.mark.parametrize(("not_after", "counts"), [(0, True), (START + 1, True), (START, False)])
 def test_approval_expires_at_not_after(scenario: ApprovalScenario, not_after: int, *, counts: bool) -> None:
     approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent, not_after=not_after)
-    assert scenario.approvals(approval) == ((frozenset({DPO}), []) if counts else (frozenset(), ["expired"]))
+    assert scenario.evaluate_approvals(approval) == (
+        (frozenset({DPO}), []) if counts else (frozenset(), ["expired"])
+    )
 
 
 def test_approval_without_credential_chain_is_rejected(scenario: ApprovalScenario) -> None:
     approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
-    assert scenario.approvals(approval, without_chain=True) == (frozenset(), ["credential_missing"])
+    assert scenario.evaluate_approvals(approval, without_chain=True) == (frozenset(), ["credential_missing"])
 
 
 def test_self_approval_under_another_name_is_rejected(scenario: ApprovalScenario) -> None:
     """The key of the node that asks, in a credential for somebody else."""
     scenario.memory_coalition[INSTITUTE].credential(
-        APPROVER, held_by="node/n1", classes=(DPO,), actions=("approve",), assets=ASSETS
+        APPROVER, holder_key="node/n1", classes=(DPO,), actions=("approve",), assets=ASSETS
     )
     approval = scenario.memory_coalition[INSTITUTE].approve(APPROVER, scenario.intent)
-    assert scenario.approvals(approval) == (frozenset(), ["own_intent"])
+    assert scenario.evaluate_approvals(approval) == (frozenset(), ["own_intent"])
 
 
 def test_self_approval_with_another_key_is_rejected(scenario: ApprovalScenario) -> None:
     scenario.memory_coalition[INSTITUTE].credential("operator/both")
     requester = scenario.memory_coalition[INSTITUTE].credentials["operator/both"]
     second = scenario.memory_coalition[INSTITUTE].credential(
-        "operator/both", held_by="second key", classes=(DPO,), actions=("approve",), assets=ASSETS
+        "operator/both", holder_key="second key", classes=(DPO,), actions=("approve",), assets=ASSETS
     )
     approval = scenario.memory_coalition[INSTITUTE].approve("operator/both", scenario.intent)
     scenario.memory_coalition[INSTITUTE].credentials["operator/first"] = requester
     assert second.id != requester[1].id
-    assert scenario.approvals(approval, who="operator/first") == (frozenset(), ["own_intent"])
+    assert scenario.evaluate_approvals(approval, who="operator/first") == (frozenset(), ["own_intent"])
 
 
 def test_approval_by_requesters_delegator_is_rejected(scenario: ApprovalScenario) -> None:
@@ -501,9 +505,9 @@ def test_approval_by_requesters_delegator_is_rejected(scenario: ApprovalScenario
     institute.credential(
         "operator/lead", classes=(DPO,), actions=("approve", "materialize"), assets=ASSETS, delegations=2
     )
-    institute.credential("agent/a", under="operator/lead", classes=(DPO,), actions=("materialize",))
+    institute.credential("agent/a", delegator="operator/lead", classes=(DPO,), actions=("materialize",))
     approval = institute.approve("operator/lead", scenario.intent)
-    assert scenario.approvals(approval, who="agent/a") == (frozenset(), ["own_intent"])
+    assert scenario.evaluate_approvals(approval, who="agent/a") == (frozenset(), ["own_intent"])
 
 
 def test_approver_credential_must_cover_every_output() -> None:
@@ -512,11 +516,11 @@ def test_approver_credential_must_cover_every_output() -> None:
     fields: dict[str, Any] = {"classes": (DPO,), "actions": ("approve",)}
     scenario.memory_coalition[SOUTH].credential(APPROVER, assets=(f"{INSTITUTE}/pooled",), **fields)
     approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
-    assert scenario.approvals(approval) == (frozenset(), ["credential_bound"])
+    assert scenario.evaluate_approvals(approval) == (frozenset(), ["credential_bound"])
     both_assets = (f"{INSTITUTE}/pooled", f"{INSTITUTE}/plain/b")
     scenario.memory_coalition[SOUTH].credential(APPROVER, assets=both_assets, **fields)
     approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
-    assert scenario.approvals(approval) == (frozenset({DPO}), [])
+    assert scenario.evaluate_approvals(approval) == (frozenset({DPO}), [])
 
 
 def test_multiple_approvals_are_combined_and_expired_one_is_reported(scenario: ApprovalScenario) -> None:
@@ -526,7 +530,7 @@ def test_multiple_approvals_are_combined_and_expired_one_is_reported(scenario: A
     first = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent)
     second = scenario.memory_coalition[SOUTH].approve("operator/two", scenario.intent)
     expired_approval = scenario.memory_coalition[SOUTH].approve(APPROVER, scenario.intent, not_after=START)
-    assert scenario.approvals(first, second, expired_approval) == (
+    assert scenario.evaluate_approvals(first, second, expired_approval) == (
         frozenset({DPO, "data-steward"}),
         ["expired"],
     )

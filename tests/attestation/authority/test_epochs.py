@@ -71,10 +71,10 @@ def build_epoch_body(*members: Member, **changes: Any) -> Epoch:
 
 
 def sign_epoch(
-    body: Epoch, *signers: str, author: str = A, pen: str | None = None, **header: Any
+    body: Epoch, *signers: str, author: str = A, author_key: str | None = None, **header: Any
 ) -> SignedRecord:
     """An epoch signed by exactly these keys."""
-    record = SampleSigner(author, pen or author).write("epoch", body, T0, **header)
+    record = SampleSigner(author, author_key or author).write("epoch", body, T0, **header)
     for name in signers:
         record = add_signature(record, derive_sample_key(name))
     signer_key_ids = {derive_sample_key(name).key_id for name in signers}
@@ -188,14 +188,14 @@ def test_rejects_redundant_signature() -> None:
     """Else two copies of one certificate would differ in a byte that nothing checks."""
     two_key_body = build_epoch_body(build_member(A, A, "a2"), build_member(B))
     assert verify_genesis(sign_epoch(two_key_body, A, B)).number == 0
-    assert verify_genesis(sign_epoch(two_key_body, "a2", B, pen="a2")).number == 0
+    assert verify_genesis(sign_epoch(two_key_body, "a2", B, author_key="a2")).number == 0
     assert_rejected(sign_epoch(two_key_body, A, "a2", B), "epoch_wrong")
 
 
 @pytest.mark.parametrize(("author", "author_key"), [("stranger.example", A), (B, A), (A, "a2")])
 def test_epoch_author_must_be_signing_member(author: str, author_key: str) -> None:
     body = build_epoch_body(build_member(A, A, "a2"), build_member(B))
-    assert_rejected(sign_epoch(body, A, B, author=author, pen=author_key), "author_wrong")
+    assert_rejected(sign_epoch(body, A, B, author=author, author_key=author_key), "author_wrong")
 
 
 def test_rejects_epoch_with_authority_header() -> None:
@@ -325,7 +325,7 @@ def test_key_rotation_requires_old_and_new_key_signatures() -> None:
     assert verify_successor(FIRST, build_successor(FIRST, body, A, "a2", B, C)).get_organization_key_ids(
         A
     ) == {derive_sample_key("a2").key_id}
-    assert_rejected(build_successor(FIRST, body, "a2", B, C, pen="a2"), "epoch_unsigned", FIRST)
+    assert_rejected(build_successor(FIRST, body, "a2", B, C, author_key="a2"), "epoch_unsigned", FIRST)
     assert_rejected(build_successor(FIRST, body, A, B, C), "epoch_unsigned", FIRST)
 
 

@@ -104,8 +104,8 @@ def self_tests(monkeypatch):
 def test_verifier_runs_the_self_test_only_before_blaming_a_bundle(self_tests, monkeypatch):
     with run_study_harness() as harness:
         harness.create_coalition("home", [node := harness.member(NORTH)], HOME_POLICY)
-        node.make("table")
-        node.comity("lineage", "export", "table", "--out", bundle := harness.place / "bundle")
+        node.materialize("table")
+        node.comity("lineage", "export", "table", "--out", bundle := harness.directory / "bundle")
         node.stop()
         verify = partial(
             run_comity, "verify", bundle, "--roots", node.home / "roots.toml", "--json", status=0

@@ -87,7 +87,7 @@ class AdverseScenario:
     def observe(self, subject: bytes, author: str = INSTITUTE, outcome: str = "failed") -> SignedRecord:
         return self.memory_coalition[author].observe(subject, outcome)
 
-    def made(self, run: str = "made") -> SignedRecord:
+    def materialize(self, run: str = "made") -> SignedRecord:
         """An actuation of the institute's, of `plain/made`."""
         return self.institute.record_materialization(
             obtain_permit(self.memory_coalition, self.institute.intent("plain/made", run=run))
@@ -110,7 +110,7 @@ def scenario() -> AdverseScenario:
 
 def test_affected_ids_include_authorities_except_for_lineage_records(scenario: AdverseScenario) -> None:
     institute = scenario.institute
-    materialization = scenario.verified(scenario.made())
+    materialization = scenario.verified(scenario.materialize())
     ticket = scenario.verified(institute.ticket("automation/main", ["plain/a"]))
     other = scenario.memory_coalition[SOUTH].certificate.id
     observation = scenario.verified(scenario.memory_coalition[SOUTH].observe(materialization.id, "passed"))
@@ -155,7 +155,7 @@ def test_revoking_certificate_of_intent_or_vote_request_takes_effect(
 
 
 def test_only_committed_materialization_has_version_slot(scenario: AdverseScenario) -> None:
-    materialization = scenario.verified(scenario.made())
+    materialization = scenario.verified(scenario.materialize())
     assert get_version_slot(materialization) == (INSTITUTE, f"{INSTITUTE}/plain/made", "", 1)
     assert get_version_slot(scenario.intent) is None
     staged = scenario.institute.node.create_record(
@@ -190,7 +190,7 @@ def test_revocation_marks_credential_as_revoked(scenario: AdverseScenario) -> No
 
 def test_votes_permits_starts_and_materializations_cannot_be_revoked(scenario: AdverseScenario) -> None:
     """Votes, permits, starts and actuations stand, whoever would take them back."""
-    materialization = scenario.verified(scenario.made())
+    materialization = scenario.verified(scenario.materialize())
     permit = scenario.verified(scenario.institute.record_set.get(materialization.body.permit).record)
     start = scenario.verified(scenario.institute.record_set.get(materialization.body.start).record)
     votes = [scenario.institute.record_set.get(i) for i in permit.body.votes]
@@ -205,8 +205,8 @@ def test_only_organization_signer_or_delegators_can_revoke_ticket(scenario: Adve
     """The organization, the signer, and every key above it; nobody else of the same member, and no other member."""
     institute = scenario.institute
     top_credential = institute.credential("operator/top", delegations=3)
-    middle_credential = institute.credential("operator/middle", under="operator/top", delegations=2)
-    low = institute.credential("agent/low", under="operator/middle", delegations=1)
+    middle_credential = institute.credential("operator/middle", delegator="operator/top", delegations=2)
+    low = institute.credential("agent/low", delegator="operator/middle", delegations=1)
     side = institute.credential("operator/side", delegations=1)
     ticket = institute.ticket("agent/low", ["plain/a"])
     holders = {who: institute.credentials[who][0] for who in ("operator/top", "operator/middle", "agent/low")}
@@ -301,7 +301,7 @@ def test_report_against_vote_request_has_no_effect(scenario: AdverseScenario) ->
 def test_only_writer_owner_or_observer_can_report_materialization(
     scenario: AdverseScenario, author: str, observers: tuple[str, ...], *, counts: bool
 ) -> None:
-    materialization = scenario.verified(scenario.made())
+    materialization = scenario.verified(scenario.materialize())
     state = materialization.header.governance
     assert state is not None
     shared = msgspec.structs.replace(state, owners=(NORTH, INSTITUTE))
@@ -374,7 +374,7 @@ def test_revocation_cascades_through_whole_delegation_chain(scenario: AdverseSce
     links = [
         institute.credential(
             f"agent/{number}",
-            under=f"agent/{number - 1}" if number else None,
+            delegator=f"agent/{number - 1}" if number else None,
             delegations=CHAIN_MAX - number,
         )
         for number in range(CHAIN_MAX + 1)
@@ -390,7 +390,7 @@ def test_revocation_cascade_stops_at_depth_limit(scenario: AdverseScenario) -> N
     below = CHAIN_MAX + 3
     links = [
         scenario.institute.credential(
-            f"agent/{number}", under=f"agent/{number - 1}" if number else None, delegations=0
+            f"agent/{number}", delegator=f"agent/{number - 1}" if number else None, delegations=0
         )
         for number in range(below + 1)
     ]
@@ -399,7 +399,7 @@ def test_revocation_cascade_stops_at_depth_limit(scenario: AdverseScenario) -> N
 
 
 def test_certificate_revocation_does_not_cascade_to_lineage(scenario: AdverseScenario) -> None:
-    materialization = scenario.made()
+    materialization = scenario.materialize()
     certificate = scenario.institute.certificate
     evidence = scenario.institute.evidence(scenario.intent.record)
     effects = scenario.evaluate(
@@ -499,7 +499,7 @@ def test_adverse_records_with_same_number_do_not_conflict(scenario: AdverseScena
 def test_start_records_with_same_number_do_not_conflict(scenario: AdverseScenario) -> None:
     """A name that a node gives its starts makes them no rivals."""
     start = scenario.verified(
-        scenario.institute.record_set.get(scenario.verified(scenario.made()).body.start).record
+        scenario.institute.record_set.get(scenario.verified(scenario.materialize()).body.start).record
     )
     duplicate_revocations = [
         scenario.institute.node.create_record(
@@ -516,8 +516,8 @@ def test_start_records_with_same_number_do_not_conflict(scenario: AdverseScenari
 
 
 def test_two_materializations_of_same_slot_cancel_each_other(scenario: AdverseScenario) -> None:
-    first = scenario.made("one")
-    second = scenario.made("two")
+    first = scenario.materialize("one")
+    second = scenario.materialize("two")
     effects = scenario.evaluate([second], [first])
     assert effects.voided == {first.id: "slot_twice", second.id: "slot_twice"}
     assert effects.ids == (second.id,)

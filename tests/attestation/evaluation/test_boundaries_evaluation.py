@@ -120,7 +120,7 @@ def test_refuses_when_adverse_records_reach_vote_limit(
     scenario: VoteScenario, count: int, *, is_over_limit: bool
 ) -> None:
     filler_credentials = [scenario.institute.credential(f"operator/{n}") for n in range(count)]
-    scenario.relied += filler_credentials
+    scenario.relied_records += filler_credentials
     body = Revocation(salt=NO_SALT, reason="key_lost")
     revocations = [
         scenario.institute.owner.create_record("revocation", body, START, subject=(record.id,))
@@ -134,7 +134,7 @@ def test_refuses_when_adverse_records_reach_vote_limit(
 
 
 def test_unlisted_credential_is_reported_as_missing_not_revoked(scenario: VoteScenario) -> None:
-    scenario.relied = []
+    scenario.relied_records = []
     assert "credential_missing" in scenario.evaluate_cause_codes()
     assert "credential_revoked" not in scenario.evaluate_cause_codes()
     assert scenario.evaluate_trace().bundles == ()
@@ -142,7 +142,7 @@ def test_unlisted_credential_is_reported_as_missing_not_revoked(scenario: VoteSc
 
 def test_approvals_are_ignored_without_valid_credential_chain() -> None:
     scenario = VoteScenario("pooled")
-    scenario.relied = [scenario.institute.approve("automation/main", scenario.intent.record)]
+    scenario.relied_records = [scenario.institute.approve("automation/main", scenario.intent.record)]
     assert "credential_missing" in scenario.evaluate_cause_codes()
     assert "approval_not_counted" not in scenario.evaluate_cause_codes()
     assert scenario.evaluate_trace().approvals == ()
@@ -154,7 +154,7 @@ def test_requester_must_match_credential_subject_and_intent_member(scenario: Vot
     south = scenario.memory_coalition[SOUTH].credential(
         "automation/lent", kind="automation", assets=(f"{INSTITUTE}/**",)
     )
-    scenario.relied = [south]
+    scenario.relied_records = [south]
     borrowed_intent = with_body_changes(
         scenario.intent, requester=f"spiffe://{SOUTH}/automation/lent", credential=south.id
     )
@@ -210,18 +210,18 @@ class InputScenario:
             materialization = self.institute.record_materialization(
                 obtain_permit(self.memory_coalition, intent)
             )
-            body = self.held(materialization.id).body
-            permit = self.held(body.permit)
+            body = self.get_record(materialization.id).body
+            permit = self.get_record(body.permit)
             for record_id in (materialization.id, body.permit, body.intent, body.start, *permit.body.votes):
-                self.records[record_id] = self.held(record_id)
+                self.records[record_id] = self.get_record(record_id)
             self.ids.append(materialization.id)
 
-    def held(self, record_id: bytes) -> VerifiedRecord[Any]:
+    def get_record(self, record_id: bytes) -> VerifiedRecord[Any]:
         record = self.institute.record_set.get(record_id)
         assert record is not None
         return record
 
-    def govern(self, number: int, **changes: Any) -> None:
+    def set_governance(self, number: int, **changes: Any) -> None:
         """Let the voters have said something else of the state, and the writer with them."""
         actuation = self.records[self.ids[number]]
         before = actuation.header.governance
@@ -238,7 +238,7 @@ class InputScenario:
         )
         self.records[actuation.id] = with_header_changes(actuation, governance=state, realm=state.realm)
 
-    def judged(self, *numbers: int, groups: tuple[PartitionGroup, ...] | None = None) -> GroupTrace:
+    def evaluate(self, *numbers: int, groups: tuple[PartitionGroup, ...] | None = None) -> GroupTrace:
         inputs = tuple(self.ids[n] for n in numbers)
         scenario = VoteScenario("plain/out", coalition=self.memory_coalition, inputs=inputs, groups=groups)
         case = scenario.build_context()
@@ -255,12 +255,12 @@ def build_member_names(count: int, start: int = 0) -> tuple[str, ...]:
 
 def test_refuses_when_owner_count_exceeds_limit() -> None:
     inputs = InputScenario(1)
-    inputs.govern(0, owners=build_member_names(OWNERS_MAX - 1))
-    at_limit_trace = inputs.judged(0)
+    inputs.set_governance(0, owners=build_member_names(OWNERS_MAX - 1))
+    at_limit_trace = inputs.evaluate(0)
     assert "owners_many" not in get_cause_codes(at_limit_trace)
     assert len(at_limit_trace.judgement.state.owners) == OWNERS_MAX
-    inputs.govern(0, owners=build_member_names(OWNERS_MAX))
-    over_limit_trace = inputs.judged(0)
+    inputs.set_governance(0, owners=build_member_names(OWNERS_MAX))
+    over_limit_trace = inputs.evaluate(0)
     assert "owners_many" in get_cause_codes(over_limit_trace)
     assert over_limit_trace.judgement.outcome.mode is OutcomeKind.REFUSE
     assert len(over_limit_trace.judgement.state.owners) == OWNERS_MAX
@@ -272,12 +272,12 @@ def test_refuses_when_data_classes_or_restrictions_exceed_limit(field: str) -> N
     terms: tuple[Any, ...] = tuple(f"class-{n:03}" for n in range(STATE_ENTRIES_MAX + 1))
     if field == "restrictions":
         terms = tuple(Obligation(code=f"term_{n:03}") for n in range(STATE_ENTRIES_MAX + 1))
-    inputs.govern(0, **{field: terms[: STATE_ENTRIES_MAX - 1]})
-    inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 : STATE_ENTRIES_MAX]})
-    at_limit_trace = inputs.judged(0, 1)
+    inputs.set_governance(0, **{field: terms[: STATE_ENTRIES_MAX - 1]})
+    inputs.set_governance(1, **{field: terms[STATE_ENTRIES_MAX - 1 : STATE_ENTRIES_MAX]})
+    at_limit_trace = inputs.evaluate(0, 1)
     assert "classes_many" not in get_cause_codes(at_limit_trace)
-    inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 :]})
-    over_limit_trace = inputs.judged(0, 1)
+    inputs.set_governance(1, **{field: terms[STATE_ENTRIES_MAX - 1 :]})
+    over_limit_trace = inputs.evaluate(0, 1)
     assert "classes_many" in get_cause_codes(over_limit_trace)
     assert over_limit_trace.judgement.outcome.mode is OutcomeKind.REFUSE
     assert len(getattr(over_limit_trace.judgement.state, field)) <= STATE_ENTRIES_MAX
@@ -286,18 +286,18 @@ def test_refuses_when_data_classes_or_restrictions_exceed_limit(field: str) -> N
 def test_partitions_in_group_need_inputs_with_same_governance() -> None:
     """All or none, and of one governance; which ones is left to each item."""
     inputs = InputScenario(3)
-    inputs.govern(2, owners=(INSTITUTE, NORTH))
+    inputs.set_governance(2, owners=(INSTITUTE, NORTH))
     first, second, other = inputs.ids
 
     def is_mixed(*items: tuple[bytes, ...]) -> bool:
         listed = tuple(OutputPartition(1, str(n), inputs=ids) for n, ids in enumerate(items))
         return "class_mixed" in get_cause_codes(
-            inputs.judged(groups=(PartitionGroup(f"{INSTITUTE}/plain/out", listed),))
+            inputs.evaluate(groups=(PartitionGroup(f"{INSTITUTE}/plain/out", listed),))
         )
 
     state = inputs.records[first].header.governance
     assert state is not None
-    inputs.govern(1, **msgspec.structs.asdict(state))
+    inputs.set_governance(1, **msgspec.structs.asdict(state))
     assert not is_mixed((first,), (second,))
     assert not is_mixed((first,), (first, second))
     assert not is_mixed((), ())
@@ -336,7 +336,7 @@ def test_ignored_approval_is_reported_only_when_need_is_unmet() -> None:
     for asset, is_reported in (("plain/a", False), ("pooled", True)):
         scenario = VoteScenario(asset)
         approval = scenario.institute.approve("automation/main", scenario.intent.record)
-        scenario.relied.append(approval)
+        scenario.relied_records.append(approval)
         assert ("approval_not_counted" in scenario.evaluate_cause_codes()) == is_reported
 
 
@@ -358,7 +358,7 @@ def test_rule_error_in_superseding_owner_policy_faults_evaluation() -> None:
     old = inputs.institute.owner_policy(1)
     rules = '@id("ok") permit(principal, action, resource);' + ERRS
     new = inputs.institute.owner_policy(2, rules=rules)
-    scenario.relied.append(old)
+    scenario.relied_records.append(old)
     dependency_records = {**scenario.build_context().dependency_records, **inputs.records}
     assert not isinstance(
         evaluate_vote_request(scenario.build_context(dependency_records=dependency_records)), EvaluationFault
@@ -375,7 +375,7 @@ def test_measurement_evidence_is_not_fresh() -> None:
     forbid(principal, action == Action::"materialize", resource is Asset) when { context.fresh };
     """
     scenario = VoteScenario(coalition=MemoryCoalition(policy=build_policy_body(RULES + rule)))
-    scenario.relied.append(scenario.institute.evidence(scenario.intent.record))
+    scenario.relied_records.append(scenario.institute.evidence(scenario.intent.record))
     assert scenario.evaluate_cause_codes() == set()
 
 
@@ -383,7 +383,7 @@ def test_measurement_evidence_is_not_fresh() -> None:
 
 
 def get_vote_lifetime(scenario: VoteScenario, *records: SignedRecord) -> int:
-    scenario.relied += records
+    scenario.relied_records += records
     return scenario.evaluate().expires - START
 
 

@@ -47,13 +47,13 @@ OTHER = sha256(b"another")
 HOUR = 3_600
 
 
-def publish_reference_values(scenario: VoteScenario, by: str = NORTH, **changes: Any) -> SignedRecord:
+def publish_reference_values(scenario: VoteScenario, publisher: str = NORTH, **changes: Any) -> SignedRecord:
     body = ReferenceValues(
         salt=NO_SALT,
         distributions=(sha256(b"older"), CONTEXT.distributions),
         code=(CONTEXT.code, sha256(b"newer")),
     )
-    author = changes.pop("author", scenario.memory_coalition[by].owner)
+    author = changes.pop("author", scenario.memory_coalition[publisher].owner)
     record: SignedRecord = author.create_record(
         "reference_values", msgspec.structs.replace(body, **changes), START - HOUR
     )
@@ -106,7 +106,7 @@ def test_other_publisher_records_are_not_reference_values() -> None:
         ({"not_after": START}, False),
         ({"distributions": (sha256(b"older"),)}, False),
         ({"code": ()}, False),
-        ({"by": SOUTH}, False),
+        ({"publisher": SOUTH}, False),
     ],
 )
 def test_measurement_is_recognized_only_by_matching_reference_values(
@@ -200,7 +200,7 @@ def test_credential_contributes_its_highest_authority_class_weight() -> None:
     scenario = VoteScenario()
     classes = ("agent", "data-protection-officer", "data-steward")
     record = scenario.institute.credential(
-        "automation/x", kind="automation", held_by="node/n1", classes=classes
+        "automation/x", kind="automation", holder_key="node/n1", classes=classes
     )
     scenario.verify_record(record)
     heavy_scenario = VoteScenario(coalition=scenario.memory_coalition, who="automation/x")
@@ -219,7 +219,7 @@ def test_continuity_weight_requires_earlier_credential_of_same_subject(
     coalition = MemoryCoalition()
     institute = coalition[INSTITUTE]
     subject = f"spiffe://{INSTITUTE}/automation/x"
-    fields: dict[str, Any] = {"kind": "automation", "held_by": "node/n1"}
+    fields: dict[str, Any] = {"kind": "automation", "holder_key": "node/n1"}
     body = (
         VoteScenario(coalition=coalition).verify_record(institute.credential("automation/x", **fields)).body
     )
@@ -231,7 +231,7 @@ def test_continuity_weight_requires_earlier_credential_of_same_subject(
     coalition.distribute_records(earlier, institute.credentials["automation/x"][1])
     scenario = VoteScenario(coalition=coalition, who="automation/x")
     if is_relied_on:
-        scenario.relied.append(earlier)
+        scenario.relied_records.append(earlier)
     continuity_supports = [
         support for support in scenario.evaluate_trace().supports if support[0] == "continuity"
     ]
@@ -242,19 +242,19 @@ def test_non_credential_predecessor_adds_no_continuity_weight() -> None:
     coalition = MemoryCoalition()
     institute = coalition[INSTITUTE]
     institute.credential(
-        "automation/x", kind="automation", held_by="node/n1", previous=institute.certificate.id
+        "automation/x", kind="automation", holder_key="node/n1", previous=institute.certificate.id
     )
     coalition.distribute_records(institute.credentials["automation/x"][1])
     scenario = VoteScenario(coalition=coalition, who="automation/x")
-    scenario.relied.append(institute.certificate)
+    scenario.relied_records.append(institute.certificate)
     assert [support[0] for support in scenario.evaluate_trace().supports] == ["authority_class"]
 
 
 def test_tier_adds_weight_and_contributions_are_sorted() -> None:
     scenario = build_weighted_scenario(1_000)
-    scenario.relied.append(scenario.institute.evidence(scenario.intent.record))
+    scenario.relied_records.append(scenario.institute.evidence(scenario.intent.record))
     for name in (SOUTH, NORTH):
-        scenario.relied.append(scenario.memory_coalition[name].observe(scenario.intent.id, "passed"))
+        scenario.relied_records.append(scenario.memory_coalition[name].observe(scenario.intent.id, "passed"))
     trace = scenario.evaluate_trace()
     assert trace.supports == (
         ("authority_class", "data-steward", 600_000),
@@ -274,7 +274,7 @@ def build_weighted_scenario(weight: int) -> VoteScenario:
 def list_observation_supports(
     scenario: VoteScenario, *records: SignedRecord, **changes: Any
 ) -> list[tuple[str, str, int]]:
-    scenario.relied += records
+    scenario.relied_records += records
     return [support for support in scenario.evaluate_trace(**changes).supports if support[0] == "observation"]
 
 

@@ -75,18 +75,21 @@ class Lineage:
         group = PartitionGroup(ASSET, items, columns=columns)
         permit = obtain_permit(self.memory_coalition, self.north.intent(groups=(group,), run="made"))
         actuation = self.north.record_materialization(permit)
-        self.actuation, self.permit = self.held(actuation.id), self.held(permit.id)
-        self.intent, self.start = self.held(self.permit.body.intent), self.held(self.actuation.body.start)
-        votes = [self.held(i) for i in self.permit.body.votes]
+        self.actuation, self.permit = self.get_record(actuation.id), self.get_record(permit.id)
+        self.intent, self.start = (
+            self.get_record(self.permit.body.intent),
+            self.get_record(self.actuation.body.start),
+        )
+        votes = [self.get_record(i) for i in self.permit.body.votes]
         self.records = {r.id: r for r in (self.actuation, self.permit, self.intent, self.start, *votes)}
         self.epochs = self.north.record_set.epochs
 
-    def held(self, record_id: bytes) -> VerifiedRecord[Any]:
+    def get_record(self, record_id: bytes) -> VerifiedRecord[Any]:
         record = self.north.record_set.get(record_id)
         assert record is not None
         return record
 
-    def problem(self, **overrides: Any) -> str | None:
+    def find_problem(self, **overrides: Any) -> str | None:
         """What is wrong where some of the records are others."""
         start = overrides.get("start", self.start)
         records = {**self.records, self.start.id: start}
@@ -100,7 +103,7 @@ class Lineage:
         return finding.cause.code if finding is not None else None
 
     def attempt(self, number: int) -> str | None:
-        return self.problem(
+        return self.find_problem(
             actuation=with_body_changes(self.actuation, attempt=number),
             start=with_body_changes(self.start, attempt=number),
         )
@@ -114,7 +117,7 @@ def lineage() -> Lineage:
 
 @pytest.mark.slow
 def test_materialization_matching_its_permit_is_valid_input(lineage: Lineage) -> None:
-    assert lineage.problem() is None
+    assert lineage.find_problem() is None
     assert isinstance(
         verify_input(lineage.actuation.id, PermitCheckCache(lineage.records), lineage.epochs, Edition.SECOND),
         VerifiedInput,
@@ -147,20 +150,20 @@ def test_only_committed_materialization_is_valid_input(lineage: Lineage) -> None
 
 
 def test_rejects_wrong_record_kind_as_permit_or_intent(lineage: Lineage) -> None:
-    assert lineage.problem(permit=lineage.intent) == "lineage_wrong"
-    assert lineage.problem(intent=lineage.permit) == "lineage_wrong"
+    assert lineage.find_problem(permit=lineage.intent) == "lineage_wrong"
+    assert lineage.find_problem(intent=lineage.permit) == "lineage_wrong"
 
 
 def test_rejects_lineage_from_unknown_epoch_or_other_coalition(lineage: Lineage) -> None:
-    assert lineage.problem(epochs={}) == "epoch_unknown"
+    assert lineage.find_problem(epochs={}) == "epoch_unknown"
     assert (
-        lineage.problem(actuation=with_header_changes(lineage.actuation, coalition=OTHER))
+        lineage.find_problem(actuation=with_header_changes(lineage.actuation, coalition=OTHER))
         == "lineage_foreign"
     )
 
 
 def test_rejects_lineage_whose_permit_vote_is_missing(lineage: Lineage) -> None:
-    assert lineage.problem(without=lineage.permit.body.votes[:1]) == "vote_missing"
+    assert lineage.find_problem(without=lineage.permit.body.votes[:1]) == "vote_missing"
 
 
 @pytest.mark.slow
@@ -173,19 +176,22 @@ def test_rejects_start_record_for_other_work(lineage: Lineage, field: str) -> No
         "partition": "tue",
         "attempt": 2,
     }
-    assert lineage.problem(start=with_body_changes(lineage.start, **{field: other[field]})) == "start_foreign"
+    assert (
+        lineage.find_problem(start=with_body_changes(lineage.start, **{field: other[field]}))
+        == "start_foreign"
+    )
 
 
 def test_lineage_requires_start_record_signed_by_writer(lineage: Lineage) -> None:
-    assert lineage.problem(start=with_header_changes(lineage.start, member=SOUTH)) == "start_foreign"
-    assert lineage.problem(start=lineage.permit) == "start_foreign"
-    assert lineage.problem(without=(lineage.start.id,)) == "start_missing"
+    assert lineage.find_problem(start=with_header_changes(lineage.start, member=SOUTH)) == "start_foreign"
+    assert lineage.find_problem(start=lineage.permit) == "start_foreign"
+    assert lineage.find_problem(without=(lineage.start.id,)) == "start_missing"
 
 
 def test_work_must_start_before_permit_expires(lineage: Lineage) -> None:
     expires = lineage.permit.body.expires
-    assert lineage.problem(start=with_header_changes(lineage.start, at=expires - 1)) is None
-    assert lineage.problem(start=with_header_changes(lineage.start, at=expires)) == "permit_expired"
+    assert lineage.find_problem(start=with_header_changes(lineage.start, at=expires - 1)) is None
+    assert lineage.find_problem(start=with_header_changes(lineage.start, at=expires)) == "permit_expired"
 
 
 def test_attempts_are_limited_by_intent(lineage: Lineage) -> None:
@@ -197,13 +203,13 @@ def test_attempts_are_limited_by_intent(lineage: Lineage) -> None:
 def test_rejects_materialization_under_another_members_permit(lineage: Lineage) -> None:
     actuation = with_header_changes(lineage.actuation, member=SOUTH)
     start = with_header_changes(lineage.start, member=SOUTH)
-    assert lineage.problem(actuation=actuation, start=start) == "not_permitted"
+    assert lineage.find_problem(actuation=actuation, start=start) == "not_permitted"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"generation": 2}, {"previous": OTHER}])
 def test_rejects_version_slot_not_requested_in_intent(lineage: Lineage, changes: dict[str, Any]) -> None:
-    assert lineage.problem(actuation=with_body_changes(lineage.actuation, **changes)) == "not_permitted"
+    assert lineage.find_problem(actuation=with_body_changes(lineage.actuation, **changes)) == "not_permitted"
 
 
 def with_content(lineage: Lineage, *columns: str) -> VerifiedRecord[Any]:
@@ -214,12 +220,14 @@ def with_content(lineage: Lineage, *columns: str) -> VerifiedRecord[Any]:
 
 @pytest.mark.slow
 def test_written_columns_must_be_within_claim(lineage: Lineage) -> None:
-    assert lineage.problem(actuation=with_content(lineage, "x", "y", "z")) is None
-    assert lineage.problem(actuation=with_content(lineage, "z")) is None
-    assert lineage.problem(actuation=with_content(lineage)) is None
-    assert lineage.problem(actuation=with_content(lineage, "x", "w")) == "column_not_permitted"
+    assert lineage.find_problem(actuation=with_content(lineage, "x", "y", "z")) is None
+    assert lineage.find_problem(actuation=with_content(lineage, "z")) is None
+    assert lineage.find_problem(actuation=with_content(lineage)) is None
+    assert lineage.find_problem(actuation=with_content(lineage, "x", "w")) == "column_not_permitted"
     unconstrained_lineage = Lineage(columns=())
-    assert unconstrained_lineage.problem(actuation=with_content(unconstrained_lineage, "anything")) is None
+    assert (
+        unconstrained_lineage.find_problem(actuation=with_content(unconstrained_lineage, "anything")) is None
+    )
 
 
 def test_out_of_range_column_claim_allows_only_intent_columns() -> None:
@@ -237,15 +245,15 @@ def test_out_of_range_column_claim_allows_only_intent_columns() -> None:
             lineage.records[vote_id], judgements=(changed_evaluation,)
         )
     permit = with_body_changes(lineage.permit, claims=(claim,))
-    assert lineage.problem(permit=permit) is None
-    assert lineage.problem(permit=permit, actuation=with_content(lineage, "w")) == "column_not_permitted"
+    assert lineage.find_problem(permit=permit) is None
+    assert lineage.find_problem(permit=permit, actuation=with_content(lineage, "w")) == "column_not_permitted"
 
 
 def test_recorded_inputs_must_be_subset_of_intent_inputs(lineage: Lineage) -> None:
     for inputs in ((), lineage.inputs[:1], lineage.inputs):
-        assert lineage.problem(actuation=with_body_changes(lineage.actuation, inputs=inputs)) is None
+        assert lineage.find_problem(actuation=with_body_changes(lineage.actuation, inputs=inputs)) is None
     with_extra_input = with_body_changes(lineage.actuation, inputs=(*lineage.inputs, OTHER))
-    assert lineage.problem(actuation=with_extra_input) == "lineage_wrong"
+    assert lineage.find_problem(actuation=with_extra_input) == "lineage_wrong"
 
 
 @pytest.mark.mostly_slow(7)
@@ -266,14 +274,14 @@ def test_governance_state_must_match_permit(lineage: Lineage, changes: dict[str,
     assert before is not None
     state = msgspec.structs.replace(before, **changes)
     assert (
-        lineage.problem(actuation=with_header_changes(lineage.actuation, governance=state))
+        lineage.find_problem(actuation=with_header_changes(lineage.actuation, governance=state))
         == "governance_state_wrong"
     )
 
 
 def test_record_environment_must_match_governance_state(lineage: Lineage) -> None:
     assert (
-        lineage.problem(actuation=with_header_changes(lineage.actuation, realm="preview/x"))
+        lineage.find_problem(actuation=with_header_changes(lineage.actuation, realm="preview/x"))
         == "governance_state_wrong"
     )
 
@@ -382,7 +390,7 @@ def find_transitions(
     lineage: Lineage, *records: SignedRecord, asset: str = OUTPUT, purpose: str = "care", t: int = START
 ) -> tuple[VerifiedRecord[Any], ...]:
     assert not lineage.north.record_set.admit(records).rejected
-    dependency_records = {record.id: lineage.held(record.id) for record in records}
+    dependency_records = {record.id: lineage.get_record(record.id) for record in records}
     return find_applicable_transitions(asset, purpose, dependency_records, lineage.north.record_set.epoch, t)
 
 
@@ -453,7 +461,7 @@ def test_transition_must_be_signed_by_current_organization_key(lineage: Lineage)
     """Not a former key's: an epoch that lists another one hears it no more."""
     record = lineage.memory_coalition[SOUTH].transition(OUTPUT)
     lineage.north.record_set.admit([record])
-    dependency_records = {record.id: lineage.held(record.id)}
+    dependency_records = {record.id: lineage.get_record(record.id)}
     others = MemoryCoalition((BOARD, NORTH, INSTITUTE))[NORTH].record_set.epoch
     assert find_applicable_transitions(OUTPUT, "care", dependency_records, others, START) == ()
     assert (
@@ -484,7 +492,7 @@ def test_newest_policy_of_each_owner_applies() -> None:
     records = [lineage.memory_coalition[SOUTH].owner_policy(number) for number in (3, 12, 7)]
     records += [lineage.memory_coalition[NORTH].owner_policy(5)]
     lineage.north.record_set.admit(records)
-    dependency_records = {record.id: lineage.held(record.id) for record in records}
+    dependency_records = {record.id: lineage.get_record(record.id) for record in records}
     policies = find_latest_owner_policies(
         {**dependency_records, lineage.intent.id: lineage.intent}, lineage.north.record_set.epoch
     )
@@ -503,7 +511,7 @@ def test_owner_policy_number_tie_is_broken_by_smallest_id() -> None:
         lineage.memory_coalition[SOUTH].owner_policy(1, released=("standing", START + n)) for n in range(8)
     ]
     lineage.north.record_set.admit(records)
-    dependency_records = {record.id: lineage.held(record.id) for record in records}
+    dependency_records = {record.id: lineage.get_record(record.id) for record in records}
     policies = find_latest_owner_policies(dependency_records, lineage.north.record_set.epoch)
     assert policies[SOUTH].id == min(dependency_records)
 
@@ -540,7 +548,7 @@ def test_every_input_owner_without_standing_consent_must_vote() -> None:
     lineage = Lineage()
     record = lineage.memory_coalition[SOUTH].owner_policy(1, any_=("standing", START + YEAR))
     lineage.north.record_set.admit([record])
-    policies = {SOUTH: lineage.held(record.id)}
+    policies = {SOUTH: lineage.get_record(record.id)}
     inputs = [build_verified_input(lineage), build_verified_input(lineage, owners=(BOARD,))]
     assert list_required_owners(inputs, {}, START) == tuple(sorted((BOARD, NORTH, SOUTH)))
     assert list_required_owners(inputs, policies, START) == tuple(sorted((BOARD, NORTH)))

@@ -126,7 +126,7 @@ class TallyScenario:
         assert isinstance(result, PermitTally)
         return result
 
-    def problem(self, vote: Any, **changes: Any) -> str | None:
+    def find_vote_problem(self, vote: Any, **changes: Any) -> str | None:
         finding = find_vote_problem(vote, self.ask.id, self.intent, self.t, changes.get("epoch", self.epoch))
         return finding.cause.code if finding is not None else None
 
@@ -187,7 +187,7 @@ def test_vote_must_match_round_epoch_and_engine(
     scenario: TallyScenario, changes: dict[str, Any], code: str | None
 ) -> None:
     vote = scenario.vote(SOUTH, **changes)
-    assert scenario.problem(vote) == code
+    assert scenario.find_vote_problem(vote) == code
     others = [scenario.vote(name) for name in (NORTH, BOARD)]
     assert isinstance(scenario.tally(vote, *others), PermitTally if code is None else UndecidedTally)
     assert scenario.permit(vote, *others) == code
@@ -202,33 +202,33 @@ def test_vote_must_match_round_epoch_and_engine(
 
 def test_accepts_vote_lifetime_from_one_second_to_full_lease(scenario: TallyScenario) -> None:
     for seconds in (1, LEASE_S):
-        assert scenario.problem(scenario.vote(SOUTH, expires=START + seconds)) is None
+        assert scenario.find_vote_problem(scenario.vote(SOUTH, expires=START + seconds)) is None
 
 
 def test_rejects_other_record_kind_as_vote(scenario: TallyScenario) -> None:
-    assert scenario.problem(scenario.intent) == "vote_wrong"
+    assert scenario.find_vote_problem(scenario.intent) == "vote_wrong"
 
 
 def test_rejects_vote_from_another_coalition(scenario: TallyScenario) -> None:
     vote = scenario.vote(SOUTH)
     moved = with_header_changes(vote, coalition=OTHER)
-    assert scenario.problem(moved) == "vote_of_another_epoch"
+    assert scenario.find_vote_problem(moved) == "vote_of_another_epoch"
 
 
 @pytest.mark.parametrize(("t", "code"), [(START - YEAR - 1, "vote_before_epoch"), (START - YEAR, None)])
 def test_rejects_vote_before_epoch_start(t: int, code: str | None) -> None:
     scenario = TallyScenario(t=t)
-    assert scenario.problem(scenario.vote(SOUTH)) == code
+    assert scenario.find_vote_problem(scenario.vote(SOUTH)) == code
 
 
 def test_vote_requires_member_and_key_listed_in_epoch(scenario: TallyScenario) -> None:
     vote = scenario.vote(SOUTH)
     members = dict(scenario.epoch.members)
     left = replace(scenario.epoch, members=MappingProxyType({m: b for m, b in members.items() if m != SOUTH}))
-    assert scenario.problem(vote, epoch=left) == "vote_by_stranger"
+    assert scenario.find_vote_problem(vote, epoch=left) == "vote_by_stranger"
     members[SOUTH] = Member(SOUTH, (derive_test_key("another key of South").public_key,), (SOUTH,))
     rekeyed_epoch = replace(scenario.epoch, members=MappingProxyType(members))
-    assert scenario.problem(vote, epoch=rekeyed_epoch) == "vote_key_not_in_force"
+    assert scenario.find_vote_problem(vote, epoch=rekeyed_epoch) == "vote_key_not_in_force"
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,10 @@ def test_vote_counts_only_while_its_key_is_valid(
     south = scenario.memory_coalition[SOUTH]
     certificate = south.certify("n2", **times)
     scenario.verified(certificate)
-    assert scenario.problem(scenario.vote(SOUTH, author=south.build_node_identity("n2", certificate))) == code
+    assert (
+        scenario.find_vote_problem(scenario.vote(SOUTH, author=south.build_node_identity("n2", certificate)))
+        == code
+    )
 
 
 # Several votes

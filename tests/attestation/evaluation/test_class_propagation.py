@@ -63,7 +63,7 @@ class Clinic:
         self.policy = build_policy_body(RULES, assets=(*more, *ENTRIES, build_asset_rule("**")))
         self.memory_coalition = MemoryCoalition((NORTH, INSTITUTE), self.policy, edition=edition)
         self.runs = 0
-        self.patients = self.make("patients", ("name", "phone", "note", "time"))
+        self.patients = self.materialize("patients", ("name", "phone", "note", "time"))
 
     def intent(self, *groups: PartitionGroup) -> Any:
         self.runs += 1
@@ -71,7 +71,7 @@ class Clinic:
             groups=groups, run=str(self.runs)
         )
 
-    def make(self, *arguments: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
+    def materialize(self, *arguments: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
         intent = self.intent(build_output(*arguments, **more))
         content = {} if has is None else {"content": Content(sha256(b""), 1, "text/csv", columns=tuple(has))}
         version = self.memory_coalition[intent.header.member].record_materialization(
@@ -80,12 +80,12 @@ class Clinic:
         copy_execution_records(self.memory_coalition, NORTH, INSTITUTE)
         return version.id
 
-    def judged(self, *groups: PartitionGroup) -> tuple[GroupEvaluation, ...]:
+    def evaluate(self, *groups: PartitionGroup) -> tuple[GroupEvaluation, ...]:
         return next(iter(self.memory_coalition.decide(self.intent(*groups)).votes.values())).body.judgements
 
-    def kept(self, *arguments: Any, **more: Any) -> list[str]:
+    def list_kept_columns(self, *arguments: Any, **more: Any) -> list[str]:
         group = build_output(*arguments, **more)
-        return list_kept_columns(group, self.judged(group)[0])
+        return list_kept_columns(group, self.evaluate(group)[0])
 
     def build_context(self, group: PartitionGroup) -> Any:
         tracked = self.memory_coalition.decide(self.intent(group))
@@ -127,9 +127,9 @@ def clinic() -> Clinic:
 def test_class_propagates_by_column_name_and_cause_reports_origin(clinic: Clinic) -> None:
     version_id = clinic.patients
     for name, column in (("a", "name"), ("b", "NAME"), ("c", "Name")):
-        version_id = clinic.make(name, (column, "time"), version_id)
+        version_id = clinic.materialize(name, (column, "time"), version_id)
     group = build_output("out/x", ("name", "phone", "time"), version_id)
-    (evaluation,) = clinic.judged(group)
+    (evaluation,) = clinic.evaluate(group)
     # No table on the way had `phone`, so this is another column.
     assert list_kept_columns(group, evaluation) == ["phone", "time"]
     (cause,) = evaluation.outcome.causes
@@ -150,14 +150,17 @@ def test_class_propagates_to_column_renamed_by_join(*, is_declared: bool) -> Non
         (Edition.THIRD, ["name_1", "time_y", "namesake"]),
     ):
         clinic = Clinic(edition=edition)
-        joined = clinic.make("joined", columns if is_declared else (), clinic.patients, has=columns)
-        assert clinic.kept("out/x", columns[1:], joined) == left
-    assert Clinic(edition=Edition.FOURTH).kept("out/x", ("name_x_right", "time")) == ["name_x_right", "time"]
+        joined = clinic.materialize("joined", columns if is_declared else (), clinic.patients, has=columns)
+        assert clinic.list_kept_columns("out/x", columns[1:], joined) == left
+    assert Clinic(edition=Edition.FOURTH).list_kept_columns("out/x", ("name_x_right", "time")) == [
+        "name_x_right",
+        "time",
+    ]
 
 
 def test_second_edition_has_no_propagation_or_column_annotations() -> None:
     old = Clinic(edition=Edition.SECOND)
-    (evaluation,) = old.judged(build_output("out/x", ("name", "time"), old.patients))
+    (evaluation,) = old.evaluate(build_output("out/x", ("name", "time"), old.patients))
     assert (evaluation.outcome.mode, evaluation.state.column_classes) == (OutcomeKind.EXECUTE, ())
     intent = old.memory_coalition.decide(old.intent(build_output("a"))).intent.body
     annotated_intent = msgspec.structs.replace(
@@ -178,23 +181,25 @@ def test_version_from_older_edition_gets_classes_from_policy_entry() -> None:
 
 
 def test_column_with_two_classes_is_evaluated_for_both(clinic: Clinic) -> None:
-    joined_id = clinic.make("both", ("note", "team"), clinic.patients, clinic.make("staff", ("note", "team")))
+    joined_id = clinic.materialize(
+        "both", ("note", "team"), clinic.patients, clinic.materialize("staff", ("note", "team"))
+    )
     state = clinic.memory_coalition[NORTH].record_set.get(joined_id).header.governance
     assert [column_class.column_class for column_class in state.column_classes] == ["free_text", "personal"]
-    assert clinic.kept("out/x", ("note", "team"), joined_id) == ["team"]
-    assert clinic.kept("out/y", ("note", "time"), clinic.patients) == ["note", "time"]
+    assert clinic.list_kept_columns("out/x", ("note", "team"), joined_id) == ["team"]
+    assert clinic.list_kept_columns("out/y", ("note", "time"), clinic.patients) == ["note", "time"]
 
 
 def test_entry_matches_column_names_case_insensitively() -> None:
     clinic = Clinic(build_asset_rule("mail", "outgoing", Straße="personal", time="plain"))
-    assert clinic.kept("mail", ("STRASSE", "time")) == ["time"]
+    assert clinic.list_kept_columns("mail", ("STRASSE", "time")) == ["time"]
 
 
 def test_entry_lowers_class_for_its_asset_and_downstream_assets(clinic: Clinic) -> None:
-    assert clinic.kept("lowered", ("name", "phone", "time"), clinic.patients) == ["name", "time"]
-    lowered_id = clinic.make("lowered", ("name", "phone", "time"), clinic.patients)
+    assert clinic.list_kept_columns("lowered", ("name", "phone", "time"), clinic.patients) == ["name", "time"]
+    lowered_id = clinic.materialize("lowered", ("name", "phone", "time"), clinic.patients)
     # `phone` was withheld, so it has no class to pass on.
-    assert clinic.kept("out/x", ("name", "phone"), lowered_id) == ["name", "phone"]
+    assert clinic.list_kept_columns("out/x", ("name", "phone"), lowered_id) == ["name", "phone"]
 
 
 def test_policy_cannot_lower_class_assigned_by_another_policy(clinic: Clinic) -> None:
@@ -217,33 +222,33 @@ def test_column_annotation_can_raise_but_not_lower_class(clinic: Clinic) -> None
         ColumnAnnotation("time", ("personal",)),
     )
     columns = ("name", "phone", "time", "day")
-    assert clinic.kept("out/x", columns, clinic.patients, column_notes=notes) == ["day"]
-    assert clinic.kept("lowered", ("name", "time"), column_notes=notes) == ["name"]
-    assert clinic.kept("strict", ("phone",), column_notes=notes) == []
+    assert clinic.list_kept_columns("out/x", columns, clinic.patients, column_notes=notes) == ["day"]
+    assert clinic.list_kept_columns("lowered", ("name", "time"), column_notes=notes) == ["name"]
+    assert clinic.list_kept_columns("strict", ("phone",), column_notes=notes) == []
 
 
 @pytest.mark.parametrize("columns", [(), ("who", "time")])
 def test_class_propagates_through_declared_column_rename(clinic: Clinic, columns: tuple[str, ...]) -> None:
-    version_id = clinic.make(
+    version_id = clinic.materialize(
         "a", columns, clinic.patients, column_notes=(ColumnAnnotation("who", sources=("NAME",)),)
     )
-    assert clinic.kept("out/x", ("who", "time"), version_id) == ["time"]
+    assert clinic.list_kept_columns("out/x", ("who", "time"), version_id) == ["time"]
 
 
 def test_classes_propagate_through_step_without_declared_columns(clinic: Clinic) -> None:
-    unknown = clinic.make("a", (), clinic.patients)
-    assert clinic.kept("out/x", ("name", "phone", "time"), unknown) == ["time"]
-    recorded = clinic.make("b", (), clinic.patients, has=("name", "time"))
-    assert clinic.kept("out/y", ("name", "phone", "time"), recorded) == ["phone", "time"]
+    unknown = clinic.materialize("a", (), clinic.patients)
+    assert clinic.list_kept_columns("out/x", ("name", "phone", "time"), unknown) == ["time"]
+    recorded = clinic.materialize("b", (), clinic.patients, has=("name", "time"))
+    assert clinic.list_kept_columns("out/y", ("name", "phone", "time"), recorded) == ["phone", "time"]
 
 
 def test_step_without_declared_columns_cannot_export_withheld_column(clinic: Clinic) -> None:
-    (evaluation,) = clinic.judged(build_output("out/x", (), clinic.patients))
+    (evaluation,) = clinic.evaluate(build_output("out/x", (), clinic.patients))
     assert (evaluation.outcome.mode, evaluation.outcome.obligations) == (OutcomeKind.RESTRICT, (WITHOUT,))
-    within = clinic.make("out/y", (), clinic.patients, has=("note", "time"))
-    assert clinic.judged(build_output("out/next", (), within))[0].outcome.mode is OutcomeKind.EXECUTE
-    unchecked_id = clinic.make("out/z", (), clinic.patients, has=("Name", "time"))
-    (reader,) = clinic.judged(build_output("next", (), unchecked_id))
+    within = clinic.materialize("out/y", (), clinic.patients, has=("note", "time"))
+    assert clinic.evaluate(build_output("out/next", (), within))[0].outcome.mode is OutcomeKind.EXECUTE
+    unchecked_id = clinic.materialize("out/z", (), clinic.patients, has=("Name", "time"))
+    (reader,) = clinic.evaluate(build_output("next", (), unchecked_id))
     assert [cause.code for cause in reader.outcome.causes] == ["column_not_permitted"]
 
 
@@ -255,7 +260,7 @@ def test_classes_propagate_between_outputs_of_one_intent(clinic: Clinic) -> None
         build_output("out/d", (), parents=(1,)),
         build_output("out/e", (), parents=(3,)),
     )
-    _, _, declared, undeclared, last = clinic.judged(*groups)
+    _, _, declared, undeclared, last = clinic.evaluate(*groups)
     assert list_kept_columns(groups[2], declared) == ["time"]
     assert (undeclared.outcome.obligations, last.outcome.obligations) == ((WITHOUT,), ())
 
@@ -264,21 +269,21 @@ def test_owner_rules_see_propagated_classes(clinic: Clinic) -> None:
     rules = f"""{BASE}@id("mine") @mode("restrict") @reason("text")
     forbid(principal, action == Action::"include", resource is Column)
     when {{ resource.column_class == "free_text" }};"""
-    version_id = clinic.make("a", ("note", "time"), clinic.patients)
+    version_id = clinic.materialize("a", ("note", "time"), clinic.patients)
     clinic.memory_coalition.distribute_records(clinic.memory_coalition[NORTH].owner_policy(rules=rules))
-    assert clinic.kept("b", ("note", "time"), version_id, by=INSTITUTE) == ["time"]
+    assert clinic.list_kept_columns("b", ("note", "time"), version_id, by=INSTITUTE) == ["time"]
 
 
 @pytest.mark.slow
 def test_lowering_class_by_transition_requires_all_owners(clinic: Clinic) -> None:
     coalition = clinic.memory_coalition
     columns = ("name", "time")
-    pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
+    pooled = clinic.materialize("pooled", columns, clinic.patients, by=INSTITUTE)
     coalition.distribute_records(coalition[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
-    assert clinic.kept("out/x", columns, pooled, by=INSTITUTE) == ["time"]
+    assert clinic.list_kept_columns("out/x", columns, pooled, by=INSTITUTE) == ["time"]
     release = coalition[NORTH].transition(f"{INSTITUTE}/out/*")
     coalition.distribute_records(release)
-    assert clinic.kept("out/y", columns, pooled, by=INSTITUTE) == ["name", "time"]
+    assert clinic.list_kept_columns("out/y", columns, pooled, by=INSTITUTE) == ["name", "time"]
     revocation = coalition[NORTH].revoke(release.id)
     coalition.distribute_records(revocation, recipients=[NORTH])
     # The institute still relies on the release. Even a step that leaves the column out would lose its class.
@@ -287,7 +292,7 @@ def test_lowering_class_by_transition_requires_all_owners(clinic: Clinic) -> Non
         cause.code for cause in tracked.votes[NORTH].body.judgements[0].outcome.causes
     }
     coalition.distribute_records(revocation)
-    assert clinic.kept("out/w", columns, pooled, by=INSTITUTE) == ["time"]
+    assert clinic.list_kept_columns("out/w", columns, pooled, by=INSTITUTE) == ["time"]
 
 
 @pytest.mark.slow
@@ -295,41 +300,43 @@ def test_wide_table_propagates_classes_by_reference_to_policy_entry() -> None:
     clinic = Clinic(
         build_asset_rule("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)})
     )
-    copy = clinic.make("copy", WIDE, clinic.make("survey", WIDE))
+    copy = clinic.materialize("copy", WIDE, clinic.materialize("survey", WIDE))
     group = build_output("out/x", (*WIDE, "new"), copy)
     case = clinic.build_context(group)
     assert list_kept_columns(group, evaluate_under(case, clinic.policy)) == [*WIDE[1::2], "new"]
     # The policy no longer has that listing, so nobody knows which columns of `copy` it meant.
     assert list_kept_columns(group, evaluate_under(case, build_policy_body(RULES, assets=ENTRIES))) == ["new"]
-    (undeclared,) = clinic.judged(build_output("out/y", (), copy))
+    (undeclared,) = clinic.evaluate(build_output("out/y", (), copy))
     assert "columns_undeclared" in {cause.code for cause in undeclared.outcome.causes}
 
 
 @pytest.mark.slow
 def test_class_applies_to_all_columns_when_list_overflows_header(clinic: Clinic) -> None:
     notes = tuple(ColumnAnnotation(name, ("personal",)) for name in WIDE[::2])
-    version_id = clinic.make("a", WIDE, column_notes=notes)
-    assert clinic.kept("out/x", (*WIDE[:4], "new"), version_id) == ["new"]
+    version_id = clinic.materialize("a", WIDE, column_notes=notes)
+    assert clinic.list_kept_columns("out/x", (*WIDE[:4], "new"), version_id) == ["new"]
 
 
 @pytest.mark.slow
 def test_overflow_drops_origins_but_keeps_classes() -> None:
     clinic = Clinic(*(build_asset_rule(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
     tables = [build_output(f"t{n}", (f"c{n}",)) for n in range(40)]
-    (merged,) = clinic.judged(*tables, build_output("all", parents=tuple(range(40))))[-1].state.column_classes
+    (merged,) = clinic.evaluate(*tables, build_output("all", parents=tuple(range(40))))[
+        -1
+    ].state.column_classes
     assert (merged.origin, merged.to_key_set()) == (None, {compute_column_key(f"c{n}") for n in range(40)})
 
 
 def test_refuses_when_column_classes_exceed_limit(clinic: Clinic) -> None:
     notes = tuple(ColumnAnnotation(f"c{n}", (f"class{n}",)) for n in range(33))
-    (evaluation,) = clinic.judged(build_output("a", column_notes=notes))
+    (evaluation,) = clinic.evaluate(build_output("a", column_notes=notes))
     assert evaluation.outcome.mode is OutcomeKind.REFUSE
     assert "classes_many" in {cause.code for cause in evaluation.outcome.causes}
 
 
 def test_stricter_policy_applies_to_columns_with_propagated_class(clinic: Clinic) -> None:
     record_set = clinic.memory_coalition[NORTH].record_set
-    version = record_set.get(clinic.make("a", ("name", "time"), clinic.patients))
+    version = record_set.get(clinic.materialize("a", ("name", "time"), clinic.patients))
     stricter_policy = build_policy_body(RULES, assets=(build_asset_rule("a", "outgoing"), *ENTRIES))
     bundles = (CompiledPolicy(bytes(32), stricter_policy, compile_rules(RULES), Edition.THIRD),)
     assert find_newly_withheld_columns(
@@ -352,9 +359,9 @@ def test_entry_wildcard_matches_trailing_words_of_column_names() -> None:
     clinic = Clinic(
         build_rule_with_columns(build_asset_rule("export", "outgoing"), *NAMES), edition=Edition.FOURTH
     )
-    assert clinic.kept("export", (*MAILS, *OTHERS)) == list(OTHERS)
-    (evaluation,) = clinic.judged(
-        build_output("export", (), clinic.make("read", has=("contact_email", "days")))
+    assert clinic.list_kept_columns("export", (*MAILS, *OTHERS)) == list(OTHERS)
+    (evaluation,) = clinic.evaluate(
+        build_output("export", (), clinic.materialize("read", has=("contact_email", "days")))
     )
     assert evaluation.outcome.obligations == (WITHOUT,)
     (column_class,) = evaluation.state.column_classes
@@ -366,10 +373,13 @@ def test_entry_wildcard_matches_trailing_words_of_column_names() -> None:
 @pytest.mark.parametrize("columns", [(), ("contact_email", "days")], ids=["undeclared", "declared"])
 def test_wildcard_class_propagates_only_for_columns_in_input(columns: tuple[str, ...]) -> None:
     clinic = Clinic(build_rule_with_columns(build_asset_rule("people"), *NAMES), edition=Edition.FOURTH)
-    people = clinic.make("people", columns, has=("contact_email", "days"))
+    people = clinic.materialize("people", columns, has=("contact_email", "days"))
     notes = (ColumnAnnotation("to", sources=("contact_email",)),)
     requested_columns = ("contact_email", "to", "work_email", "days")
-    assert clinic.kept("out/x", requested_columns, people, column_notes=notes) == ["work_email", "days"]
+    assert clinic.list_kept_columns("out/x", requested_columns, people, column_notes=notes) == [
+        "work_email",
+        "days",
+    ]
 
 
 @pytest.mark.slow
@@ -377,7 +387,10 @@ def test_only_assigning_policy_can_lower_wildcard_class() -> None:
     lowering_rule = build_asset_rule("export", "outgoing", email="plain", days="plain")
     clinic = Clinic(build_rule_with_columns(lowering_rule, *NAMES), edition=Edition.FOURTH)
     group = build_output("export", ("email", "days"))
-    assert clinic.kept("out/x", group.columns, clinic.make("export", group.columns)) == ["email", "days"]
+    assert clinic.list_kept_columns("out/x", group.columns, clinic.materialize("export", group.columns)) == [
+        "email",
+        "days",
+    ]
     classifying_policy = build_policy_body(
         RULES, assets=(build_rule_with_columns(build_asset_rule("export", "outgoing"), *NAMES),)
     )
@@ -392,7 +405,7 @@ def test_only_assigning_policy_can_lower_wildcard_class() -> None:
 def test_stricter_policy_applies_to_columns_matched_by_wildcard() -> None:
     clinic = Clinic(edition=Edition.FOURTH)
     record_set = clinic.memory_coalition[NORTH].record_set
-    version = record_set.get(clinic.make("a", has=("work_email", "time")))
+    version = record_set.get(clinic.materialize("a", has=("work_email", "time")))
     stricter_policy = build_policy_body(
         RULES, assets=(build_rule_with_columns(build_asset_rule("a", "outgoing"), *NAMES),)
     )

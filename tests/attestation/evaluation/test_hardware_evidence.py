@@ -71,7 +71,7 @@ TWO_MEMBERS = (NORTH, SOUTH)
 
 
 def build_quoter(kind: str, **deviations: Any) -> Any:
-    return partial(getattr(synthetic_evidence, kind), t=START, **deviations)
+    return partial(getattr(synthetic_evidence, f"build_{kind}_evidence"), t=START, **deviations)
 
 
 def build_coalition(
@@ -244,7 +244,7 @@ def test_freshness_requires_recent_challenges_from_two_of_four_members(
     scenario = VoteScenario("plain/fresh", coalition=build_coalition())
     challenges = sign_challenges(scenario.memory_coalition, members, START - age)
     assert appraise(None, challenges, scenario=scenario).freshness == expected
-    scenario.relied += build_attestation(
+    scenario.relied_records += build_attestation(
         scenario.institute, scenario.intent.id, None, challenges
     ).list_records()
     assert scenario.evaluate_cause_codes() == (set() if expected == "fresh" else {"evidence_old"})
@@ -257,7 +257,7 @@ def test_challenges_count_once_per_member_and_only_when_bound_to_evidence() -> N
         *sign_challenges(scenario.memory_coalition, (NORTH,), START - 1),
     ]
     assert appraise(None, duplicate_challenges, scenario=scenario).freshness == "stale"
-    scenario.relied += [
+    scenario.relied_records += [
         scenario.institute.evidence(scenario.intent.record),
         *sign_challenges(scenario.memory_coalition, TWO_MEMBERS),
     ]
@@ -313,7 +313,7 @@ def test_reference_values_can_require_lock_file(lock: bytes | None, tier: int) -
     evidence = scenario.institute.evidence(
         scenario.intent.record, msgspec.structs.replace(CONTEXT, lock=lock)
     )
-    scenario.relied += [
+    scenario.relied_records += [
         evidence,
         sign_reference_values(scenario.memory_coalition[BOARD], locks=(sha256(b"lock"),)),
     ]
@@ -382,7 +382,7 @@ def test_revoked_reference_values_grant_no_tier() -> None:
     board = scenario.memory_coalition[BOARD]
     evidence = build_attestation(scenario.institute, scenario.intent.id, build_quoter("nitro"))
     machines = sign_reference_values(board, **evidence.machines)
-    scenario.relied += [*evidence.list_records(), sign_reference_values(board), machines]
+    scenario.relied_records += [*evidence.list_records(), sign_reference_values(board), machines]
     assert (scenario.evaluate_trace().tier, scenario.evaluate_cause_codes()) == (3, set())
     assert scenario.evaluate_cause_codes([board.revoke(machines.id)]) == {"evidence_struck"}
     scenario.memory_coalition.distribute_records(machines, board.revoke(machines.id))
@@ -433,7 +433,7 @@ def test_documented_rules_require_tier_3_and_fresh_evidence() -> None:
         sign_challenges(scenario.memory_coalition, TWO_MEMBERS),
     )
     board = scenario.memory_coalition[BOARD]
-    scenario.relied += [
+    scenario.relied_records += [
         *evidence.list_records(),
         sign_reference_values(board),
         sign_reference_values(board, **evidence.machines),

@@ -125,7 +125,7 @@ def test_positive_report_adds_no_weight_after_credential_is_revoked(kind: str) -
     observation = (
         north.sign_verification(intent) if kind == "verification" else north.observe(intent, "passed")
     )
-    scenario.relied += [credential, observation]
+    scenario.relied_records += [credential, observation]
     expected_support = ("observation", NORTH, 9)
     assert expected_support in scenario.evaluate_trace().supports
     evaluation = scenario.evaluate([north.revoke(credential.id)])

@@ -63,20 +63,20 @@ class CrossingScenario:
     border: CarrierMember
     version: SignedRecord
     crossing: Crossing
-    wanted: VoucherCandidate
+    candidate: VoucherCandidate
 
-    def decided(self, crossing=None, **changes):
+    def decide(self, crossing=None, **changes):
         now = changes.pop("now", START)
         return self.border.upper.decide(self.border.intent(crossing or self.crossing, **changes), now=now)
 
     def materialize_regional(self):
         """The carrier's version above, known to the institute."""
-        self.border.run_carrier_round(self.wanted)
-        materialization = self.border.upper[NORTH].record_materialization(self.decided().permit.record)
+        self.border.run_carrier_round(self.candidate)
+        materialization = self.border.upper[NORTH].record_materialization(self.decide().permit.record)
         copy_execution_records(self.border.upper, NORTH, INSTITUTE)
         return materialization
 
-    def pooled(self, *inputs, now=START):
+    def decide_pooled(self, *inputs, now=START):
         intent = self.border.upper[INSTITUTE].intent(
             "shared/pooled", inputs=[i.id for i in inputs], run=f"r{now}"
         )
@@ -122,7 +122,7 @@ def rewrite_voucher(scenario, voucher, by=NORTH, **changes):
 def collect_voucher(scenario, **changes):
     """A voucher that nobody above holds, after they got its epochs."""
     carrier = scenario.border.carrier
-    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.candidate], START), START)
     collection.request = replace(
         collection.request, statement=replace(collection.request.statement, **changes)
     )
@@ -132,9 +132,9 @@ def collect_voucher(scenario, **changes):
 
 
 def test_vouched_input_gets_governance_state_from_voucher(scenario):
-    assert get_status_and_codes(scenario.decided(run="before")) == MISSING
-    scenario.border.run_carrier_round(scenario.wanted)
-    (claim,) = scenario.decided().permit.body.claims
+    assert get_status_and_codes(scenario.decide(run="before")) == MISSING
+    scenario.border.run_carrier_round(scenario.candidate)
+    (claim,) = scenario.decide().permit.body.claims
     assert claim.state.owners == (NORTH, build_placeholder_owner(scenario.border.lower.genesis.id, "region"))
     assert claim.state.vouched
     assert [restriction.code for restriction in claim.state.restrictions] == ["min_group_rows"]
@@ -159,9 +159,9 @@ def test_input_tier_and_weight_require_voucher_and_are_capped(limit, is_carried,
     scenario.border.run_carrier_round(*[candidate] * is_carried)
     # The carrier's own word on tier and weight changes nothing.
     raised = replace(crossing, state=replace(crossing.state, tier=3, weight=999_999))
-    assert "seen_so" in get_status_and_codes(scenario.decided(raised))[1]
+    assert "seen_so" in get_status_and_codes(scenario.decide(raised))[1]
     lowered_crossing = replace(crossing, state=replace(crossing.state, tier=0))
-    assert "crossing_altered" in get_status_and_codes(scenario.decided(lowered_crossing, run="lowered"))[1]
+    assert "crossing_altered" in get_status_and_codes(scenario.decide(lowered_crossing, run="lowered"))[1]
 
 
 def build_classified_crossing(scenario):
@@ -194,8 +194,8 @@ def test_carrier_cannot_omit_vouched_governance_state(omission):
     scenario = build_scenario((NORTH, SOUTH, INSTITUTE))
     crossing, candidate = build_classified_crossing(scenario)
     scenario.border.run_carrier_round(candidate)
-    assert scenario.decided(crossing, run="honest").status == "permitted"
-    assert get_status_and_codes(scenario.decided(replace(crossing, state=omission(crossing.state)))) == (
+    assert scenario.decide(crossing, run="honest").status == "permitted"
+    assert get_status_and_codes(scenario.decide(replace(crossing, state=omission(crossing.state)))) == (
         "refused",
         {"crossing_altered"},
     )
@@ -213,10 +213,10 @@ def test_carrier_cannot_alter_statement_or_get_altered_one_signed(scenario, chan
     false_state = replace(candidate.state, **changes)
     state = replace(crossing.state, tier=false_state.tier, owners=(NORTH, *crossing.state.owners))
     false_crossing = replace(crossing, state=state, vouched=replace(crossing.vouched, state=false_state))
-    assert "voucher_missing" in get_status_and_codes(scenario.decided(false_crossing))[1]
+    assert "voucher_missing" in get_status_and_codes(scenario.decide(false_crossing))[1]
     carrier = scenario.border.carrier
     false_candidate = replace(candidate, state=false_state)
-    (honest_collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
+    (honest_collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.candidate], START), START)
     statement = replace(
         honest_collection.request.statement,
         entries=(false_candidate.compute_entry_digest(scenario.border.upper.genesis.id),),
@@ -230,18 +230,18 @@ def test_carrier_cannot_alter_statement_or_get_altered_one_signed(scenario, chan
 
 
 def test_voucher_is_bound_to_version_output_and_purpose(scenario):
-    scenario.border.run_carrier_round(scenario.wanted)
+    scenario.border.run_carrier_round(scenario.candidate)
     other = replace(
         scenario.crossing, origin=compute_origin_digest(scenario.border.upper.genesis.id, [bytes(32)])
     )
-    assert get_status_and_codes(scenario.decided(other)) == MISSING
-    assert get_status_and_codes(scenario.decided(asset="shared/other")) == MISSING
-    assert get_status_and_codes(scenario.decided(purpose="survival_study")) == MISSING
+    assert get_status_and_codes(scenario.decide(other)) == MISSING
+    assert get_status_and_codes(scenario.decide(asset="shared/other")) == MISSING
+    assert get_status_and_codes(scenario.decide(purpose="survival_study")) == MISSING
 
 
 def test_voucher_is_bound_to_coalition_and_carrier():
     scenario = build_scenario((NORTH, EAST, INSTITUTE))
-    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    (voucher,) = scenario.border.run_carrier_round(scenario.candidate)
     rewrite_voucher(scenario, voucher, by=EAST)
     assert (
         get_status_and_codes(
@@ -261,7 +261,7 @@ def test_voucher_is_bound_to_coalition_and_carrier():
     second.upper.distribute_records(
         epoch := second.upper[NORTH].node.create_record("recognised_epoch", epoch_body, START)
     )
-    other_scenario = CrossingScenario(second, scenario.version, scenario.crossing, scenario.wanted)
+    other_scenario = CrossingScenario(second, scenario.version, scenario.crossing, scenario.candidate)
     rewrite_voucher(other_scenario, voucher, epochs=(epoch.id,))
     rewrite_voucher(
         other_scenario,
@@ -269,12 +269,12 @@ def test_voucher_is_bound_to_coalition_and_carrier():
         epochs=(epoch.id,),
         statement=replace(body.statement, to=second.upper.genesis.id),
     )
-    assert get_status_and_codes(other_scenario.decided()) == MISSING
+    assert get_status_and_codes(other_scenario.decide()) == MISSING
 
 
 def test_rejects_expired_or_copied_voucher(scenario):
     """An honest requester names neither. A copy would outlive the carrier's withdrawal."""
-    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    (voucher,) = scenario.border.run_carrier_round(scenario.candidate)
     copy = rewrite_voucher(scenario, voucher, by=BOARD)
     end = decode_body(voucher).not_after
     record_set = scenario.border.upper[INSTITUTE].record_set
@@ -289,7 +289,7 @@ def test_rejects_expired_or_copied_voucher(scenario):
 
 @pytest.mark.quick
 def test_only_carrier_can_revoke_its_voucher(scenario):
-    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    (voucher,) = scenario.border.run_carrier_round(scenario.candidate)
     upper = scenario.border.upper
     for member, status in ((BOARD, "permitted"), (NORTH, "deferred")):
         upper.distribute_records(
@@ -297,7 +297,7 @@ def test_only_carrier_can_revoke_its_voucher(scenario):
                 "revocation", Revocation(NO_SALT, "no"), START, subject=(voucher.id,)
             )
         )
-        assert scenario.decided(run=member).status == status
+        assert scenario.decide(run=member).status == status
 
 
 FORGERIES = {
@@ -318,9 +318,9 @@ FORGERIES = {
 def test_a_carrier_cannot_forge_a_quorum(scenario, forgery):
     voucher = collect_voucher(scenario)
     rewrite_voucher(scenario, voucher, **forgery(scenario, decode_body(voucher)))
-    assert get_status_and_codes(scenario.decided(run="forged")) == MISSING
+    assert get_status_and_codes(scenario.decide(run="forged")) == MISSING
     rewrite_voucher(scenario, voucher)
-    assert scenario.decided().status == "permitted"
+    assert scenario.decide().status == "permitted"
 
 
 @pytest.mark.quick
@@ -333,21 +333,21 @@ def test_carrier_cannot_substitute_its_own_source_coalition(scenario):
     candidate = VoucherCandidate(
         (materialization.id,),
         replace(materialization.header.governance, authority_classes=()),
-        scenario.wanted.asset,
+        scenario.candidate.asset,
         "care",
     )
     (voucher,) = false_carrier.run_carrier_round(candidate)
     statement = decode_body(voucher).statement
     region = scenario.border.lower.genesis.id
-    entries = (scenario.wanted.compute_entry_digest(statement.to),)
+    entries = (scenario.candidate.compute_entry_digest(statement.to),)
     rewrite_voucher(scenario, voucher, statement=replace(statement, coalition=region, entries=entries))
-    assert get_status_and_codes(scenario.decided()) == MISSING
+    assert get_status_and_codes(scenario.decide()) == MISSING
 
 
 @pytest.mark.quick
 def test_members_decline_voucher_valid_for_more_than_a_day(scenario):
     carrier = scenario.border.carrier
-    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.candidate], START), START)
     extended_statement = replace(collection.request.statement, not_after=START + VOUCHER_S + 1)
     assert (
         respond_to_voucher_request(
@@ -360,7 +360,7 @@ def test_members_decline_voucher_valid_for_more_than_a_day(scenario):
 @pytest.mark.quick
 def test_invalid_signature_responses_are_discarded_and_reported(scenario):
     carrier = scenario.border.carrier
-    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.wanted], START), START)
+    (collection,) = carrier.plan_vouchers(carrier.check_crossings([scenario.candidate], START), START)
     honest_response = respond_to_voucher_request(scenario.border.lower[SOUTH], collection.request, START)
     for response in (
         honest_response,
@@ -396,7 +396,7 @@ def test_message_lists_all_unresponsive_members_of_large_region():
 @pytest.mark.parametrize("ballots", [False, True])
 def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
     scenario = build_scenario(ballots=ballots)
-    scenario.border.run_carrier_round(scenario.wanted)
+    scenario.border.run_carrier_round(scenario.candidate)
     region = scenario.border.lower
     upper = scenario.border.upper
     later = build_next_epoch(region, START - 10, certificate="ballot" if ballots else "unanimous")
@@ -410,48 +410,48 @@ def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
         create_recognized_epoch(region.genesis),
         create_recognized_epoch(later, *chosen[:2]) if ballots else create_recognized_epoch(upper.genesis),
     )
-    assert scenario.decided(run="not chosen").status == "permitted"
+    assert scenario.decide(run="not chosen").status == "permitted"
     upper.distribute_records(create_recognized_epoch(later, *chosen), recipients=[BOARD, INSTITUTE])
-    assert get_status_and_codes(scenario.decided(run="hidden")) == (
+    assert get_status_and_codes(scenario.decide(run="hidden")) == (
         "deferred",
         {"voucher_missing", "voucher_struck"},
     )
     for member in region.members.values():
         member.record_set.adopt_epoch(later, commits=chosen)
-    (renewed_voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    (renewed_voucher,) = scenario.border.run_carrier_round(scenario.candidate)
     assert len(decode_body(renewed_voucher).epochs) == 2
-    assert scenario.decided().status == "permitted"
+    assert scenario.decide().status == "permitted"
 
 
 def test_ignores_voucher_before_pinned_epoch_or_after_recognition_expires():
     for recognition_changes in ({"epoch": bytes(32), "epoch_number": 1}, {"not_after": START + 5}):
         scenario = build_scenario(**recognition_changes)
         scenario.border.upper.distribute_records(collect_voucher(scenario))
-        assert scenario.decided(now=START + 5).status == "deferred"
+        assert scenario.decide(now=START + 5).status == "deferred"
 
 
 def test_untranslated_class_is_reported_as_cause():
     scenario = build_scenario(classes={name: CLASSES[name] for name in CLASSES if name != "quasi_identifier"})
     crossing, _ = build_classified_crossing(scenario)
-    (cause,) = (cause for cause in scenario.decided(crossing).causes if cause.code == "class_untranslated")
+    (cause,) = (cause for cause in scenario.decide(crossing).causes if cause.code == "class_untranslated")
     assert cause.parameters == {"coalition": "region", "name": "quasi_identifier"}
 
 
 def test_step_is_deferred_unless_every_input_is_vouched(scenario):
     regional_version = scenario.materialize_regional()
     upper = scenario.border.upper
-    assert scenario.pooled(regional_version).permit.body.claims[0].state.vouched
+    assert scenario.decide_pooled(regional_version).permit.body.claims[0].state.vouched
     own_version = upper[INSTITUTE].record_materialization(
         obtain_permit(upper, upper[INSTITUTE].intent("plain/own"))
     )
     for inputs in ((regional_version, own_version), ()):
-        assert get_status_and_codes(scenario.pooled(*inputs)) == ("deferred", {"input_not_vouched"})
+        assert get_status_and_codes(scenario.decide_pooled(*inputs)) == ("deferred", {"input_not_vouched"})
     combined_intent = scenario.border.intent(scenario.crossing, build_crossing_input(NORTH), run="internal")
     assert get_status_and_codes(upper.decide(combined_intent)) == ("deferred", {"input_not_vouched"})
 
 
 def test_child_output_inherits_cross_coalition_inputs_of_parent(scenario):
-    scenario.border.run_carrier_round(scenario.wanted)
+    scenario.border.run_carrier_round(scenario.candidate)
     first = decode_body(scenario.border.intent(scenario.crossing)).classes[0]
     second = PartitionGroup(f"{NORTH}/shared/second", (OutputPartition(generation=1),), parents=(0,))
     upper = scenario.border.upper
@@ -459,19 +459,21 @@ def test_child_output_inherits_cross_coalition_inputs_of_parent(scenario):
         obtain_permit(upper, upper[NORTH].intent(groups=(first, second))), 1
     )
     copy_execution_records(upper, NORTH, INSTITUTE)
-    assert scenario.pooled(materialization).status == "permitted"
-    assert get_status_and_codes(scenario.pooled(materialization, now=START + VOUCHER_S)) == MISSING
+    assert scenario.decide_pooled(materialization).status == "permitted"
+    assert get_status_and_codes(scenario.decide_pooled(materialization, now=START + VOUCHER_S)) == MISSING
 
 
 def test_data_is_unreadable_after_a_day_without_voucher_renewal(scenario):
     regional_version = scenario.materialize_regional()
     upper = scenario.border.upper
-    late_decision = scenario.pooled(regional_version, now=START + VOUCHER_S - 100)
+    late_decision = scenario.decide_pooled(regional_version, now=START + VOUCHER_S - 100)
     assert late_decision.permit.body.expires < START + VOUCHER_S
-    assert get_status_and_codes(scenario.pooled(regional_version, now=START + VOUCHER_S)) == MISSING
-    assert scenario.border.run_carrier_round(scenario.wanted, now=START + RENEW_BEFORE_EXPIRY_S - 100) == []
-    assert len(scenario.border.run_carrier_round(scenario.wanted, now=START + RENEW_BEFORE_EXPIRY_S)) == 1
-    assert scenario.pooled(regional_version, now=START + VOUCHER_S + 1).status == "permitted"
+    assert get_status_and_codes(scenario.decide_pooled(regional_version, now=START + VOUCHER_S)) == MISSING
+    assert (
+        scenario.border.run_carrier_round(scenario.candidate, now=START + RENEW_BEFORE_EXPIRY_S - 100) == []
+    )
+    assert len(scenario.border.run_carrier_round(scenario.candidate, now=START + RENEW_BEFORE_EXPIRY_S)) == 1
+    assert scenario.decide_pooled(regional_version, now=START + VOUCHER_S + 1).status == "permitted"
     # What was made stays verifiable.
     pooled = upper[INSTITUTE].record_materialization(late_decision.permit.record)
     report = verify_bundle(
@@ -497,7 +499,7 @@ def test_invalid_or_unconsented_version_loses_voucher_and_gets_no_renewal(why):
     copy_execution_records(region, SOUTH, EAST)
     copy_execution_records(region, SOUTH, NORTH)
     request = scenario.border.carrier.plan_vouchers(
-        scenario.border.carrier.check_crossings([scenario.wanted], START + RENEW_BEFORE_EXPIRY_S),
+        scenario.border.carrier.check_crossings([scenario.candidate], START + RENEW_BEFORE_EXPIRY_S),
         START + RENEW_BEFORE_EXPIRY_S,
     )[0].request
     region.distribute_records(
@@ -508,8 +510,8 @@ def test_invalid_or_unconsented_version_loses_voucher_and_gets_no_renewal(why):
     assert (
         respond_to_voucher_request(region[EAST], request, START + RENEW_BEFORE_EXPIRY_S).code == "not_vouched"
     )
-    assert scenario.border.run_carrier_round(scenario.wanted) == []
-    assert get_status_and_codes(scenario.pooled(regional_version)) == MISSING
+    assert scenario.border.run_carrier_round(scenario.candidate) == []
+    assert get_status_and_codes(scenario.decide_pooled(regional_version)) == MISSING
 
 
 @pytest.mark.quick
@@ -522,7 +524,7 @@ def test_owner_consent_is_required_at_every_coalition_level(scenario):
         INSTITUTE,
     )
     pooled = alliance[INSTITUTE].record_materialization(
-        scenario.pooled(scenario.materialize_regional()).permit.record
+        scenario.decide_pooled(scenario.materialize_regional()).permit.record
     )
     crossing, candidate = second.build_crossing(pooled)
 
@@ -534,12 +536,12 @@ def test_owner_consent_is_required_at_every_coalition_level(scenario):
 
     assert find_objector() == NORTH
     second.consent_to_transfer(NORTH)
-    scenario.border.run_carrier_round(scenario.wanted)
+    scenario.border.run_carrier_round(scenario.candidate)
     assert find_objector() == build_placeholder_owner(region.genesis.id, "region")
     scenario.border.consent_to_transfer(SOUTH, to=second.upper, asset="*/shared/other")
-    assert scenario.border.run_carrier_round(scenario.wanted) == []
+    assert scenario.border.run_carrier_round(scenario.candidate) == []
     (transition,) = scenario.border.consent_to_transfer(SOUTH, to=second.upper)
-    scenario.border.run_carrier_round(scenario.wanted)
+    scenario.border.run_carrier_round(scenario.candidate)
     assert len(second.run_carrier_round(candidate)) == 1
     state = second.upper.decide(second.intent(crossing)).permit.body.claims[0].state
     assert state.owners == (build_placeholder_owner(alliance.genesis.id, "alliance"), INSTITUTE)
@@ -549,14 +551,14 @@ def test_owner_consent_is_required_at_every_coalition_level(scenario):
         NORTH,
     )
     region.distribute_records(region[SOUTH].revoke(transition.id))
-    scenario.border.run_carrier_round(scenario.wanted)
+    scenario.border.run_carrier_round(scenario.candidate)
     assert second.run_carrier_round(candidate) == []
     assert get_status_and_codes(second.upper.decide(second.intent(crossing, run="later"))) == MISSING
 
 
 def test_voucher_does_not_reveal_other_destinations_or_source_version(scenario):
     scenario.border.consent_to_transfer(SOUTH, to=MemoryCoalition((WEST,)))
-    (voucher,) = scenario.border.run_carrier_round(scenario.wanted)
+    (voucher,) = scenario.border.run_carrier_round(scenario.candidate)
     assert decode_body(voucher).statement.onward == ()
     assert scenario.version.id not in voucher.encoded()
     assert b"released" not in voucher.encoded()
@@ -564,7 +566,7 @@ def test_voucher_does_not_reveal_other_destinations_or_source_version(scenario):
 
 def test_many_small_vouchers_are_merged(scenario):
     candidates = [
-        replace(scenario.wanted, asset=f"{NORTH}/shared/{number}")
+        replace(scenario.candidate, asset=f"{NORTH}/shared/{number}")
         for number in range(SURPLUS_VOUCHERS_MAX + 2)
     ]
     assert [len(scenario.border.run_carrier_round(candidate)) for candidate in candidates] == [1] * len(
@@ -590,7 +592,7 @@ def test_verifier_reports_only_voucher_of_materialized_partition(scenario):
     other, candidate = scenario.border.build_crossing(
         materialize_released_asset(scenario.border.lower, NORTH)
     )
-    scenario.border.run_carrier_round(scenario.wanted, candidate)
+    scenario.border.run_carrier_round(scenario.candidate, candidate)
     upper = scenario.border.upper
     groups = tuple(
         PartitionGroup(

@@ -49,14 +49,14 @@ class ReviewScenario:
         self.memory_coalition.distribute_records(
             issue(AUTHOR, delegations=2, **APPROVE_AND_MATERIALIZE),
             issue(REVIEWER, **APPROVE_AND_MATERIALIZE),
-            issue(AGENT, kind="agent", under=AUTHOR, **APPROVE_AND_MATERIALIZE),
-            issue("person/invented", under=AGENT, delegations=0, **APPROVE_AND_MATERIALIZE),
+            issue(AGENT, kind="agent", delegator=AUTHOR, **APPROVE_AND_MATERIALIZE),
+            issue("person/invented", delegator=AGENT, delegations=0, **APPROVE_AND_MATERIALIZE),
             issue(CI, kind="automation", classes=("agent",), **APPROVE_AND_MATERIALIZE),
             issue("person/writer"),
             issue("person/elsewhere", assets=(f"{INSTITUTE}/other",), **APPROVE_AND_MATERIALIZE),
         )
 
-    def say(self, who, claim, source=SOURCE, member=INSTITUTE, **more):
+    def sign_statement(self, who, claim, source=SOURCE, member=INSTITUTE, **more):
         record = self.memory_coalition[member].sign_code_statement(who, claim, source, **more)
         self.writer.record_set.admit([record])
         return record
@@ -71,13 +71,13 @@ class ReviewScenario:
         group = self.group(asset, inputs, source)
         return self.writer.intent(groups=(group,), run=str(self.runs), **more)
 
-    def judged(self, intent=None, *offered):
+    def evaluate(self, intent=None, *offered):
         return self.memory_coalition.decide(intent or self.intent(), offered).votes[BOARD].body
 
     def mode(self, intent=None, *offered):
-        return self.judged(intent, *offered).judgements[0].outcome.mode
+        return self.evaluate(intent, *offered).judgements[0].outcome.mode
 
-    def partner(self, member, who="person/partner"):
+    def add_partner(self, member, who="person/partner"):
         self.memory_coalition.distribute_records(
             self.memory_coalition[member].credential(who, assets=("*/**",), **APPROVE_AND_MATERIALIZE)
         )
@@ -111,24 +111,28 @@ def scenario() -> ReviewScenario:
 )
 def test_agent_written_code_requires_review_by_another_person(scenario, statements, mode):
     for who, claim in statements:
-        scenario.say(who, claim)
+        scenario.sign_statement(who, claim)
     assert scenario.mode() == mode
 
 
 @pytest.mark.slow
 def test_review_covers_all_runs_of_its_code_and_assets_until_expiry(scenario):
-    scenario.say(REVIEWER, REVIEWED, not_after=START)
-    scenario.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
+    scenario.sign_statement(REVIEWER, REVIEWED, not_after=START)
+    scenario.sign_statement(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
     assert scenario.mode() == "defer"
     combined_intent = scenario.writer.intent(
         groups=(scenario.group(), scenario.group("coded-too")), run="both"
     )
-    assert [evaluation.outcome.mode for evaluation in scenario.judged(combined_intent).judgements] == [
+    assert [evaluation.outcome.mode for evaluation in scenario.evaluate(combined_intent).judgements] == [
         "defer",
         "execute",
     ]
-    scenario.say(REVIEWER, REVIEWED, not_after=START + 20)
-    assert (scenario.mode(), scenario.mode(), scenario.judged().expires) == ("execute", "execute", START + 20)
+    scenario.sign_statement(REVIEWER, REVIEWED, not_after=START + 20)
+    assert (scenario.mode(), scenario.mode(), scenario.evaluate().expires) == (
+        "execute",
+        "execute",
+        START + 20,
+    )
     assert (
         scenario.mode(scenario.intent(source=OTHER)) == scenario.mode(scenario.intent(source=None)) == "defer"
     )
@@ -142,38 +146,38 @@ def test_authors_and_reviewers_claimed_in_intent_are_ignored(scenario):
         "defer",
         "defer",
     ]
-    scenario.say(REVIEWER, REVIEWED)
+    scenario.sign_statement(REVIEWER, REVIEWED)
     assert scenario.mode(scenario.intent("named")) == "execute"
 
 
 @pytest.mark.slow
 def test_review_revocation_applies_even_if_requester_lacks_it(scenario):
-    review = scenario.say(REVIEWER, REVIEWED)
+    review = scenario.sign_statement(REVIEWER, REVIEWED)
     scenario.memory_coalition.distribute_records(review)
     withdrawal = scenario.writer.revoke(review.id, scenario.writer.credentials[REVIEWER][0])
     scenario.memory_coalition.distribute_records(withdrawal, recipients=[BOARD])
     assert scenario.mode() == "defer"
     scenario.memory_coalition.distribute_records(withdrawal)
-    scenario.say(REVIEWER, REVIEWED, not_after=START + 60)
+    scenario.sign_statement(REVIEWER, REVIEWED, not_after=START + 60)
     assert scenario.mode() == "execute"
 
 
 def test_reviewer_cannot_be_requester_or_listed_author(scenario):
-    scenario.say(REVIEWER, REVIEWED)
+    scenario.sign_statement(REVIEWER, REVIEWED)
     ticket = scenario.writer.ticket(REVIEWER, ["**"])
     intent = scenario.writer.intent(groups=(scenario.group(),), who=REVIEWER)
-    assert [need.code for need in scenario.judged(intent, ticket).judgements[0].outcome.needs] == [
+    assert [need.code for need in scenario.evaluate(intent, ticket).judgements[0].outcome.needs] == [
         "code_review"
     ]
     named_reviewers = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
-    scenario.say(scenario.partner(NORTH), REVIEWED, member=NORTH, authors=named_reviewers)
+    scenario.sign_statement(scenario.add_partner(NORTH), REVIEWED, member=NORTH, authors=named_reviewers)
     assert scenario.mode() == "execute"
-    scenario.say(CI, REVIEWED, authors=named_reviewers)
+    scenario.sign_statement(CI, REVIEWED, authors=named_reviewers)
     assert scenario.mode() == "defer"
 
 
 def test_authorship_statement_from_another_member_is_ignored(scenario):
-    scenario.say(scenario.partner(NORTH), AUTHORED, member=NORTH)
+    scenario.sign_statement(scenario.add_partner(NORTH), AUTHORED, member=NORTH)
     assert scenario.mode() == "defer"
 
 
@@ -184,9 +188,9 @@ def test_rule_can_require_code_review_by_every_data_owner(scenario):
     )
     for name in (NORTH, SOUTH):
         copy_execution_records(scenario.memory_coalition, name, INSTITUTE)
-    scenario.say(scenario.partner(NORTH), REVIEWED, member=NORTH)
+    scenario.sign_statement(scenario.add_partner(NORTH), REVIEWED, member=NORTH)
     assert scenario.mode(scenario.intent("shared", inputs)) == "defer"
-    scenario.say(scenario.partner(SOUTH), REVIEWED, member=SOUTH)
+    scenario.sign_statement(scenario.add_partner(SOUTH), REVIEWED, member=SOUTH)
     assert scenario.mode(scenario.intent("shared", inputs)) == "execute"
 
 
@@ -194,15 +198,15 @@ def test_policy_can_accept_review_statement_from_ci(scenario):
     scenario.memory_coalition.distribute_records(
         scenario.writer.credential("agent/bot", kind="agent", classes=("agent",), **APPROVE_AND_MATERIALIZE)
     )
-    scenario.say("agent/bot", REVIEWED)
+    scenario.sign_statement("agent/bot", REVIEWED)
     assert scenario.mode(scenario.intent("merged")) == "defer"
-    scenario.say(CI, REVIEWED)
+    scenario.sign_statement(CI, REVIEWED)
     assert scenario.mode(scenario.intent("merged")) == "execute"
 
 
 @pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
 def test_measured_code_must_match_reviewed_code_from_tier_1(scenario, measured, mode):
-    scenario.say(REVIEWER, REVIEWED)
+    scenario.sign_statement(REVIEWER, REVIEWED)
     intent = scenario.intent()
     evidence = scenario.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
     assert scenario.mode(intent, evidence) == mode

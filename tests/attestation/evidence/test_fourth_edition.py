@@ -60,7 +60,7 @@ def test_fourth_edition_distinguishes_platforms_by_host_data(kind, at):
         [
             compute_platform_digest(kind, verdict)
             for verdict in verify_in_each_edition(
-                getattr(synthetic_evidence, kind)(NONCE, T, patch={at: data})
+                getattr(synthetic_evidence, f"build_{kind}_evidence")(NONCE, T, patch={at: data})
             )
         ]
         for data in (b"\0", b"one", b"other")

@@ -46,20 +46,22 @@ class VoterScenario:
         }
         return (author or self.north.node).create_record("ask", VoteRequest(salt=NO_SALT, t=t, **fields), t)
 
-    def effects(self, ask: SignedRecord, now: int = START, *attached: SignedRecord) -> tuple[Any, ...]:
-        return self.south.voter.handle(now, VoteRequestArrived(ask, attached or (self.intent,)))
+    def effects(
+        self, vote_request: SignedRecord, now: int = START, *attached: SignedRecord
+    ) -> tuple[Any, ...]:
+        return self.south.voter.handle(now, VoteRequestArrived(vote_request, attached or (self.intent,)))
 
-    def decline(self, ask: SignedRecord, now: int = START) -> SendDecline:
-        (decline,) = [effect for effect in self.effects(ask, now) if isinstance(effect, SendDecline)]
+    def decline(self, vote_request: SignedRecord, now: int = START) -> SendDecline:
+        (decline,) = [effect for effect in self.effects(vote_request, now) if isinstance(effect, SendDecline)]
         return decline
 
-    def answer(self, ask: SignedRecord, now: int = START) -> str:
+    def answer(self, vote_request: SignedRecord, now: int = START) -> str:
         """The code of a decline, or `vote`."""
-        effects = self.effects(ask, now)
+        effects = self.effects(vote_request, now)
         declines = [effect for effect in effects if isinstance(effect, SendDecline)]
         if declines:
             assert not any(isinstance(effect, SendVote | StoreVote) for effect in effects)
-            assert declines[0].ask == ask.id
+            assert declines[0].ask == vote_request.id
             return declines[0].code
         assert [type(effect) for effect in effects if not isinstance(effect, StoreRecords)] == [
             StoreVote,

@@ -53,7 +53,7 @@ class ContradictionScenario:
         self.tracked = self.memory_coalition.decide(self.institute.intent("plain/a"))
         self.vote: VerifiedRecord[Any] = self.tracked.votes[SOUTH]
 
-    def held(self, record: SignedRecord) -> VerifiedRecord[Any]:
+    def admit_record(self, record: SignedRecord) -> VerifiedRecord[Any]:
         self.institute.record_set.admit([record])
         stored_record = self.institute.record_set.get(record.id)
         assert stored_record is not None
@@ -106,10 +106,10 @@ def test_conflicting_votes_vote_requests_and_materializations_yield_proofs(
     scenario: ContradictionScenario,
 ) -> None:
     conflicting_records = [
-        (scenario.vote, scenario.held(scenario.create_second_vote())),
-        (scenario.tracked.ask, scenario.held(scenario.create_second_request())),
+        (scenario.vote, scenario.admit_record(scenario.create_second_vote())),
+        (scenario.tracked.ask, scenario.admit_record(scenario.create_second_request())),
         tuple(
-            scenario.held(
+            scenario.admit_record(
                 scenario.institute.record_materialization(
                     obtain_permit(scenario.memory_coalition, scenario.institute.intent("plain/b", run=run))
                 )
@@ -156,7 +156,7 @@ def test_records_for_different_rounds_or_signers_do_not_conflict(
     other = (
         scenario.create_second_request() if name == "kind" else scenario.create_second_vote(author, **changes)
     )
-    assert not are_contradictory(scenario.vote, scenario.held(other))
+    assert not are_contradictory(scenario.vote, scenario.admit_record(other))
     if name not in ("key", "kind"):
         assert (
             get_problem_reason(scenario.memory_coalition, scenario.proof(scenario.vote.record, other))
@@ -320,7 +320,9 @@ def test_two_maximum_size_records_fit_in_proof(scenario: ContradictionScenario) 
     }
     for kind, (record, author) in largest_records.items():
         conflicting_records = [pad_record(record.record, author, extra) for extra in (0, 1)]
-        first, other = (scenario.held(conflicting_record) for conflicting_record in conflicting_records)
+        first, other = (
+            scenario.admit_record(conflicting_record) for conflicting_record in conflicting_records
+        )
         assert are_contradictory(first, other), kind
         assert build_misbehavior_proof(first, other) is not None, kind
         too_large = pad_record(record.record, author, -1)

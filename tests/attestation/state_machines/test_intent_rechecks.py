@@ -70,7 +70,7 @@ def test_selective_recheck_matches_rechecking_all_intents(news: str, monkeypatch
 def test_arrival_of_missing_lineage_record_triggers_recheck(kind: str) -> None:
     scenario = DeferredIntents(3, omitted_kind=kind)
     before = scenario.list_considered_records()
-    scenario.deliver_records(*scenario.lacked)
+    scenario.deliver_records(*scenario.missing_records)
     assert all(now > earlier for now, earlier in zip(scenario.list_considered_records(), before, strict=True))
 
 

@@ -53,7 +53,7 @@ class RetryScenario:
         self.down = frozenset(down)
         self.now = float(START)
         self.wakeups: list[float] = []
-        self.asked: list[float] = []
+        self.request_times: list[float] = []
         self.stored: list[SignedRecord] = []
         self.settled: list[str] = []
         self.requester = self.memory_coalition[NORTH].requester
@@ -61,9 +61,9 @@ class RetryScenario:
 
     def file(self, intent: SignedRecord | None = None) -> None:
         self.intent = intent or self.intent
-        self.tell(IntentFiled(self.intent))
+        self.send_event(IntentFiled(self.intent))
 
-    def tell(self, event: Event) -> None:
+    def send_event(self, event: Event) -> None:
         self.note(self.requester.handle(self.now, event))
 
     def note(self, effects: tuple[Effect, ...]) -> None:
@@ -76,7 +76,7 @@ class RetryScenario:
                 case StatusChanged(_, status):
                     self.settled.append(status)
                 case SendVoteRequest():
-                    self.asked.append(self.now - START)
+                    self.request_times.append(self.now - START)
                     requester = self.requester
                     self.note(
                         tuple(
@@ -90,7 +90,7 @@ class RetryScenario:
             wake_time = min(self.wakeups)
             self.wakeups.remove(wake_time)
             self.now = max(self.now, wake_time)
-            self.tell(TimePassed())
+            self.send_event(TimePassed())
 
     @property
     def tracked(self) -> TrackedIntent:
@@ -98,17 +98,17 @@ class RetryScenario:
         assert tracked is not None
         return tracked
 
-    def standing(self) -> IntentStatus:
+    def get_status(self) -> IntentStatus:
         return self.tracked.status
 
-    def asks(self) -> list[int]:
+    def list_request_timestamps(self) -> list[int]:
         bodies = [decode_body(record) for record in self.stored if record.header.kind == "ask"]
         return [body.t for body in bodies if isinstance(body, VoteRequest)]
 
     def restart(self) -> None:
         """A new process, an hour later, that runs at once."""
         self.resume()
-        self.tell(TimePassed())
+        self.send_event(TimePassed())
 
     def resume(self) -> None:
         """A new process begins: what it knows of the intent is what was stored."""
@@ -120,7 +120,13 @@ class RetryScenario:
         )
         organization.voter = Voter(organization.node, organization.record_set, started)
         self.wakeups = []
-        self.tell(IntentFiled(self.intent, after=max(self.asks()), request_count=len(self.asks())))
+        self.send_event(
+            IntentFiled(
+                self.intent,
+                after=max(self.list_request_timestamps()),
+                request_count=len(self.list_request_timestamps()),
+            )
+        )
 
 
 def announce_officer(coalition: MemoryCoalition) -> None:
@@ -168,12 +174,12 @@ def test_intent_is_held_without_quorum_when_two_members_are_down(scenario: Retry
 
 def test_withdrawal_stops_retries_but_does_not_undo_decision(scenario: RetryScenario) -> None:
     scenario.advance_until(lambda: scenario.tracked.status == "held")
-    request_count = len(scenario.asked)
-    scenario.tell(IntentWithdrawn(scenario.intent.id))
-    scenario.tell(UpdatesArrived((SOUTH, BOARD)))
-    scenario.tell(RevoteRequested(scenario.intent.id))
+    request_count = len(scenario.request_times)
+    scenario.send_event(IntentWithdrawn(scenario.intent.id))
+    scenario.send_event(UpdatesArrived((SOUTH, BOARD)))
+    scenario.send_event(RevoteRequested(scenario.intent.id))
     scenario.advance_until(lambda: False)
-    assert (scenario.tracked.status, scenario.settled[-1], len(scenario.asked)) == (
+    assert (scenario.tracked.status, scenario.settled[-1], len(scenario.request_times)) == (
         "withdrawn",
         "withdrawn",
         request_count,
@@ -181,67 +187,67 @@ def test_withdrawal_stops_retries_but_does_not_undo_decision(scenario: RetryScen
     decided = RetryScenario()
     decided.file()
     assert decided.tracked.status == "permitted"
-    decided.tell(IntentWithdrawn(decided.intent.id))
+    decided.send_event(IntentWithdrawn(decided.intent.id))
     assert decided.tracked.status == "permitted"
 
 
 @pytest.mark.slow
 def test_held_intent_expires_after_50_requests_with_backoff(scenario: RetryScenario) -> None:
     scenario.advance_until(lambda: scenario.tracked.status == "expired")
-    assert scenario.asked == list(generate_retry_times(VOTE_REQUESTS_PER_INTENT_MAX))
+    assert scenario.request_times == list(generate_retry_times(VOTE_REQUESTS_PER_INTENT_MAX))
     assert (PAUSES[0], PAUSES[-1]) == (VOTE_REQUEST_BACKOFF_S_MIN, VOTE_REQUEST_BACKOFF_S_MAX)
     # It says so when the last ask was not answered, and not a pause later.
-    assert scenario.now == START + scenario.asked[-1] + VOTES_WAIT_S
+    assert scenario.now == START + scenario.request_times[-1] + VOTES_WAIT_S
     assert scenario.settled[-1] == "expired"
     assert "held" in scenario.settled
     assert [cause.code for cause in scenario.tracked.causes] == ["no_quorum"]
     # Nothing opens it again.
     for event in (UpdatesArrived((SOUTH, BOARD)), RevoteRequested(scenario.intent.id), TimePassed()):
         scenario.now += 10_000
-        scenario.tell(event)
-    assert len(scenario.asked) == VOTE_REQUESTS_PER_INTENT_MAX
+        scenario.send_event(event)
+    assert len(scenario.request_times) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_held_intent_is_permitted_on_next_scheduled_retry(scenario: RetryScenario) -> None:
-    scenario.advance_until(lambda: len(scenario.asked) == 4)
+    scenario.advance_until(lambda: len(scenario.request_times) == 4)
     scenario.advance_until(lambda: scenario.tracked.status == "held")
     scenario.down = frozenset({SOUTH})
     scenario.advance_until(lambda: scenario.tracked.status not in ("held", "asking"))
     assert scenario.tracked.status == "permitted"
-    assert scenario.asked == list(generate_retry_times(5))
+    assert scenario.request_times == list(generate_retry_times(5))
 
 
 def test_reconnecting_member_triggers_immediate_retry_of_same_intent(scenario: RetryScenario) -> None:
-    scenario.advance_until(lambda: len(scenario.asked) == 8)
+    scenario.advance_until(lambda: len(scenario.request_times) == 8)
     scenario.advance_until(lambda: scenario.tracked.status == "held")
     scenario.now += 100
     scenario.down = frozenset({BOARD})
-    scenario.tell(UpdatesArrived((SOUTH,)))
-    assert scenario.asked[-1] == scenario.now - START
+    scenario.send_event(UpdatesArrived((SOUTH,)))
+    assert scenario.request_times[-1] == scenario.now - START
     assert scenario.tracked.status == "permitted"
     assert scenario.tracked.permit is not None
     assert scenario.tracked.permit.body.intent == scenario.intent.id
 
 
 def test_reconnect_during_vote_wait_triggers_retry_after_wait(scenario: RetryScenario) -> None:
-    scenario.advance_until(lambda: len(scenario.asked) == 8)
+    scenario.advance_until(lambda: len(scenario.request_times) == 8)
     scenario.now += 2
     scenario.down = frozenset({BOARD})
-    scenario.tell(UpdatesArrived((SOUTH,)))
-    assert (scenario.tracked.status, len(scenario.asked)) == ("asking", 8)
+    scenario.send_event(UpdatesArrived((SOUTH,)))
+    assert (scenario.tracked.status, len(scenario.request_times)) == ("asking", 8)
     scenario.advance_until(lambda: scenario.tracked.status != "asking")
-    assert scenario.standing() == "permitted"
-    assert scenario.asked[8] - scenario.asked[7] == VOTES_WAIT_S
+    assert scenario.get_status() == "permitted"
+    assert scenario.request_times[8] - scenario.request_times[7] == VOTES_WAIT_S
 
 
 def test_reconnect_without_vote_does_not_reset_backoff(scenario: RetryScenario) -> None:
-    scenario.advance_until(lambda: len(scenario.asked) == 4)
+    scenario.advance_until(lambda: len(scenario.request_times) == 4)
     scenario.advance_until(lambda: scenario.tracked.status == "held")
     scenario.now += 30
-    scenario.tell(UpdatesArrived((SOUTH,)))
-    assert len(scenario.asked) == 5
-    scenario.advance_until(lambda: len(scenario.asked) == 6)
-    assert scenario.asked[5] - scenario.asked[4] == VOTES_WAIT_S + PAUSES[4]
+    scenario.send_event(UpdatesArrived((SOUTH,)))
+    assert len(scenario.request_times) == 5
+    scenario.advance_until(lambda: len(scenario.request_times) == 6)
+    assert scenario.request_times[5] - scenario.request_times[4] == VOTES_WAIT_S + PAUSES[4]
 
 
 @pytest.mark.slow
@@ -250,14 +256,17 @@ def test_flapping_member_does_not_exhaust_retries(scenario: RetryScenario) -> No
     for _ in range(300):
         scenario.now += 60
         scenario.advance_until(lambda: min(scenario.wakeups, default=0.0) > scenario.now)
-        scenario.tell(UpdatesArrived((SOUTH,)))
-    assert len(scenario.asked) <= 300 * 60 / VOTE_REQUEST_BACKOFF_S_MAX + len(PAUSES) + RECONNECT_RETRIES_MAX
+        scenario.send_event(UpdatesArrived((SOUTH,)))
+    assert (
+        len(scenario.request_times)
+        <= 300 * 60 / VOTE_REQUEST_BACKOFF_S_MAX + len(PAUSES) + RECONNECT_RETRIES_MAX
+    )
     assert scenario.tracked.reconnections == {SOUTH: RECONNECT_RETRIES_MAX}
     # Another one is waited for none the less.
     scenario.advance_until(lambda: scenario.tracked.status == "held")
     scenario.down = frozenset({SOUTH})
     scenario.now += 2
-    scenario.tell(UpdatesArrived((BOARD,)))
+    scenario.send_event(UpdatesArrived((BOARD,)))
     (tracked,) = scenario.requester.list_tracked_intents()
     assert tracked.status == "permitted"
 
@@ -269,7 +278,7 @@ def test_deferred_intent_expires_after_seven_days_without_retries() -> None:
     assert scenario.tracked.status == "deferred"
     scenario.advance_until(lambda: scenario.tracked.status == "expired")
     assert (scenario.settled[-1], scenario.now) == ("expired", START + VOTE_REQUEST_AGE_S_MAX + 1)
-    assert scenario.asked == [0.0]
+    assert scenario.request_times == [0.0]
     # What it waited for is still said.
     assert [need.code for need in scenario.tracked.needs] == ["approval"]
 
@@ -277,36 +286,39 @@ def test_deferred_intent_expires_after_seven_days_without_retries() -> None:
 def test_reconnect_after_seven_days_triggers_no_retry(scenario: RetryScenario) -> None:
     scenario.advance_until(lambda: scenario.tracked.status == "held")
     scenario.now = START + VOTE_REQUEST_AGE_S_MAX + 1.0
-    scenario.tell(UpdatesArrived((SOUTH, BOARD)))
-    assert (scenario.tracked.status, len(scenario.asked)) == ("expired", 1)
+    scenario.send_event(UpdatesArrived((SOUTH, BOARD)))
+    assert (scenario.tracked.status, len(scenario.request_times)) == ("expired", 1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("request_count", [1, 3, 7])
 def test_restart_preserves_retry_count_and_backoff(scenario: RetryScenario, request_count: int) -> None:
-    scenario.advance_until(lambda: len(scenario.asked) == request_count)
+    scenario.advance_until(lambda: len(scenario.request_times) == request_count)
     scenario.advance_until(lambda: scenario.tracked.status == "held")
     scenario.restart()
     # It asks at once: what the members had said is forgotten.
-    assert scenario.asked[-1] == scenario.now - START
+    assert scenario.request_times[-1] == scenario.now - START
     assert scenario.tracked.request_count == request_count + 1
-    assert len(set(scenario.asks())) == request_count + 1
+    assert len(set(scenario.list_request_timestamps())) == request_count + 1
     scenario.advance_until(lambda: scenario.tracked.status == "expired")
-    gaps = [later - earlier for earlier, later in zip(scenario.asked, scenario.asked[1:], strict=False)]
+    gaps = [
+        later - earlier
+        for earlier, later in zip(scenario.request_times, scenario.request_times[1:], strict=False)
+    ]
     expected = [VOTES_WAIT_S + PAUSES[min(i, len(PAUSES) - 1)] for i in range(len(gaps))]
     assert gaps[request_count:] == expected[request_count:]
-    assert len(scenario.asked) == VOTE_REQUESTS_PER_INTENT_MAX
+    assert len(scenario.request_times) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_vote_wait_starts_only_after_slow_startup_finishes(scenario: RetryScenario) -> None:
     """Else the wait is over before anybody was asked, its own node is called silent, and a long pause follows."""
-    scenario.advance_until(lambda: len(scenario.asked) == 7)
+    scenario.advance_until(lambda: len(scenario.request_times) == 7)
     scenario.down = frozenset()
     scenario.resume()
-    assert (scenario.standing(), len(scenario.asked)) == ("held", 7)
+    assert (scenario.get_status(), len(scenario.request_times)) == ("held", 7)
     scenario.now += 2 * VOTES_WAIT_S
-    scenario.tell(TimePassed())
-    assert (scenario.standing(), scenario.asked[7]) == ("permitted", scenario.now - START)
+    scenario.send_event(TimePassed())
+    assert (scenario.get_status(), scenario.request_times[7]) == ("permitted", scenario.now - START)
 
 
 @pytest.mark.slow
@@ -315,20 +327,20 @@ def test_repeated_restarts_do_not_exceed_50_vote_requests(scenario: RetryScenari
         scenario.advance_until(lambda: scenario.tracked.status != "asking")
         scenario.restart()
     assert scenario.tracked.status == "expired"
-    assert len(scenario.asked) == VOTE_REQUESTS_PER_INTENT_MAX
+    assert len(scenario.request_times) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_needed_approval_triggers_new_voting_round() -> None:
     scenario, coalition = build_deferred_scenario()
     assert [need.code for need in scenario.tracked.needs] == ["approval"]
     scenario.now += 3600
-    scenario.tell(UpdatesArrived())
-    assert len(scenario.asked) == 1
+    scenario.send_event(UpdatesArrived())
+    assert len(scenario.request_times) == 1
     coalition.distribute_records(
         coalition[SOUTH].approve("operator/dpo", scenario.intent), recipients=(NORTH,)
     )
-    scenario.tell(UpdatesArrived())
-    assert (scenario.tracked.status, len(scenario.asked)) == ("permitted", 2)
+    scenario.send_event(UpdatesArrived())
+    assert (scenario.tracked.status, len(scenario.request_times)) == ("permitted", 2)
 
 
 def test_joint_outputs_all_wait_when_one_needs_approval() -> None:
@@ -336,14 +348,17 @@ def test_joint_outputs_all_wait_when_one_needs_approval() -> None:
     coalition = scenario.memory_coalition
     announce_officer(coalition)
     scenario.intent = coalition[NORTH].intent("plain/a", "pooled")
-    scenario.tell(IntentFiled(scenario.intent, together=True))
-    assert (scenario.standing(), [need.code for need in scenario.tracked.needs]) == ("deferred", ["approval"])
+    scenario.send_event(IntentFiled(scenario.intent, together=True))
+    assert (scenario.get_status(), [need.code for need in scenario.tracked.needs]) == (
+        "deferred",
+        ["approval"],
+    )
     scenario.now += 3600
     coalition.distribute_records(
         coalition[SOUTH].approve("operator/dpo", scenario.intent), recipients=(NORTH,)
     )
-    scenario.tell(UpdatesArrived())
-    assert scenario.standing() == "permitted"
+    scenario.send_event(UpdatesArrived())
+    assert scenario.get_status() == "permitted"
     assert scenario.tracked.permit is not None
     assert [claim.index for claim in scenario.tracked.permit.body.claims] == [0, 1]
 
@@ -352,8 +367,8 @@ def test_joint_outputs_do_not_wait_when_one_is_refused() -> None:
     scenario = RetryScenario()
     announce_officer(scenario.memory_coalition)
     scenario.intent = scenario.memory_coalition[NORTH].intent("forbidden/x", "plain/a", "pooled")
-    scenario.tell(IntentFiled(scenario.intent, together=True))
-    assert scenario.standing() == "permitted"
+    scenario.send_event(IntentFiled(scenario.intent, together=True))
+    assert scenario.get_status() == "permitted"
     assert scenario.tracked.permit is not None
     assert [claim.index for claim in scenario.tracked.permit.body.claims] == [1]
 
@@ -366,11 +381,11 @@ def test_approval_during_vote_wait_is_used_in_next_round() -> None:
     coalition.distribute_records(
         coalition[SOUTH].approve("operator/dpo", scenario.intent), recipients=(NORTH,)
     )
-    scenario.tell(UpdatesArrived())
-    scenario.advance_until(lambda: len(scenario.asked) == 2)
-    assert scenario.asked == [0.0, VOTES_WAIT_S]
+    scenario.send_event(UpdatesArrived())
+    scenario.advance_until(lambda: len(scenario.request_times) == 2)
+    assert scenario.request_times == [0.0, VOTES_WAIT_S]
     scenario.advance_until(lambda: scenario.tracked.status != "asking")
-    assert scenario.standing() == "permitted"
+    assert scenario.get_status() == "permitted"
 
 
 def test_declined_approval_triggers_no_retry_and_is_not_evidence() -> None:
@@ -385,12 +400,12 @@ def test_declined_approval_triggers_no_retry_and_is_not_evidence() -> None:
     coalition.distribute_records(approval)
     assert coalition[NORTH].record_set.get(approval.id) is not None
     scenario.now += 3600
-    scenario.tell(UpdatesArrived())
-    assert len(scenario.asked) == 1
-    scenario.tell(RevoteRequested(scenario.intent.id))
+    scenario.send_event(UpdatesArrived())
+    assert len(scenario.request_times) == 1
+    scenario.send_event(RevoteRequested(scenario.intent.id))
     vote_request = scenario.tracked.ask
     assert vote_request is not None
-    assert (len(scenario.asked), approval.id in vote_request.body.relied) == (2, False)
+    assert (len(scenario.request_times), approval.id in vote_request.body.relied) == (2, False)
     assert (scenario.tracked.causes, scenario.tracked.needs) == before
 
 
@@ -399,9 +414,9 @@ def test_adverse_report_leads_to_refusal_even_if_voters_receive_it_late() -> Non
     scenario.now += 3600
     failed = coalition[NORTH].observe(scenario.intent.id, "failed")
     coalition.distribute_records(failed, recipients=(NORTH,))
-    scenario.tell(UpdatesArrived())
-    assert (scenario.tracked.status, len(scenario.asked)) == ("deferred", 2)
+    scenario.send_event(UpdatesArrived())
+    assert (scenario.tracked.status, len(scenario.request_times)) == ("deferred", 2)
     coalition.distribute_records(failed)
     scenario.now += VOTE_REQUEST_BACKOFF_S_MIN
-    scenario.tell(TimePassed())
-    assert (scenario.tracked.status, len(scenario.asked)) == ("refused", 3)
+    scenario.send_event(TimePassed())
+    assert (scenario.tracked.status, len(scenario.request_times)) == ("refused", 3)

@@ -123,7 +123,7 @@ def test_revoked_parent_credential_taints_delegates_versions() -> None:
     north = coalition[NORTH]
     coalition.distribute_records(north.owner_policy(released=("standing", START + YEAR)))
     north.credential("operator/lead", delegations=2)
-    north.credential("agent/maker", kind="agent", under="operator/lead", delegations=0)
+    north.credential("agent/maker", kind="agent", delegator="operator/lead", delegations=0)
     coalition.distribute_records(*(record for _, record in north.credentials.values()))
     intent = north.intent("plain/base", who="agent/maker", run="agent")
     materialization = north.record_materialization(

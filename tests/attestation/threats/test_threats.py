@@ -157,7 +157,7 @@ def test_permit_cannot_outlive_its_votes_or_credential(
     coalition: MemoryCoalition, north: MemoryOrganization
 ) -> None:
     """A permit ends with the first of its votes, and a vote with the lease or the first credential."""
-    north.credential("automation/short", kind="automation", held_by="node/n1", not_after=START + 90)
+    north.credential("automation/short", kind="automation", holder_key="node/n1", not_after=START + 90)
     coalition.distribute_records(north.credentials["automation/short"][1])
     tracked = coalition.decide(north.intent("plain/a", who="automation/short"))
     assert tracked.permit.body.expires == START + 90
@@ -224,7 +224,7 @@ def test_revocation_affects_only_voters_that_received_it(
     coalition: MemoryCoalition, north: MemoryOrganization
 ) -> None:
     """Whoever holds a revocation votes with it and names it; the others decide on what they hold."""
-    north.credential("automation/old", kind="automation", held_by="node/n1")
+    north.credential("automation/old", kind="automation", holder_key="node/n1")
     credential = north.credentials["automation/old"][1]
     coalition.distribute_records(credential)
     revocation = north.revoke(credential.id)
@@ -428,7 +428,11 @@ def test_refuses_agent_acting_outside_delegated_scope(
 ) -> None:
     institute.credential("operator/lead", delegations=2)
     institute.credential(
-        "agent/fitter", kind="agent", under="operator/lead", assets=(f"{INSTITUTE}/plain/fit",), delegations=0
+        "agent/fitter",
+        kind="agent",
+        delegator="operator/lead",
+        assets=(f"{INSTITUTE}/plain/fit",),
+        delegations=0,
     )
     coalition.distribute_records(
         institute.credentials["operator/lead"][1], institute.credentials["agent/fitter"][1]
@@ -477,7 +481,7 @@ def test_refuses_delegation_wider_than_parent_credential(
 ) -> None:
     institute.credential("operator/lead", delegations=1, purposes=("care",))
     valid_bounds: dict[str, Any] = {"delegations": 0, "purposes": ("care",)}
-    institute.credential("agent/a", kind="agent", under="operator/lead", **{**valid_bounds, **changes})
+    institute.credential("agent/a", kind="agent", delegator="operator/lead", **{**valid_bounds, **changes})
     coalition.distribute_records(
         institute.credentials["operator/lead"][1], institute.credentials["agent/a"][1]
     )
@@ -494,7 +498,7 @@ def test_preview_never_reaches_production(coalition: MemoryCoalition, north: Mem
     north.credential(
         "automation/preview",
         kind="automation",
-        held_by="node/n1",
+        holder_key="node/n1",
         realms=("preview/feature", "preview/other"),
     )
     coalition.distribute_records(north.credentials["automation/preview"][1])

@@ -128,7 +128,7 @@ def test_accepts_records_from_new_member_of_pending_epoch(coalition: MemoryCoali
 
 def send_vote_request(coalition: MemoryCoalition, now: int) -> SendVoteRequest:
     north = coalition[NORTH]
-    effects = north.requester.handle(now, IntentFiled(north.intent("plain/a", at=now)))
+    effects = north.requester.handle(now, IntentFiled(north.intent("plain/a", timestamp=now)))
     (sent,) = [effect for effect in effects if isinstance(effect, SendVoteRequest)]
     return sent
 
@@ -170,7 +170,9 @@ def test_requester_never_dates_vote_request_before_epoch_start(
 def materialize_before_next_epoch(coalition: MemoryCoalition, t: int) -> tuple[SignedRecord, SignedRecord]:
     """What the Institute made under the genesis at t, and an epoch that began at START."""
     institute = coalition[INSTITUTE]
-    tracked = coalition.decide(institute.intent("plain/own", run="made", at=t, expires=t + LEASE_S), now=t)
+    tracked = coalition.decide(
+        institute.intent("plain/own", run="made", timestamp=t, expires=t + LEASE_S), now=t
+    )
     assert tracked.status == "permitted"
     return institute.record_materialization(tracked.permit.record), build_next_epoch(coalition, START)
 
@@ -206,7 +208,7 @@ def test_permit_from_superseded_epoch_verifies_but_is_refused_as_input(delay_s: 
 
     now = START + delay_s + 20
     copy_execution_records(coalition, INSTITUTE, NORTH)
-    tracked = coalition.decide(north.intent("plain/x", inputs=(materialization.id,), at=now), now=now)
+    tracked = coalition.decide(north.intent("plain/x", inputs=(materialization.id,), timestamp=now), now=now)
     if delay_s == LEASE_S:
         assert tracked.status == "permitted"
         return
@@ -215,7 +217,7 @@ def test_permit_from_superseded_epoch_verifies_but_is_refused_as_input(delay_s: 
 
     next_version = rematerialize(coalition, materialization, now)
     copy_execution_records(coalition, INSTITUTE, NORTH)
-    intent = north.intent("plain/x", inputs=(next_version.id,), run="again", at=now)
+    intent = north.intent("plain/x", inputs=(next_version.id,), run="again", timestamp=now)
     assert coalition.decide(intent, now=now).status == "permitted"
 
 
@@ -234,7 +236,7 @@ def rematerialize(
         reversible=True,
     )
     run = f"again from {[record.id.hex()[:8] for record in inputs]}"
-    tracked = coalition.decide(coalition[INSTITUTE].intent(groups=(group,), run=run, at=now), now=now)
+    tracked = coalition.decide(coalition[INSTITUTE].intent(groups=(group,), run=run, timestamp=now), now=now)
     assert tracked.status == status
     return (
         coalition[INSTITUTE].record_materialization(tracked.permit.record)
@@ -253,7 +255,9 @@ def test_versions_created_during_epoch_signing_period_remain_usable(
     adopt_epoch(coalition, next_epoch, START)
     now = START + delay_s + 20
     copy_execution_records(coalition, INSTITUTE, NORTH)
-    intent = coalition[NORTH].intent("plain/x", inputs=(materialization.id,), at=now, expires=now + LEASE_S)
+    intent = coalition[NORTH].intent(
+        "plain/x", inputs=(materialization.id,), timestamp=now, expires=now + LEASE_S
+    )
     assert coalition.decide(intent, now=now).status == status
 
 
@@ -262,13 +266,13 @@ def test_rebuild_after_superseded_epoch_must_start_upstream() -> None:
     institute = coalition[INSTITUTE]
     t = START + LEASE_S + 1
     first, next_epoch = materialize_before_next_epoch(coalition, t)
-    intent = institute.intent("plain/below", inputs=(first.id,), run="below", at=t)
+    intent = institute.intent("plain/below", inputs=(first.id,), run="below", timestamp=t)
     below = institute.record_materialization(coalition.decide(intent, now=t).permit.record)
     adopt_epoch(coalition, next_epoch, START)
     now = t + 20
     assert rematerialize(coalition, below, now, first, status="refused") is below
     below = rematerialize(coalition, below, now, rematerialize(coalition, first, now))
-    intent = institute.intent("plain/x", inputs=(below.id,), at=now)
+    intent = institute.intent("plain/x", inputs=(below.id,), timestamp=now)
     assert coalition.decide(intent, now=now).status == "permitted"
 
 
@@ -279,7 +283,9 @@ def test_refusal_of_superseded_input_verifies_offline() -> None:
     materialization, next_epoch = materialize_before_next_epoch(coalition, START + LEASE_S + 1)
     adopt_epoch(coalition, next_epoch, START)
     now = START + LEASE_S + 20
-    tracked = coalition.decide(institute.intent("plain/x", inputs=(materialization.id,), at=now), now=now)
+    tracked = coalition.decide(
+        institute.intent("plain/x", inputs=(materialization.id,), timestamp=now), now=now
+    )
     bundle = export_bundle((tracked.refusal.record.id,), institute.record_set)
     report = verify_bundle(bundle.to_bytes(), build_genesis_roots(coalition), {ENGINE: Edition.FIRST})
     assert (report.level, report.notes) == ("re-judged", ())
@@ -314,7 +320,7 @@ def test_deferral_reports_departed_owner(coalition: MemoryCoalition) -> None:
     copy_execution_records(coalition, SOUTH, INSTITUTE)
     adopt_epoch(coalition, build_next_epoch(coalition, START, without=(SOUTH,)), START)
     now = START + 20
-    intent = institute.intent("plain/x", inputs=(source.id,), at=now)
+    intent = institute.intent("plain/x", inputs=(source.id,), timestamp=now)
     tracked = coalition.decide(intent, now=now)
     assert tracked.status == "deferred"
     assert set(tracked.votes) == {NORTH, BOARD, INSTITUTE}
@@ -333,5 +339,5 @@ def test_departed_owner_that_waived_consent_does_not_block(coalition: MemoryCoal
     )
     adopt_epoch(coalition, build_next_epoch(coalition, START, without=(SOUTH,)), START)
     now = START + 20
-    tracked = coalition.decide(institute.intent("plain/x", inputs=(own_version.id,), at=now), now=now)
+    tracked = coalition.decide(institute.intent("plain/x", inputs=(own_version.id,), timestamp=now), now=now)
     assert tracked.status == "permitted"

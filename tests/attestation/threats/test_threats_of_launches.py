@@ -41,16 +41,16 @@ def list_causes(tracked: Any) -> list[tuple[str, dict[str, Any]]]:
 def test_ticket_without_run_id_covers_all_steps_of_first_run() -> None:
     coalition, north, ticket = build_operator_scenario()
     for asset in ("plain/a", "plain/b"):
-        intent = north.intent(asset, who=WHO, run="run-1", under=ticket)
+        intent = north.intent(asset, who=WHO, run="run-1", ticket=ticket)
         assert coalition.decide(intent, (ticket,)).status == "permitted"
 
 
 @pytest.mark.quick
 def test_ticket_reuse_in_second_run_is_refused() -> None:
     coalition, north, ticket = build_operator_scenario()
-    first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
+    first = north.intent("plain/a", who=WHO, run="run-1", ticket=ticket)
     assert coalition.decide(first, (ticket,)).status == "permitted"
-    second = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
+    second = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", ticket=ticket), (ticket,))
     assert second.status == "refused"
     assert list_causes(second) == [("ticket_used", {"ticket": ticket.id.hex()[:16], "run": "run-1"})]
     # Each vote names what it rests on, so a stranger judges it again to the byte.
@@ -65,9 +65,9 @@ def test_ticket_reuse_in_second_run_is_refused() -> None:
 def test_ticket_reuse_is_refused_even_if_one_voter_missed_first_run() -> None:
     """Two quorums have an honest member in common, and that one has seen both."""
     coalition, north, ticket = build_operator_scenario()
-    first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
+    first = north.intent("plain/a", who=WHO, run="run-1", ticket=ticket)
     assert coalition.decide(first, (ticket,), down=(SOUTH,)).status == "permitted"
-    second = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
+    second = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", ticket=ticket), (ticket,))
     modes = {member: str(vote.body.judgements[0].outcome.mode) for member, vote in second.votes.items()}
     assert modes == {NORTH: "refuse", SOUTH: "execute", INSTITUTE: "refuse", BOARD: "refuse"}
     assert second.status == "refused"
@@ -75,10 +75,10 @@ def test_ticket_reuse_is_refused_even_if_one_voter_missed_first_run() -> None:
 
 def test_another_members_intent_does_not_use_up_ticket() -> None:
     coalition, north, ticket = build_operator_scenario()
-    foreign_intent = coalition[SOUTH].intent("plain/a", run="run-of-south", under=ticket)
+    foreign_intent = coalition[SOUTH].intent("plain/a", run="run-of-south", ticket=ticket)
     for member in coalition.members.values():
         member.record_set.admit([foreign_intent])
-    own_intent = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
+    own_intent = north.intent("plain/a", who=WHO, run="run-1", ticket=ticket)
     assert coalition.decide(own_intent, (ticket,)).status == "permitted"
 
 
@@ -86,7 +86,7 @@ def test_runs_with_different_tickets_are_independent() -> None:
     coalition, north, _ = build_operator_scenario()
     for name in ("run-1", "run-2"):
         ticket = create_single_use_ticket(north, purpose="care" if name == "run-1" else "")
-        intent = north.intent("plain/a", who=WHO, run=name, under=ticket)
+        intent = north.intent("plain/a", who=WHO, run=name, ticket=ticket)
         assert coalition.decide(intent, (ticket,)).status == "permitted"
 
 
@@ -95,7 +95,7 @@ def test_ticket_with_run_id_is_valid_only_for_that_run() -> None:
     ticket = north.ticket(WHO, ["plain/**"], run="run-1")
     intent = north.intent("plain/a", who=WHO, run="run-1")
     assert coalition.decide(intent, (ticket,)).status == "permitted"
-    other = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
+    other = coalition.decide(north.intent("plain/b", who=WHO, run="run-2", ticket=ticket), (ticket,))
     assert list_causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
 
 
@@ -103,7 +103,7 @@ def test_ticket_with_run_id_is_valid_only_for_that_run() -> None:
 def three_runs() -> tuple[list[SignedRecord], Any]:
     """Six intents under one ticket, and the keys that verify them."""
     _, north, ticket = build_operator_scenario()
-    intents = [north.intent(f"plain/{n}", who=WHO, run=f"run-{n % 3}", under=ticket) for n in range(6)]
+    intents = [north.intent(f"plain/{n}", who=WHO, run=f"run-{n % 3}", ticket=ticket) for n in range(6)]
     return intents, north.record_set.directory
 
 

@@ -45,7 +45,7 @@ class ReportScenario:
     def __init__(self, **options: Any) -> None:
         self.memory_coalition = MemoryCoalition(**options)
         self.north = self.memory_coalition[NORTH]
-        self.made = self.north.record_materialization(
+        self.version = self.north.record_materialization(
             obtain_permit(self.memory_coalition, self.north.intent("plain/a"))
         )
         copy_execution_records(self.memory_coalition, NORTH, INSTITUTE)
@@ -64,10 +64,10 @@ class ReportScenario:
         self.runs += 1
         institute = self.memory_coalition[INSTITUTE]
         return self.memory_coalition.decide(
-            institute.intent("plain/x", inputs=(self.made.id,), run=f"reads-{self.runs}")
+            institute.intent("plain/x", inputs=(self.version.id,), run=f"reads-{self.runs}")
         )
 
-    def standing(self) -> str:
+    def get_status(self) -> str:
         status: str = self.decide().status
         return status
 
@@ -104,21 +104,23 @@ def scenario() -> ReportScenario:
 def test_report_outside_agent_credential_scope_is_ignored(
     scenario: ReportScenario, bounds: dict[str, Any]
 ) -> None:
-    scenario.memory_coalition.distribute_records(report_failure(scenario.agent(**bounds), scenario.made.id))
-    assert scenario.standing() == "permitted"
+    scenario.memory_coalition.distribute_records(
+        report_failure(scenario.agent(**bounds), scenario.version.id)
+    )
+    assert scenario.get_status() == "permitted"
 
 
 def test_report_under_widened_delegation_is_ignored(scenario: ReportScenario) -> None:
     scenario.agent(assets=(f"{NORTH}/plain/another",))
     scenario.memory_coalition.distribute_records(
         scenario.north.credential(
-            "agent/b", under="agent/a", actions=("observe",), delegations=0, kind="agent"
+            "agent/b", delegator="agent/a", actions=("observe",), delegations=0, kind="agent"
         )
     )
     scenario.memory_coalition.distribute_records(
-        report_failure(scenario.north.credentials["agent/b"][0], scenario.made.id)
+        report_failure(scenario.north.credentials["agent/b"][0], scenario.version.id)
     )
-    assert scenario.standing() == "permitted"
+    assert scenario.get_status() == "permitted"
 
 
 @pytest.mark.mostly_slow(6)
@@ -130,10 +132,14 @@ def test_report_within_agent_credential_scope_causes_refusal(
     """And whoever judges again hears the same."""
     agent = scenario.agent(actions=actions)
     if kind == "observation":
-        report = report_failure(agent, scenario.made.id)
+        report = report_failure(agent, scenario.version.id)
     else:
         report = agent.create_record(
-            "verification", Verification(salt=NO_SALT), START, subject=(scenario.made.id,), outcome="failed"
+            "verification",
+            Verification(salt=NO_SALT),
+            START,
+            subject=(scenario.version.id,),
+            outcome="failed",
         )
     scenario.memory_coalition.distribute_records(report)
     tracked = scenario.decide()
@@ -152,9 +158,9 @@ def assert_reevaluates(coalition: MemoryCoalition, tracked: Any) -> None:
 @pytest.mark.parametrize("key_kind", ["owner", "node"])
 def test_report_by_organization_or_node_key_causes_refusal(scenario: ReportScenario, key_kind: str) -> None:
     scenario.memory_coalition.distribute_records(
-        report_failure(getattr(scenario.north, key_kind), scenario.made.id)
+        report_failure(getattr(scenario.north, key_kind), scenario.version.id)
     )
-    assert scenario.standing() == "refused"
+    assert scenario.get_status() == "refused"
 
 
 def test_report_against_intent_requires_credential_for_all_outputs() -> None:
@@ -194,11 +200,11 @@ def test_approver_can_withdraw_own_approval_without_extra_permissions(coalition:
 def test_report_is_ignored_after_agent_credential_is_revoked(scenario: ReportScenario) -> None:
     """Nothing that a lost key says, before or after, holds up what was made; its organization says it once."""
     agent = scenario.agent()
-    scenario.memory_coalition.distribute_records(report_failure(agent, scenario.made.id))
-    assert scenario.standing() == "refused"
+    scenario.memory_coalition.distribute_records(report_failure(agent, scenario.version.id))
+    assert scenario.get_status() == "refused"
     scenario.memory_coalition.distribute_records(scenario.north.revoke(scenario.credential().id))
-    assert scenario.standing() == "permitted"
-    scenario.memory_coalition.distribute_records(report_failure(agent, scenario.made.id, number=1))
+    assert scenario.get_status() == "permitted"
+    scenario.memory_coalition.distribute_records(report_failure(agent, scenario.version.id, number=1))
     tracked = scenario.decide()
     assert tracked.status == "permitted"
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
@@ -209,15 +215,15 @@ def test_report_is_ignored_after_delegator_credential_is_revoked(scenario: Repor
     scenario.agent(delegations=2)
     scenario.memory_coalition.distribute_records(
         scenario.north.credential(
-            "agent/b", under="agent/a", actions=("observe",), delegations=1, kind="agent"
+            "agent/b", delegator="agent/a", actions=("observe",), delegations=1, kind="agent"
         )
     )
     scenario.memory_coalition.distribute_records(
-        report_failure(scenario.north.credentials["agent/b"][0], scenario.made.id)
+        report_failure(scenario.north.credentials["agent/b"][0], scenario.version.id)
     )
-    assert scenario.standing() == "refused"
+    assert scenario.get_status() == "refused"
     scenario.memory_coalition.distribute_records(scenario.north.revoke(scenario.credential().id))
-    assert scenario.standing() == "permitted"
+    assert scenario.get_status() == "permitted"
 
 
 @pytest.mark.slow
@@ -225,9 +231,9 @@ def test_report_is_ignored_after_delegator_credential_is_revoked(scenario: Repor
 @pytest.mark.parametrize("key_kind", ["owner", "node", "agent"])
 def test_revoked_report_no_longer_blocks_step(scenario: ReportScenario, key_kind: str, revoker: str) -> None:
     author = scenario.agent() if key_kind == "agent" else getattr(scenario.north, key_kind)
-    report = report_failure(author, scenario.made.id)
+    report = report_failure(author, scenario.version.id)
     scenario.memory_coalition.distribute_records(report)
-    assert scenario.standing() == "refused"
+    assert scenario.get_status() == "refused"
     scenario.memory_coalition.distribute_records(
         scenario.north.revoke(report.id, signer=scenario.north.owner if revoker == "owner" else author)
     )
@@ -239,7 +245,7 @@ def test_revoked_report_no_longer_blocks_step(scenario: ReportScenario, key_kind
 def test_report_still_applies_after_unauthorized_revocation(scenario: ReportScenario) -> None:
     other = scenario.north.credential("operator/other", actions=("observe",))
     scenario.memory_coalition.distribute_records(other)
-    report = report_failure(scenario.north.node, scenario.made.id)
+    report = report_failure(scenario.north.node, scenario.version.id)
     scenario.memory_coalition.distribute_records(report)
     for author in (
         scenario.memory_coalition[SOUTH].owner,
@@ -247,7 +253,7 @@ def test_report_still_applies_after_unauthorized_revocation(scenario: ReportScen
         scenario.north.credentials["operator/other"][0],
     ):
         scenario.memory_coalition.distribute_records(scenario.north.revoke(report.id, signer=author))
-    assert scenario.standing() == "refused"
+    assert scenario.get_status() == "refused"
 
 
 # How much of it
@@ -260,39 +266,39 @@ def test_unauthorized_report_flood_is_capped_and_hides_no_valid_report(
     """A decision looks at a bounded number of them, however many are held."""
     dishonest_member = scenario.memory_coalition[SOUTH]
     flood = [
-        report_failure(dishonest_member.node, scenario.made.id, number=n + 1)
+        report_failure(dishonest_member.node, scenario.version.id, number=n + 1)
         for n in range(3 * ADVERSE_PER_SUBJECT_MAX)
     ]
     scenario.memory_coalition.distribute_records(*flood)
     record_set = scenario.memory_coalition[INSTITUTE].record_set
     assert all(record.id in record_set.state for record in flood)
-    assert len(find_adverse_records({scenario.made.id}, record_set)[0]) == ADVERSE_PER_SUBJECT_MAX
-    assert scenario.standing() == "permitted"
+    assert len(find_adverse_records({scenario.version.id}, record_set)[0]) == ADVERSE_PER_SUBJECT_MAX
+    assert scenario.get_status() == "permitted"
     # Who is entitled is heard beside it, and the organization's own word before all that its agents say.
     agents = [
-        report_failure(scenario.agent(), scenario.made.id, number=n + 1)
+        report_failure(scenario.agent(), scenario.version.id, number=n + 1)
         for n in range(2 * ADVERSE_PER_SUBJECT_MAX)
     ]
     scenario.memory_coalition.distribute_records(*agents)
-    report = report_failure(scenario.north.owner, scenario.made.id)
+    report = report_failure(scenario.north.owner, scenario.version.id)
     scenario.memory_coalition.distribute_records(report)
-    selected_records = find_adverse_records({scenario.made.id}, record_set)[0]
+    selected_records = find_adverse_records({scenario.version.id}, record_set)[0]
     assert report.id in selected_records
     assert len(selected_records) == 2 * ADVERSE_PER_SUBJECT_MAX
-    assert scenario.standing() == "refused"
+    assert scenario.get_status() == "refused"
 
 
 @pytest.mark.slow
 def test_report_flood_truncation_is_independent_of_arrival_order(scenario: ReportScenario) -> None:
     flood = [
-        report_failure(scenario.north.node, scenario.made.id, number=n + 1)
+        report_failure(scenario.north.node, scenario.version.id, number=n + 1)
         for n in range(ADVERSE_PER_SUBJECT_MAX + 40)
     ]
-    flood += [report_failure(scenario.north.owner, scenario.made.id, number=n + 1) for n in range(9)]
+    flood += [report_failure(scenario.north.owner, scenario.version.id, number=n + 1) for n in range(9)]
     scenario.memory_coalition.distribute_records(*flood, recipients=[INSTITUTE])
     scenario.memory_coalition.distribute_records(*reversed(flood), recipients=[BOARD])
     first, other = (
-        find_adverse_records({scenario.made.id}, scenario.memory_coalition[name].record_set)[0]
+        find_adverse_records({scenario.version.id}, scenario.memory_coalition[name].record_set)[0]
         for name in (INSTITUTE, BOARD)
     )
     assert set(first) == set(other)

@@ -38,7 +38,7 @@ def build_delegated_coalition() -> MemoryCoalition:
     north = coalition[NORTH]
     coalition.distribute_records(north.owner_policy(released=("standing", START + YEAR)))
     north.credential("operator/lead", delegations=2)
-    north.credential("agent/maker", kind="agent", under="operator/lead", delegations=0)
+    north.credential("agent/maker", kind="agent", delegator="operator/lead", delegations=0)
     coalition.distribute_records(*(record for _, record in north.credentials.values()))
     return coalition
 
@@ -198,7 +198,7 @@ def test_vote_lists_only_one_of_repeated_revocations() -> None:
 def build_dependent_intent(coalition: MemoryCoalition) -> tuple[Any, SignedRecord]:
     """An intent that rests, beside its own credential, on another intent, whose credential was taken back."""
     north = coalition[NORTH]
-    credential = north.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
+    credential = north.credential("automation/other", kind="automation", holder_key="node/n1", delegations=1)
     coalition.distribute_records(credential)
     other = north.intent("plain/x", who="automation/other", run="x")
     coalition.distribute_records(other)
@@ -221,7 +221,7 @@ def test_voter_declines_without_credential_of_dependency_intent() -> None:
     coalition = build_delegated_coalition()
     north = coalition[NORTH]
     south = coalition[SOUTH]
-    credential = north.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
+    credential = north.credential("automation/other", kind="automation", holder_key="node/n1", delegations=1)
     coalition.distribute_records(credential, recipients=[name for name in coalition.members if name != SOUTH])
     other = north.intent("plain/x", who="automation/other", run="x")
     north.record_set.admit([other])

@@ -66,7 +66,9 @@ def test_junk_revocations_cannot_crowd_out_failed_check(coalition: MemoryCoaliti
     coalition.distribute_records(institute.observe(own_version.id, "failed"))
     flood = []
     for number in range(ADVERSE_PER_VOTE_MAX + 3):
-        credential = institute.credential(f"automation/junk-{number}", kind="automation", held_by="node/n1")
+        credential = institute.credential(
+            f"automation/junk-{number}", kind="automation", holder_key="node/n1"
+        )
         flood.append(credential)
         coalition.distribute_records(credential, institute.revoke(credential.id))
     tracked = coalition.decide(institute.intent("plain/x", inputs=(own_version.id,)), flood)
@@ -226,9 +228,9 @@ def test_revoked_node_certificate_blocks_new_work_but_not_lineage(coalition: Mem
 def test_revoked_grandparent_credential_is_reported_as_revoked(coalition: MemoryCoalition) -> None:
     institute = coalition[INSTITUTE]
     institute.credential("operator/a", delegations=3)
-    institute.credential("operator/b", under="operator/a", delegations=2)
+    institute.credential("operator/b", delegator="operator/a", delegations=2)
     institute.credential(
-        "automation/c", kind="automation", held_by="node/n1", under="operator/b", delegations=1
+        "automation/c", kind="automation", holder_key="node/n1", delegator="operator/b", delegations=1
     )
     coalition.distribute_records(*(record for _, record in institute.credentials.values()))
     coalition.distribute_records(institute.revoke(institute.credentials["operator/a"][1].id))

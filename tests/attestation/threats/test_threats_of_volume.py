@@ -316,7 +316,7 @@ def test_copy_with_invalid_signature_does_not_replace_parked_record(coalition: M
     """An id says nothing of signatures: what waits is the copy, and the good one verifies when its time comes."""
     north = coalition[NORTH]
     leaf = north.credential("operator/late", kind="person")
-    credential = north.credential("operator/below", under="operator/late", kind="person")
+    credential = north.credential("operator/below", delegator="operator/late", kind="person")
     forged_signatures = tuple(forge_signature(s) for s in credential.signatures)
     forged_record = assemble_record(credential.header_bytes, credential.body_bytes, forged_signatures)
     record_set: RecordSet = coalition[SOUTH].record_set

@@ -249,16 +249,16 @@ def list_ignored_check_warnings(instance: dg.DagsterInstance, result: dg.Execute
 
 
 def build_reporting_asset(
-    evaluation: dg.AssetCheckEvaluation, how: str, **options: Any
+    evaluation: dg.AssetCheckEvaluation, method: str, **options: Any
 ) -> dg.AssetsDefinition:
     @dg.asset(**options)
     def released(context) -> Iterator[Any]:
-        if how == "logged":
+        if method == "logged":
             context.log_event(evaluation)
-        elif how == "before":
+        elif method == "before":
             yield evaluation
         yield dg.Output({key: build_frame() for key in "ab"} if options else build_frame())
-        if how == "after":
+        if method == "after":
             yield evaluation
 
     return released

@@ -320,8 +320,8 @@ class StyleBench:
         self.node = node
         self.executed_styles: list[str] = []
         self.base = folder / "own"
-        self.begun: list[set[tuple[str, str]]] = []
-        self.form = form(self._note)
+        self.started_partitions: list[set[tuple[str, str]]] = []
+        self.form = form(self._record_run)
         self._name = form.__name__
         files = GovernedFilesIOManager(base=str(self.base))
         self.resources = {"io_manager": files, "files": files, **self.form.resources}
@@ -329,10 +329,12 @@ class StyleBench:
         self.source = build_source()
         self._seed_patients()
 
-    def _note(self) -> None:
+    def _record_run(self) -> None:
         self.executed_styles.append(self._name)
         starts = self.node.list_requests("/v1/starts", StartRequest)
-        self.begun.append({(start.asset, day) for start in starts for day in (start.partition, *start.also)})
+        self.started_partitions.append(
+            {(start.asset, day) for start in starts for day in (start.partition, *start.also)}
+        )
 
     def _seed_patients(self) -> None:
         """Make them once, and for every other bench lay down what was made, with its record."""
@@ -425,7 +427,7 @@ def test_restriction_is_applied_to_files_of_every_asset_style(
     # Each output's start is recorded before any function of the form runs; the ops of a graph go on under it.
     slots = {(materialization.asset, materialization.partition) for materialization in node.materializations}
     assert len(slots) == len(node.materializations) == len(bench.form.files)
-    assert bench.begun == [slots] * len(bench.executed_styles)
+    assert bench.started_partitions == [slots] * len(bench.executed_styles)
     new_starts = [start for start in node.list_requests("/v1/starts", StartRequest) if not start.goes_on]
     assert sum(1 + len(start.also) for start in new_starts) == (
         0 if form in (graph_asset, graph_multi_asset) else len(slots)

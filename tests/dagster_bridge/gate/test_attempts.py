@@ -54,7 +54,7 @@ class Study:
         )
         return await trio.to_thread.run_sync(call)
 
-    async def made(self, result: Any, asset: str) -> tuple[Any, int]:
+    async def get_intent_and_attempt(self, result: Any, asset: str) -> tuple[Any, int]:
         """The body of the intent of an asset that a run made, and the number of its attempt."""
         metadata = get_materialization_metadata(result)[asset]
         record = await self.node.call_api(
@@ -65,7 +65,7 @@ class Study:
         )
         return intent["body"], record["body"]["attempt"]
 
-    async def newest(self, asset: str) -> str:
+    async def get_latest_record(self, asset: str) -> str:
         """The record of the last version that was made."""
         event = self.instance.get_latest_materialization_event(dg.AssetKey(asset.split("/")))
         assert event is not None
@@ -91,7 +91,7 @@ async def test_step_retries_increment_attempt_number(temp_dir: Path) -> None:
     """More of them than a few: each is begun before it works."""
     async with run_solo_node(temp_dir) as node:
         study = Study(node, temp_dir / "own", build_failing_asset(12, dg.RetryPolicy(max_retries=12)))
-        _, attempt = await study.made(await study.run(), "plain/a")
+        _, attempt = await study.get_intent_and_attempt(await study.run(), "plain/a")
         assert attempt == 13
 
 
@@ -102,7 +102,7 @@ async def test_reexecuted_run_continues_under_same_permit(temp_dir: Path) -> Non
         second = await study.run(parent_run_id=first.run_id)
         assert not second.success
         third = await study.run(parent_run_id=second.run_id)
-        intent, attempt = await study.made(third, "plain/a")
+        intent, attempt = await study.get_intent_and_attempt(third, "plain/a")
         assert attempt == 3
         assert intent["run"]["run"] == first.run_id
 
@@ -112,7 +112,7 @@ async def test_new_run_after_failure_gets_new_intent(temp_dir: Path) -> None:
         study = Study(node, temp_dir / "own", build_failing_asset(1))
         assert not (await study.run()).success
         second = await study.run()
-        intent, attempt = await study.made(second, "plain/a")
+        intent, attempt = await study.get_intent_and_attempt(second, "plain/a")
         assert attempt == 1
         assert intent["run"]["run"] == second.run_id
 
@@ -165,7 +165,7 @@ async def test_ops_of_graph_asset_share_one_attempt(
 ) -> None:
     async with run_solo_node(temp_dir) as node:
         study = Study(node, temp_dir / "own", build_graph_asset(lambda: failures.pop(0)))
-        _, attempt = await study.made(await study.run(), "plain/a")
+        _, attempt = await study.get_intent_and_attempt(await study.run(), "plain/a")
         assert attempt == attempts
 
 
@@ -177,7 +177,7 @@ async def test_graph_asset_records_input_version_it_actually_read(
     async with run_solo_node(temp_dir) as node:
         source = Study(node, temp_dir / "own", build_failing_asset(0))
         await source.run()
-        first = await source.newest("plain/a")
+        first = await source.get_latest_record("plain/a")
 
         @dg.op
         def rows(a: pd.DataFrame) -> int:
@@ -199,6 +199,6 @@ async def test_graph_asset_records_input_version_it_actually_read(
         result = await study.run()
         if not result.success:
             result = await study.run(parent_run_id=result.run_id)
-        intent, _ = await study.made(result, "plain/b")
-        assert await source.newest("plain/a") != first
+        intent, _ = await study.get_intent_and_attempt(result, "plain/b")
+        assert await source.get_latest_record("plain/a") != first
         assert first in str(intent["classes"])

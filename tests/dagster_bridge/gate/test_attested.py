@@ -190,7 +190,7 @@ def test_confidential_machine_output_gets_tier_3_and_verifies_offline(
     harness: StudyHarness, monkeypatch: Any
 ) -> None:
     north, institute = create_study(harness)
-    program = harness.place / "attest"
+    program = harness.directory / "attest"
     program.write_text(
         f"#!{sys.executable}\nimport sys, time\nsys.path.insert(0, {str(Path(synthetic_evidence.__file__).parent)!r})\n"
         "import synthetic_evidence\nmade = synthetic_evidence.nitro(bytes.fromhex(sys.argv[1]), int(time.time()))\n"
@@ -204,13 +204,15 @@ def test_confidential_machine_output_gets_tier_3_and_verifies_offline(
     values = from_intent(north, institute)
     assert run(north, "hard").success
     assert north.get_latest_version("hard")["governance"]["tier"] == 3
-    north.comity("lineage", "export", "hard", "--out", harness.place / "hard.bundle")
-    north.comity("coalition", "roots", "--out", harness.place / "roots")
+    north.comity("lineage", "export", "hard", "--out", harness.directory / "hard.bundle")
+    north.comity("coalition", "roots", "--out", harness.directory / "roots")
     assert run_comity(
-        "verify", harness.place / "hard.bundle", "--roots", harness.place / "roots", "--json"
+        "verify", harness.directory / "hard.bundle", "--roots", harness.directory / "roots", "--json"
     ).json["verified"]
 
-    result = run_comity("verify", harness.place / "hard.bundle", "--roots", harness.place / "roots").output
+    result = run_comity(
+        "verify", harness.directory / "hard.bundle", "--roots", harness.directory / "roots"
+    ).output
     assert "written at trust tier 3, and signed by the attested execution context" in result
 
     # Another process cannot write under the permit of the attested one.
@@ -369,14 +371,14 @@ def test_step_governed_by_two_coalitions_attests_in_both(harness: StudyHarness, 
 def test_publisher_can_be_added_later_and_invalid_options_publish_nothing(harness: StudyHarness) -> None:
     north = harness.member(NORTH)
     harness.create_coalition("home", [north], build_policy_toml({"*/**": "health"}), RULES)
-    north.make("measured")
+    north.materialize("measured")
     assert NORTH in north.run_for_output("coalition", "upgrade", "--publisher", "nort.example", status=2)
-    north.comity("coalition", "upgrade", "--publisher", NORTH, "--out", harness.place / "next.toml")
-    north.comity("coalition", "join", harness.place / "next.toml")
+    north.comity("coalition", "upgrade", "--publisher", NORTH, "--out", harness.directory / "next.toml")
+    north.comity("coalition", "join", harness.directory / "next.toml")
     assert submit_and_wait(north, "measured").outcome == "defer"
 
-    leaf = harness.place / "leaf.der"
-    secret = harness.place / "secret.pem"
+    leaf = harness.directory / "leaf.der"
+    secret = harness.directory / "secret.pem"
     leaf.write_bytes(FakeTpm().get_identity()[0])
     secret.write_bytes(
         synthetic_evidence.encode_pem(ROOT.certificate)
@@ -397,7 +399,7 @@ def test_publisher_can_be_added_later_and_invalid_options_publish_nothing(harnes
         ),
         (("publish", "--type", "snp", "--platform", DIGEST, "--code", DIGEST), "one --distributions"),
         (("publish", "--type", "tpm2", "--root", leaf), "contain a root certificate"),
-        (("endorse", "--type", "tdx", harness.place / "next.toml"), "contains no certificate"),
+        (("endorse", "--type", "tdx", harness.directory / "next.toml"), "contains no certificate"),
         (("endorse", "--type", "tpm2", secret), "contains a private key"),
     ):
         assert message in north.comity("reference", *arguments, status=2)["error"]["message"]
@@ -409,9 +411,9 @@ def test_internal_step_does_not_request_challenges_from_partners(
 ) -> None:
     monkeypatch.setattr(challenge_requests, "OPTIONAL_CHALLENGE_TIMEOUT_S", 5.0)
     north, _ = create_clinic_and_institute(harness)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     assert north.list_records("study", "challenge") == []
-    north.make("released", "secret_patients")
+    north.materialize("released", "secret_patients")
     assert [record.header.member for record in north.list_records("study", "challenge")] == [INSTITUTE]
 
 
@@ -450,7 +452,7 @@ def test_writing_process_signs_graphs_retries_and_partition_ranges(
     govern(dg.Definitions(assets), home=north.home, purpose="study", code_root=Path(__file__).parent)
     store = {"io_manager": dg.InMemoryIOManager()}
     assert dg.materialize(
-        [hard_graph], resources={"io_manager": dg.FilesystemIOManager(base_dir=str(harness.place))}
+        [hard_graph], resources={"io_manager": dg.FilesystemIOManager(base_dir=str(harness.directory))}
     ).success
     tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
     assert dg.materialize([hard_range], resources=store, tags=tags).success
@@ -469,7 +471,7 @@ def test_resubmitting_without_failed_device_proceeds_immediately(
     values = publish_reference_values(
         institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code
     )
-    monkeypatch.setenv("COMITY_ATTESTER", f"tpm2:{harness.place / 'nothing'}")
+    monkeypatch.setenv("COMITY_ATTESTER", f"tpm2:{harness.directory / 'nothing'}")
     with pytest.raises(NodeError) as failed:
         RetryingClient(north.bridge, 0.0).submit_step(north.build_step_request("measured"))
     assert failed.value.code == "device_failed"

@@ -93,7 +93,7 @@ class Clinic:
         self.instance = instance
         self.is_snowflake = warehouse.adapter == "snowflake"
         self.schema = f"s{secrets.token_hex(4)}"
-        self.folder = harness.place / "project"
+        self.folder = harness.directory / "project"
         self.log = ""
         self._file = self.folder / "pipeline/definitions.py"
         source = str(self._file) if self.is_snowflake else warehouse.profile["path"]
@@ -310,7 +310,7 @@ def test_restore_preserves_pseudonyms_and_rechecks_rows_added_after_the_backup(c
     for model in EXPORTS:
         has_older_rows = clinic.verify_record(model)["media_type"].endswith("; older-rows=possible")
         assert has_older_rows == (model == "out_incremental")
-        node.comity("lineage", "export", model, "--out", bundle := harness.place / model)
+        node.comity("lineage", "export", model, "--out", bundle := harness.directory / model)
         run_comity("verify", bundle, "--roots", node.home / "roots.toml", status=0)
 
 

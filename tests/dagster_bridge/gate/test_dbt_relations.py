@@ -57,7 +57,8 @@ class Shop:
 
     def set_policy(self, **entries):
         self.project.set_policy(
-            {"agency/feed": EXPORT, "send": "outgoing", **entries}, top='closed = ["outgoing"]\n'
+            {"agency/feed": EXPORT, "send": "outgoing", **entries},
+            top_level_settings='closed = ["outgoing"]\n',
         )
 
     def query(self, sql):

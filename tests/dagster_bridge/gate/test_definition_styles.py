@@ -136,10 +136,10 @@ class Exports(dg.Component):
     """A component, as a library ships them: it makes the assets that its file of settings asks for."""
 
     def __init__(self, asset: dg.AssetsDefinition) -> None:
-        self.made = asset
+        self.asset = asset
 
     def build_defs(self, context: dg.ComponentLoadContext) -> dg.Definitions:
-        return dg.Definitions(assets=[self.made])
+        return dg.Definitions(assets=[self.asset])
 
 
 def of_a_component(study: Study) -> dg.JobDefinition:

@@ -47,11 +47,13 @@ class Project:
         self.resources = {"warehouse": DuckDBResource(database=self.file)}
         self.table = comity.Table("s.{name}", "warehouse")
         # The IO manager and the resource connect with this setting, and DuckDB takes only one for a file.
-        self.kept = duckdb.connect(self.file, config={"custom_user_agent": "dagster"})
+        self.connection = duckdb.connect(self.file, config={"custom_user_agent": "dagster"})
         self.sql("create schema s")
 
     def sql(self, *statements):
-        return sorted([self.kept.execute(statement).fetchall() for statement in statements][-1], key=repr)
+        return sorted(
+            [self.connection.execute(statement).fetchall() for statement in statements][-1], key=repr
+        )
 
     def definitions(self, *assets, **options):
         @dg.asset
@@ -79,7 +81,7 @@ class Project:
 @pytest.fixture
 def project(node, tmp_path):
     new_project = Project(node, tmp_path)
-    with new_project.kept:
+    with new_project.connection:
         yield new_project
 
 
@@ -139,7 +141,7 @@ def test_failed_connection_is_retried_without_leaking_password(project):
     def connection():
         if len(attempts) == 1:
             raise OSError(f"postgresql://ada:{PASSWORD}@db: connection refused")
-        return project.kept.cursor()
+        return project.connection.cursor()
 
     def counted() -> comity.Query:
         attempts.append(1)
@@ -404,7 +406,7 @@ def test_table_loaded_by_custom_io_manager_is_verified_only_if_declared(project)
             pass
 
         def load_input(self, context):
-            return project.kept.sql("from s.export").df()
+            return project.connection.sql("from s.export").df()
 
     project.resources["io_manager"] = OtherIOManager()
     assets = build_asset_factory("out/export", everything), reader()

@@ -16,7 +16,7 @@ def test_upload_with_deps_is_refused_after_its_export_changes(tmp_path, store):
         project.add("export", pd.DataFrame({"city": ["a", "b"]}), store)
         project.add("upload", None, "nowhere", deps=["export"])
         entries = {"export": 'outgoing\nkeep = ["city"]', "upload": "outgoing"}
-        project.set_policy(entries, top='closed = ["outgoing"]\n')
+        project.set_policy(entries, top_level_settings='closed = ["outgoing"]\n')
         assert project.run().success
         # Audit mode leaves a gap, so only a matching hash lets this upload run.
         with project.audit_mode("export"):
@@ -34,7 +34,7 @@ def test_upload_with_deps_is_refused_if_its_export_is_no_longer_a_table(tmp_path
         project.add("export", pd.DataFrame({"city": ["a", "b"]}), "files")
         project.add("upload", None, "nowhere", deps=["export"])
         entries = {"export": 'outgoing\nkeep = ["city"]', "upload": "outgoing"}
-        project.set_policy(entries, top='closed = ["outgoing"]\n')
+        project.set_policy(entries, top_level_settings='closed = ["outgoing"]\n')
         assert project.run().success
         (project.data / "files/export.parquet").write_text("ann@mail.example")
         _, metadata = get_step_failure(project.run("upload"), "upload")
@@ -70,7 +70,7 @@ def test_upload_with_deps_is_refused_while_a_partition_has_data_but_no_record(tm
         )
         project.add("upload", None, "nowhere", deps=["export"])
         entries = {"export": 'outgoing\nkeep = ["day"]', "upload": "outgoing"}
-        project.set_policy(entries, top='closed = ["outgoing"]\n')
+        project.set_policy(entries, top_level_settings='closed = ["outgoing"]\n')
         project.write_outside("export", partition="mon")
         assert project.run("export", partition="tue").success
         _, metadata = get_step_failure(project.run("upload"), "upload")
@@ -106,10 +106,10 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
             project.add(name, None, "nowhere", deps=["export"])
         entry = 'outgoing\nkeep = ["id", "refused"]\n'
         closed = 'closed = ["outgoing"]\n'
-        project.set_policy({"export": entry, "upload": "outgoing"}, top=closed)
+        project.set_policy({"export": entry, "upload": "outgoing"}, top_level_settings=closed)
         assert project.run().success
 
-        project.set_policy({"export": entry + setting, "upload": "outgoing"}, top=closed)
+        project.set_policy({"export": entry + setting, "upload": "outgoing"}, top_level_settings=closed)
         result = project.run("upload", "internal")
         _, metadata = get_step_failure(result, "upload")
         assert metadata["comity/causes"][0]["code"] == "input_without_lineage"
@@ -181,7 +181,7 @@ def test_upload_is_refused_if_a_custom_io_manager_can_no_longer_load_its_export(
         project.extra.append(lambda: dg.asset(io_manager_def=ParquetIOManager(path))(export))
         project.add("upload", None, "nowhere", deps=["export"])
         entries = {"export": 'outgoing\nkeep = ["city"]', "upload": "outgoing"}
-        project.set_policy(entries, top='closed = ["outgoing"]\n')
+        project.set_policy(entries, top_level_settings='closed = ["outgoing"]\n')
         assert project.run().success
         path.write_text("email\nann@mail.example\n")
         _, metadata = get_step_failure(project.run("upload"), "upload")

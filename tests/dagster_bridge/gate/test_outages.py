@@ -54,8 +54,8 @@ def running_study():
         harness.create_coalition("home", [study.north], UNSEALED_POLICY)
         study.variables = study.north.comity("worker", "issue", "etl", "--asset", "**")["variables"]
         study.clock = ShiftedClock(patch)
-        (harness.place / "code").mkdir()
-        (harness.place / "code/pipeline.py").touch()
+        (harness.directory / "code").mkdir()
+        (harness.directory / "code/pipeline.py").touch()
         back_up_node(study.north)
         study.release(1, "patients")
         study.release(1, "visits")
@@ -65,7 +65,7 @@ def running_study():
 @pytest.fixture
 def study(running_study, monkeypatch):
     study = running_study
-    monkeypatch.chdir(study.here.place / "code")
+    monkeypatch.chdir(study.harness.directory / "code")
     monkeypatch.setattr(retrying_client, "RETRY_INTERVAL_S", 0.02)
     for name, value in (study.variables | {"COMITY_OUTAGE_WAIT_S": "40"}).items():
         monkeypatch.setenv(name, value)
@@ -115,7 +115,7 @@ def run_dagster_step(study, number, source="patients", name="released", manager=
 
     resources = {
         "files": GovernedFilesIOManager(base=str(study.north.home / "data")),
-        "own": dg.FilesystemIOManager(base_dir=str(study.here.place / "own")),
+        "own": dg.FilesystemIOManager(base_dir=str(study.harness.directory / "own")),
     }
     definitions = dg.Definitions(
         [dg.AssetSpec(source).with_io_manager_key("files"), copy], resources=resources
@@ -154,7 +154,7 @@ def test_step_survives_a_long_outage_at_each_kind_of_request(study, monkeypatch,
         try:
             return send()
         finally:
-            study.here.start(study.north)
+            study.harness.start(study.north)
 
     intercept_requests(monkeypatch, restart_once)
     run(study, 2)
@@ -188,7 +188,7 @@ def test_outage_that_outlasts_the_wait_is_never_reported_as_a_refusal(study, mon
 
 
 def test_step_that_gave_up_on_the_node_does_not_overwrite_the_recorded_table(study, monkeypatch):
-    table = study.here.place / "own" / run_dagster_step(study, 1, "visits", "summary", "own")
+    table = study.harness.directory / "own" / run_dagster_step(study, 1, "visits", "summary", "own")
     before = table.read_bytes()
     paths = []
 
@@ -242,8 +242,8 @@ def test_requests_of_an_inspection_wait_too(study, monkeypatch):
 def test_step_without_a_decision_wait_gives_its_node_time_to_reconnect(study, monkeypatch):
     def start_partner(_):
         if client.outage_s and study.institute.stop is None:
-            study.here.start(study.institute)
-            study.here.wait_until_connected(study.north, "study")
+            study.harness.start(study.institute)
+            study.harness.wait_until_connected(study.north, "study")
 
     study.institute.stop()
     fail_first_request(monkeypatch)

@@ -164,7 +164,7 @@ def test_run_worker_without_the_variable_stays_in_the_preview(
             override_environment(variables),
             open_run_queue(tmp_path / "dagster", file, project.member.home, **settings) as runs,
         ):
-            run = runs.submit("governed", again=run)
+            run = runs.submit("governed", parent_run_id=run)
             os.environ.pop("COMITY_PREVIEW", None)
             os.environ["VALUE"] = str(value)
             runs.run_daemon_iterations()

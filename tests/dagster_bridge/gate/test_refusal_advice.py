@@ -32,7 +32,7 @@ class Project:
     reads: str = "loads"
     writes: str = "recorded"
     governed: bool = True
-    place: bool = False
+    has_location: bool = False
 
 
 ADVICE: dict[str, dict[str, Any]] = {
@@ -40,7 +40,7 @@ ADVICE: dict[str, dict[str, Any]] = {
     "use a different IO manager for this asset": {"manager": "pickles"},
     "Return a table": {"returns": "a table"},
     "annotate the function with -> None": {"returns": "nothing"},
-    "Specify the location in the asset's `comity/data` metadata": {"place": True},
+    "Specify the location in the asset's `comity/data` metadata": {"has_location": True},
     "allow unverifiable outputs with govern(defs, unbound_writes='allow')": {"writes": "allow"},
     "were not passed to govern(defs)": {"governed": True},
     "Return the asset's value": {"returns": "a table"},
@@ -72,7 +72,7 @@ def build_asset(name: str, project: Project, folder: Path) -> dg.AssetsDefinitio
     kinds = {"a table": pd.DataFrame, "nothing": None, "a result without a value": dg.MaterializeResult}
     made.__annotations__ = {"return": kinds[project.returns]} if project.returns in kinds else {}
     ins = {"source": dg.AssetIn(dagster_type=dg.Nothing if project.reads == "names" else None)}
-    metadata = {"comity/data": str(output_path)} if project.place else {}
+    metadata = {"comity/data": str(output_path)} if project.has_location else {}
     return dg.asset(name=name, ins=ins, io_manager_key=project.manager, metadata=metadata)(made)
 
 

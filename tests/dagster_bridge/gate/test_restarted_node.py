@@ -44,7 +44,7 @@ class RestartableNode:
         if self.restart_after_s is not None and before < self.restart_after_s <= self.now_s:
             self.start()
 
-    def make(self, folder: Path, work: Callable[[], None]) -> dg.ExecuteInProcessResult:
+    def materialize(self, folder: Path, work: Callable[[], None]) -> dg.ExecuteInProcessResult:
         """Make an asset whose function does this."""
 
         @dg.asset
@@ -72,7 +72,7 @@ def restartable_node() -> Iterator[RestartableNode]:
 @pytest.mark.slow
 def test_output_is_recorded_after_node_restarts(restartable_node: RestartableNode, tmp_path: Path) -> None:
     restartable_node.restart_after_s = WAIT_S - 1
-    assert restartable_node.make(tmp_path, restartable_node.stop).success
+    assert restartable_node.materialize(tmp_path, restartable_node.stop).success
     assert len(restartable_node.node.materializations) == 1
     assert (tmp_path / "released.parquet").is_file()
 
@@ -80,7 +80,9 @@ def test_output_is_recorded_after_node_restarts(restartable_node: RestartableNod
 def test_step_reports_node_not_running_after_wait_times_out(
     restartable_node: RestartableNode, tmp_path: Path
 ) -> None:
-    text, metadata = get_step_failure(restartable_node.make(tmp_path, restartable_node.stop), "released")
+    text, metadata = get_step_failure(
+        restartable_node.materialize(tmp_path, restartable_node.stop), "released"
+    )
     assert (
         "released was not recorded, so the previous version is unchanged: No Comity node is listening on"
         in text
@@ -97,7 +99,7 @@ def test_record_request_is_not_retried_after_server_error(
         raise ScriptedApiError(500, "node_fault")
 
     monkeypatch.setattr(FakeNode, "_record_materialization", fail)
-    text, _ = get_step_failure(restartable_node.make(tmp_path, lambda: None), "released")
+    text, _ = get_step_failure(restartable_node.materialize(tmp_path, lambda: None), "released")
     assert "Cannot confirm that clinic-north.example/released was recorded" in text
     assert (len(restartable_node.node.materializations), restartable_node.now_s) == (1, 0.0)
 

@@ -92,8 +92,8 @@ def test_restricted_polars_arrow_and_duckdb_tables_keep_their_types() -> None:
         actual = arrange_columns(actual, {"name": None, "days": "days", "level": "level"})
         assert type(actual) is type(value)
         actual = (
-            actual.collect() if hasattr(actual, "collect") else getattr(actual, "read_all", lambda: actual)()
-        )  # noqa: B023
+            actual.collect() if hasattr(actual, "collect") else getattr(actual, "read_all", lambda: actual)()  # noqa: B023
+        )
         assert actual.select(["days", "level"]).schema == expected.select(["days", "level"]).schema
         assert pa.table(actual).select(["name", "days"]).to_pylist() == [{"name": None, "days": 10}]
     with duckdb.connect() as connection:

@@ -47,7 +47,7 @@ class Project:
 
     def __init__(self, directory: Path, node: InProcessNode, member: str, manager: object = None) -> None:
         self.node = node
-        self.place = directory
+        self.directory = directory
         self.number = 0
         self.listed = ["p9"]
 
@@ -84,7 +84,7 @@ class Project:
         defs = dg.Definitions(assets=assets, resources={"io_manager": self.manager})
         return govern(defs, home=self.node.home.path, purpose="care", wait_max_s=20.0)
 
-    async def make(self, asset: str = "pooled") -> int:
+    async def materialize(self, asset: str = "pooled") -> int:
         call = partial(dg.materialize, self.assets, selection=asset, resources={"io_manager": self.manager})
         await trio.to_thread.run_sync(call)
         return self.number
@@ -98,17 +98,17 @@ class Project:
             if partner_asset.asset == ASSET
         ] != [generation]:
             await waiting.pause_async()
-        return await self.make("plain/read")
+        return await self.materialize("plain/read")
 
     async def copied(self) -> int | None:
         """Let the sensor look. Returns the number that partners can read then."""
         (sensor,) = self.defs.sensors or ()
         await trio.to_thread.run_sync(sensor, dg.build_sensor_context())
-        copy = self.place / "shared" / f"{ASSET}.parquet"
+        copy = self.directory / "shared" / f"{ASSET}.parquet"
         return int(pd.read_parquet(copy)["number"][0]) if copy.exists() else None
 
     def kept(self) -> list[int]:
-        files = (self.place / NORTH / ".results" / "pooled.parquet").glob("?" * 64)
+        files = (self.directory / NORTH / ".results" / "pooled.parquet").glob("?" * 64)
         return sorted(int(pd.read_parquet(file)["number"][0]) for file in files)
 
     async def run(self, *arguments: object, status: int = 0) -> str:
@@ -155,10 +155,10 @@ async def assert_other_approvals_are_ignored(
 
 async def assert_list_change_invalidates_approval(north: Project, approve) -> None:
     # The same list again changes nothing. A withdrawal of consent outdates the approved version.
-    await north.make("plain/withdrawn")
+    await north.materialize("plain/withdrawn")
     await approve("--yes")
     north.listed = ["p2"]
-    await north.make("plain/withdrawn")
+    await north.materialize("plain/withdrawn")
     assert (await north.copied(), north.kept()) == (2, [2])
     result = await north.run("release", "list")
     assert "not stored on this node" not in result
@@ -175,11 +175,11 @@ async def test_version_is_retained_and_released_only_after_approval(temp_dir: Pa
             await publish_automation_credential(node)
         north = Project(temp_dir, nodes[NORTH], NORTH)
         credential_id = await create_approver(nodes[NORTH], key, OFFICER)
-        await north.make("plain/withdrawn")
-        assert [await north.make() for _ in range(4)] == north.kept() == [1, 2, 3, 4]
+        await north.materialize("plain/withdrawn")
+        assert [await north.materialize() for _ in range(4)] == north.kept() == [1, 2, 3, 4]
         await assert_other_approvals_are_ignored(north, nodes[SOUTH], key, credential_id)
         with pytest.raises(StepRefused, match="cannot hold pooled for approval in this store"):
-            await (other := Project(temp_dir, nodes[NORTH], NORTH, dg.InMemoryIOManager())).make()
+            await (other := Project(temp_dir, nodes[NORTH], NORTH, dg.InMemoryIOManager())).materialize()
         assert other.number == 0
     with open_store(node_dirs[NORTH].store) as store:
         execute_pruning_plan(store, plan_pruning(store, now() + 1), lambda _: None)
@@ -214,15 +214,15 @@ async def test_version_is_retained_and_released_only_after_approval(temp_dir: Pa
         assert "declined it: " in await north.run("why", "pooled")
         await assert_list_change_invalidates_approval(north, approve)
 
-        await north.make()
+        await north.materialize()
         await approve("--yes")
         failed = VerificationRequest("pooled", "failed", checks=[CodedReason("row_count_wrong")])
         await north.node.call_api(lambda client: client.publish_verification(failed), "operator")
         assert (await north.copied(), north.kept()) == (2, [2])
-        await north.make()
+        await north.materialize()
         await approve("--yes")
         assert (await north.copied(), north.kept(), await south.reads(6)) == (6, [6], 6)
-        await north.make()
+        await north.materialize()
         await approve("--yes")
         await north.run("observe", "start", "plain/withdrawn")
         assert await north.copied() == 6
@@ -230,8 +230,8 @@ async def test_version_is_retained_and_released_only_after_approval(temp_dir: Pa
         assert "the list plain/withdrawn may have changed without a record" in await north.run(
             "release", "list"
         )
-        await north.make("plain/withdrawn")
-        await north.make()
+        await north.materialize("plain/withdrawn")
+        await north.materialize()
         await approve("--yes")
         await north.run("owner-policy", "publish", "--consent", "*=live")
         assert (await north.copied(), north.kept()) == (6, [6])

@@ -50,12 +50,12 @@ class Clinic:
         govern(dg.Definitions(assets=[table, reading]), home=node.home.path, purpose="care", wait_max_s=20.0)
         self.node = node
         self.instance = instance
-        self.place = directory
+        self.directory = directory
         self.shares(exchange)
 
     def shares(self, exchange: Any) -> None:
         self.manager = GovernedFilesIOManager(
-            base=str(self.place / "own"),
+            base=str(self.directory / "own"),
             exchange=exchange,
             publish=["plain/table"],
             home=str(self.node.home.path),

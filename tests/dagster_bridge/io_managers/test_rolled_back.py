@@ -70,7 +70,7 @@ class Pipeline:
             selection = dg.AssetSelection.assets(*(dg.AssetKey(["plain", n]) for n in names)).without_checks()
         return await materialize_in_thread(self.parts, selection=selection, resources=self.resources)
 
-    async def make(self, *values: int) -> str:
+    async def materialize(self, *values: int) -> str:
         """Make `plain/a` of these values. Answers with the actuation."""
         self.values = list(values)
         result = await self.run("a")
@@ -81,7 +81,7 @@ class Pipeline:
     def on_disk(self) -> list[int]:
         return list(pd.read_parquet(self.base / "plain" / "a.parquet")["n"])
 
-    def do(self, sql: str) -> list[Any]:
+    def execute_sql(self, sql: str) -> list[Any]:
         with duckdb.connect(str(self.base)) as connection:
             return connection.execute(sql).fetchall()
 
@@ -95,8 +95,8 @@ async def fail(node: InProcessNode, version: str) -> None:
 async def test_rolled_back_version_is_replaced_by_previous_version(temp_dir: Path) -> None:
     async with run_solo_node(temp_dir) as node:
         pipeline = Pipeline(node, temp_dir / "own")
-        first = await pipeline.make(1)
-        second = await pipeline.make(2)
+        first = await pipeline.materialize(1)
+        second = await pipeline.materialize(2)
         await fail(node, second)
         assert pipeline.on_disk() == [2], "nobody has come by yet"
         result = await pipeline.run("b")
@@ -105,7 +105,7 @@ async def test_rolled_back_version_is_replaced_by_previous_version(temp_dir: Pat
         inputs = get_materialization_metadata(result)["plain/b"]["comity/inputs"]
         assert [entry["actuation"] for entry in inputs] == [first]
         # The next one is made over the one that stands, and that is what comes back when it fails, too.
-        third = await pipeline.make(3)
+        third = await pipeline.materialize(3)
         await fail(node, third)
         assert (await pipeline.run("b")).success
         assert (pipeline.read[-1], pipeline.on_disk()) == ([1], [1])
@@ -122,7 +122,7 @@ async def test_restored_version_is_published_to_partners_if_released(temp_dir: P
                 "publish": ["plain/a"],
             }
             pipeline = Pipeline(node, temp_dir / "own", **manager_options)
-            first, second = [await pipeline.make(number) for number in (1, 2)]
+            first, second = [await pipeline.materialize(number) for number in (1, 2)]
 
             def read_current_version() -> str:
                 sidecar = shared.read_sidecar(f"{NORTH}/plain/a.parquet")
@@ -140,7 +140,7 @@ async def test_delayed_writer_does_not_overwrite_newer_version(
 ) -> None:
     async with run_solo_node(temp_dir) as node:
         pipeline = Pipeline(node, temp_dir / "own")
-        await pipeline.make(1)
+        await pipeline.materialize(1)
         delayed_commits: list[Callable[[], None]] = []
         commit_version = FilesStorage.commit_version
         with monkeypatch.context() as patch:
@@ -149,9 +149,9 @@ async def test_delayed_writer_does_not_overwrite_newer_version(
                 "commit_version",
                 lambda *args: delayed_commits.append(lambda: commit_version(*args)),
             )
-            await pipeline.make(2)
+            await pipeline.materialize(2)
         assert pipeline.on_disk() == [1]
-        third = await pipeline.make(3)
+        third = await pipeline.materialize(3)
         delayed_commits[0]()
         assert (await pipeline.run("b")).success
         assert (pipeline.read, pipeline.on_disk()) == ([[3]], [3])
@@ -165,9 +165,9 @@ async def test_last_valid_version_survives_consecutive_rollbacks_without_reads(t
     """Nobody read in between, and the store keeps one version before: that has to be the one that stands."""
     async with run_solo_node(temp_dir) as node:
         pipeline = Pipeline(node, temp_dir / "own", versions=1)
-        await pipeline.make(1)
-        await fail(node, await pipeline.make(2))
-        await fail(node, await pipeline.make(3))
+        await pipeline.materialize(1)
+        await fail(node, await pipeline.materialize(2))
+        await fail(node, await pipeline.materialize(3))
         assert (await pipeline.run("b")).success
         assert pipeline.read == [[1]]
 
@@ -175,8 +175,8 @@ async def test_last_valid_version_survives_consecutive_rollbacks_without_reads(t
 async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(temp_dir: Path) -> None:
     async with run_solo_node(temp_dir) as node:
         pipeline = Pipeline(node, temp_dir / "own")
-        await pipeline.make(1)
-        second = await pipeline.make(2)
+        await pipeline.materialize(1)
+        second = await pipeline.materialize(2)
         for earlier_version in list_earlier_versions(temp_dir / "own" / "plain" / "a.parquet"):
             earlier_version.unlink()
         await fail(node, second)
@@ -184,7 +184,7 @@ async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(tem
         text, _ = get_step_failure(result, "plain__b")
         assert "was rolled back" in text
         assert pipeline.read == []
-        await pipeline.make(3)
+        await pipeline.materialize(3)
         assert (await pipeline.run("b")).success
         assert pipeline.read == [[3]]
 
@@ -192,7 +192,7 @@ async def test_rollback_to_deleted_version_blocks_reads_until_rematerialized(tem
 async def test_failed_check_blocks_reads_until_it_passes(temp_dir: Path) -> None:
     async with run_solo_node(temp_dir) as node:
         pipeline = Pipeline(node, temp_dir / "own")
-        await pipeline.make(1)
+        await pipeline.materialize(1)
         pipeline.passes = False
         await pipeline.run(check=True)
         result = await pipeline.run("b")
@@ -208,7 +208,7 @@ async def test_failed_check_blocks_reads_until_it_passes(temp_dir: Path) -> None
 async def test_duckdb_table_appears_in_lineage_and_is_refused_if_modified(temp_dir: Path) -> None:
     async with run_solo_node(temp_dir) as node:
         pipeline = Pipeline(node, temp_dir / "study.duckdb")
-        first = await pipeline.make(1, 2)
+        first = await pipeline.materialize(1, 2)
         result = await pipeline.run("b")
         assert result.success
         assert [
@@ -216,10 +216,10 @@ async def test_duckdb_table_appears_in_lineage_and_is_refused_if_modified(temp_d
         ] == [first]
         lineage = await node.call_api(lambda client: client.get_lineage("plain/b"), "reader")
         assert {row["media_type"] for row in lineage["actuations"]} == {"application/vnd.comity.table.v1"}
-        ((name,),) = pipeline.do("SELECT name FROM comity.versions WHERE asset = 'plain/a'")
-        pipeline.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 1")
+        ((name,),) = pipeline.execute_sql("SELECT name FROM comity.versions WHERE asset = 'plain/a'")
+        pipeline.execute_sql(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 1")
         _, metadata = get_step_failure(await pipeline.run("b"), "plain__b")
         assert "content_changed" in {cause["code"] for cause in metadata["comity/causes"]}
         assert pipeline.read == [[1, 2]]
-        pipeline.do(f"UPDATE comity_versions.{name} SET n = 1 WHERE n = 7")
+        pipeline.execute_sql(f"UPDATE comity_versions.{name} SET n = 1 WHERE n = 7")
         assert (await pipeline.run("b")).success

@@ -64,7 +64,7 @@ class VersionStore:
         self.digests[number] = self.storage.measure_staged(staged).digest
         return staged
 
-    def make(self, *generations: int, **changes: Any) -> None:
+    def create_versions(self, *generations: int, **changes: Any) -> None:
         for generation in generations:
             self.storage.commit_version(
                 RELEASED, self.stage(generation), build_sidecar(generation, **changes)
@@ -93,7 +93,7 @@ def version_store(request: pytest.FixtureRequest, tmp_path: Path) -> VersionStor
 def test_store_retains_configured_number_of_versions(tmp_path: Path, store: str) -> None:
     for versions, word in ((2, "versioned"), (0, "swap")):
         version_store = VersionStore(tmp_path / word, store, versions)
-        version_store.make(1, 2, 3, 4)
+        version_store.create_versions(1, 2, 3, 4)
         assert not version_store.storage.restore_version(AssetPartition(("other",)), version_store.digests[2])
         assert [version_store.restore(number) for number in (1, 2)] == [False, versions > 0]
 
@@ -103,25 +103,25 @@ def test_store_retains_configured_number_of_versions(tmp_path: Path, store: str)
 
 @pytest.mark.mostly_slow(2)
 def test_consecutive_rollbacks_restore_earlier_versions(version_store: VersionStore) -> None:
-    version_store.make(1, 2, 3)
+    version_store.create_versions(1, 2, 3)
     assert (version_store.restore(2), version_store.read_current_number()) == (True, 2)
     assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 @pytest.mark.mostly_slow(2)
 def test_rolled_back_version_does_not_evict_valid_versions(version_store: VersionStore) -> None:
-    version_store.make(1, 2, 3)
+    version_store.create_versions(1, 2, 3)
     assert version_store.restore(2)
-    version_store.make(4)
+    version_store.create_versions(4)
     assert (version_store.restore(2), version_store.read_current_number()) == (True, 2)
     assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 @pytest.mark.slow
 def test_retention_limit_applies_to_rolled_back_versions(version_store: VersionStore) -> None:
-    version_store.make(1)
+    version_store.create_versions(1)
     for generation in range(2, 8):
-        version_store.make(generation)
+        version_store.create_versions(generation)
         assert version_store.restore(1)
     assert [version_store.restore(generation) for generation in (2, 3, 4, 5)] == [False] * 4
     assert version_store.restore(7)
@@ -161,7 +161,7 @@ def test_versioning_works_on_file_system_with_limited_operations(
     monkeypatch.setattr(fcntl, "flock", make_failing_call(errno.ENOSYS))
     for number in (errno.ENOSYS, errno.EIO):
         monkeypatch.setattr(os, "link", make_failing_call(number))
-        version_store.make(1, 2, 3)
+        version_store.create_versions(1, 2, 3)
         assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
         version_store = VersionStore(version_store.folder / "next", "files")
     monkeypatch.setattr(os, "link", link)
@@ -175,9 +175,9 @@ def test_versioning_works_on_file_system_with_limited_operations(
 @pytest.mark.parametrize("later", [3, 1_797_561_234, 2**63 - 1])
 def test_delayed_commit_does_not_replace_newer_version(version_store: VersionStore, later: int) -> None:
     """Its node was restored from a backup meanwhile, and goes on from a much higher number; or not."""
-    version_store.make(1)
+    version_store.create_versions(1)
     stale_version = version_store.stage(2)
-    version_store.make(later)
+    version_store.create_versions(later)
     version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(2))
     assert version_store.read_current_number() == later
     assert list(version_store.storage.iter_staged_versions(RELEASED)) == []
@@ -188,21 +188,21 @@ def test_delayed_commit_does_not_replace_newer_version(version_store: VersionSto
 
 @pytest.mark.mostly_slow(2)
 def test_committing_version_already_committed_by_another_process_is_noop(version_store: VersionStore) -> None:
-    version_store.make(1)
+    version_store.create_versions(1)
     stale_version = version_store.stage(2)
     (staged,) = version_store.storage.iter_staged_versions(RELEASED)
     version_store.storage.commit_recovered_version(RELEASED, staged, build_sidecar(2))
     assert version_store.read_current_number() == 2
     version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(2))
     assert version_store.read_current_number() == 2
-    version_store.make(3)
+    version_store.create_versions(3)
     version_store.storage.commit_version(RELEASED, stale_version, build_sidecar(2))
     assert version_store.read_current_number() == 3
 
 
 def test_restaged_identical_content_can_still_be_committed_or_discarded(version_store: VersionStore) -> None:
     """The node says of what it has staged that it is recorded, and means the version that stands."""
-    version_store.make(1, 2)
+    version_store.create_versions(1, 2)
     for is_recorded in (False, True):
         restaged_version = version_store.stage(2)
         (staged,) = version_store.storage.iter_staged_versions(RELEASED)
@@ -218,12 +218,12 @@ def test_restaged_identical_content_can_still_be_committed_or_discarded(version_
         )
         assert list(version_store.storage.iter_staged_versions(RELEASED)) == []
     # One of both gives way to those that follow, and the other is still kept.
-    version_store.make(4, 5)
+    version_store.create_versions(4, 5)
     assert version_store.restore(2)
 
 
 def test_commit_raises_if_staged_data_is_gone(version_store: VersionStore) -> None:
-    version_store.make(1)
+    version_store.create_versions(1)
     staged = version_store.stage(2)
     version_store.storage.discard(staged)
     with pytest.raises(FileError, match=r"The staged data for .* no longer"):
@@ -234,16 +234,16 @@ def test_commit_raises_if_staged_data_is_gone(version_store: VersionStore) -> No
 @pytest.mark.slow
 def test_generations_restart_at_one_in_new_coalition(version_store: VersionStore) -> None:
     """A store outlives the throw-away coalition that it was tried in."""
-    version_store.make(7)
+    version_store.create_versions(7)
     for generation in (1, 2):
-        version_store.make(generation, coalition="another")
+        version_store.create_versions(generation, coalition="another")
         assert version_store.read_current_number() == generation
     assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
 
 def test_rewriting_same_generation_does_not_evict_earlier_versions(version_store: VersionStore) -> None:
-    version_store.make(1, 2, 3)
-    version_store.make(3)
+    version_store.create_versions(1, 2, 3)
+    version_store.create_versions(3)
     assert version_store.read_current_number() == 3
     assert (version_store.restore(1), version_store.read_current_number()) == (True, 1)
 
@@ -254,7 +254,7 @@ def test_commit_does_not_replace_version_with_unreadable_sidecar(
     """It may be a later one. When the disk works again, the version is kept as an earlier one."""
     version_store = VersionStore(tmp_path, "files")
     stale_version = version_store.stage(1)
-    version_store.make(2)
+    version_store.create_versions(2)
     sidecar_path = str(tmp_path / "own" / "released.parquet.comity")
     original_open = os.open
 
@@ -314,7 +314,7 @@ def test_delayed_partner_copy_does_not_overwrite_newer_copy(tmp_path: Path) -> N
             if content is not None:
                 shared.write("released.parquet", content, build_sidecar(generation))
 
-    version_store.make(1, 2)
+    version_store.create_versions(1, 2)
     write_copy(b"two", 2)
     write_copy(b"one", 1)
     assert (copy.read_bytes(), get_sidecar_path(copy).read_bytes()) == (b"two", build_sidecar(2))

@@ -76,7 +76,7 @@ class Pipeline:
         self, directory: Path, home: Path, asset: dg.AssetsDefinition, instance: dg.DagsterInstance
     ) -> None:
         govern(dg.Definitions(assets=[asset]), home=home, purpose="care", wait_max_s=20.0)
-        self.place = directory
+        self.directory = directory
         self.home = home
         self.asset = asset
         self.instance = instance
@@ -84,7 +84,7 @@ class Pipeline:
     async def run(self, *publish: str, partition: str | None = None) -> tuple[list[str], dict[str, Any]]:
         """Materialize it. Returns the warnings of the run, and the metadata."""
         options: dict[str, Any] = {
-            "resources": build_resources(self.place, *publish),
+            "resources": build_resources(self.directory, *publish),
             "instance": self.instance,
         }
         result = await materialize_in_thread(

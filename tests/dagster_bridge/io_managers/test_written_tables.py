@@ -26,13 +26,13 @@ BY_SITE = CodedReason("min_group_rows", {"column": "site", "rows": 2})
 
 
 def materialize_value(
-    node: FakeNode, folder: Path, value: Any, form: str, partition: str | None = None, **options: Any
+    node: FakeNode, folder: Path, value: Any, file_format: str, partition: str | None = None, **options: Any
 ) -> dg.ExecuteInProcessResult:
     def work() -> Any:
         return value
 
     asset: dg.AssetsDefinition = dg.asset(work, name="released", **options)
-    resources = {"io_manager": GovernedFilesIOManager(base=str(folder / "own"), format=form)}
+    resources = {"io_manager": GovernedFilesIOManager(base=str(folder / "own"), format=file_format)}
     return materialize(node, asset, resources=resources, partition=partition)
 
 

@@ -51,11 +51,11 @@ class FakeContainerApi(ThreadingHTTPServer):
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _RequestHandler)
-        self.asked: list[tuple[str, dict[str, Any]]] = []
+        self.requests: list[tuple[str, dict[str, Any]]] = []
         self.creates = FORBIDDEN
 
     @property
-    def place(self) -> str:
+    def address(self) -> str:
         return f"127.0.0.1:{self.server_address[1]}"
 
 
@@ -68,7 +68,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        self.server.asked.append((self.path, json.loads(body or b"{}")))
+        self.server.requests.append((self.path, json.loads(body or b"{}")))
         self._respond(self.server.creates, {})
 
     def _respond(self, status: int, value: dict[str, str]) -> None:
@@ -87,7 +87,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
 def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeContainerApi]:
     with FakeContainerApi() as server:
         Thread(target=server.serve_forever, daemon=True).start()
-        monkeypatch.setenv("DOCKER_HOST", f"tcp://{server.place}")
+        monkeypatch.setenv("DOCKER_HOST", f"tcp://{server.address}")
         yield server
         server.shutdown()
 
@@ -112,7 +112,7 @@ def build_kubernetes_config(directory: Path, engine: FakeContainerApi) -> dict[s
     known = {
         "current-context": "test",
         "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-        "clusters": [{"name": "test", "cluster": {"server": f"http://{engine.place}"}}],
+        "clusters": [{"name": "test", "cluster": {"server": f"http://{engine.address}"}}],
         "users": [{"name": "test", "user": {}}],
     }
     (directory / "kube.json").write_text(json.dumps(known))
@@ -144,16 +144,16 @@ def test_container_executors_use_inner_launcher_settings(
         tmp_path / "docker", file, node.home, launcher={"inner": build_docker_config()}
     ) as queue:
         execute_job(queue, tmp_path, "in_docker")
-    ((path, body),) = engine.asked
+    ((path, body),) = engine.requests
     assert "/containers/create" in path
     assert (body["Image"], body["HostConfig"]["NetworkMode"]) == ("ours:1", "pipelines")
 
-    engine.asked.clear()
+    engine.requests.clear()
     with open_run_queue(
         tmp_path / "k8s", file, node.home, launcher={"inner": build_kubernetes_config(tmp_path, engine)}
     ) as queue:
         execute_job(queue, tmp_path, "in_kubernetes")
-    path, body = engine.asked[0]
+    path, body = engine.requests[0]
     pod = body["spec"]["template"]["spec"]
     assert path == "/apis/batch/v1/namespaces/pipelines/jobs"
     assert (pod["containers"][0]["image"], pod["serviceAccountName"]) == ("ours:2", "dagster")
@@ -182,7 +182,7 @@ def test_ungoverned_location_and_its_step_pods_never_get_the_production_account(
         with open_queue({"name": name, "inner": launcher_config}) as queue:
             queue.submit(job="in_kubernetes")
             queue.run_daemon_iterations()
-        pod = engine.asked.pop()[1]["spec"]["template"]["spec"]
+        pod = engine.requests.pop()[1]["spec"]["template"]["spec"]
         assert pod["serviceAccountName"] == account
 
     with open_queue({"name": LOCATION, "inner": launcher_config}) as queue:
@@ -195,7 +195,7 @@ def test_ungoverned_location_and_its_step_pods_never_get_the_production_account(
                 job="in_kubernetes", tags={"dagster-k8s/config": json.dumps({"pod_spec_config": override})}
             )
             queue.run_daemon_iterations()
-            assert (queue.get_status(run), engine.asked) == ("FAILURE", [])
+            assert (queue.get_status(run), engine.requests) == ("FAILURE", [])
 
     variables = {variable["name"]: variable["value"] for variable in pod["containers"][0]["env"]}
     assert variables["TEAM"] == "finance"
@@ -203,7 +203,7 @@ def test_ungoverned_location_and_its_step_pods_never_get_the_production_account(
     engine.creates = FORBIDDEN
     with open_queue({"name": LOCATION, "inner": launcher_config}) as queue:
         execute_job(queue, tmp_path, "in_kubernetes")
-    assert engine.asked[0][1]["spec"]["template"]["spec"]["serviceAccountName"] == "finance"
+    assert engine.requests[0][1]["spec"]["template"]["spec"]["serviceAccountName"] == "finance"
 
 
 def test_run_unknown_to_kubernetes_fails_only_after_start_timeout(
@@ -216,7 +216,7 @@ def test_run_unknown_to_kubernetes_fails_only_after_start_timeout(
     with open_run_queue(tmp_path / "dagster", file, node.home, launcher={"inner": inner}) as queue:
         run = queue.submit(job="in_kubernetes")
         queue.run_daemon_iterations()
-        ((_, body),) = engine.asked
+        ((_, body),) = engine.requests
         assert body["spec"]["template"]["spec"]["containers"][0]["image"] == "ours:2"
         launched_at = time.time()
         queue.coordinator.poll_runs(launched_at + LAUNCH_S_MAX + 1)

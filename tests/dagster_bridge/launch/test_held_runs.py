@@ -67,7 +67,7 @@ def get_asked_at(queue: RunQueue, run: str) -> int:
 
 def test_duplicate_scheduled_run_is_canceled_and_references_held_run(queue: RunQueue, node: FakeNode) -> None:
     first = submit_and_poll(queue, "a", tags=TICK)
-    node.held_already = first
+    node.already_held_run_id = first
     later = [queue.submit("a", tags=TICK) for _ in range(2)]
     manual_run = submit_and_poll(queue, "a")
     assert [queue.get_status(run) for run in (first, *later, manual_run)] == [
@@ -91,8 +91,8 @@ def test_duplicate_scheduled_run_is_canceled_and_references_held_run(queue: RunQ
 def test_manual_reexecution_is_not_treated_as_scheduled_run(queue: RunQueue, node: FakeNode) -> None:
     """Dagster copies the tags of the schedule; what its daemon tries again has one more."""
     first = submit_and_poll(queue, "a", tags=TICK)
-    node.held_already = first
-    manual_run = queue.submit("a", tags=TICK, again=first)
+    node.already_held_run_id = first
+    manual_run = queue.submit("a", tags=TICK, parent_run_id=first)
     daemon_run = submit_and_poll(queue, "a", tags={**TICK, "dagster/retry_number": "1"}, again=first)
     assert {request.run: request.recurring for request in node.launches} == {
         first: True,
@@ -104,7 +104,7 @@ def test_manual_reexecution_is_not_treated_as_scheduled_run(queue: RunQueue, nod
 
 def test_finished_run_does_not_cause_scheduled_run_to_be_canceled(queue: RunQueue, node: FakeNode) -> None:
     first = submit_and_poll(queue, "a", tags=TICK)
-    node.held_already = first
+    node.already_held_run_id = first
     # By force: nobody tells our queue.
     queue.instance.report_run_canceled(queue.get_run(first))
     later = submit_and_poll(queue, "a", tags=TICK)
@@ -182,7 +182,7 @@ def test_node_is_notified_of_run_canceled_during_vote(queue: RunQueue, node: Fak
 
 def test_run_with_withdrawn_intent_is_canceled_without_new_request(queue: RunQueue, node: FakeNode) -> None:
     run = submit_and_poll(queue, "a")
-    node.stands[run] = "withdrawn"
+    node.run_statuses[run] = "withdrawn"
     queue.run_daemon_iterations(2)
     assert (queue.get_status(run), len(node.launches), node.ended_runs) == ("CANCELED", 1, [run])
     ((message, metadata),) = queue.list_bridge_messages(run)
@@ -230,7 +230,7 @@ def test_run_held_for_missing_input_is_released_when_input_arrives(queue: RunQue
     later = get_asked_at(queue, run) + RELAUNCH_DELAY_S_MIN
     queue.coordinator.poll_runs(later)
     assert queue.get_comity_tags(run)["hold"] == "held"
-    node.stands[run] = "ready"
+    node.run_statuses[run] = "ready"
     queue.coordinator.poll_runs(later)
     assert queue.get_comity_tags(run)["hold"] == "released"
 

@@ -75,11 +75,11 @@ def offline_partner(harness, north):
 
 @pytest.fixture
 def queue(harness, north):
-    file = harness.place / "code/quorum_definitions.py"
+    file = harness.directory / "code/quorum_definitions.py"
     file.parent.mkdir()
     file.write_text(DEFINITIONS)
     settings = {"max_user_code_failure_retries": 2, "user_code_failure_retry_delay": 30}
-    with open_run_queue(harness.place / "dagster", file, north.home, queue=settings) as opened:
+    with open_run_queue(harness.directory / "dagster", file, north.home, queue=settings) as opened:
         yield opened
 
 
@@ -110,11 +110,11 @@ def test_run_is_held_until_a_later_step_has_a_quorum(
 def test_only_runs_for_the_same_partitions_are_duplicates(harness, north, offline_partner, monkeypatch):
     monkeypatch.setattr("comity.dagster_bridge.introspection.launch_facts.LAUNCH_STEPS_MAX", 0)
     options = 'partitions_def=dg.StaticPartitionsDefinition(["a", "b", "c"])'
-    file = harness.place / "code/partitioned_quorum_definitions.py"
+    file = harness.directory / "code/partitioned_quorum_definitions.py"
     file.parent.mkdir()
     file.write_text(DEFINITIONS.replace("@dg.asset", f"@dg.asset({options})"))
     tags = {"dagster/sensor_name": "new_sales"}
-    with open_run_queue(harness.place / "dagster", file, north.home) as queue:
+    with open_run_queue(harness.directory / "dagster", file, north.home) as queue:
         runs = []
         for first in ("b", "a", "a"):
             runs.append(queue.submit("sales", "released", partition=first, last="c", tags=tags))
@@ -163,7 +163,7 @@ def test_step_that_gives_up_is_listed_and_its_later_permit_is_not_a_run(harness,
     options = {
         "outputs": ["reviewed"],
         "home": north.home,
-        "store": harness.place / "data",
+        "store": harness.directory / "data",
         "wait_max_s": 0.5,
     }
     with pytest.raises(comity.StepDeferred) as deferred, comity.step(**options):

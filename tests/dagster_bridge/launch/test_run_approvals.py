@@ -44,30 +44,30 @@ TOGETHER = "@dg.multi_asset(specs=[dg.AssetSpec('pooled'), dg.AssetSpec(['plain'
 class ApprovalQueue:
     """A queue whose runs wait for a person, who approves them."""
 
-    made: RunQueue
+    queue: RunQueue
     node: InProcessNode
     officer: tuple[object, ...]
 
-    def until(self, condition: Callable[[], bool]) -> None:
+    def wait_until(self, condition: Callable[[], bool]) -> None:
         """Let the queue's daemon go round until something is so."""
         wait = PollTimer(DEADLINE_S)
         while not condition():
             wait.pause()
-            self.made.run_daemon_iterations()
+            self.queue.run_daemon_iterations()
 
-    def held(self, run: str) -> str:
+    def wait_for_hold(self, run: str) -> str:
         """Let a run wait for a person. Answers with the intent that it waits for."""
-        self.until(lambda: "data-protection-officer" in self.made.get_comity_tags(run).get("needs", ""))
-        assert self.made.get_status(run) == "QUEUED"
-        return self.made.get_comity_tags(run)["intent"]
+        self.wait_until(lambda: "data-protection-officer" in self.queue.get_comity_tags(run).get("needs", ""))
+        assert self.queue.get_status(run) == "QUEUED"
+        return self.queue.get_comity_tags(run)["intent"]
 
     def approve(self, intent: str) -> None:
         run_comity("approve", intent, *self.officer, "--yes", "--home", self.node.home.path)
 
-    def launched(self, run: str) -> None:
-        self.until(lambda: run in self.made.launched_run_ids)
+    def wait_for_launch(self, run: str) -> None:
+        self.wait_until(lambda: run in self.queue.launched_run_ids)
 
-    def make(self, intent: str) -> None:
+    def materialize(self, intent: str) -> None:
         """Do the work that was permitted, as the process of a run does."""
         client = self.node.create_client()
         started = client.start_output(StartRequest(intent, "pooled"))
@@ -103,45 +103,45 @@ async def test_duplicate_of_approved_run_needs_separate_approval(
     temp_dir: Path,
 ) -> None:
     def run_scenario(approvals: ApprovalQueue) -> None:
-        first = approvals.made.submit("pooled")
-        intent = approvals.held(first)
+        first = approvals.queue.submit("pooled")
+        intent = approvals.wait_for_hold(first)
         approvals.approve(intent)
-        approvals.launched(first)
+        approvals.wait_for_launch(first)
         # Its process has not begun: so far nothing was started under the permit.
-        second = approvals.made.submit("pooled")
-        second_intent = approvals.held(second)
+        second = approvals.queue.submit("pooled")
+        second_intent = approvals.wait_for_hold(second)
         assert second_intent != intent
-        assert list(approvals.made.launched_run_ids) == [first]
+        assert list(approvals.queue.launched_run_ids) == [first]
         # What the first one makes is no longer to be made: the officer is asked for the next version.
-        approvals.make(intent)
-        approvals.made.coordinator.poll_runs(time.time() + RELAUNCH_DELAY_S_MIN)
-        approvals.until(lambda: approvals.made.get_comity_tags(second)["intent"] != second_intent)
-        newest = approvals.held(second)
+        approvals.materialize(intent)
+        approvals.queue.coordinator.poll_runs(time.time() + RELAUNCH_DELAY_S_MIN)
+        approvals.wait_until(lambda: approvals.queue.get_comity_tags(second)["intent"] != second_intent)
+        newest = approvals.wait_for_hold(second)
         assert [row["intent"] for row in approvals.node.create_client("reader").list_waiting_intents()] == [
             newest
         ]
         approvals.approve(newest)
-        approvals.launched(second)
+        approvals.wait_for_launch(second)
 
     await run_with_queue(temp_dir, run_scenario)
 
 
 async def test_unused_approval_of_failed_run_is_reused_by_next_run(temp_dir: Path) -> None:
     def run_scenario(approvals: ApprovalQueue) -> None:
-        first = approvals.made.submit("pooled")
-        approvals.approve(approvals.held(first))
-        approvals.launched(first)
-        approvals.made.instance.report_run_failed(approvals.made.get_run(first))
-        second = approvals.made.submit("pooled")
-        approvals.launched(second)
+        first = approvals.queue.submit("pooled")
+        approvals.approve(approvals.wait_for_hold(first))
+        approvals.wait_for_launch(first)
+        approvals.queue.instance.report_run_failed(approvals.queue.get_run(first))
+        second = approvals.queue.submit("pooled")
+        approvals.wait_for_launch(second)
 
     await run_with_queue(temp_dir, run_scenario)
 
 
 async def test_non_subsettable_multi_asset_is_held_if_one_output_needs_approval(temp_dir: Path) -> None:
     def run_scenario(approvals: ApprovalQueue) -> None:
-        run = approvals.made.submit("pooled", "plain/a")
-        approvals.approve(approvals.held(run))
-        approvals.launched(run)
+        run = approvals.queue.submit("pooled", "plain/a")
+        approvals.approve(approvals.wait_for_hold(run))
+        approvals.wait_for_launch(run)
 
     await run_with_queue(temp_dir, run_scenario, TOGETHER)

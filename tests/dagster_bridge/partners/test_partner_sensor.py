@@ -63,7 +63,7 @@ class SensorDriver:
         self.sensor = partner_sensor("pooling", **settings)
         self.cursor: str | None = None
 
-    def look(self) -> list[dg.RunRequest]:
+    def tick(self) -> list[dg.RunRequest]:
         definitions = dg.Definitions([pooled, daily], sensors=[self.sensor])
         context = dg.build_sensor_context(cursor=self.cursor, definitions=definitions)
         data = self.sensor.evaluate_tick(context)
@@ -74,28 +74,28 @@ class SensorDriver:
 
 def test_requests_run_when_all_assets_exist_and_for_each_new_version(node: FakeNode) -> None:
     driver = SensorDriver(node)
-    assert driver.look() == []
+    assert driver.tick() == []
     assert driver.skipped == f"Waiting for the first version of {NORTH}, {SOUTH}."
     node.published = [build_partner_asset(NORTH, 1)]
-    assert driver.look() == []
+    assert driver.tick() == []
     assert driver.skipped == f"Waiting for the first version of {SOUTH}."
     node.published = [
         build_partner_asset(NORTH, 1),
         build_partner_asset(SOUTH, 2),
         build_partner_asset("clinic-east.example/released", 7),
     ]
-    (first,) = driver.look()
+    (first,) = driver.tick()
     assert first.partition_key is None
     assert first.tags["comity/partner_versions"] == f"{'01' * 8}, {'02' * 8}"
-    assert (driver.look(), driver.skipped) == ([], "No new versions.")
+    assert (driver.tick(), driver.skipped) == ([], "No new versions.")
     node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 3)]
-    (second,) = driver.look()
+    (second,) = driver.tick()
     # Of what is not watched nothing is asked for.
     node.published.append(build_partner_asset("clinic-east.example/released", 8))
-    assert driver.look() == []
+    assert driver.tick() == []
     # The third version is taken back, and the second stands again: what was made has to be made anew.
     node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
-    (third,) = driver.look()
+    (third,) = driver.tick()
     assert len({first.run_key, second.run_key, third.run_key}) == 3
 
 
@@ -103,9 +103,9 @@ def test_repeated_tick_requests_same_run_key(node: FakeNode) -> None:
     """Dagster kept the run and not the cursor: the key says that it is the same."""
     node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
     driver = SensorDriver(node)
-    (first,) = driver.look()
+    (first,) = driver.tick()
     driver.cursor = None
-    assert [repeated_request.run_key for repeated_request in driver.look()] == [first.run_key]
+    assert [repeated_request.run_key for repeated_request in driver.tick()] == [first.run_key]
 
 
 def test_requests_run_for_each_partition_that_all_partners_have(node: FakeNode) -> None:
@@ -115,10 +115,10 @@ def test_requests_run_for_each_partition_that_all_partners_have(node: FakeNode) 
         build_partner_asset(NORTH, 2, "b"),
         build_partner_asset(SOUTH, 3, "b"),
     ]
-    assert [request.partition_key for request in driver.look()] == ["b"]
+    assert [request.partition_key for request in driver.tick()] == ["b"]
     node.published.append(build_partner_asset(SOUTH, 4, "a"))
-    assert [request.partition_key for request in driver.look()] == ["a"]
-    assert driver.look() == []
+    assert [request.partition_key for request in driver.tick()] == ["a"]
+    assert driver.tick() == []
 
 
 def test_unpartitioned_asset_applies_to_every_partition(node: FakeNode) -> None:
@@ -128,9 +128,9 @@ def test_unpartitioned_asset_applies_to_every_partition(node: FakeNode) -> None:
         build_partner_asset(SOUTH, 2, "a"),
         build_partner_asset(SOUTH, 3, "b"),
     ]
-    assert [request.partition_key for request in driver.look()] == ["a", "b"]
+    assert [request.partition_key for request in driver.tick()] == ["a", "b"]
     node.published[0] = build_partner_asset(NORTH, 4)
-    assert [request.partition_key for request in driver.look()] == ["a", "b"]
+    assert [request.partition_key for request in driver.tick()] == ["a", "b"]
 
 
 def test_run_requests_above_limit_carry_over_to_next_tick(
@@ -139,7 +139,7 @@ def test_run_requests_above_limit_carry_over_to_next_tick(
     monkeypatch.setattr("comity.dagster_bridge.partners.sensor.REQUESTS_MAX", 2)
     node.published = [build_partner_asset(asset, n, f"p{n}") for asset in (NORTH, SOUTH) for n in range(1, 6)]
     driver = SensorDriver(node, target=[daily])
-    assert [len(driver.look()) for _ in range(4)] == [2, 2, 1, 0]
+    assert [len(driver.tick()) for _ in range(4)] == [2, 2, 1, 0]
 
 
 @pytest.mark.parametrize("cursor", ["", "{", '{"": 3}', "[]", '"\ud800"', "[" * 5_000])
@@ -147,8 +147,8 @@ def test_invalid_cursor_is_treated_as_empty(node: FakeNode, cursor: str) -> None
     node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
     driver = SensorDriver(node)
     driver.cursor = cursor
-    assert len(driver.look()) == 1
-    assert driver.look() == []
+    assert len(driver.tick()) == 1
+    assert driver.tick() == []
 
 
 def test_legacy_cursor_format_is_accepted(node: FakeNode) -> None:
@@ -158,7 +158,7 @@ def test_legacy_cursor_format_is_accepted(node: FakeNode) -> None:
     ]
     seen = hashlib.sha256("\n".join(["01" * 32] * 2).encode()).hexdigest()[:32]
     driver.cursor = json.dumps({"a": seen})
-    assert [request.partition_key for request in driver.look()] == ["b"]
+    assert [request.partition_key for request in driver.tick()] == ["b"]
 
 
 @pytest.mark.slow
@@ -180,7 +180,7 @@ def test_unpartitioned_version_of_partitioned_asset_triggers_no_run(node: FakeNo
     node.published = [
         build_partner_asset(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, ""), (2, "a"))
     ]
-    assert [request.partition_key for request in driver.look()] == ["a"]
+    assert [request.partition_key for request in driver.tick()] == ["a"]
 
 
 def test_removed_partitions_are_dropped_from_cursor(node: FakeNode) -> None:
@@ -189,10 +189,10 @@ def test_removed_partitions_are_dropped_from_cursor(node: FakeNode) -> None:
         build_partner_asset(asset, n, key) for asset in (NORTH, SOUTH) for n, key in ((1, "a"), (2, "b"))
     ]
     node.published = versions
-    driver.look()
+    driver.tick()
     node.published = [row for row in versions if row.partition == "b"]
     node.published[0] = build_partner_asset(NORTH, 3, "b")
-    driver.look()
+    driver.tick()
     assert driver.cursor is not None
     assert set(_decode_cursor(driver.cursor)) == {"b"}
 
@@ -200,7 +200,7 @@ def test_removed_partitions_are_dropped_from_cursor(node: FakeNode) -> None:
 def test_sensor_skips_and_keeps_cursor_while_node_is_down(node: FakeNode, tmp_path: Path) -> None:
     node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
     driver = SensorDriver(node)
-    driver.look()
+    driver.tick()
     saved_cursor = driver.cursor
     working_sensor = driver.sensor
     missing_socket = node.home / "elsewhere.sock"
@@ -210,12 +210,12 @@ def test_sensor_skips_and_keeps_cursor_while_node_is_down(node: FakeNode, tmp_pa
     )
     for options in unreachable_options:
         driver.sensor = partner_sensor("pooling", watch=[NORTH], target=[pooled], **options)
-        assert driver.look() == []
+        assert driver.tick() == []
         assert driver.skipped.startswith("Could not query the node: ")
         assert driver.cursor == saved_cursor
     driver.sensor = working_sensor
     node.published[1] = build_partner_asset(SOUTH, 3)
-    assert len(driver.look()) == 1
+    assert len(driver.tick()) == 1
 
 
 def test_sensor_with_exchange_waits_for_published_files(node: FakeNode, tmp_path: Path) -> None:
@@ -229,10 +229,10 @@ def test_sensor_with_exchange_waits_for_published_files(node: FakeNode, tmp_path
 
     driver = SensorDriver(node, exchange=tmp_path)
     publish(NORTH)
-    assert driver.look() == []
+    assert driver.tick() == []
     assert driver.skipped == f"Waiting for the first version of {SOUTH}."
     publish(SOUTH)
-    assert len(driver.look()) == 1
+    assert len(driver.tick()) == 1
 
 
 def test_rejects_empty_or_unqualified_watch_list(node: FakeNode) -> None:
@@ -246,6 +246,6 @@ def test_new_record_with_same_digest_triggers_run(node: FakeNode) -> None:
     """Of equal generations and digests: another record is another version."""
     node.published = [build_partner_asset(NORTH, 1), build_partner_asset(SOUTH, 2)]
     driver = SensorDriver(node)
-    driver.look()
+    driver.tick()
     node.published[1] = replace(build_partner_asset(SOUTH, 2), actuation="ff" * 32)
-    assert len(driver.look()) == 1
+    assert len(driver.tick()) == 1

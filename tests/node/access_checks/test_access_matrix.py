@@ -169,7 +169,7 @@ def check_current_rules_not_stricter(clinic):
 
 def check_no_coalition_skipped(clinic):
     """The clinic founds one more coalition, whose policy has releases. The agent has no credential in it."""
-    clinic.here.create_coalition(
+    clinic.harness.create_coalition(
         "later",
         [clinic.north],
         build_policy_toml({"*/regional": "kept", "*/result": "kept"}, more=build_release_entry("kept")),
@@ -298,8 +298,8 @@ def check_coalitions_available(clinic):
 
 def check_restore_is_confirmed(clinic):
     """The list is from before the restore, and so are the credentials of people and agents. Own permits end."""
-    data = clinic.store.base.rename(clinic.here.place / "data")
-    restore_node(clinic.here, clinic.north, back_up_node(clinic.north))
+    data = clinic.store.base.rename(clinic.harness.directory / "data")
+    restore_node(clinic.harness, clinic.north, back_up_node(clinic.north))
     data.rename(clinic.store.base)
     clinic.wait_for_peers()
     yield

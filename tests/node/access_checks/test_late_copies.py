@@ -94,7 +94,7 @@ def study():
 
 def change_policy(study, text, rules):
     before = study.north.reader().get_status()["epoch"]
-    study.here.change_policy("study", [study.north, study.institute], text, rules)
+    study.harness.change_policy("study", [study.north, study.institute], text, rules)
     for member in (study.north, study.institute):
         wait_until_truthy(lambda member=member: member.reader().get_status()["epoch"] != before)
 
@@ -182,7 +182,7 @@ def test_why_scopes_failed_copy_to_partition_and_doctor_allows_shared_location()
         )
         assert "Delete the copy" not in study.north.run_for_output("node", "doctor", status=None)
         wait_until_truthy(lambda: SystemClock().now() > written_at + 1)
-        (outage_file := harness.place / "outage").touch()
+        (outage_file := harness.directory / "outage").touch()
         with pytest.raises(comity.WriteRefused):
             run_source_step(
                 comity.Asset("released", partition="b"),
@@ -197,7 +197,7 @@ def test_why_distinguishes_permitted_request_from_earlier_invalidated_version():
     with run_study_harness() as harness:
         north = harness.member(NORTH)
         harness.create_coalition("home", [north], OPEN)
-        north.make("released")
+        north.materialize("released")
         north.reader().publish_verification(VerificationRequest("released", "failed"))
         wait_until_truthy(lambda: north.reader().list_version_reports("released")["state"] == "quarantined")
         north.step("released")
@@ -341,7 +341,7 @@ def test_why_stops_reporting_refused_copy_once_all_partners_receive_it():
         members = north, *_ = [harness.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
         no_partner_rule = f'[[releases]]\ndata_class = "released"\nrecipients = ["{NORTH}"]\n'
         harness.create_coalition("study", members, build_policy_toml(CLASSES, more=no_partner_rule))
-        version = north.make("released").actuation
+        version = north.materialize("released").actuation
         epoch = north.reader().get_status()["epoch"]
         assert (may_copy(INSTITUTE), may_copy(SOUTH)) == (False, False)
         for asset, code in (

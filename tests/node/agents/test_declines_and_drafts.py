@@ -52,7 +52,7 @@ _NUMBERS = itertools.count()
 
 @dataclass
 class Clinic:
-    here: StudyHarness
+    harness: StudyHarness
     member: StudyMember
     first: CredentialHolder
     second: CredentialHolder
@@ -63,7 +63,7 @@ class Clinic:
         return f'"{name}"'
 
     def change_policy(self, entries: dict[str, str], rules: str = "") -> None:
-        self.here.change_policy("own", [self.member], build_policy_toml(entries | ENTRIES), RULES + rules)
+        self.harness.change_policy("own", [self.member], build_policy_toml(entries | ENTRIES), RULES + rules)
 
     def list_waiting(self) -> dict[str, Any]:
         return {row["intent"]: row for row in self.member.comity("waiting")}
@@ -108,7 +108,7 @@ def test_declined_sql_returns_no_rows_until_it_is_approved_itself(clinic: Clinic
         assert "Any query" in facts["An approval covers"]
     assert "no salaries" in clinic.member.run_for_output("waiting").partition(other)[2]
     open_table(agent, clinic.second, table)
-    clinic.here.restart(clinic.member)
+    clinic.harness.restart(clinic.member)
     assert agent.query_rows(f"SELECT max(pay) FROM {table}") == [(7,)]
     assert agent.call_tool("wait", request=request, seconds=0)["outcome"] == "defer"
     assert agent.call_tool("make", sql=f"FROM {table}", asset="drafts/declined")["outcome"] == "defer"
@@ -200,7 +200,7 @@ def test_overview_lists_the_columns_and_approvers_of_an_agents_query(clinic: Cli
     agent = create_agent(clinic.member)
     _, intent = open_table(agent, clinic.first, '"hr/people"')
     assert agent.call_tool("query", sql="SELECT count(*) FROM keyed")["rows"] == [[2]]
-    start_web_ui(clinic.here, clinic.member)
+    start_web_ui(clinic.harness, clinic.member)
     rows = {row["asset"].partition("/")[2]: row for row in fetch_overview(clinic.member)["left"]}
     (approval,) = clinic.member.comity("intent", "show", intent)["approvals"]
     people = rows["hr/people"]
@@ -272,7 +272,7 @@ def test_renamed_column_is_protected_once_its_source_is_classified(
         monkeypatch.setattr(AgentRequestStore, "get", lambda *_: None)
     assert agent.query_rows(f"FROM drafts.{name}_b") == [("a@example.org",)]
     entries = {f"*/{name}": 'internal\ncolumn_classes = { personal = ["email"] }'}
-    site = clinic.here.write_policy_files("own", build_policy_toml(entries | ENTRIES), RULES)
+    site = clinic.harness.write_policy_files("own", build_policy_toml(entries | ENTRIES), RULES)
     output = clinic.member.run_for_output(
         "policy", "publish", site / "policy.toml", "--out", site / "next.toml"
     )

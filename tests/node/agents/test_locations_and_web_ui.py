@@ -77,7 +77,7 @@ INTENT = 'step = "import"\n[outputs.out]\nasset = "imported"\nfile = "files/any 
 def test_versions_are_found_in_every_kind_of_storage_location() -> None:
     with run_study_harness() as harness:
         member = create_query_member(harness)
-        project = harness.place / "definitions.py"
+        project = harness.directory / "definitions.py"
         harness.create_coalition("own", [member], build_policy_toml({"*/**": "internal"}), RULES)
         project.write_text(PROJECT)
         subprocess.run(
@@ -86,9 +86,9 @@ def test_versions_are_found_in_every_kind_of_storage_location() -> None:
             check=True,
             capture_output=True,
         )
-        (harness.place / "import.toml").write_text(INTENT)
+        (harness.directory / "import.toml").write_text(INTENT)
         written = """printf 'zip,n,x\\n007,1,1.5\\n10,,2\\n' > "$COMITY_OUTPUT_OUT" """
-        arguments = ["exec", "--intent", str(harness.place / "import.toml"), "--", "sh", "-c", written]
+        arguments = ["exec", "--intent", str(harness.directory / "import.toml"), "--", "sh", "-c", written]
         variables = build_clean_environment(COMITY_HOME=str(member.home))
         with ComityProcess(arguments, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE) as process:
             output = process.communicate()
@@ -96,7 +96,7 @@ def test_versions_are_found_in_every_kind_of_storage_location() -> None:
         agent = create_agent(member)
 
         def query_totals(*data: str) -> dict[str, object]:
-            update_node_config(member, agents_data=tuple(str(harness.place / path) for path in data))
+            update_node_config(member, agents_data=tuple(str(harness.directory / path) for path in data))
             harness.restart(member)
             names = ("in_io_manager", "in_files", "in_ours", "in_theirs", "declared")
             results = {name: agent.call_tool("query", sql=f"SELECT sum(n) FROM {name}") for name in names}
@@ -115,7 +115,7 @@ def test_versions_are_found_in_every_kind_of_storage_location() -> None:
         project.write_text(PROJECT.replace('HERE / "files"', 'HERE / "moved"'))
         assert agent.call_tool("query", sql="FROM in_files")["code"] == "data_unreadable"
         project.write_text(PROJECT)
-        pickle_path = harness.place / "pickles/in_io_manager"
+        pickle_path = harness.directory / "pickles/in_io_manager"
         pickle_path.write_bytes(pickle_path.read_bytes().replace(b"Ada", b"Eve"))
         assert agent.call_tool("query", sql="FROM in_io_manager, in_ours")["code"] == "data_unreadable"
 

@@ -46,7 +46,7 @@ SLOW = "SELECT sum(hash(range) % 7 * age) AS total FROM patients, range(20000000
 class Clinic:
     """A clinic with rules of its own, in a study with an institute. Its lead may delegate in both."""
 
-    here: StudyHarness
+    harness: StudyHarness
     member: StudyMember
     institute: StudyMember
     leads: dict[str, CredentialHolder]
@@ -181,8 +181,8 @@ def test_delegate_requests_count_toward_delegator_quota(clinic: Clinic) -> None:
     # A failed query counts, too. This one needs no runner.
     assert agent.call_tool("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
     assert below.query_rows("FROM notes") == [("a",)]
-    clinic.here.restart(clinic.member)
-    clinic.here.wait_until_connected(clinic.member, "study")
+    clinic.harness.restart(clinic.member)
+    clinic.harness.wait_until_connected(clinic.member, "study")
     assert below.call_tool("assets")["requests_left"] == 1
     assert below.call_tool("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
     assert [holder.call_tool("query", sql="FROM notes")["code"] for holder in (agent, below)] == [
@@ -250,7 +250,7 @@ def test_partner_sees_sql_only_when_needed_for_approval(
 @pytest.mark.quick
 def test_extract_cannot_be_recorded_as_version(clinic: Clinic) -> None:
     with pytest.raises(NodeError, match="cannot be recorded as a version"):
-        clinic.member.make("_extracts/clinic.example/notes", "patients")
+        clinic.member.materialize("_extracts/clinic.example/notes", "patients")
 
 
 def test_suspend_all_takes_effect_while_partner_is_down(clinic: Clinic) -> None:
@@ -267,7 +267,7 @@ def test_suspend_all_takes_effect_while_partner_is_down(clinic: Clinic) -> None:
         clinic.member.comity("agent", "suspend", "--all")
         assert {row["state"] for row in clinic.member.comity("agent", "list")} == {"suspended"}
     finally:
-        clinic.here.start(clinic.institute)
+        clinic.harness.start(clinic.institute)
     wait_until_truthy(
         lambda: (
             agent.name in clinic.institute.run_for_output("agent", "list")

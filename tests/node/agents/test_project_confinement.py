@@ -169,10 +169,10 @@ class Projects:
     """A running node, whose directory is inside the directory of the projects that a test opens."""
 
     def __init__(self, stack: ExitStack, scratch: Path) -> None:
-        self.here = stack.enter_context(run_study_harness())
-        self.member = create_query_member(self.here)
+        self.harness = stack.enter_context(run_study_harness())
+        self.member = create_query_member(self.harness)
         policy = build_policy_toml({"*/secret": "health", "*/**": "internal"})
-        self.here.create_coalition("own", [self.member], f'sealed = ["health"]\n{policy}', "")
+        self.harness.create_coalition("own", [self.member], f'sealed = ["health"]\n{policy}', "")
         self.file = self.member.home.parent / "definitions.py"
         self._stack = stack
         self._scratch = scratch
@@ -323,7 +323,7 @@ def test_agent_reads_sealed_partitioned_declared_and_lake_tables(projects: Proje
     environment = build_clean_environment(COMITY_HOME=str(member.home), **variables)
     subprocess.run([sys.executable, projects.file], env=environment, check=True)
     update_node_config(member, agents_data=(str(projects.file),))
-    projects.here.restart(member)
+    projects.harness.restart(member)
     agent = create_agent(member)
     for name, total in {"sites": 6, "declared": 4, "delta": 2, "iceberg": 5, "secret": 1}.items():
         result = agent.call_tool("query", sql=f"SELECT sum(n) FROM {name}")

@@ -292,7 +292,7 @@ def test_shared_key_is_scoped_to_one_coalition() -> None:
                 build_policy_toml({f"*/{name}/**": "common"}),
                 build_rule("common", OBLIGED["common"]),
             )
-        key_file = harness.place / "study.key"
+        key_file = harness.directory / "study.key"
         home = NodeDirectory(clinic.home)
         assert "--coalition" in clinic.run_for_output("key", "share", "study", "--out", key_file, status=2)
         clinic.comity("key", "share", "study", "--out", key_file, "--coalition", "a")
@@ -305,7 +305,9 @@ def test_shared_key_is_scoped_to_one_coalition() -> None:
         get_shared_key_path(home, "study").write_bytes(bytes(32))
         assert materialize(clinic, "b/t", PATIENTS)["id"][0] == compute_pseudonym(bytes(32), 11)
         assert materialize(clinic, "a/t", PATIENTS)["id"] == ids
-        north.comity("key", "share", "study", "--new", "--out", harness.place / "new.key", "--coalition", "a")
+        north.comity(
+            "key", "share", "study", "--new", "--out", harness.directory / "new.key", "--coalition", "a"
+        )
         materialize(north, "a/t", PATIENTS)
         message = capture_refusal(clinic, "a/joined", PATIENTS, "a/t", "north.example/a/t")
         assert "have north.example materialize north.example/a/t again with the same shared key" in message
@@ -317,7 +319,7 @@ def test_agent_joins_partner_tables_without_partner_keys() -> None:
         clinic = create_query_member(harness)
         north = harness.member("north.example")
         harness.create_coalition("a", [clinic, north], POLICY, RULES)
-        north.comity("key", "share", "study", "--out", harness.place / "study.key")
+        north.comity("key", "share", "study", "--out", harness.directory / "study.key")
         for kind in ("hidden", "common"):
             materialize(north, f"from_{kind}", materialize(north, f"{kind}/t", PATIENTS), f"{kind}/t")
         materialize(clinic, "hidden/t", PATIENTS)

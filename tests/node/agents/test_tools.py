@@ -39,7 +39,7 @@ pytestmark = pytest.mark.xdist_group("agent-tools")
 
 @dataclass
 class Clinic:
-    here: StudyHarness
+    harness: StudyHarness
     member: StudyMember
     agent: CredentialHolder
     officer: CredentialHolder
@@ -308,7 +308,7 @@ def test_make_records_version_whose_columns_inherit_classes(clinic: Clinic) -> N
     assert (version["actuation"], version["governance"]["tier"]) == (result["version"], 1)
     assert version["requester"].endswith(clinic.agent.name)
     assert version["inputs"] == [clinic.member.get_latest_version("patients")["actuation"]]
-    bundle = clinic.here.place / "draft.bundle"
+    bundle = clinic.harness.directory / "draft.bundle"
     clinic.member.comity("lineage", "export", "drafts/by_ward", "--out", bundle)
     run_comity("verify", bundle, "--roots", clinic.member.home / "roots.toml")
     assert clinic.agent.query_rows("SELECT sum(n) FROM drafts.by_ward") == [(6,)]
@@ -351,7 +351,7 @@ def test_wait_resumes_deferred_query_after_restart_and_approval(clinic: Clinic) 
     )
     other = create_agent(clinic.member)
     assert other.call_tool("wait", request=result["request"])["code"] == "request_unknown"
-    clinic.here.restart(clinic.member)
+    clinic.harness.restart(clinic.member)
     clinic.officer.approve(waiting["intent"])
     for response in (result, second_result):
         assert clinic.agent.call_tool("wait", request=response["request"])["rows"] == [[4100]]

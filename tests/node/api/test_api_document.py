@@ -105,18 +105,18 @@ class RoleClient:
 
     session: requests.Session
     token: str
-    answered: dict[str, set[int]] = field(default_factory=dict[str, set[int]])
+    status_codes: dict[str, set[int]] = field(default_factory=dict[str, set[int]])
     failures: list[str] = field(default_factory=list[str])
 
     def document(self) -> Any:
         headers = {"Authorization": f"Bearer {self.token}"}
         return self.session.get("http://node/openapi.json", headers=headers, timeout=10).json()
 
-    def ask(self, case: Case[Any]) -> None:
+    def send_case(self, case: Case[Any]) -> None:
         case.headers["Authorization"] = f"Bearer {self.token}"
         response = case.call(base_url="http://node", session=self.session)
         label = f"{case.method.upper()} {case.path}"
-        self.answered.setdefault(label, set()).add(response.status_code)
+        self.status_codes.setdefault(label, set()).add(response.status_code)
         try:
             case.validate_response(response, checks=CHECKS)
         except FailureGroup as group:
@@ -141,7 +141,7 @@ def fuzz_operation(clients: list[RoleClient], operation: Any, mode: GenerationMo
     @given(case=operation.as_strategy(generation_mode=mode))
     def send_cases(case: Case[Any]) -> None:
         for client in clients:
-            client.ask(case)
+            client.send_case(case)
 
     send_cases()
 
@@ -197,7 +197,7 @@ async def test_all_responses_conform_to_openapi_document(temp_dir: Path) -> None
                 for client in clients:
                     _request_existing_resources(client, operation, known)
                 fuzz_operation(clients, operation, GenerationMode.POSITIVE, VALID_EXAMPLES)
-                allowed = [client for client in clients if 403 not in client.answered[operation.label]]
+                allowed = [client for client in clients if 403 not in client.status_codes[operation.label]]
                 # Where nothing is taken, or any text, nothing is unsound.
                 with contextlib.suppress(Unsatisfiable):
                     fuzz_operation(allowed, operation, GenerationMode.NEGATIVE, INVALID_EXAMPLES)
@@ -206,11 +206,11 @@ async def test_all_responses_conform_to_openapi_document(temp_dir: Path) -> None
         finished_clients = await trio.to_thread.run_sync(fuzz_all_operations)
     assert [failure for client in finished_clients for failure in client.failures] == []
     # Nothing was left out, and what has an answer was found by somebody.
-    labels = {label for client in finished_clients for label in client.answered}
-    assert all(client.answered.keys() == labels for client in finished_clients)
+    labels = {label for client in finished_clients for label in client.status_codes}
+    assert all(client.status_codes.keys() == labels for client in finished_clients)
     statuses_by_label = {label: set[int]() for label in labels}
     for client in finished_clients:
-        for label, statuses in client.answered.items():
+        for label, statuses in client.status_codes.items():
             statuses_by_label[label] |= statuses
     assert {label for label, statuses in statuses_by_label.items() if 200 not in statuses} == NEVER_SUCCESSFUL
     assert all(403 in statuses for statuses in statuses_by_label.values())
@@ -222,4 +222,4 @@ def _request_existing_resources(client: RoleClient, operation: Any, known: dict[
         return
     names = [parameter.name for parameter in operation.path_parameters]
     for value in known[names[0]] if names else [""]:
-        client.ask(operation.Case(path_parameters=dict.fromkeys(names, value)))
+        client.send_case(operation.Case(path_parameters=dict.fromkeys(names, value)))

@@ -31,11 +31,11 @@ class BlockingApp:
 
     def __init__(self) -> None:
         self.open = trio.Event()
-        self.begun = 0
+        self.request_count = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del receive
-        self.begun += 1
+        self.request_count += 1
         if scope["path"] == "/wait":
             await self.open.wait()
         start: Message = {
@@ -117,7 +117,7 @@ async def test_active_request_is_not_evicted_by_new_connection(temp_dir: Path) -
         await wait_for_requests(app, MOST)
         late_stream = await endpoint.connect(build_http_request())
         await trio.testing.wait_all_tasks_blocked(0.05)
-        assert app.begun == MOST
+        assert app.request_count == MOST
         app.open.set()
         for stream in [*streams, late_stream]:
             assert (await read_response(stream)).startswith(b"HTTP/1.1 200")
@@ -130,7 +130,7 @@ def build_pipelined_requests(path: str) -> bytes:
 
 async def wait_for_requests(app: BlockingApp, count: int) -> None:
     with trio.fail_after(10):
-        while app.begun < count:
+        while app.request_count < count:
             await trio.lowlevel.checkpoint()
     await trio.testing.wait_all_tasks_blocked(0.05)
 
@@ -146,7 +146,7 @@ async def test_client_that_does_not_read_response_is_disconnected(
         await wait_for_requests(app, MOST)
         assert (await read_response(await endpoint.connect(build_http_request()))).startswith(b"HTTP/1.1 200")
         # The other requests of who did not read the first answer were not begun.
-        assert app.begun == MOST + 1
+        assert app.request_count == MOST + 1
         # What the socket held is all that ever comes.
         assert len(await read_response(blocked_streams[0])) < LONG
 

@@ -27,10 +27,10 @@ class FakePartners:
 
     def __init__(self, silent_partner: str) -> None:
         self.silent = silent_partner
-        self.asked: list[str] = []
+        self.queried_nodes: list[str] = []
 
     async def fetch_head(self, asset: str, partition: str, realm: str) -> None:
-        self.asked.append(f"{asset}@{partition}")
+        self.queried_nodes.append(f"{asset}@{partition}")
         if asset.startswith(self.silent):
             await trio.sleep_forever()
 
@@ -45,8 +45,8 @@ async def test_unresponsive_writer_costs_only_one_timeout(autojump_clock: object
     start_time = trio.current_time()
     await fetch_latest_versions(partners, slots)
     assert trio.current_time() - start_time == UNKNOWN_HEAD_TIMEOUT_S > KNOWN_HEAD_TIMEOUT_S
-    assert sum(node_name.startswith(SOUTH) for node_name in partners.asked) == 400
-    assert sum(node_name.startswith(NORTH) for node_name in partners.asked) < 400
+    assert sum(node_name.startswith(SOUTH) for node_name in partners.queried_nodes) == 400
+    assert sum(node_name.startswith(NORTH) for node_name in partners.queried_nodes) < 400
 
 
 async def test_input_shared_by_steps_is_fetched_once(
@@ -65,7 +65,7 @@ async def test_input_shared_by_steps_is_fetched_once(
         return StepRequest("dagster", "run-1", f"s{number}", "job", sha256(b"code").hex(), outputs, read)
 
     await prefetch_step_inputs(node.service, *map(build_request, range(40)))
-    assert sorted(partners.asked) == [
+    assert sorted(partners.queried_nodes) == [
         f"{NORTH}/released@",
         f"{SOUTH}/released@day-0",
         f"{SOUTH}/released@day-1",

@@ -60,9 +60,9 @@ def test_single_member_report_has_no_warning_and_trusts_only_specified_witness()
     with run_study_harness() as harness:
         north = harness.member(NORTH)
         harness.create_coalition("home", [north], HOME_POLICY)
-        north.make("secret_patients_2")
+        north.materialize("secret_patients_2")
         north.stop()
-        solo_clinic = StoppedClinic(NodeDirectory(north.home), harness.place, None, "")
+        solo_clinic = StoppedClinic(NodeDirectory(north.home), harness.directory, None, "")
         for is_cosigned in (False, True):
             folder, report = solo_clinic.audit()
             page = (folder / "report.html").read_text()
@@ -84,12 +84,12 @@ def test_pruning_does_not_affect_enforced_verdict():
         north = harness.member(NORTH)
         harness.create_coalition("home", [north], HOME_POLICY)
         for _ in range(4):
-            north.make("secret_patients_2")
+            north.materialize("secret_patients_2")
         north.stop()
         with open_store(NodeDirectory(north.home).store) as store:
             prune_stopped_node(NodeDirectory(north.home), store, plan_pruning(store, int(time.time()) + 1))
-        north.comity("audit", "--out", harness.place / "report")
-        assert list_unmet_requirements(harness.place / "report") == ["whole", "witnessed"]
+        north.comity("audit", "--out", harness.directory / "report")
+        assert list_unmet_requirements(harness.directory / "report") == ["whole", "witnessed"]
 
 
 def read_first_checkpoint(clinic):
@@ -150,7 +150,7 @@ def test_one_witness_suffices_but_unresponsive_member_causes_warning():
         east.stop()
         stopped = int(time.time())
         wait_until_truthy(lambda: int(time.time()) > stopped)
-        headline = north.comity("audit", "--out", harness.place / "report")["headline"]
+        headline = north.comity("audit", "--out", harness.directory / "report")["headline"]
         assert (headline["witnessed"], headline["tone"]) == (True, "warning")
         assert f"{EAST} did not" in headline["reasons"]["witnessed"][0]
 

@@ -256,13 +256,13 @@ def test_narrowed_permit_has_one_row_and_findings_apply_across_epochs() -> None:
         north, institute = create_clinic_and_institute(
             harness, NOTHING_PERSONAL.replace("};", '&& context.purpose == "study" };')
         )
-        north.make("secret_patients", columns=PATIENTS, purpose="care")
-        north.make("released", "secret_patients", columns=("age", "sex"))
+        north.materialize("secret_patients", columns=PATIENTS, purpose="care")
+        north.materialize("released", "secret_patients", columns=("age", "sex"))
         harness.change_policy("study", [north, institute], STUDY_POLICY, NOTHING_PERSONAL)
         study = ("--coalition", "study")
 
         def read_report_row(coalition: str, name: str) -> dict:
-            folder = harness.place / name
+            folder = harness.directory / name
             north.comity("audit", "--asset", "released", "--coalition", coalition, "--out", folder)
             assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0
             (row,) = read_decision_rows(folder)

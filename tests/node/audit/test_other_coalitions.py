@@ -19,7 +19,7 @@ def read_statement(folder):
 def test_printed_command_generates_the_report_with_the_deliveries():
     with run_study_harness() as harness:
         study = create_shared_study(harness)
-        directory = harness.place
+        directory = harness.directory
         north = study.north
         out = directory / "Ann's $report"
         study.release()

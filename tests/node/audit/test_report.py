@@ -104,7 +104,10 @@ async def test_report_lists_every_outcome_and_third_party_can_verify_it(temp_dir
         assert (checked["rows"], checked["rows_unproved"], checked["level"]) == (count, 0, "re-judged")
         assert (checked["reworded"], checked["roots_pinned"]) == ([], True)
     # An auditor installs no extra.
-    block_imports = "sys.modules.update(dict.fromkeys(('structlog', 'trio', 'starlette', 'libp2p', 'pyarrow', 'dagster')))"
+    block_imports = (
+        "sys.modules.update(dict.fromkeys("
+        "('structlog', 'trio', 'starlette', 'libp2p', 'pyarrow', 'dagster')))"
+    )
     program = f"import runpy, sys; {block_imports}; runpy.run_module('comity.node.cli', run_name='__main__')"
     process = await trio.run_process(
         [sys.executable, "-P", "-c", program, "verify", folder], capture_stdout=True

@@ -53,8 +53,8 @@ def get_upload(rows):
 def exports():
     with run_study_harness() as harness:
         north, institute = run_exports(harness)
-        folder = harness.place / "report"
-        partner = harness.place / "partner-report"
+        folder = harness.directory / "report"
+        partner = harness.directory / "partner-report"
         write_report(north, folder, "--template", "hipaa")
         (upload,) = (r for r in north.list_records("study", "observation") if b"delivery_" in r.to_bytes())
         AuditClient(institute.reader()).fetch_records([upload.id.hex()])
@@ -130,7 +130,7 @@ def test_partner_that_has_the_version_does_not_call_it_unconfirmed(harness):
     north, institute = run_exports(harness)
     version = record_export(north, "exports/fetched").version
     AuditClient(institute.reader()).fetch_records([version])
-    rows = write_report(institute, harness.place / "report")
+    rows = write_report(institute, harness.directory / "report")
     assert [row["delivery"] for row in rows if version in row["versions"]] == [""]
 
 
@@ -199,7 +199,7 @@ def test_format_8_has_no_deliveries(exports, temp_dir, monkeypatch):
 def test_upload_after_the_period_confirms_the_export_and_is_listed_in_the_next(harness, north, monkeypatch):
     request = record_export(north, "exports/slow")
     clock = time.time_ns
-    assert summarize(write_report(north, harness.place / "during")) == [
+    assert summarize(write_report(north, harness.directory / "during")) == [
         ("slow", "execute", "not confirmed", "")
     ]
     boundary = format_utc_timestamp(int(time.time()) + 60)
@@ -207,10 +207,10 @@ def test_upload_after_the_period_confirms_the_export_and_is_listed_in_the_next(h
     monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
     north.bridge.confirm_delivery(request)
     north.stop()
-    first = write_report(north, harness.place / "first", "--until", boundary)
+    first = write_report(north, harness.directory / "first", "--until", boundary)
     assert summarize(first) == [("slow", "execute", "reported", "")]
-    for name, options in (("second", ()), ("short", ("--after", harness.place / "first"))):
-        rows = write_report(north, harness.place / name, "--since", boundary, *options)
+    for name, options in (("second", ()), ("short", ("--after", harness.directory / "first"))):
+        rows = write_report(north, harness.directory / name, "--since", boundary, *options)
         assert get_upload(rows)["destination"] == DESTINATION
         assert "not confirmed" not in {row["delivery"] for row in rows}
 
@@ -223,7 +223,7 @@ def test_pruning_keeps_every_upload_and_unconfirms_nothing(harness, north):
     home = NodeDirectory(north.home)
     with open_store(home.store) as store:
         prune_stopped_node(home, store, plan_pruning(store, int(time.time()) + 10))
-    rows = write_report(north, harness.place / "report")
+    rows = write_report(north, harness.directory / "report")
     assert sorted(row["destination"] for row in rows if row["destination"]) == destinations
     assert [row["delivery"] for row in rows if row["decision"]] == ["reported"] * 2
     assert sum(not row["bundle"] for row in rows) == 2
@@ -234,17 +234,17 @@ def test_restore_from_before_the_upload_leaves_it_unconfirmed_in_an_incomplete_r
     backup = back_up_node(north)
     north.bridge.confirm_delivery(request)
     restore_node(harness, north, backup)
-    assert summarize(write_report(north, harness.place / "report")) == [
+    assert summarize(write_report(north, harness.directory / "report")) == [
         ("sent", "execute", "not confirmed", "")
     ]
-    run_comity("verify", harness.place / "report", "--require", "whole", status=1)
+    run_comity("verify", harness.directory / "report", "--require", "whole", status=1)
 
 
 def test_rows_of_the_same_second_are_in_the_order_of_their_records(harness, north, monkeypatch):
     monkeypatch.setattr("comity.node.store.scan._PAGE_SIZE", 3)
     for number in range(8):
         north.bridge.confirm_delivery(record_export(north, f"exports/{number}"))
-    rows = write_report(north, harness.place / "report")
+    rows = write_report(north, harness.directory / "report")
     assert [(row["asset"][-1], row["outcome"]) for row in rows] == [
         (str(number), outcome) for number in range(8) for outcome in ("execute", "delivery_reported")
     ]
@@ -255,9 +255,9 @@ def test_lost_details_leave_the_upload_without_a_destination(harness, north):
     north.stop()
     with closing(sqlite3.connect(NodeDirectory(north.home).store)) as database, database:
         database.execute("DELETE FROM deliveries")
-    rows = write_report(north, harness.place / "report")
+    rows = write_report(north, harness.directory / "report")
     assert summarize(rows) == [("sent", "delivery_reported", "", ""), ("sent", "execute", "reported", "")]
-    assert "destination not available" in (harness.place / "report/report.html").read_text()
+    assert "destination not available" in (harness.directory / "report/report.html").read_text()
 
 
 def test_report_of_each_coalition_shows_the_upload(harness, north):
@@ -265,7 +265,7 @@ def test_report_of_each_coalition_shows_the_upload(harness, north):
     north.bridge.confirm_delivery(record_export(north, "exports/sent"))
     settle()
     for name in ("home", "study"):
-        assert summarize(write_report(north, harness.place / name, "--coalition", name)) == [
+        assert summarize(write_report(north, harness.directory / name, "--coalition", name)) == [
             ("sent", "delivery_reported", "", DESTINATION),
             ("sent", "execute", "reported", ""),
         ]

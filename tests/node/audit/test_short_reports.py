@@ -159,19 +159,19 @@ def test_report_chain_keeps_fingerprint_lists_changes_once_and_reports_gaps():
         harness.create_coalition("home", [north], HOME_POLICY)
         pin_options = ("--fingerprint", north.comity("coalition", "show")["fingerprint"], "--json")
         harness.change_policy("home", [north], HOME_POLICY, NOTHING_PERSONAL)
-        north.comity("audit", "--out", harness.place / "0")
+        north.comity("audit", "--out", harness.directory / "0")
         reports = []
         for number in (1, 2):
-            north.make("secret_patients_2")
-            after = ("--after", harness.place / str(number - 1))
-            north.comity("audit", *after, "--out", harness.place / str(number))
-            reports.append(run_comity("verify", harness.place / str(number), *after, *pin_options).json)
+            north.materialize("secret_patients_2")
+            after = ("--after", harness.directory / str(number - 1))
+            north.comity("audit", *after, "--out", harness.directory / str(number))
+            reports.append(run_comity("verify", harness.directory / str(number), *after, *pin_options).json)
         assert [(report["gap"], report["rows"]) for report in reports] == [(None, 1)] * 2
         assert (reports[0]["before"], reports[1]["timeline"]) == (reports[1]["since"], [])
         north.comity(
-            "audit", "--since", format_utc_timestamp(reports[1]["since"]), "--out", harness.place / "late"
+            "audit", "--since", format_utc_timestamp(reports[1]["since"]), "--out", harness.directory / "late"
         )
-        assert run_comity("verify", harness.place / "late", "--after", harness.place / "0").output.startswith(
-            "Neither report"
-        )
-        run_comity("verify", harness.place / "2", "--fingerprint", "0" * 32, status=1)
+        assert run_comity(
+            "verify", harness.directory / "late", "--after", harness.directory / "0"
+        ).output.startswith("Neither report")
+        run_comity("verify", harness.directory / "2", "--fingerprint", "0" * 32, status=1)

@@ -117,10 +117,10 @@ class DocsScenario:
 
     def __init__(self, members: dict[str, OrganizationProcess], invitee: OrganizationProcess) -> None:
         self.you, *self.others = (Workstation(members[name]) for name in (NORTH, SOUTH, INSTITUTE, BOARD))
-        self.newcomer = Workstation(invitee)
+        self.invitee = Workstation(invitee)
 
     def close(self) -> None:
-        for workstation in (self.you, *self.others, self.newcomer):
+        for workstation in (self.you, *self.others, self.invitee):
             workstation.terminal.close()
 
     def type(self, step: DocumentedCommand) -> None:
@@ -142,12 +142,12 @@ class DocsScenario:
         signers = [workstation.terminal for workstation in self.others[:2]]
         names = {"partner_export": "released", "research": "study"}
         JoinWalkthrough(
-            self.newcomer.terminal, self.newcomer.home, self.you.terminal, signers, mail_dir, names
+            self.invitee.terminal, self.invitee.home, self.you.terminal, signers, mail_dir, names
         ).run_guide()
 
     def _select_workstations(self, step: DocumentedCommand) -> list[Workstation]:
         if step.who != "member":
-            return [{"you": self.you, "newcomer": self.newcomer}[step.who]]
+            return [{"you": self.you, "newcomer": self.invitee}[step.who]]
         if "PROPOSAL" not in step.command or "show" in step.command:
             return self.others[:1]
         wait = PollTimer(WITHIN_S)
@@ -171,7 +171,7 @@ class DocsScenario:
             workstation.terminal.type("comity node start")
         wait = PollTimer(WITHIN_S)
         while (
-            workstation is self.newcomer
+            workstation is self.invitee
             and "--out" in step.command
             and workstation.epochs() < self.you.epochs()
         ):
@@ -184,7 +184,7 @@ class DocsScenario:
         while re.search("PROPOSAL|DRAFT", step.command) and "DRAFT" not in placeholders:
             wait.pause(f"no proposal reaches {workstation.home.name}")
             placeholders |= workstation.get_proposal_placeholders()
-        chosen = re.search(r"epoch (\d+), established", " ".join(step.shown))
+        chosen = re.search(r"epoch (\d+), established", " ".join(step.expected_lines))
         while chosen and workstation.organization.run_command("node", "status")["epoch"] < int(chosen[1]):
             # This takes the nodes less time than to show all rules again and again.
             wait.pause(f"epoch {chosen[1]} is not chosen")

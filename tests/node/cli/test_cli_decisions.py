@@ -344,7 +344,10 @@ async def test_ineffective_approval_exits_with_status_1(temp_dir: Path) -> None:
             "This record has no effect: the approval must come from the authority class data-protection-officer"
             in result.output
         )
-        no_effect_message = "this approval has no effect: the approval must come from the authority class data-protection-officer"
+        no_effect_message = (
+            "this approval has no effect: "
+            "the approval must come from the authority class data-protection-officer"
+        )
         for node in (north, south):
             await assert_printed(node, no_effect_message, "why", deferred_step.intent)
         result = await run_cli(south, *arguments, "--decline", "no", status=1)

@@ -92,14 +92,16 @@ def test_two_member_coalition_can_be_created_from_help_text_alone(temp_dir: Path
             command = step.command
             for word, value in filled.items():
                 command = command.replace(word, value)
-            status = next((int(match[1]) for line in step.shown if (match := STATUS.fullmatch(line))), 0)
+            status = next(
+                (int(match[1]) for line in step.expected_lines if (match := STATUS.fullmatch(line))), 0
+            )
             output = terminal.type(command, status)
             wait = PollTimer(DEADLINE_S)
-            while command == "comity credential list --home south" and step.shown[0] not in output:
+            while command == "comity credential list --home south" and step.expected_lines[0] not in output:
                 # The other node has issued the credential a moment ago.
                 wait.pause(output)
                 output = terminal.type(command)
-            expected_lines = tuple(line for line in step.shown if not STATUS.fullmatch(line))
+            expected_lines = tuple(line for line in step.expected_lines if not STATUS.fullmatch(line))
             DocumentedCommand(step.who, step.command, expected_lines).assert_output_matches(output)
             seen_output.read(output)
             if step.command.endswith((" --help", " --help-all")):

@@ -80,7 +80,7 @@ class RunningCommand:
     pty_master: int | None
     output: str = ""
 
-    def until(self, text: str) -> str:
+    def read_until(self, text: str) -> str:
         """Read until the output has a text, and return all output."""
         assert self.process.stdout is not None
         while text not in self.output:
@@ -91,12 +91,12 @@ class RunningCommand:
         return self.output
 
     def answer(self, question: str, reply: str) -> None:
-        self.until(question)
+        self.read_until(question)
         assert self.pty_master is not None
         os.write(self.pty_master, f"{reply}\n".encode())
 
     def code(self) -> str:
-        first = self.until("\n").partition("\n")[0]
+        first = self.read_until("\n").partition("\n")[0]
         return str(json.loads(first)["code"]) if first.startswith("{") else first
 
     def end(self, status: int = 0) -> str:
@@ -105,7 +105,7 @@ class RunningCommand:
         assert self.process.returncode == status, self.output + errors
         return self.output + errors
 
-    def last(self, status: int = 0) -> Any:
+    def read_last_json(self, status: int = 0) -> Any:
         self.end(status)
         return json.loads(self.output.splitlines()[-1])
 
@@ -114,13 +114,13 @@ class RunningCommand:
 class LocalOrganizations:
     """Organizations on this machine, and their processes."""
 
-    place: Path
+    directory: Path
     stack: ExitStack = field(default_factory=ExitStack)
 
     def member(self, name: str, *, has_port: bool = False) -> NodeDirectory:
         """An organization with a coalition of one, as after `comity init`."""
         home = create_member(
-            self.place, f"{name}.example", listen=f"127.0.0.1:{find_free_ports(1)[0] * has_port}"
+            self.directory, f"{name}.example", listen=f"127.0.0.1:{find_free_ports(1)[0] * has_port}"
         )
         join_coalition(sign_coalition_file(draft_test_coalition([home]), home), home)
         return home
@@ -141,7 +141,7 @@ class LocalOrganizations:
     def start(self, *node_dirs: NodeDirectory) -> list[RunningCommand]:
         nodes = [self.run(home, "node", "start") for home in node_dirs]
         for node in nodes:
-            node.until("is ready")
+            node.read_until("is ready")
         return nodes
 
     def run_as_script(self, home: NodeDirectory, other: NodeDirectory, *arguments: object) -> RunningCommand:
@@ -222,17 +222,19 @@ STUDY = ("invite", "--name", "study", "--asset", "partner_export")
 def test_invitee_is_warned_about_an_unknown_parameter_in_a_published_rule(
     organizations: LocalOrganizations,
 ) -> None:
-    clinic = create_member(organizations.place, "clinic.example", listen=f"127.0.0.1:{find_free_ports(1)[0]}")
+    clinic = create_member(
+        organizations.directory, "clinic.example", listen=f"127.0.0.1:{find_free_ports(1)[0]}"
+    )
     rule = (
         '@id("a") @mode("defer") @reason("r") @needs("fresh(within=5)") forbid(principal, action, resource);'
     )
     policy = build_policy_body(rule)
-    registry = create_member(organizations.place, "registry.example")
+    registry = create_member(organizations.directory, "registry.example")
     # Only a successor coalition can still be created with such a rule.
     draft = draft_test_coalition([clinic, registry], policy, founded_from=bytes(32))
     join_coalition(reduce(sign_coalition_file, (clinic, registry), draft), clinic)
     organizations.start(clinic)
-    institute = create_member(organizations.place, "institute.example")
+    institute = create_member(organizations.directory, "institute.example")
     for options in ((), ("--json",)):
         inviter = organizations.run_as_script(clinic, institute, "invite", "--coalition", "test coalition")
         # The wrong key makes the invitee decline after the review.
@@ -255,7 +257,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
 ) -> None:
     clinic = organizations.member("clinic", has_port=True)
     institute = organizations.member("institute")
-    registry = create_member(organizations.place, "registry.example")
+    registry = create_member(organizations.directory, "registry.example")
     organizations.start(clinic)
     inviter = organizations.run(clinic, "coalition", *STUDY, terminal=True)
     code = inviter.code()
@@ -276,7 +278,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
         rule.pattern for rule in get_epoch_policies(coalition_file, coalition_file.epochs[0])["main"].assets
     ] == ["*/partner_export"]
     assert (
-        organizations.run_as_script(registry, clinic, "join", code).last(1)["error"]["code"]
+        organizations.run_as_script(registry, clinic, "join", code).read_last_json(1)["error"]["code"]
         == "invitation_used"
     )
     assert "used" in run_comity("coalition", "join", code, "--home", institute.path, status=1).errors
@@ -291,7 +293,9 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
     # The institute has no address. A newcomer that declines binds nobody.
     inviter = organizations.run_as_script(institute, registry, "invite")
     assert (
-        organizations.run_as_script(registry, clinic, "join", inviter.code()).last(1)["error"]["code"]
+        organizations.run_as_script(registry, clinic, "join", inviter.code()).read_last_json(1)["error"][
+            "code"
+        ]
         == "invitation_declined"
     )
     assert "declined the invitation" in inviter.end(1)
@@ -300,7 +304,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
     code = inviter.code()
     assert parse_invitation_code(code).via_key == read_node_card(clinic).transport_key
     invitee = organizations.run_as_script(registry, institute, "join", code)
-    proposal = inviter.last()
+    proposal = inviter.read_last_json()
     assert proposal["missing"] == ["clinic.example"]
     assert "has already proposed" in organizations.run_as_script(institute, registry, "invite").end(2)
     for program in (invitee, node):
@@ -312,7 +316,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
     invitee = organizations.run(registry, "coalition", "join", code, *with_key)
     wait_for(file.exists)
     run_comity("coalition", "sign", file, "--home", clinic.path)
-    joined = invitee.last()
+    joined = invitee.read_last_json()
     assert [member["member"] for member in joined["members"]] == [
         "clinic.example",
         "institute.example",
@@ -324,7 +328,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
     # The credential was issued before the node first ran.
     assert joined["credential"] in run_comity("credential", "list", "--json", "--home", registry.path).output
     secret = parse_invitation_code(code).secret
-    stored_bytes = b"".join(path.read_bytes() for path in organizations.place.glob("*/invitations/*/*"))
+    stored_bytes = b"".join(path.read_bytes() for path in organizations.directory.glob("*/invitations/*/*"))
     assert stored_bytes
     assert not any(value in stored_bytes for value in (secret, derive_transport_seed(secret), code.encode()))
 
@@ -386,7 +390,7 @@ def test_stolen_code_is_useless_and_tampered_offer_is_not_signed(organizations: 
     inviter = organizations.run_as_script(clinic, institute, *STUDY)
     thief_join = organizations.run_as_script(thief, clinic, "join", inviter.code())
     assert "does not match --expect-key" in inviter.end(1)
-    assert thief_join.last(1)["error"]["code"] == "invitation_withdrawn"
+    assert thief_join.read_last_json(1)["error"]["code"] == "invitation_withdrawn"
     assert not any(find_study_membership(home) for home in (clinic, institute, thief))
     assert len(list(clinic.invitations.glob("*/offer"))) == 1
 
@@ -419,7 +423,7 @@ def test_invitation_uses_closed_exports_only_if_requested_and_supported(
         file = parse_coalition_file(offer.file)
         assert file.draft is not None
         assert decode_epoch(file.draft).engines == (compute_engine_id(Edition(min(edition, NEWEST_EDITION))),)
-        export_modes = re.findall(r"Exports are (\w+)", inviter.until("Sending the member list"))
+        export_modes = re.findall(r"Exports are (\w+)", inviter.read_until("Sending the member list"))
         inviter.process.kill()
         return *get_epoch_policies(file, file.draft)["main"].closed, *export_modes
 
@@ -458,7 +462,7 @@ class Project:
     def folder(self) -> Path:
         return self.home.path.with_suffix(".project")
 
-    def types(self, line: str, status: int = 0) -> str:
+    def type_command(self, line: str, status: int = 0) -> str:
         self.monkeypatch.chdir(self.folder)
         command_line = run_comity(*shlex.split(line)[1:], "--home", self.home.path, status=status)
         return command_line.output + command_line.errors
@@ -475,15 +479,15 @@ class Project:
     def run_suggested_review(self, asset: str) -> str:
         with pytest.raises(WriteRefused, match="has no allowlist") as refusal:
             self.export(asset)
-        return self.types(re.findall("`(comity policy review.*?)`", str(refusal.value))[0] + " --yes")
+        return self.type_command(re.findall("`(comity policy review.*?)`", str(refusal.value))[0] + " --yes")
 
     def run_suggested_signing(self, review: str, proposer: Project) -> None:
         (find,) = re.findall("They can see the proposal by running:\n +(.*)", review)
         epochs = len(find_study_membership(self.home).file.epochs)
-        wait_for(lambda: "To sign it" in self.types(find))
-        (sign,) = re.findall("To sign it: +(.*)", self.types(find))
+        wait_for(lambda: "To sign it" in self.type_command(find))
+        (sign,) = re.findall("To sign it: +(.*)", self.type_command(find))
         wait_for(Path(shlex.split(sign)[3]).exists)
-        self.types(sign)
+        self.type_command(sign)
         wait_for(
             lambda: all(
                 len(find_study_membership(side.home).file.epochs) > epochs for side in (self, proposer)
@@ -497,7 +501,8 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
     organizations: LocalOrganizations, policy_option: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clinic, institute = (
-        Project(NodeDirectory(organizations.place / name), monkeypatch) for name in ("clinic", "institute")
+        Project(NodeDirectory(organizations.directory / name), monkeypatch)
+        for name in ("clinic", "institute")
     )
     for side in (clinic, institute):
         side.folder.mkdir()
@@ -506,7 +511,7 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
         if side is clinic and not policy_option:
             run_comity("node", "init", side.home.path, "--member", member, "--purpose", "research")
         else:
-            side.types(f"comity init {member} --address {address} {policy_option or '--open'}")
+            side.type_command(f"comity init {member} --address {address} {policy_option or '--open'}")
     organizations.start(institute.home)
     options = ("--automation", "data-steward")
     inviter = organizations.run_as_script(
@@ -524,7 +529,7 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
         entry = '[[assets]]\npattern = "*/partner_export"\ndata_class = "outgoing"\n'
         entry += f'keep = {allowed_columns}\nwithhold = ["ward"]\n'
         file.write_text(file.read_text().replace("[[assets]]\n", f"{entry}[[assets]]\n", 1))
-        clinic.types("comity policy publish --yes")
+        clinic.type_command("comity policy publish --yes")
     # The newcomer has no file of the study's policy.
     institute.run_suggested_signing(clinic.run_suggested_review("partner_export"), clinic)
     # The inviter's file lacks the clinic's list.
@@ -533,10 +538,10 @@ def test_both_founders_can_allowlist_exports_by_following_messages(
         policy_option == "--closed"
     )
     clinic.run_suggested_signing(review, institute)
-    assert "already active" in clinic.types("comity policy review --coalition study --yes")
-    assert "already active" in clinic.types("comity policy publish --coalition study")
+    assert "already active" in clinic.type_command("comity policy review --coalition study --yes")
+    assert "already active" in clinic.type_command("comity policy publish --coalition study")
     clinic.export("partner_export")
-    institute.types("comity policy review --yes")
+    institute.type_command("comity policy review --yes")
     with institute.step("exports/visits", "clinic.example/partner_export") as block:
         copy = block.read("clinic.example/partner_export")
         block.write("exports/visits", copy)
@@ -548,12 +553,12 @@ def test_invitee_restores_group_by_key_by_following_messages(
     organizations: LocalOrganizations, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     invitee, owner = (
-        Project(NodeDirectory(organizations.place / name), monkeypatch) for name in ("lab", "clinic")
+        Project(NodeDirectory(organizations.directory / name), monkeypatch) for name in ("lab", "clinic")
     )
     for side in (invitee, owner):
         side.folder.mkdir()
         address = f"127.0.0.1:{find_free_ports(1)[0]}"
-        side.types(f"comity init {side.home.path.name}.example --address {address} --open")
+        side.type_command(f"comity init {side.home.path.name}.example --address {address} --open")
     organizations.start(owner.home)
     options = ("--automation", "data-steward")
     # The inviter runs in its project, where the generated policy is saved.
@@ -580,14 +585,14 @@ def test_invitee_restores_group_by_key_by_following_messages(
     (entry,) = re.findall(r"\n\[\[assets\]\].*?\n\n", warning, re.DOTALL)
     file = invitee.folder / name
 
-    assert review_command in invitee.types(f"{publish_command} --yes", status=2)
+    assert review_command in invitee.type_command(f"{publish_command} --yes", status=2)
     assert not list(owner.home.path.rglob("proposals/*"))
-    invitee.types(f"{review_command} --check")
+    invitee.type_command(f"{review_command} --check")
     assert not file.parent.exists()
-    assert publish_command in invitee.types(review_command)
+    assert publish_command in invitee.type_command(review_command)
     file.write_text(file.read_text() + entry)
-    assert "add --yes" in invitee.types(publish_command, status=2)
-    owner.run_suggested_signing(invitee.types(f"{publish_command} --yes"), invitee)
+    assert "add --yes" in invitee.type_command(publish_command, status=2)
+    owner.run_suggested_signing(invitee.type_command(f"{publish_command} --yes"), invitee)
     owner.export("partner_export")
     assert aggregate() == ["email", "days"]
     assert "INCOMPLETE" not in caplog.text
@@ -595,32 +600,34 @@ def test_invitee_restores_group_by_key_by_following_messages(
     # The owner's file is now outdated. It gains the invitee's entry, and so does a file that is created anew.
     assert "totals" not in (owner.folder / name).read_text()
     shutil.rmtree(file.parent)
-    owner.types(review_command, status=1)  # Its export has undecided columns.
-    invitee.types(review_command)
+    owner.type_command(review_command, status=1)  # Its export has undecided columns.
+    invitee.type_command(review_command)
     for side in (owner, invitee):
-        assert "already active" in side.types(publish_command)
+        assert "already active" in side.type_command(publish_command)
 
     # A setting that compiles to a Cedar rule also reaches both an outdated file and a missing one.
     changed = owner.folder / name
     changed.write_text(changed.read_text().replace('keep_personal = ["email"]', 'pseudonymize = ["email"]'))
-    invitee.run_suggested_signing(owner.types(f"{publish_command} --yes"), owner)
+    invitee.run_suggested_signing(owner.type_command(f"{publish_command} --yes"), owner)
     for _ in range(2):
-        invitee.types(review_command)
+        invitee.type_command(review_command)
         assert 'pseudonymize = ["email"]' in file.read_text()
-        assert "already active" in invitee.types(publish_command)
+        assert "already active" in invitee.type_command(publish_command)
         shutil.rmtree(file.parent)
 
 
 def read_codes(inviter: RunningCommand) -> list[str]:
-    return re.findall(r"comity1\w+", inviter.until('"until"' if inviter.pty_master is None else "expires at"))
+    return re.findall(
+        r"comity1\w+", inviter.read_until('"until"' if inviter.pty_master is None else "expires at")
+    )
 
 
 @pytest.mark.slow
 def test_six_members_create_coalition_with_three_commands_each(
     organizations: LocalOrganizations, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(organizations.place)
-    node_dirs = [NodeDirectory(organizations.place / f"m{number}") for number in range(6)]
+    monkeypatch.chdir(organizations.directory)
+    node_dirs = [NodeDirectory(organizations.directory / f"m{number}") for number in range(6)]
     for home, address in zip(node_dirs, [f"127.0.0.1:{find_free_ports(1)[0]}", *["none"] * 5], strict=True):
         run_comity("init", f"{home.path.name}.example", "--address", address, "--home", home.path)
     organizations.start(*node_dirs)
@@ -636,11 +643,11 @@ def test_six_members_create_coalition_with_three_commands_each(
     ]
     # One newcomer is killed before it signs, and another after it has signed.
     person = organizations.run(node_dirs[1], "coalition", "join", codes[0], terminal=True)
-    person.until(fingerprint)
+    person.read_until(fingerprint)
     person.process.kill()
     assert not list(node_dirs[0].invitations.glob("*/offer"))
     inviter.answer(f"Does every founding member see {fingerprint}", "y")
-    inviter.until("m5.example has signed")
+    inviter.read_until("m5.example has signed")
     scripts.pop().process.kill()
     person = organizations.run(node_dirs[1], "coalition", "join", codes[0], automation, terminal=True)
     person.answer(f"Does every founding member see {fingerprint}", "y")
@@ -665,7 +672,7 @@ def test_coalition_is_not_created_unless_all_listed_founders_agree(
     organizations: LocalOrganizations, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clinic = organizations.member("clinic", has_port=True)
-    north, south = (create_member(organizations.place, f"{name}.example") for name in ("north", "south"))
+    north, south = (create_member(organizations.directory, f"{name}.example") for name in ("north", "south"))
     organizations.start(clinic)
     fingerprint = compute_fingerprint(clinic, north, south)
     fingerprint_option = f"--fingerprint={fingerprint}"
@@ -709,7 +716,7 @@ def test_coalition_is_not_created_unless_all_listed_founders_agree(
         )
         == 2
     )
-    inviter.until("signed")
+    inviter.read_until("signed")
     assert "does not match --fingerprint" in organizations.run(
         south, "coalition", "join", for_south, wrong_fingerprint_option
     ).end(1)
@@ -735,7 +742,7 @@ def test_coalition_is_not_created_unless_all_listed_founders_agree(
 @pytest.mark.slow
 def test_quorum_admits_invitee_when_ballots_are_enabled(organizations: LocalOrganizations) -> None:
     node_dirs = [
-        create_member(organizations.place, f"m{n}.example", listen=f"127.0.0.1:{p}")
+        create_member(organizations.directory, f"m{n}.example", listen=f"127.0.0.1:{p}")
         for n, p in enumerate(find_free_ports(4))
     ]
     file = reduce(sign_coalition_file, node_dirs, draft_test_coalition(node_dirs))
@@ -746,19 +753,19 @@ def test_quorum_admits_invitee_when_ballots_are_enabled(organizations: LocalOrga
     for home in node_dirs:
         join_coalition(file, home)
     organizations.start(*node_dirs[:3])
-    registry = create_member(organizations.place, "registry.example")
+    registry = create_member(organizations.directory, "registry.example")
     for withdraws in (True, False):
         inviter = organizations.run_as_script(node_dirs[0], registry, "invite")
         invitee = organizations.run_as_script(registry, node_dirs[0], "join", inviter.code())
-        draft_id = inviter.last()["draft"][:16]
+        draft_id = inviter.read_last_json()["draft"][:16]
         if withdraws:
             run_comity("coalition", "withdraw", draft_id, "--home", node_dirs[0].path)
-            assert invitee.last(1)["error"]["code"] == "invitation_withdrawn"
+            assert invitee.read_last_json(1)["error"]["code"] == "invitation_withdrawn"
             continue
         for home in node_dirs[1:3]:
             wait_for((home.proposals / f"{draft_id}.toml").exists)
             run_comity("coalition", "sign", home.proposals / f"{draft_id}.toml", "--home", home.path)
-        assert len(invitee.last()["members"]) == 5
+        assert len(invitee.read_last_json()["members"]) == 5
 
 
 @pytest.mark.parametrize(
@@ -781,7 +788,7 @@ def test_quorum_admits_invitee_when_ballots_are_enabled(organizations: LocalOrga
 def test_invalid_code_gets_specific_error_that_omits_code(
     organizations: LocalOrganizations, command_line: str, message: str
 ) -> None:
-    home = create_member(organizations.place, "institute.example")
+    home = create_member(organizations.directory, "institute.example")
     errors = run_comity("coalition", "join", command_line, "--home", home.path, status=1).errors
     assert message in errors
     assert command_line not in errors

@@ -122,10 +122,10 @@ class StartingNodeClient:
     """A node that is asked before it answers."""
 
     def __init__(self) -> None:
-        self.answers: list[dict[str, Any] | None] = [None, {"votes": False}, {"votes": True}]
+        self.responses: list[dict[str, Any] | None] = [None, {"votes": False}, {"votes": True}]
 
     def get_status(self) -> Any:
-        response = self.answers.pop(0)
+        response = self.responses.pop(0)
         if response is None:
             raise NodeNotRunningError("nobody listens")
         counts = {"quorum": 2, "reachable": 2, "members": [{"self": True}, {"self": False}]}

@@ -126,10 +126,10 @@ def create_site(harness, *, has_partner):
         )
         partner.comity("policy", "publish", "--policy", draft, "--coalition", "study", "--yes")
         wait_until_truthy(north.reader("study").list_proposals)
-    with open_step(north, outputs=["out/wards"], store=harness.place / "data") as block:
+    with open_step(north, outputs=["out/wards"], store=harness.directory / "data") as block:
         block.write("out/wards", pd.DataFrame({"ward": ["zorb-a", "zorb-b"] * 30, "days": [1, 2] * 30}))
     assert north.step("held", wait_s=0.0).outcome == "defer"
-    project = harness.place / "project"
+    project = harness.directory / "project"
     project.mkdir()
     harness.write_policy_files("home", POLICY, HOLD).rename(project / "comity")
     # As with `kubectl port-forward`, the client doesn't use the node's configured name.

@@ -108,7 +108,7 @@ def test_node_credential_expires_with_certificate_before_and_after_renewal(north
         > first["certificate"] + 339 * DAY_S
     )
     clock.day = 400
-    assert north.make("table")
+    assert north.materialize("table")
 
 
 def test_stopped_node_can_be_renewed_after_expiry(harness, north, clock):
@@ -119,7 +119,7 @@ def test_stopped_node_can_be_renewed_after_expiry(harness, north, clock):
     assert run_renew(north) == {}
     harness.start(north)
     assert wait_until_truthy(lambda: not get_problems(north))
-    assert north.make("table")
+    assert north.materialize("table")
 
 
 def test_expired_credential_is_reported_everywhere_until_renewed(north, clock):
@@ -271,7 +271,7 @@ def test_node_works_after_renewal_with_clock_set_ahead(harness, north, clock):
     run_renew(north)
     clock.day = 1
     harness.restart(north)
-    assert north.make("table")
+    assert north.materialize("table")
     clock.day = 350
     assert len(run_renew(north)) == 2
 
@@ -291,7 +291,7 @@ def test_work_spanning_renewal_verifies_in_bundle_and_report(harness, north, clo
     run_renew(institute)
     north.record_outputs(permitted)
     clock.day = 400
-    institute.make("result", f"{NORTH}/shared")
+    institute.materialize("result", f"{NORTH}/shared")
     institute.comity("lineage", "export", "result", "--out", tmp_path / "bundle")
     institute.comity("coalition", "roots", "--out", tmp_path / "roots")
     run_comity("verify", tmp_path / "bundle", "--roots", tmp_path / "roots")
@@ -348,7 +348,7 @@ def test_rerun_completes_killed_renewal(harness, north, clock, is_running):
         assert expiry_times["certificate"] == expiry_times["credential"]
         assert min(expiry_times["certificate"], expiry_times["consent"]) > now() + 360 * DAY_S
         assert wait_until_truthy(lambda: not get_problems(north))
-        assert north.make("table")
+        assert north.materialize("table")
         if status != -signal.SIGKILL:
             break
     assert (status, writes) == (0, 4 if is_running else 1)
@@ -362,7 +362,7 @@ def test_specified_credential_id_resolves_to_its_renewal(north, clock):
     assert "comity renew" in north.step("table", credential=named_credential).warnings[0]
     run_renew(north)
     clock.day = 410
-    assert north.make("table", credential=named_credential)
+    assert north.materialize("table", credential=named_credential)
 
 
 def test_webhook_and_metrics_report_same_problem_as_status(harness, north):
@@ -372,7 +372,7 @@ def test_webhook_and_metrics_report_same_problem_as_status(harness, north):
     with run_receiver() as webhook:
         update_node_config(north, notify_webhook=webhook.url)
         harness.restart(north)
-        event = json.loads(webhook.told.get(timeout=30)[1])
+        event = json.loads(webhook.accepted_requests.get(timeout=30)[1])
     assert (event["event"], event["assets"], event["problems"]) == (
         "health",
         [],

@@ -114,14 +114,14 @@ class Delivery:
     fingerprint: str
 
     @property
-    def words(self):
+    def arguments(self):
         return "verify", self.bundle, "--fingerprint", self.fingerprint, "--data", self.file
 
     def verify(self):
-        return run_comity(*self.words, "--json").json["data"]
+        return run_comity(*self.arguments, "--json").json["data"]
 
     def get_rejection_code(self, status=1):
-        return run_comity(*self.words, "--json", status=status).json["error"]["code"]
+        return run_comity(*self.arguments, "--json", status=status).json["error"]["code"]
 
 
 @pytest.fixture(scope="module")
@@ -191,14 +191,14 @@ def test_documented_command_prints_documented_output(north):
 def test_output_no_longer_attributes_checked_facts_to_writer(north):
     delivery = export(north, "released", GOOD.assign(name="Ann", id=["1", "2"], email=ADDRESS))
     before, after = (
-        run_comity(*arguments, "--json").json for arguments in (delivery.words[:-2], delivery.words)
+        run_comity(*arguments, "--json").json for arguments in (delivery.arguments[:-2], delivery.arguments)
     )
     data = after.pop("data")
     assert list(data["checked"]) == ["sha256", "columns", "rows", "masks"]
     assert list(data["not_checked"]) == ["pseudonym_key", "values", "current"]
     assert set(before.pop("writer_claims")) - set(after.pop("writer_claims")) == {"sha256", "columns"}
     assert before == after
-    claims = [line for line in run_comity(*delivery.words).output.splitlines() if "According to" in line]
+    claims = [line for line in run_comity(*delivery.arguments).output.splitlines() if "According to" in line]
     assert ["withheld" in line for line in claims] == [True]
 
 
@@ -216,7 +216,7 @@ def test_every_setting_passes_on_every_type(north, asset, file):
                 # A step can't write a masked null to a CSV file with only one column.
                 assert (file, shape.num_columns) == ("export.csv", 1)
                 continue
-            result = run_comity(*delivery.words, "--json", status=None).json
+            result = run_comity(*delivery.arguments, "--json", status=None).json
             if not {"masks", "filters"} & set(result.get("data", {}).get("checked", ())):
                 failures.append((name, shape.shape, result.get("error"), Path(file).read_bytes()[:200]))
     assert not failures, str(failures)
@@ -252,7 +252,7 @@ def test_csv_from_a_command_passes(north, asset):
         command = ("exec", "--intent", "export.toml", "--", "sh", "-c", 'cp source.csv "$COMITY_OUTPUT_OUT"')
         if run_comity(*command[:1], "--home", north.home, *command[1:], status=None).status == 0:
             delivery = deliver(north, north.get_latest_version(asset, "home")["actuation"], "export.csv")
-            result = run_comity(*delivery.words, status=None)
+            result = run_comity(*delivery.arguments, status=None)
             failures += [(Path("export.csv").read_bytes(), result.errors)] * result.status
             verified += 1
     assert not failures, str(failures)
@@ -310,7 +310,7 @@ def test_stricter_class_mask_needs_bundle_of_its_coalition(north):
     run_source_step("names", pd.DataFrame({"name": ["Ann", "Bo"], "ward": "east"}), purpose="study")
     step = run_copy_step("names", comity.Asset("twice", file="twice.csv"), purpose="study")
     delivery = deliver(north, step.versions[0].record, "twice.csv")
-    assert run_comity(*delivery.words, "--json", status=1).json["error"]["hint"]
+    assert run_comity(*delivery.arguments, "--json", status=1).json["error"]["hint"]
     delivery.bundle.write_bytes(north.reader("study").export_bundle("twice"))
     delivery.fingerprint = north.comity("coalition", "show", "--coalition", "study")["fingerprint"]
     assert "masks" in delivery.verify()["checked"]
@@ -423,7 +423,7 @@ def test_digest_is_checked_without_extras(north):
     data = delivery.file.read_bytes()
     for content, status in ((gzip.compress(data), 0), (data + b"\n", 1), (data, 0)):
         delivery.file.write_bytes(content)
-        command = [sys.executable, "-P", simulated_windows.__file__, *map(str, delivery.words), "--json"]
+        command = [sys.executable, "-P", simulated_windows.__file__, *map(str, delivery.arguments), "--json"]
         process = subprocess.run(command, capture_output=True, timeout=TOOL_TIMEOUT_S, check=False)
         assert (process.returncode, b"Traceback" in process.stderr) == (status, False), process.stderr
     result = json.loads(process.stdout)

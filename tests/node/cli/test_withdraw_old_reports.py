@@ -30,7 +30,7 @@ def list_withdrawn(member, version):
 
 def test_printed_command_withdraws_a_verification_of_a_replaced_key(harness):
     north, institute = create_clinic_and_institute(harness)
-    version = north.make("released").actuation
+    version = north.materialize("released").actuation
     report = north.comity("verification", "publish", version, "--passed")["verification"]
     replace_node_key(harness, north)
 
@@ -45,7 +45,7 @@ def test_printed_command_withdraws_a_verification_of_a_replaced_key(harness):
 
 def test_organization_key_cannot_withdraw_a_partners_report(harness):
     north, institute = create_clinic_and_institute(harness)
-    version = north.make("released").actuation
+    version = north.materialize("released").actuation
     report = north.comity("verification", "publish", version, "--passed")["verification"]
     wait_until_truthy(lambda: institute.list_records("study", "verification"))
     key = ("--organization-key", institute.home / "keys/organization.pem")
@@ -55,7 +55,7 @@ def test_organization_key_cannot_withdraw_a_partners_report(harness):
 
 def test_failed_check_from_before_a_key_replacement_is_cleared_in_every_coalition(harness):
     north, _ = create_clinic_and_institute(harness)
-    version = north.make("released").actuation
+    version = north.materialize("released").actuation
     north.bridge.record_check(CheckRequest("released", version, "row_count", passed=False))
     replace_node_key(harness, north)
 

@@ -40,7 +40,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         server: Any = self.server
-        server.asked.append((self.path, dict(self.headers), body))
+        server.requests.append((self.path, dict(self.headers), body))
         status, data = server.answer(body)
         self.send_response(status)
         self.send_header("Content-Length", str(len(data)))
@@ -54,10 +54,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 def run_webserver(responder: Responder) -> Generator[tuple[Webserver, list[Any]]]:
     server: Any = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
     server.answer = responder
-    server.asked = []
+    server.requests = []
     with serve_in_thread(server):
         headers = {"Authorization": "Bearer x"}
-        yield Webserver(f"http://127.0.0.1:{server.server_address[1]}/dagster/", headers), server.asked
+        yield Webserver(f"http://127.0.0.1:{server.server_address[1]}/dagster/", headers), server.requests
 
 
 def respond_with_data(value: Any) -> Responder:

@@ -106,7 +106,7 @@ def test_https_request_uses_connect_tunnel(
     ):
         assert fetch_greeting(url) == expected
         who = base64.b64encode(b"user:p@ss").decode()
-        assert proxy.asked == [(line, f"Basic {who}")]
+        assert proxy.requests == [(line, f"Basic {who}")]
 
 
 def test_http_request_uses_proxy_except_for_loopback(server: http.server.ThreadingHTTPServer) -> None:
@@ -115,7 +115,7 @@ def test_http_request_uses_proxy_except_for_loopback(server: http.server.Threadi
         assert fetch_greeting("http://dagster.example:3000/x").startswith("dagster.example:3000 /x")
         # A server of this machine is reached directly.
         assert fetch_greeting(f"http://127.0.0.1:{server.server_port}/x").startswith("127.0.0.1")
-        assert len(proxy.asked) == 1
+        assert len(proxy.requests) == 1
 
 
 def test_proxy_rejection_is_reported_with_status() -> None:

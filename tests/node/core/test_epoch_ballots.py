@@ -72,7 +72,7 @@ class BallotNetwork:
         core.admit_records(self.memory_coalition.common)
         return core
 
-    def carry(self) -> None:
+    def deliver_offers(self) -> None:
         """Deliver offers until nobody has more to say."""
         is_busy = True
         while is_busy:
@@ -110,12 +110,12 @@ class BallotNetwork:
             self.clock.set_now(int(self.clock.get_precise_time()) + step)
             for name in self.cores.keys() - self.down:
                 self.cores[name].process_timers()
-            self.carry()
+            self.deliver_offers()
 
     def offer(self, name: str, draft: SignedRecord, seconds: int, step: int = 5) -> None:
         """A member offers a draft, and some seconds pass."""
         self.cores[name].epoch_chooser.add_draft(draft, broadcast=True)
-        self.carry()
+        self.deliver_offers()
         self.pass_time(seconds, step)
 
     def numbers(self) -> dict[str, int]:
@@ -208,7 +208,7 @@ def test_invitee_certificate_reaches_all_though_proposer_missed_ballot() -> None
     assert network.numbers() == {NORTH: 0, SOUTH: 1, INSTITUTE: 1, BOARD: 1}
     network.down = set()
     network.pull(NORTH, SOUTH)
-    network.carry()
+    network.deliver_offers()
     assert all(core.record_set.peek(east.certificate.id) is not None for core in network.cores.values())
 
 
@@ -335,7 +335,7 @@ def test_ballot_completes_as_soon_as_long_absent_member_returns() -> None:
     assert 10 < prepare_count < 50, "they ask ever more rarely"
     network.down = {BOARD}
     network.pull(INSTITUTE, NORTH)
-    network.carry()
+    network.deliver_offers()
     assert network.numbers() == {NORTH: 1, SOUTH: 1, INSTITUTE: 1, BOARD: 0}
 
 
@@ -400,7 +400,7 @@ def test_restored_node_joins_ballot_only_after_unreachable_peer_times_out() -> N
     )
     for source in (NORTH, INSTITUTE):
         network.pull(SOUTH, source)
-    network.carry()
+    network.deliver_offers()
     network.pass_time(60)
     assert not network.stores[SOUTH].find_by_kind("prepare", member=SOUTH)
     network.clock.set_now(START + SILENCE_TIMEOUT_S)

@@ -67,7 +67,7 @@ def test_report_is_complete_after_refused_member_goes_away(study: Study) -> None
     assert institute.step("pooled").outcome == "refuse"
     wait_until_truthy(lambda: has_partner_vote(north))
     institute.stop()
-    assert north.comity("audit", "--out", harness.place / "report")["rows_unproved"] == 0
+    assert north.comity("audit", "--out", harness.directory / "report")["rows_unproved"] == 0
 
 
 def test_unexpected_error_does_not_stop_later_fetches(study: Study, monkeypatch) -> None:
@@ -80,7 +80,7 @@ def test_unexpected_error_does_not_stop_later_fetches(study: Study, monkeypatch)
 
     with monkeypatch.context() as patch:
         patch.setattr(evidence_fetching, "_list_incomplete_records", fail)
-        north.make("released")
+        north.materialize("released")
         wait_until_truthy(lambda: failures)
     before = {vote.id for vote in north.list_records("study", "vote")}
     assert institute.step("pooled").outcome == "refuse"
@@ -116,9 +116,9 @@ def test_proposed_departure_fetches_evidence_for_old_decisions(study: Study, mon
     harness.restart(north)
     harness.start(institute)
     harness.wait_until_connected(north, "")
-    institute.comity("coalition", "leave", "--out", harness.place / "leave.toml")
+    institute.comity("coalition", "leave", "--out", harness.directory / "leave.toml")
     assert not has_partner_vote(north)
-    institute.comity("coalition", "propose", harness.place / "leave.toml")
+    institute.comity("coalition", "propose", harness.directory / "leave.toml")
     wait_until_truthy(lambda: has_partner_vote(north))
 
 
@@ -131,7 +131,7 @@ def test_dismissal_warns_only_if_evidence_cannot_be_fetched(study: Study, monkey
     if is_online:
         harness.start(institute)
         harness.wait_until_connected(north, "")
-    result = north.comity("coalition", "dismiss", INSTITUTE, "--out", harness.place / "dismiss.toml")
+    result = north.comity("coalition", "dismiss", INSTITUTE, "--out", harness.directory / "dismiss.toml")
     assert (has_partner_vote(north), not list_audit_warnings(result)) == (is_online, is_online)
 
 
@@ -139,13 +139,13 @@ def test_unfinished_check_is_not_reported_as_complete(study: Study, monkeypatch)
     harness, north, _ = study
     monkeypatch.setattr(reader_routes, "EVIDENCE_TIMEOUT_S", 0)
     assert count_missing_evidence(north) is None
-    assert list_audit_warnings(north.comity("coalition", "leave", "--out", harness.place / "leave.toml"))
+    assert list_audit_warnings(north.comity("coalition", "leave", "--out", harness.directory / "leave.toml"))
 
 
 def test_pruned_records_do_not_count_as_missing_evidence(study: Study) -> None:
     harness, north, institute = study
     for _ in range(4):
-        north.make("released")
+        north.materialize("released")
     # These records are only seconds old, so a running partner's feed could deliver them again.
     institute.stop()
     prune_decisions(harness, north)

@@ -60,13 +60,13 @@ class LaterClock(SystemClock):
 class MovedClock(SystemClock):
     """A clock that tests set ahead."""
 
-    ahead = 0
+    ahead_s = 0
 
     def now(self) -> int:
-        return super().now() + self.ahead
+        return super().now() + self.ahead_s
 
     def get_precise_time(self) -> float:
-        return super().get_precise_time() + self.ahead
+        return super().get_precise_time() + self.ahead_s
 
 
 def renew(home: NodeDirectory) -> None:
@@ -123,7 +123,7 @@ async def test_renewed_certificate_takes_effect_without_restart(temp_dir: Path, 
     monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.SCRAPE_CACHE_S", 0)
     home = create_coalition(temp_dir, (NORTH,))[NORTH]
     clock = MovedClock()
-    clock.ahead = 340 * DAY_S
+    clock.ahead_s = 340 * DAY_S
     async with open_node_group() as node_group:
         node = await node_group.start(home, clock=clock)
 
@@ -141,7 +141,7 @@ async def test_renewed_certificate_takes_effect_without_restart(temp_dir: Path, 
         problem, later = await read_problem_and_expiry()
         assert problem == ""
         assert left < 30 * DAY_S < later
-        clock.ahead += 30 * DAY_S
+        clock.ahead_s += 30 * DAY_S
         assert (await read_problem_and_expiry())[0] == ""
 
 

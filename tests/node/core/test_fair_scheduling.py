@@ -25,10 +25,10 @@ class OneAtATime:
     """A runner that takes a second for each call, one after the other."""
 
     def __init__(self) -> None:
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
     async def run(self, function: Callable[[], T]) -> T:
-        async with self._turn:
+        async with self._lock:
             with trio.move_on_after(1):
                 await trio.sleep_forever()
             return function()

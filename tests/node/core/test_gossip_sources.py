@@ -79,7 +79,7 @@ class FakeService:
     def __init__(self, own_name: str, connected: frozenset[str]) -> None:
         self.core = SimpleNamespace(identity=SimpleNamespace(node=own_name), coalition=bytes(32))
         self.on_announcement: object = None
-        self.asked: list[tuple[float, list[str]]] = []
+        self.requests: list[tuple[float, list[str]]] = []
         self._connected = connected
 
     def get_connected_nodes(self) -> frozenset[str]:
@@ -88,7 +88,7 @@ class FakeService:
     async def fetch_records(self, ids: tuple[bytes, ...], nodes: list[str]) -> bool:
         await trio.lowlevel.checkpoint()
         assert ids
-        self.asked.append((trio.current_time(), nodes))
+        self.requests.append((trio.current_time(), nodes))
         return False
 
 
@@ -104,7 +104,7 @@ async def list_fetch_requests(
 ) -> list[tuple[float, list[str]]]:
     service = FakeService(own_name, connected)
     await GossipTask(cast("Any", service), SilentGossip())._fetch_records(AUTHOR, (record,))
-    return service.asked
+    return service.requests
 
 
 @pytest.fixture

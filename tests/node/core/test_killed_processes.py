@@ -64,7 +64,7 @@ class Victim:
     program: subprocess.Popen[bytes]
     pid: int = 0
 
-    async def heard(self, word: str) -> Any:
+    async def read_event(self, word: str) -> Any:
         """The next line that the program prints, which has to be of that."""
         assert self.program.stdout is not None
         with trio.fail_after(READY_S):
@@ -78,7 +78,7 @@ class Victim:
         assert self.program.stdin is not None
         self.program.stdin.write(json.dumps({"home": str(self.home.path)}).encode() + b"\n")
         self.program.stdin.flush()
-        self.pid = await self.heard("ready")
+        self.pid = await self.read_event("ready")
         ready = NodeReadyInfo("", "", "", 0, (), self.home.socket)
         return InProcessNode(self.home, ready, trio.Event(), trio.Event())
 
@@ -87,7 +87,7 @@ class Victim:
 
     async def wait_for_crash(self) -> None:
         """Wait until the boundary was reached."""
-        assert await self.heard("ended") == -signal.SIGKILL
+        assert await self.read_event("ended") == -signal.SIGKILL
 
     async def kill(self) -> None:
         os.kill(self.pid, signal.SIGKILL)

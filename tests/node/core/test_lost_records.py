@@ -190,8 +190,10 @@ def test_paginated_recovery_returns_only_lost_records() -> None:
     south = create_standalone_core(coalition, SOUTH)
     # A hundred share each second, and between the two times lie several windows.
     times = [START - 300_000 + number % 2 * 299_000 for number in range(200)]
-    own_intents = [coalition[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
-    old = coalition[NORTH].intent("plain/old", at=START - 300_001)
+    own_intents = [
+        coalition[NORTH].intent(f"plain/{number}", timestamp=at) for number, at in enumerate(times)
+    ]
+    old = coalition[NORTH].intent("plain/old", timestamp=START - 300_001)
     south.admit_records([*own_intents, old, coalition[INSTITUTE].intent("plain/of-others")])
     north.store.save(RecordLossRow(north.coalition, north.store.incarnation, START - 300_000))
     assert sorted(fetch_feed_records(north, south)) == sorted(record.to_bytes() for record in own_intents)
@@ -202,7 +204,7 @@ def test_recovery_response_covers_one_day() -> None:
     """The store has no index by member, so it looks at all records of that time."""
     coalition = MemoryCoalition()
     south = create_standalone_core(coalition, SOUTH)
-    record = coalition[NORTH].intent("plain/a", at=START)
+    record = coalition[NORTH].intent("plain/a", timestamp=START)
     south.admit_records([record])
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S)) == [record]
     assert collect_lost_records(south, PEER, HistoryCursor(at=START + WINDOW_S + 1)) == []

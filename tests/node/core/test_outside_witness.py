@@ -116,7 +116,7 @@ async def test_external_witness_cosigns_log_after_registration(temp_dir, witness
     assert key == witness.format_verifier_key()
     assert parse_note(note).find_valid_cosignature(parse_verifier(key)) is not None
     sent = rf"old \d+\n(\S{{44}}\n)*\n{origin}\n\d+\n\S{{44}}\n\n— {origin} \S{{92}}\n"
-    assert all(re.fullmatch(sent, body.decode()) for _, body in witness.asked if body)
+    assert all(re.fullmatch(sent, body.decode()) for _, body in witness.requests if body)
 
     run_comity("audit", "--out", temp_dir / "report", "--home", home.path)
     output = run_comity(
@@ -135,7 +135,7 @@ async def test_dishonest_witness_cannot_stop_node_or_inject_messages(temp_dir, w
     def extend_note(text):
         """An empty line, and a cosignature that takes the node's signature for a part of the text."""
         return b"\n" + witness.create_cosignature(
-            text + "\n" + witness.asked[-1][1].decode().rpartition("\n\n")[2]
+            text + "\n" + witness.requests[-1][1].decode().rpartition("\n\n")[2]
         )
 
     bad_responses = [
@@ -166,7 +166,7 @@ async def test_dishonest_witness_cannot_stop_node_or_inject_messages(temp_dir, w
             origin = await register_log(node, witness)
             # The witness raises the size in a note, under the node's real signature.
             _, _, rest = witness.notes[origin].split("\n", 2)
-            witness.shown = 200, f"{origin}\n999999\n{rest}".encode()
+            witness.monitor_response = 200, f"{origin}\n999999\n{rest}".encode()
             before = execute_sql(home.store, "SELECT * FROM witnessed")
             await grow_log(node)
             for witness.forge_response, expected in bad_responses:
@@ -178,7 +178,7 @@ async def test_dishonest_witness_cannot_stop_node_or_inject_messages(temp_dir, w
             assert await get_problem(node) == ""
     assert not is_stopped(home)
     assert PREFIX not in str(lines)
-    assert not any("elsewhere" in path for path, _ in witness.asked)
+    assert not any("elsewhere" in path for path, _ in witness.requests)
 
 
 @pytest.mark.parametrize("without_checkpoints", [False, True])
@@ -192,19 +192,19 @@ async def test_node_detects_reverted_disk_from_own_checkpoint_at_witness(
         await get_problem(node)
     assert is_stopped(home)
     assert execute_sql(home.store, "SELECT size FROM checkpoints") == signed
-    assert all(path.startswith(f"{PREFIX}/public/") for path, body in witness.asked if not body)
+    assert all(path.startswith(f"{PREFIX}/public/") for path, body in witness.requests if not body)
 
 
 async def test_witness_refusal_without_checkpoint_does_not_stop_node(temp_dir, witness):
     home = create_home(temp_dir, witness)
     await revert_store(home, witness)
-    witness.shown = 404, b""
+    witness.monitor_response = 404, b""
     async with run_node(home) as node:
         assert "more than this node's latest checkpoint contains" in await get_problem(node)
         await grow_log(node, 3)
         assert "inconsistent with the one it cosigned" in await get_problem(node)
         assert not is_stopped(home)
-        witness.shown = None
+        witness.monitor_response = None
         await get_problem(node)
     assert is_stopped(home)
 
@@ -256,7 +256,7 @@ async def test_https_witness_uses_proxy_and_requires_trusted_certificate(temp_di
             assert "certificate verify failed" in await get_problem(node)
             monkeypatch.setenv("SSL_CERT_FILE", str(temp_dir / "server.pem"))
             await register_log(node, witness)
-    assert {line for line, _ in proxy.asked} == {"CONNECT witness.example:443 HTTP/1.1"}
+    assert {line for line, _ in proxy.requests} == {"CONNECT witness.example:443 HTTP/1.1"}
 
 
 def test_restore_preserves_witness_configuration(temp_dir):

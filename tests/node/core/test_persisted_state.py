@@ -256,7 +256,7 @@ def test_first_run_under_ticket_is_remembered_after_restart(store: Store, source
     institute.credential("operator/a")
     coalition.distribute_records(institute.credentials["operator/a"][1])
     ticket = institute.ticket("operator/a", ["plain/**"], run="")
-    intent = institute.intent("plain/x", who="operator/a", run="run-1", under=ticket)
+    intent = institute.intent("plain/x", who="operator/a", run="run-1", ticket=ticket)
     name = INSTITUTE if source == "own" else NORTH
     core = create_core(coalition, name, store, ManualClock(START, started=START - 60))
     core.admit_records([institute.credentials["operator/a"][1]])
@@ -273,7 +273,7 @@ def test_first_run_under_ticket_is_remembered_after_restart(store: Store, source
         frame = VoteRequestFrame(ask=sent.ask.to_bytes(), records=tuple(r.to_bytes() for r in sent.attached))
         assert isinstance(send_request(core, encode_frame(frame)), VoteFrame)
     restarted_core = create_core(coalition, name, store, ManualClock(START + 60, started=START))
-    second = institute.intent("plain/y", who="operator/a", run="run-2", under=ticket)
+    second = institute.intent("plain/y", who="operator/a", run="run-2", ticket=ticket)
     restarted_core.admit_records([institute.credentials["operator/a"][1], ticket, second])
     stored_records = [restarted_core.record_set.get(record.id) for record in (second, ticket)]
     assert stored_records[0] is not None

@@ -53,7 +53,7 @@ async def test_record_that_crashes_its_reader_does_not_stop_node(
             lambda: all(n.core.record_set.peek(r.id) for n in others for r in (before, after))
         )
         assert not any(node.core.record_set.peek(poison_record.id) for node in others)
-        intent = coalition[NORTH].intent("plain/a", at=START)
+        intent = coalition[NORTH].intent("plain/a", timestamp=START)
         changed = nodes[NORTH].service.get_intent_change_event(intent.id)
         await nodes[NORTH].service.call(lambda: nodes[NORTH].core.submit_intent(intent, ()))
         await changed.wait()

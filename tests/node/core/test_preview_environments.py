@@ -29,7 +29,9 @@ PREVIEWS = "automation/pr-12"
 def create_coalition_with_previews(*members: str) -> MemoryCoalition:
     coalition = MemoryCoalition(FOUR_MEMBERS)
     for name in members:
-        issued = coalition[name].credential(PREVIEWS, kind="automation", held_by="node/n1", realms=(PREVIEW,))
+        issued = coalition[name].credential(
+            PREVIEWS, kind="automation", holder_key="node/n1", realms=(PREVIEW,)
+        )
         coalition.common.append(issued)
         coalition.distribute_records(issued)
     return coalition
@@ -165,7 +167,7 @@ def test_node_with_only_preview_credential_defaults_to_preview() -> None:
     coalition = MemoryCoalition(FOUR_MEMBERS)
     coalition.common = [r for r in coalition.common if r.header.kind != "credential"]
     coalition.common.append(
-        coalition[NORTH].credential(PREVIEWS, kind="automation", held_by="node/n1", realms=(PREVIEW,))
+        coalition[NORTH].credential(PREVIEWS, kind="automation", holder_key="node/n1", realms=(PREVIEW,))
     )
     core = create_standalone_core(coalition, NORTH)
     assert (

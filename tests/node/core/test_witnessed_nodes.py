@@ -47,16 +47,16 @@ def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
 class FastClock(BackdatedStartClock):
     """The machine's clock, and some seconds that a test lets pass."""
 
-    ahead = 0
+    offset_s = 0
 
     def now(self) -> int:
-        return super().now() + self.ahead
+        return super().now() + self.offset_s
 
     def get_precise_time(self) -> float:
-        return super().get_precise_time() + self.ahead
+        return super().get_precise_time() + self.offset_s
 
     def monotonic(self) -> float:
-        return super().monotonic() + self.ahead
+        return super().monotonic() + self.offset_s
 
 
 def build_recording_transport(node_group: NodeGroup, events: list[Any], *, is_heard: bool = True) -> Any:
@@ -94,7 +94,7 @@ async def test_cloned_node_directory_yields_fork_proof_at_all_members(temp_dir: 
             await node_group.start(node_dirs[witness], clock=clock)
             for _ in range(1 + more * (home is copy)):
                 await publish_automation_credential(node)
-                clock.ahead += 1
+                clock.offset_s += 1
             assert len(await request_cosignatures(node)) == 1
     async with open_node_group() as node_group:
         for home in (copy if more else node_dirs[A], node_dirs[B], node_dirs[C]):
@@ -155,7 +155,7 @@ async def test_idle_nodes_write_nothing(temp_dir: Path, monkeypatch: pytest.Monk
     async def advance_clock(minutes: int) -> None:
         for _ in range(minutes):
             frames.clear()
-            clock.ahead += 61
+            clock.offset_s += 61
             await advance_time_until(lambda: len(frames) >= 2, 20)
 
     def read_store_state() -> list[Any]:

@@ -99,7 +99,7 @@ class DevProcess:
                 )
             else:
                 self.process = ComityProcess(
-                    command, environment, stdout=PIPE, stderr=errors.fileno(), alone=True
+                    command, environment, stdout=PIPE, stderr=errors.fileno(), start_new_session=True
                 )
 
     def line(self) -> Any:

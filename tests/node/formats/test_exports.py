@@ -51,7 +51,7 @@ def sha256(text: str) -> str:
 
 @dataclass
 class Export:
-    said: Any
+    summary: Any
     data: bytes
 
     @property
@@ -135,7 +135,7 @@ def exports() -> dict[str, Any]:
 def test_securesystemslib_verifies_every_record(exports: dict[str, Any]) -> None:
     written = exports["dsse"]
     bundle = decode_bundle(exports["bundle"].data)
-    envelopes = verify_envelopes(written.text, written.said["keys"])
+    envelopes = verify_envelopes(written.text, written.summary["keys"])
     assert [compute_record_id(envelope.payload) for envelope in envelopes] == [
         r.id for r in (*bundle.epochs, *bundle.records)
     ]
@@ -144,12 +144,12 @@ def test_securesystemslib_verifies_every_record(exports: dict[str, Any]) -> None
         assert msgspec.msgpack.decode(envelope.payload)["body"]["digest"] == hashlib.sha256(body).digest()
     changed = json.loads(written.text.splitlines()[-1]) | {"payload": base64.b64encode(b"other").decode()}
     with pytest.raises(VerificationError):
-        verify_envelopes(json.dumps(changed), written.said["keys"])
+        verify_envelopes(json.dumps(changed), written.summary["keys"])
 
 
 def test_in_toto_parses_file_provenance(exports: dict[str, Any]) -> None:
     written = exports["in-toto"]
-    last, first = verify_envelopes(written.text, written.said["keys"])
+    last, first = verify_envelopes(written.text, written.summary["keys"])
     assert last.payload_type == "application/vnd.in-toto+json"
     assert json.loads(first.payload)["subject"][0]["name"] == f"{NORTH}/plain/file"
     statement = json_format.Parse(last.payload, statement_pb2.Statement())
@@ -185,11 +185,11 @@ def test_statement_relabeled_as_record_fails_verification(exports: dict[str, Any
     written = exports["in-toto"]
     relabeled_envelope = json.loads(written.text.splitlines()[0]) | {"payloadType": PAYLOAD_TYPE}
     with pytest.raises(VerificationError):
-        verify_envelopes(json.dumps(relabeled_envelope), written.said["keys"])
+        verify_envelopes(json.dumps(relabeled_envelope), written.summary["keys"])
 
 
 def test_export_lists_omitted_versions_with_reasons(exports: dict[str, Any]) -> None:
-    why = {entry["name"].rpartition("/")[2]: entry["why"] for entry in exports["in-toto"].said["left_out"]}
+    why = {entry["name"].rpartition("/")[2]: entry["why"] for entry in exports["in-toto"].summary["left_out"]}
     expected_reasons = {
         "theirs": f"it was materialized by {SOUTH}",
         "table": "not the SHA-256",

@@ -175,7 +175,7 @@ async def test_early_revocation_is_acknowledged_when_its_target_arrives(autojump
 async def test_revocation_by_delegator_is_acknowledged_and_listed(autojump_clock, coalition, nodes):
     north = coalition[NORTH]
     north.credential("operator/lead", delegations=2)
-    agent = north.credential("agent/a1", kind="agent", under="operator/lead", delegations=0)
+    agent = north.credential("agent/a1", kind="agent", delegator="operator/lead", delegations=0)
     for record in (north.credentials["operator/lead"][1], agent):
         await publish(nodes[NORTH], record)
     revocation = north.revoke(agent.id, signer=north.credentials["operator/lead"][0])

@@ -70,11 +70,11 @@ class AuditModeNode:
     def observe(self, patterns: AuditModePatterns) -> None:
         self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: patterns)
 
-    def note(self, form: StepRequest, reachable: tuple[str, ...] = FOUR_MEMBERS) -> None:
-        self.observer.record_step(self.core, form, self.defaults, reachable)
+    def note(self, request: StepRequest, reachable: tuple[str, ...] = FOUR_MEMBERS) -> None:
+        self.observer.record_step(self.core, request, self.defaults, reachable)
         assert self.core.drain_outbox() == []
 
-    def said(self, *fields: str, **filters: Any) -> list[Any]:
+    def list_observations(self, *fields: str, **filters: Any) -> list[Any]:
         rows: list[Any] = list(build_audit_mode_report(self.core, **filters)["observations"])
         return [tuple(row[name] for name in fields) if len(fields) > 1 else row[fields[0]] for row in rows]
 
@@ -88,7 +88,7 @@ async def test_audit_mode_input_is_treated_as_permitted(
     audit_node.note(build_request("scratch"))
     audit_node.note(build_request("menu", "forbidden/x", purpose="care"))
     # No policy covers `menu`, and its data class is that of its input.
-    assert audit_node.said("asset", "outcome", "code", "rule") == [
+    assert audit_node.list_observations("asset", "outcome", "code", "rule") == [
         (f"{NORTH}/forbidden/x", "refuse", "forbidden_class", "never"),
         (f"{NORTH}/menu", "refuse", "forbidden_class", "never"),
     ]
@@ -96,11 +96,11 @@ async def test_audit_mode_input_is_treated_as_permitted(
     days = [InputSpec("plain/unknown", day) for day in ("mon", "tue")]
     audit_node.note(build_request("pooled", inputs=days))
     message = f"2 partitions of {NORTH}/plain/unknown, such as mon, have no lineage"
-    assert audit_node.said("message", "advice", pattern="pooled")[0] == (
+    assert audit_node.list_observations("message", "advice", pattern="pooled")[0] == (
         message,
         "enforce plain/unknown first, because it is an input of the same step",
     )
-    assert audit_node.said("outcome", "code", pattern="pooled") == [
+    assert audit_node.list_observations("outcome", "code", pattern="pooled") == [
         ("defer", "input_without_lineage"),
         ("defer", "approval_missing"),
     ]
@@ -115,7 +115,7 @@ async def test_reported_refusal_is_counted_once_and_lasts_for_its_run(
         record_predicted_refusal(audit_node.core, RefusalRequest(run, "step", ["plain/a"], "No.", [code]))
 
     def list_current() -> list[tuple[str, int]]:
-        return [row[:2] for row in audit_node.said("outcome", "runs", "in_newest") if row[2]]
+        return [row[:2] for row in audit_node.list_observations("outcome", "runs", "in_newest") if row[2]]
 
     audit_node.note(build_request("plain/a", run="first"))
     report("other")
@@ -164,7 +164,7 @@ async def test_each_min_count_column_is_reported_separately() -> None:
     outputs = [OutputSpec("plain/a", columns=["men", "women"], isolates=True)]
     audit_node.note(build_request("plain/a", outputs=outputs, purpose="care"))
     message_template = "filter out rows where {} is below 5 or null"
-    assert sorted(audit_node.said("message", "runs")) == [
+    assert sorted(audit_node.list_observations("message", "runs")) == [
         (message_template.format("men"), 1),
         (message_template.format("women"), 1),
         ("small_count, from the rule counts", 1),
@@ -176,20 +176,25 @@ async def test_report_advises_enforcing_upstream_assets_first(autojump_clock: tr
     audit_node.note(build_request("plain/a"), reachable=())
     for step in (build_request("plain/b", "plain/a"), build_request("plain/c", "plain/b")):
         audit_node.note(step)
-    assert audit_node.said("command") == ["comity node status", "", ""]
-    assert "first resolve the issues reported for plain/a" in audit_node.said("advice", pattern="plain/c")[0]
+    assert audit_node.list_observations("command") == ["comity node status", "", ""]
+    assert (
+        "first resolve the issues reported for plain/a"
+        in audit_node.list_observations("advice", pattern="plain/c")[0]
+    )
     autojump_clock.jump(10)
     audit_node.note(build_request("plain/a", run="run-2"))
-    assert audit_node.said("command", since=audit_node.core.clock.now()) == ["comity observe end plain/a"]
-    assert audit_node.said("command", pattern="plain/c") == ["comity observe end plain/a"]
+    assert audit_node.list_observations("command", since=audit_node.core.clock.now()) == [
+        "comity observe end plain/a"
+    ]
+    assert audit_node.list_observations("command", pattern="plain/c") == ["comity observe end plain/a"]
     audit_node.observe(AuditModePatterns((ALL_ASSETS_PATTERN, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
-    assert audit_node.said("advice", "command")[0] == (
+    assert audit_node.list_observations("advice", "command")[0] == (
         "keep running it together with plain/a, which will get lineage the next time it is materialized",
         "",
     )
     audit_node.note(build_request("plain/b", "plain/a", run="run-3"))
-    assert audit_node.said("command", pattern="plain/b")[0] == "comity adopt plain/a"
+    assert audit_node.list_observations("command", pattern="plain/b")[0] == "comity adopt plain/a"
 
 
 async def test_report_groups_assets_with_same_advice(autojump_clock: trio.testing.MockClock) -> None:
@@ -200,7 +205,7 @@ async def test_report_groups_assets_with_same_advice(autojump_clock: trio.testin
     reads = {"plain/seed": [], "plain/raw": ["plain/a"], "plain/sums": ["plain/raw", "plain/seed"]}
     models = [OutputSpec(name, isolates=True, reads=read) for name, read in reads.items()]
     audit_node.note(build_request("dbt", "plain/a", outputs=models))
-    assert audit_node.said("asset", "advice")[2:-1] == [
+    assert audit_node.list_observations("asset", "advice")[2:-1] == [
         (f"{NORTH}/plain/raw", "enforce plain/a first, because it is upstream"),
         (f"{NORTH}/plain/seed", "enforce plain/a first, because it is an input of the same step"),
         (f"{NORTH}/plain/sums", "enforce plain/a first, because it is upstream"),
@@ -229,15 +234,15 @@ async def test_report_lists_downstream_readers_of_restricted_table(
         build_request("menu", "released", "pooled"),
     ):
         audit_node.note(step)
-    rows = audit_node.said("outcome", "readers", pattern="released") + audit_node.said(
-        "outcome", "readers", pattern="pooled"
-    )
+    rows = audit_node.list_observations(
+        "outcome", "readers", pattern="released"
+    ) + audit_node.list_observations("outcome", "readers", pattern="pooled")
     assert [readers for outcome, readers in rows if outcome == "restrict"] == [
         [f"{NORTH}/menu", f"{NORTH}/pooled"]
     ] * 4
     assert not any(readers for outcome, readers in rows if outcome != "restrict")
     counted = "filter out groups with fewer than 5 rows, grouped by inst; the threshold counts rows, not individuals"
-    assert counted in audit_node.said("message", pattern="released")
+    assert counted in audit_node.list_observations("message", pattern="released")
 
 
 async def test_report_shows_outcome_of_each_cause(autojump_clock: trio.testing.MockClock) -> None:
@@ -249,12 +254,12 @@ async def test_report_shows_outcome_of_each_cause(autojump_clock: trio.testing.M
         build_request("menu", "released", "pooled"),
     ):
         audit_node.note(step)
-    assert audit_node.said("outcome", "code", pattern="menu") == [
+    assert audit_node.list_observations("outcome", "code", pattern="menu") == [
         ("refuse", "rows_by_missing"),
         ("defer", "approval_missing"),
         ("restrict", "small_group"),
     ]
-    advice = audit_node.said("advice", "command", pattern="menu")[-1]
+    advice = audit_node.list_observations("advice", "command", pattern="menu")[-1]
     assert advice == (
         "first resolve whatever blocks this asset; this restriction will still apply afterward",
         "",
@@ -267,7 +272,7 @@ async def test_report_counts_ungoverned_assets(autojump_clock: trio.testing.Mock
         audit_node.note(step)
     report = build_audit_mode_report(audit_node.core)
     assert (report["assets"], report["ungoverned"]) == (3, [f"{NORTH}/notes", f"{NORTH}/scratch"])
-    assert audit_node.said("asset") == [f"{NORTH}/plain/a"]
+    assert audit_node.list_observations("asset") == [f"{NORTH}/plain/a"]
 
 
 async def test_evaluation_under_older_policy_is_flagged_as_outdated(
@@ -276,11 +281,11 @@ async def test_evaluation_under_older_policy_is_flagged_as_outdated(
     audit_node = AuditModeNode()
     audit_node.note(build_request("plain/a"))
     audit_node.note(build_request("scratch"))
-    assert audit_node.said("outdated") == [False]
+    assert audit_node.list_observations("outdated") == [False]
     monkeypatch.setattr(
         "comity.node.views.audit_mode_report.compute_active_policy_digest", lambda _: "another"
     )
-    assert audit_node.said("outdated", "advice", "command") == [(True, "", "")]
+    assert audit_node.list_observations("outdated", "advice", "command") == [(True, "", "")]
 
 
 async def test_run_count_excludes_retries_and_partitions(
@@ -291,13 +296,13 @@ async def test_run_count_excludes_retries_and_partitions(
     for run in ("run-1", "run-2", "run-1"):
         audit_node.note(build_request("plain/a", outputs=days, run=run))
         autojump_clock.jump(10)
-    ((first, last, *counted),) = audit_node.said("first", "last", "runs", "partitions")
+    ((first, last, *counted),) = audit_node.list_observations("first", "last", "runs", "partitions")
     assert (last - first, counted) == (20, [2, 6])
     # A reason that has gone is marked, and needs no advice.
     audit_node.note(build_request("plain/a", run="run-3", purpose=""), reachable=())
-    assert audit_node.said("code", "in_newest") == [("no_quorum", True), ("", False)]
-    assert audit_node.said("advice")[1] == ""
-    assert audit_node.said("runs", since=last + 5) == [1]
+    assert audit_node.list_observations("code", "in_newest") == [("no_quorum", True), ("", False)]
+    assert audit_node.list_observations("advice")[1] == ""
+    assert audit_node.list_observations("runs", since=last + 5) == [1]
 
 
 async def test_retry_after_node_restart_counts_as_same_run() -> None:
@@ -305,7 +310,7 @@ async def test_retry_after_node_restart_counts_as_same_run() -> None:
     for run in ("run-1", "run-1", "run-2"):
         audit_node.observer = AuditModeCounter()
         audit_node.note(build_request("plain/a", run=run))
-    assert audit_node.said("runs", "partitions") == [(2, 2)]
+    assert audit_node.list_observations("runs", "partitions") == [(2, 2)]
 
 
 async def test_run_with_several_causes_is_listed_once(autojump_clock: trio.testing.MockClock) -> None:
@@ -315,9 +320,9 @@ async def test_run_with_several_causes_is_listed_once(autojump_clock: trio.testi
     def render_report(asset: str) -> str:
         with out.capture() as captured:
             print_audit_mode_report(out, build_audit_mode_report(audit_node.core, asset))
-        assert all(message in captured.get() for message in audit_node.said("message", pattern=asset)), (
-            captured.get()
-        )
+        assert all(
+            message in captured.get() for message in audit_node.list_observations("message", pattern=asset)
+        ), captured.get()
         return captured.get()
 
     released_request = build_request("released", "plain/a", outputs=[OutputSpec("released")])
@@ -403,7 +408,7 @@ async def test_each_cause_comes_with_advice(
 ) -> None:
     audit_node = AuditModeNode()
     audit_node.note(step, reachable)
-    (observation,) = audit_node.said("code", "advice", "command")
+    (observation,) = audit_node.list_observations("code", "advice", "command")
     assert observation[0] == code
     assert advice in " ".join(observation[1:])
 
@@ -415,7 +420,7 @@ async def test_governed_io_manager_is_recommended_only_if_it_would_help(
     forbid(principal, action == Action::"materialize", resource is Asset) unless { context.reversible };"""
     audit_node = AuditModeNode(build_policy_body(RULES + rule))
     audit_node.note(build_request("pooled", outputs=[OutputSpec("pooled")]))
-    (other, store) = audit_node.said("code", "advice")
+    (other, store) = audit_node.list_observations("code", "advice")
     assert (other[0], "GovernedFilesIOManager" in other[1]) == ("approval_missing", False)
     assert (store[0], "GovernedFilesIOManager" in store[1]) == ("not_kept", True)
 
@@ -426,7 +431,7 @@ async def test_report_advises_allowing_null_in_withheld_database_columns(
     for isolates in (True, False):
         audit_node = AuditModeNode()
         audit_node.note(build_request("released", outputs=[OutputSpec("released", isolates=isolates)]))
-        advice = " ".join(audit_node.said("advice"))
+        advice = " ".join(audit_node.list_observations("advice"))
         assert ("first allow NULL in inst, age" in advice) is not isolates
 
 

@@ -70,7 +70,7 @@ def build_coalition(*ways: str, rules: str = RULES, realms: tuple[str, ...] = RE
     purposes = (Purpose("care", ways=ways), Purpose("survival_study"))
     coalition = MemoryCoalition(FOUR_MEMBERS, policy=build_policy_body(rules, purposes=purposes))
     for member in coalition.members.values():
-        issued = member.credential("automation/apart", kind="automation", held_by="node/n1", realms=realms)
+        issued = member.credential("automation/apart", kind="automation", holder_key="node/n1", realms=realms)
         coalition.common.append(issued)
         coalition.distribute_records(issued)
     return coalition

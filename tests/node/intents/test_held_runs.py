@@ -299,7 +299,10 @@ async def test_partners_are_not_asked_to_approve_withdrawn_intent(temp_dir: Path
             assert ": withdrawn (the requesting organization withdrew the intent" in result.output
             assert "comity approve" not in result.output
             assert "comity waiting" not in result.output
-            missing_message = "was missing: approval from someone with the data-protection-officer authority class [approval]\n"
+            missing_message = (
+                "was missing: approval from someone with the "
+                "data-protection-officer authority class [approval]\n"
+            )
             assert (missing_message in result.output) == (node is south)
 
 

@@ -87,7 +87,7 @@ async def test_intent_is_withdrawn_when_its_slot_is_taken(autojump_clock) -> Non
 async def test_intent_is_withdrawn_when_credential_expires(autojump_clock) -> None:
     coalition = MemoryCoalition()
     short_lived_credential = coalition[INSTITUTE].credential(
-        "automation/brief", kind="automation", held_by="node/n1", not_after=START + 2 * REQUESTER_WAIT_S
+        "automation/brief", kind="automation", holder_key="node/n1", not_after=START + 2 * REQUESTER_WAIT_S
     )
     coalition.distribute_records(short_lived_credential)
     async with run_virtual_nodes(coalition) as nodes:

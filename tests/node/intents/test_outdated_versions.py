@@ -91,8 +91,8 @@ class Reader:
             organization.record_set.admit([record])
             organization.record_set.adopt_epoch(epoch)
 
-    def ask(self, form: StepRequest) -> Any:
-        return draft_intent(self.core, form, self.defaults).intent
+    def ask(self, request: StepRequest) -> Any:
+        return draft_intent(self.core, request, self.defaults).intent
 
 
 @pytest.mark.parametrize("member", [NORTH, INSTITUTE])

@@ -32,7 +32,7 @@ def start_reading_view(member, output, **view_sources):
 
 
 def test_sources_behind_a_changed_view_are_found(north):
-    north.make("base")
+    north.materialize("base")
     record_view(north, "inner", "base")
     record_view(north, "outer", "inner")
     record_view(north, "inner", "base")
@@ -41,7 +41,7 @@ def test_sources_behind_a_changed_view_are_found(north):
 
 
 def test_sources_behind_a_view_without_a_record_are_found(north):
-    north.make("base")
+    north.materialize("base")
     record_view(north, "deep", "base", "outer")
     record_view(north, "outer", "unrecorded")
     assert start_reading_view(north, "base", unrecorded=["unrecorded", "deep"]) == "content_changed"

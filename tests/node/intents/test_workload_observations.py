@@ -115,9 +115,9 @@ def write_report(member):
 def test_writer_and_partner_show_workloads_in_why_verify_and_reports(harness):
     north, institute = create_clinic_and_institute(harness)
     with commit_as(POD):
-        north.make("released")
+        north.materialize("released")
     with commit_as(JOB):
-        pooled = institute.make("pooled", RELEASED)
+        pooled = institute.materialize("pooled", RELEASED)
     for member, coalition in ((north, "home"), (north, "study"), (institute, "study")):
         assert explain_workload(member, coalition=coalition) == POD
     command = export_lineage(institute, "pooled")
@@ -135,14 +135,16 @@ def test_writer_and_partner_show_workloads_in_why_verify_and_reports(harness):
     assert "The node did not check its image." in verified
     for text in (verified, institute.run_for_output("why", RELEASED), rows[NORTH]["text"]):
         assert all(part in text for part in ("According to the writer's node", *POD))
-    institute.comity("lineage", "export", "pooled", "--format", "prov", "--out", harness.place / "prov.json")
+    institute.comity(
+        "lineage", "export", "pooled", "--format", "prov", "--out", harness.directory / "prov.json"
+    )
     assert institute.comity("verification", "list", "pooled")["said"] == []
 
 
 def test_partner_gets_workload_of_older_version_that_it_fetches_by_id(harness):
     north, institute = create_clinic_and_institute(harness)
     with override(peer_requests, "collect_head_records", lambda *_: []), commit_as(POD):
-        first = north.make("released")
+        first = north.materialize("released")
         assert not list_observations(institute)
         (row,) = run_comity(*export_lineage(institute, first.actuation), "--json").json["workloads"]
     assert parse_workload(row) == POD
@@ -225,8 +227,8 @@ def test_workload_survives_pruning_and_restore(harness):
     north, institute = create_clinic_and_institute(harness)
     with commit_as(POD):
         for _ in range(4):
-            north.make("released")
-    north.make("pooled")
+            north.materialize("released")
+    north.materialize("pooled")
     # A running partner could send the pruned records back, because they are so recent.
     institute.stop()
     prune_decisions(harness, north)
@@ -235,8 +237,8 @@ def test_workload_survives_pruning_and_restore(harness):
     harness.start(institute)
     harness.wait_until_connected(north, "study")
     with commit_as(OTHER_POD):
-        lost = north.make("released").actuation
-    institute.make("pooled", RELEASED)
+        lost = north.materialize("released").actuation
+    institute.materialize("pooled", RELEASED)
     restore_node(harness, north, backup)
     wait_until_truthy(lambda: any(bytes.fromhex(lost) in r.header.subject for r in list_observations(north)))
     assert explain_workload(north, lost) == OTHER_POD
@@ -245,7 +247,7 @@ def test_workload_survives_pruning_and_restore(harness):
 def test_long_or_unprintable_claims_are_shortened_and_escaped(harness):
     north, _ = create_clinic_and_institute(harness)
     with commit_as(Workload("ci", "https://" + "é" * 5000, "<script>\x1b[2J\nLevel: forged\u202e\ud800")):
-        north.make("released")
+        north.materialize("released")
     workload = explain_workload(north)
     assert len(workload.issuer) == 255
     assert workload.subject.startswith(r"<script>\x1b[2J\nLevel: forged\u202e\ud800... sha256:")
@@ -260,14 +262,14 @@ def test_workload_comes_from_the_verified_token_which_is_never_recorded(harness)
     north = create_query_member(harness, NORTH, workers_listen=f"127.0.0.1:{find_free_ports(1)[0]}")
     harness.create_coalition("study", [north], STUDY_POLICY)
     person = CredentialHolder.create(north, "person").issue_credential("--asset", "pooled")
-    ticket = harness.place / "ticket"
+    ticket = harness.directory / "ticket"
     signer = ("--key", person.key, "--credential", person.credential)
     north.comity("ticket", *signer, "--job", "job", "--asset", "pooled", "--run", "ticketed", "--out", ticket)
     with run_workload_issuer() as issuer:
         workload = TrustedWorkload(north.home, issuer, "--class", "officer")
         with override(type(north), "bridge", workload.create_client()):
-            north.make("released")
-            north.make(
+            north.materialize("released")
+            north.materialize(
                 "pooled",
                 run="ticketed",
                 credential=person.credential,
@@ -277,5 +279,5 @@ def test_workload_comes_from_the_verified_token_which_is_never_recorded(harness)
     assert explain_workload(north) == explain_workload(north, "pooled") == Workload("prod", issuer.url, RUNS)
     signature = workload.get_token_file().read_bytes()[-40:]
     assert not any(signature in record.to_bytes() for record in north.list_records("study"))
-    north.make("released")
+    north.materialize("released")
     assert explain_workload(north) is None

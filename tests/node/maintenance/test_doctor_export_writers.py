@@ -70,7 +70,7 @@ def test_lists_only_current_production_workers_whose_scope_covers_export(start_n
 def test_wildcard_entry_excludes_assets_of_earlier_entries(start_node):
     entries = {"*/staging/**": "internal", "*/**": "outgoing"}
     node = start_node(entries, pipeline="staging/**", sales="sales/*", everything="**")
-    node.make("vendor", columns=["ward"])
+    node.materialize("vendor", columns=["ward"])
 
     assert list_writers(node) == {"**": ["everything", "sales"], "vendor": ["everything"]}
 

@@ -132,7 +132,7 @@ def used_node() -> Iterator[UsedNode]:
         institute = harness.member(INSTITUTE)
         harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), RULES)
         harness.create_coalition("study", [north, institute], STUDY_POLICY)
-        store = comity.Files(north.home / "data", exchange=harness.place / "shared", publish=["*"])
+        store = comity.Files(north.home / "data", exchange=harness.directory / "shared", publish=["*"])
         step_options = {"home": north.home, "store": store}
         own_store_options = step_options | {"store": comity.Files(north.home / "data")}
 
@@ -144,7 +144,9 @@ def used_node() -> Iterator[UsedNode]:
             )
 
         back_up_node(north)
-        north.comity("key", "share", "study", "--coalition", "study", "--out", harness.place / "study.key")
+        north.comity(
+            "key", "share", "study", "--coalition", "study", "--out", harness.directory / "study.key"
+        )
         north.comity("observe", "start", "watched")
         north.bridge.list_partner_assets()
         withdraw()

@@ -145,8 +145,8 @@ def test_connected_members_that_cannot_vote_do_not_form_quorum(
 def test_signature_can_be_undone_until_it_is_sent(study_harness: StudyHarness) -> None:
     north, south, institute = members = [study_harness.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
     study_harness.create_coalition("study", members, STUDY_POLICY)
-    first = study_harness.place / "first.toml"
-    second = study_harness.place / "second.toml"
+    first = study_harness.directory / "first.toml"
+    second = study_harness.directory / "second.toml"
     north.comity(
         "policy",
         "publish",
@@ -228,7 +228,7 @@ def test_signing_a_proposal_does_not_advise_joining(study_harness: StudyHarness)
     institute = study_harness.member(INSTITUTE)
     study_harness.create_coalition("study", [north, institute], build_policy_toml({"*/first": "open"}))
     site = study_harness.write_policy_files("study", build_policy_toml({"*/**": "open"}))
-    file = study_harness.place / "next.toml"
+    file = study_harness.directory / "next.toml"
     north.comity("policy", "publish", site / "policy.toml", "--out", file)
     draft = north.comity("coalition", "propose", file)["draft"]
     wait_until_truthy(institute.reader().list_proposals)

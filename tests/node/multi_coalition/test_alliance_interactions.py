@@ -56,7 +56,7 @@ def test_pruned_carrier_renews_voucher_which_expires_without_quorum(after_hours,
     wait_until_truthy(lambda: len(institute.list_records("alliance", "voucher")) == 2)
     clinic.stop()
     after_hours(25)
-    institute.make("pooled", *alliance.inputs)
+    institute.materialize("pooled", *alliance.inputs)
     after_hours(38)
     wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
     study_harness.start(clinic)
@@ -69,8 +69,8 @@ def test_restored_carrier_revokes_and_can_taint_transfers_since_backup(study_har
     institute = alliance.institute
     file = back_up_node(north.carrier)
     north.pool_released_data()
-    north.carrier.make("regional", source)
-    institute.make("pooled", *alliance.inputs)
+    north.carrier.materialize("regional", source)
+    institute.materialize("pooled", *alliance.inputs)
     restore_node(study_harness, north.carrier, file)
     for name, count in (("north", 5), ("alliance", 2)):
         wait_until_truthy(
@@ -94,7 +94,7 @@ def test_result_moves_from_alliance_to_region_and_back(study_harness):
     north, alliance, _ = set_up_carried_asset(study_harness)
     institute = alliance.institute
     carrier = north.carrier
-    institute.make("pooled", *alliance.inputs)
+    institute.materialize("pooled", *alliance.inputs)
     entry = build_recognition_entry(
         study_harness, institute, "alliance", 'pooled = "regional", location = "place"'
     )
@@ -103,13 +103,13 @@ def test_result_moves_from_alliance_to_region_and_back(study_harness):
     north.publish_cross_transitions(region, "*/**")
     publish_cross_transition(institute, "alliance", region, "*/**")
     wait_until_truthy(lambda: carrier.reader("alliance").list_transitions())
-    carrier.make("secret_released", f"{institute.name}/pooled")
-    north.members[1].make("secret_pool", f"{carrier.name}/secret_released")
+    carrier.materialize("secret_released", f"{institute.name}/pooled")
+    north.members[1].materialize("secret_pool", f"{carrier.name}/secret_released")
     return_step = ("regional", "north1.example/secret_pool")
     wait_until_truthy(lambda: "owner_not_agreed" in find_missing_voucher_causes(carrier, *return_step))
     transition = publish_cross_transition(institute, "alliance", alliance.id)
     wait_until_truthy(lambda: carrier.step(*return_step).outcome == "execute")
-    carrier.make(*return_step)
+    carrier.materialize(*return_step)
     institute.comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: find_missing_voucher_causes(institute, "pooled", *alliance.inputs))
 
@@ -117,14 +117,14 @@ def test_result_moves_from_alliance_to_region_and_back(study_harness):
 def test_new_member_receives_vouchers_and_dismissing_owner_invalidates_them(study_harness):
     north, alliance, _ = set_up_carried_asset(study_harness)
     north.carrier.comity("preview", "start", "pr-1", "--class", "data-steward")
-    north.carrier.make("regional", "secret_pool", credential="preview/pr-1")
+    north.carrier.materialize("regional", "secret_pool", credential="preview/pr-1")
     north.carrier.comity("preview", "end", "pr-1")
     invitee = study_harness.member("newcomer.example")
-    file = study_harness.place / "admit.toml"
+    file = study_harness.directory / "admit.toml"
     alliance.institute.comity("coalition", "admit", invitee.home / "card.toml", "--out", file)
     study_harness.join(file, [*alliance.members, invitee])
-    invitee.make("pooled", *alliance.inputs)
-    file = study_harness.place / "dismiss.toml"
+    invitee.materialize("pooled", *alliance.inputs)
+    file = study_harness.directory / "dismiss.toml"
     north.carrier.comity("coalition", "dismiss", "north1.example", "--out", file, "--coalition", "north")
     north.members[1].comity("coalition", "sign", file)
     north.carrier.comity("coalition", "join", file)
@@ -137,7 +137,7 @@ def test_voucher_revocation_survives_pruning_while_member_is_offline(after_hours
     carrier = north.carrier
     for _ in range(2):
         north.pool_released_data()
-        carrier.make("regional", "secret_pool")
+        carrier.materialize("regional", "secret_pool")
     assert "no valid voucher" not in carrier.run_for_output("why", "regional")
     alliance.institute.stop()
     north.members[1].comity("transition", "withdraw", transition)
@@ -154,7 +154,7 @@ def test_carrier_revokes_voucher_signed_with_its_previous_key(study_harness):
     north, alliance, (transition,) = set_up_carried_asset(study_harness)
     north.carrier.comity("key", "renew")
     study_harness.restart(north.carrier)
-    alliance.institute.make("pooled", *alliance.inputs)
+    alliance.institute.materialize("pooled", *alliance.inputs)
     north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: find_missing_voucher_causes(alliance.institute, "pooled", *alliance.inputs))
 
@@ -175,13 +175,13 @@ def test_carrier_with_internal_rules_combines_two_regions_and_forwards_result(st
         region.pool_released_data()
         region.publish_cross_transitions(alliance.id)
         region.publish_cross_transitions(nation, "*/national")
-        region.carrier.make("regional", "secret_pool")
-    carrier.make("pooled", *alliance.inputs)
+        region.carrier.materialize("regional", "secret_pool")
+    carrier.materialize("pooled", *alliance.inputs)
     assert len(carrier.get_latest_version("pooled", "alliance")["vouched"]) == 2
     wait_until_truthy(
         lambda: carrier.bridge.explain(carrier.build_step_request("national", "pooled")).outcome == "execute"
     )
-    copy = ReleaseRequest(carrier.make("national", "pooled").actuation, ministry.name)
+    copy = ReleaseRequest(carrier.materialize("national", "pooled").actuation, ministry.name)
     assert carrier.bridge.check_release(copy).allowed
 
     CredentialHolder.create(carrier, "agent").issue_credential("--read", "*/regional", "--coalition", "north")
@@ -207,7 +207,7 @@ def test_every_owner_must_consent_to_transfer_and_to_copy_in_alliance(study_harn
     ):
         north.carrier.step("regional", "secret_pool")
     transitions = north.publish_cross_transitions(alliance.id)
-    copy = ReleaseRequest(north.carrier.make("regional", "secret_pool").actuation, "institute.example")
+    copy = ReleaseRequest(north.carrier.materialize("regional", "secret_pool").actuation, "institute.example")
     for owner in north.members[1:]:
         assert not north.carrier.bridge.check_release(copy).allowed
         rows = north.carrier.comity("release", "list", "--coalition", "north")
@@ -235,7 +235,7 @@ def test_extra_carrier_step_cannot_bypass_region_release_approval(study_harness)
     (transition,) = north.publish_cross_transitions(alliance.id)
 
     def build_copy_request(*step):
-        return ReleaseRequest(carrier.make(*step).actuation, "institute.example", copying=True)
+        return ReleaseRequest(carrier.materialize(*step).actuation, "institute.example", copying=True)
 
     assert not carrier.bridge.check_release(build_copy_request("regional", "secret_pool")).allowed
     assert not carrier.bridge.check_release(build_copy_request("notes", "regional")).allowed
@@ -248,7 +248,7 @@ def test_extra_carrier_step_cannot_bypass_region_release_approval(study_harness)
     north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: len(carrier.bridge.check_release(copy).causes) == 3)
     for name, left in (("north", 1), ("alliance", 0)):
-        run_comity("key", "new", key := study_harness.place / f"officer-{name}")
+        run_comity("key", "new", key := study_harness.directory / f"officer-{name}")
         who = ("--subject", f"operator/{name}", "--kind", "person", "--public", f"{key}.pub.json")
         permissions = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", name)
         credential = carrier.comity("credential", "issue", *who, *permissions)["record"]
@@ -270,8 +270,8 @@ def test_after_consent_withdrawal_result_is_released_only_to_holders_of_input(st
     copy = ReleaseRequest(
         carrier.get_latest_version("regional", "alliance")["actuation"], to, copying=is_copied
     )
-    carrier.make("pooled", "regional")
-    result = ReleaseRequest(carrier.make("notes", "pooled").actuation, to)
+    carrier.materialize("pooled", "regional")
+    result = ReleaseRequest(carrier.materialize("notes", "pooled").actuation, to)
     assert all(carrier.bridge.check_release(request).allowed for request in (copy, result))
     north.members[1].comity("transition", "withdraw", transition)
     wait_until_truthy(lambda: not carrier.bridge.check_release(copy).allowed)

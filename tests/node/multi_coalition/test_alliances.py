@@ -42,8 +42,8 @@ def test_result_from_two_regions_verifies_and_becomes_tainted(tmp_path):
         for region in (north, south):
             region.pool_released_data()
             region.publish_cross_transitions(alliance.id)
-            region.carrier.make("regional", "secret_pool")
-        institute.make("pooled", *alliance.inputs)
+            region.carrier.materialize("regional", "secret_pool")
+        institute.materialize("pooled", *alliance.inputs)
 
         bundle = tmp_path / "pooled.bundle"
         roots = tmp_path / "roots.toml"
@@ -67,7 +67,7 @@ def test_why_lineage_and_report_list_voucher_signers(study_harness, tmp_path):
     north, alliance, _ = set_up_carried_asset(study_harness)
     institute = alliance.institute
     sentence = "signed by 2 of 2 members: north0.example, north1.example"
-    institute.make("pooled", *alliance.inputs)
+    institute.materialize("pooled", *alliance.inputs)
     state = institute.get_latest_version("pooled")["governance"]
     assert [restriction["code"] for restriction in state["restrictions"]] == ["min_group_rows"]
     assert [owner.partition(".")[0] for owner in state["owners"]] == ["institute", "north", "north0"]
@@ -97,7 +97,7 @@ def test_why_lineage_and_report_list_voucher_signers(study_harness, tmp_path):
 
 def test_response_lists_missing_voucher_signers_and_node_retries(study_harness):
     north, _, _ = set_up_carried_asset(study_harness, 3)
-    north.carrier.make("secret_pool", "north1.example/secret_released")
+    north.carrier.materialize("secret_pool", "north1.example/secret_released")
     north.members[2].stop()
     wait_until_truthy(lambda: north.carrier.reader("north").get_status()["reachable"] == 2)
     request = north.carrier.build_step_request("regional", "secret_pool", wait_s=UNTIL_SETTLED_S)
@@ -140,7 +140,7 @@ def test_vouchers_survive_restart_restore_and_new_region_epoch(study_harness):
     )
     wait_until_truthy(lambda: len(institute.list_records("alliance", "voucher")) == 2)
     study_harness.wait_until_connected(institute, "alliance")
-    institute.make("pooled", *alliance.inputs)
+    institute.materialize("pooled", *alliance.inputs)
     assert [voucher["epoch"] for voucher in institute.get_latest_version("pooled")["vouched"]] == [1]
 
 
@@ -200,7 +200,7 @@ def test_alliance_rules_evaluate_mapped_column_classes(study_harness):
         ' resource is Column) when { resource.column_class == "location" };'
     )
     north, _, _ = set_up_carried_asset(study_harness, rules=VOUCHER_RULE + no_places_rule)
-    north.carrier.make("regional", "secret_pool", columns=["secret_ward", "age"])
+    north.carrier.materialize("regional", "secret_pool", columns=["secret_ward", "age"])
     assert north.carrier.get_latest_version("regional", "north")["columns"] == ["age"]
 
 
@@ -209,7 +209,7 @@ def test_data_reaches_third_coalition_only_with_original_owners_consent(study_ha
     north, alliance, _ = set_up_carried_asset(study_harness)
     institute = alliance.institute
     ministry = study_harness.member("ministry.example")
-    institute.make("pooled", *alliance.inputs)
+    institute.materialize("pooled", *alliance.inputs)
     text = build_policy_toml(
         {"*/national": "pooled"}, more=build_recognition_entry(study_harness, institute, "alliance")
     )
@@ -224,7 +224,7 @@ def test_data_reaches_third_coalition_only_with_original_owners_consent(study_ha
             institute.bridge.explain(institute.build_step_request("national", "pooled")).outcome == "execute"
         )
     )
-    institute.make("national", "pooled")
+    institute.materialize("national", "pooled")
     assert [voucher["name"] for voucher in institute.get_latest_version("national", "nation")["vouched"]] == [
         "alliance"
     ]

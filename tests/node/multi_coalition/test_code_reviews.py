@@ -113,7 +113,7 @@ def test_reviewed_code_runs_until_it_changes_or_review_is_invalidated(
 ) -> None:
     north = study_harness.member(NORTH)
     study_harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), HOME_RULE)
-    work = Checkout(study_harness.place / "work", "letters")
+    work = Checkout(study_harness.directory / "work", "letters")
     agent = create_agent(north, "--asset", "**")
     first = work.run(north)
     assert "(letters: this node has no review on record); no one has a credential" in describe_needs(first)
@@ -132,7 +132,7 @@ def test_reviewed_code_runs_until_it_changes_or_review_is_invalidated(
     assert bo.name not in north.run_for_output("waiting")
     work.sign(ann, "review", first.intent[:16])
     north.record_outputs(wait_until_permitted(north, first))
-    (study_harness.place / "work/unrelated.py").write_text("X = 1\n")
+    (study_harness.directory / "work/unrelated.py").write_text("X = 1\n")
     second = work.run(north)
     north.record_outputs(second)
     assert f"reviewed by spiffe://{NORTH}/{ann.name}" in north.run_for_output(
@@ -159,7 +159,7 @@ def test_reviewed_code_runs_until_it_changes_or_review_is_invalidated(
     work.change("second")
     (review,) = work.sign(ann, "review", "*")["statements"]
     wait_until_permitted(north, changed)
-    backup = study_harness.place / "backup"
+    backup = study_harness.directory / "backup"
     north.comity("node", "backup", backup)
     assert "signed with this key" in withdraw(bo, review["record"], 2)["error"]["message"]
     withdraw(ann, review["record"])
@@ -266,11 +266,11 @@ def test_partner_reviews_on_own_node_and_ci_attests_pull_request_reviews(
     study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, institute = create_clinic_and_institute(study_harness, HOME_RULE, OWNER_REVIEW_RULE)
-    partner_checkout = Checkout(study_harness.place / "theirs", "pooled")
+    partner_checkout = Checkout(study_harness.directory / "theirs", "pooled")
     ann = create_officer(north, "--coalition", "study")
     local = create_officer(institute)
     institute.stop()
-    own_checkout = Checkout(study_harness.place / "ours", "pooled")
+    own_checkout = Checkout(study_harness.directory / "ours", "pooled")
     (early_review,) = own_checkout.sign(ann, "review", f"{INSTITUTE}/pooled")["statements"]
     study_harness.start(institute)
     wait_until_truthy(
@@ -296,7 +296,7 @@ def test_partner_reviews_on_own_node_and_ci_attests_pull_request_reviews(
         own_checkout.sign(ann, "review", f"{INSTITUTE}/pooled")
     wait_until_permitted(institute, own_checkout.run(institute))
 
-    work = Checkout(study_harness.place / "work", "released")
+    work = Checkout(study_harness.directory / "work", "released")
     ci = CredentialHolder.create(north, "automation")
     for coalition in ("study", "home"):
         ci.issue_credential(
@@ -321,7 +321,7 @@ def test_partner_reviews_on_own_node_and_ci_attests_pull_request_reviews(
     north.record_outputs(work.run(north))
     output = north.run_for_output("code", "show", "released", "--checkout", work.folder)
     assert ("according to CI" in output, "reviewed by" in output) == (True, False)
-    letters_checkout = Checkout(study_harness.place / "letters", "letters")
+    letters_checkout = Checkout(study_harness.directory / "letters", "letters")
     letters_checkout.sign(ci, "review", "letters", *forge_options[1:], "Bo Diddley")
     assert "does not satisfy a rule that requires review by a person" in describe_needs(
         letters_checkout.run(north)
@@ -348,7 +348,7 @@ def test_only_review_in_use_is_due_for_renewal_and_needs_reviewer_key(monkeypatc
     with run_study_harness() as harness:
         north = harness.member(NORTH)
         harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}), HOME_RULE)
-        work = Checkout(harness.place / "work", "letters")
+        work = Checkout(harness.directory / "work", "letters")
         ann = create_officer(north, "--days", "300")
         for text in ("first", "second"):
             work.change(text)

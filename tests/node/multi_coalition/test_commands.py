@@ -42,8 +42,8 @@ LISTS = (
 
 def test_list_commands_cover_all_coalitions_by_default(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
-    north.make("released", "secret_patients", columns=["sex"])
+    north.materialize("secret_patients")
+    north.materialize("released", "secret_patients", columns=["sex"])
     results = {command: run_comity(*command.split(), "--home", north.home, status=None) for command in LISTS}
     assert {command: result.errors for command, result in results.items() if result.status > 1} == {}
     assert [line for line in results["intent list"].output.splitlines() if "==" in line] == [
@@ -188,7 +188,7 @@ def test_why_omits_causes_for_other_columns(study_harness: StudyHarness) -> None
             build_policy_toml({"*/released": f"out\ncolumns = {{ {listed} }}"}),
             NOTHING_PERSONAL,
         )
-    north.make("released", columns=["email", "ward", "days"])
+    north.materialize("released", columns=["email", "ward", "days"])
     output = north.run_for_output("why", "released.email", "--coalition", "study").partition("Intent")[0]
     assert ("another coalition" in output, "because" in output, "[" in output) == (True, False, False)
     # Each coalition drops one column. One line above their parts has both.
@@ -219,19 +219,19 @@ def test_output_with_column_withheld_by_wildcard_is_not_recorded(study_harness: 
 
 def test_restore_recovers_every_coalition(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
-    north.make("released", "secret_patients")
-    north.comity("node", "backup", study_harness.place / "backup")
+    north.materialize("secret_patients")
+    north.materialize("released", "secret_patients")
+    north.comity("node", "backup", study_harness.directory / "backup")
     north.stop()
-    restored_member = StudyMember(NORTH, study_harness.place / "again")
+    restored_member = StudyMember(NORTH, study_harness.directory / "again")
     key = north.home / "keys/organization.pem"
     run_comity(
-        "node", "restore", study_harness.place / "backup", restored_member.home, "--organization-key", key
+        "node", "restore", study_harness.directory / "backup", restored_member.home, "--organization-key", key
     )
     study_harness.start(restored_member)
     for name in ("home", "study"):
         study_harness.wait_until_connected(restored_member, name)
-    restored_member.make("released", "secret_patients")
+    restored_member.materialize("released", "secret_patients")
     home_generation, study_generation = (
         restored_member.get_latest_version("released", name)["generation"] for name in ("home", "study")
     )
@@ -261,14 +261,14 @@ def test_versions_carry_over_to_successor_coalition_on_same_node(study_harness: 
     north = study_harness.member(NORTH)
     institute = study_harness.member("institute.example")
     study_harness.create_coalition("study", [north, institute], HOME_POLICY)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     institute.stop()
-    file = study_harness.place / "successor.toml"
+    file = study_harness.directory / "successor.toml"
     old = north.home / "coalition.toml"
     north.comity("coalition", "succeed", old, "--card", north.home / "card.toml", "--out", file)
     study_harness.join(file, [north])
     assert sorted(row["part"] for row in north.comity("coalition", "list")) == ["member", "succeeded"]
-    north.make("released", "secret_patients")
+    north.materialize("released", "secret_patients")
     rows = north.reader().get_lineage("released")["actuations"]
     assert [row["asset"].partition("/")[2] for row in rows] == ["released", "secret_patients"]
 
@@ -292,10 +292,10 @@ def test_stolen_key_is_revoked_in_every_coalition(study_harness: StudyHarness) -
 
 def test_new_organization_key_is_usable_once_every_coalition_lists_it(study_harness: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    key = study_harness.place / "organization-2.pem"
+    key = study_harness.directory / "organization-2.pem"
     run_comity("key", "new", key)
     for name, others in (("home", []), ("study", [institute])):
-        file = study_harness.place / f"{name}.toml"
+        file = study_harness.directory / f"{name}.toml"
         old = north.home / "keys/organization.pub.json"
         north.comity("coalition", "rekey", "--add", key, "--drop", old, "--out", file, "--coalition", name)
         for member in others:
@@ -316,7 +316,7 @@ def test_step_returns_intent_from_coalition_that_needs_approval(study_harness: S
     north, institute = create_clinic_and_institute(
         study_harness, build_asset_rule("released", DEFERRED, APPROVED)
     )
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     request = north.build_step_request("released", "secret_patients", wait_s=0.0)
     north.bridge.submit_step(request)
     wait_until_truthy(lambda: north.list_records("study", "permit"))
@@ -333,11 +333,11 @@ def test_step_returns_intent_from_coalition_that_needs_approval(study_harness: S
 
 def test_downstream_assets_of_internal_asset_include_partner_assets(study_harness: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
-    north.make("released", "secret_patients")
-    institute.make("pooled", f"{NORTH}/released")
+    north.materialize("secret_patients")
+    north.materialize("released", "secret_patients")
+    institute.materialize("pooled", f"{NORTH}/released")
     # The clinic holds the partner's record once it has read it.
-    north.make("secret_report", "institute.example/pooled")
+    north.materialize("secret_report", "institute.example/pooled")
     derived_assets = north.comity("uses", "secret_patients", "--made")["made"]
     assert [(row["asset"].partition("/")[2], row["versions"]) for row in derived_assets] == [
         ("released", 1),

@@ -173,7 +173,7 @@ def test_pruning_is_signed_and_log_continues(study_harness: StudyHarness, before
     study = NodeDirectory(north.home).list_coalitions()[1]
     north.comity("observe", "start", "watched")
     for _ in range(4):
-        north.make("released")
+        north.materialize("released")
     north.stop()
     if before == "upgrade":
         institute.stop()
@@ -202,7 +202,7 @@ def test_pruning_is_signed_and_log_continues(study_harness: StudyHarness, before
 
     study_harness.start(north)
     study_harness.wait_until_connected(north, "study")
-    north.make("released")
+    north.materialize("released")
     assert AuditClient(north.reader("study")).request_cosignatures()["problems"] == {}
     newest = "SELECT max(size) FROM witnessed WHERE origin = (SELECT origin FROM logs ORDER BY first DESC)"
     ((first,),) = execute_sql(study.store, "SELECT max(first) FROM logs")
@@ -216,7 +216,7 @@ def test_coalition_can_be_pruned_after_leaving(study_harness: StudyHarness, *, h
     north, _ = create_clinic_and_institute(study_harness)
     study = NodeDirectory(north.home).list_coalitions()[1]
     for _ in range(4):
-        north.make("released")
+        north.materialize("released")
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
     north.stop()
     downgrade_store(study.store, 5)

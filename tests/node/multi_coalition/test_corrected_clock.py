@@ -28,7 +28,7 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
             harness, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
         )
         approve = create_approver(institute, "study")
-        north.make("released")
+        north.materialize("released")
         waiting = institute.build_step_request("pooled", f"{NORTH}/released", wait_s=UNTIL_SETTLED_S)
         old = institute.bridge.submit_step(waiting)
         clock.second = 7_200
@@ -36,7 +36,7 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
             for member in (north, institute):
                 harness.restart(member)
             harness.wait_until_connected(north, "study")
-        north.make("made")
+        north.materialize("made")
         unstarted_request = north.build_step_request("unbegun")
         assert north.bridge.submit_step(unstarted_request).outcome == "execute"
         approve(old.intent)
@@ -47,8 +47,8 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
             lambda: all(member.reader("study").get_status()["votes"] for member in (north, institute))
         )
         assert north.record_outputs(north.bridge.submit_step(unstarted_request))
-        assert north.make("derived", "made")
-        assert north.make("made")
+        assert north.materialize("derived", "made")
+        assert north.materialize("made")
         second_response = institute.bridge.submit_step(waiting)
         assert second_response.intent != old.intent
         approve(second_response.intent)

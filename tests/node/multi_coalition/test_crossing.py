@@ -61,13 +61,13 @@ def test_partner_receives_only_allowed_intent_fields(study_harness: StudyHarness
         study_harness, build_asset_rule("secret_patients", SMALL_GROUPS)
     )
     inside = {"job": "secret_job", "location": "secret_location", "revision": "1f2e"}
-    first = north.make("secret_patients", purpose="care", **inside)
+    first = north.materialize("secret_patients", purpose="care", **inside)
     north.bridge.record_check(CheckRequest("secret_patients", first.actuation, "secret_check", passed=True))
     notes = [ColumnAnnotationSpec("initials", sources=["secret_name"])]
     output = OutputSpec("released", columns=["initials", "sex"], reversible=True, column_notes=notes)
     north.record_outputs(north.step([output], "secret_patients", **inside))
     assert north.read("secret_patients").admitted
-    institute.make("pooled", RELEASED)
+    institute.materialize("pooled", RELEASED)
     north.reader().publish_verification(VerificationRequest("secret_patients", "failed"))
     wait_until_truthy(lambda: institute.get_latest_version("pooled")["marks"])
     # The partner asks for all that it could know the ids of.
@@ -95,9 +95,9 @@ def test_partner_receives_only_allowed_intent_fields(study_harness: StudyHarness
 def test_classes_and_obligations_propagate_across_coalitions(study_harness: StudyHarness) -> None:
     rule = build_asset_rule("released", SMALL_GROUPS, '!context.input_classes.contains("health")')
     north, institute = create_clinic_and_institute(study_harness, "", NOTHING_PERSONAL + rule)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     # The detour leads through a table without declared columns, and a new name.
-    north.make("secret_between", "secret_patients")
+    north.materialize("secret_between", "secret_patients")
     notes = [ColumnAnnotationSpec("years", sources=["age"])]
     output = OutputSpec("released", columns=["AGE", "years", "sex"], column_notes=notes)
     (permitted,) = north.step([output], "secret_between").outputs
@@ -105,7 +105,7 @@ def test_classes_and_obligations_propagate_across_coalitions(study_harness: Stud
     direct_response = north.step([output], "secret_patients")
     assert [obligation.code for obligation in direct_response.outputs[0].obligations] == ["min_group_rows"]
     north.record_outputs(direct_response)
-    institute.make("pooled", RELEASED)
+    institute.materialize("pooled", RELEASED)
     assert [
         restriction["code"]
         for restriction in institute.get_latest_version("pooled")["governance"]["restrictions"]
@@ -117,7 +117,7 @@ def test_rules_treat_cross_coalition_input_as_unconfirmed_claim(study_harness: S
         "released", '@mode("refuse") @reason("own_word")', "context.input_tier_min >= 1"
     )
     north, _ = create_clinic_and_institute(study_harness, provenance_rule, provenance_rule)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     response = north.step("released", "secret_patients")
     assert (response.outcome, [cause.code for cause in response.causes]) == ("refuse", ["own_word"])
     assert [row["standing"] for row in north.reader("home").list_intents()] == ["permitted"] * 2
@@ -125,7 +125,7 @@ def test_rules_treat_cross_coalition_input_as_unconfirmed_claim(study_harness: S
 
 def test_trust_downgrade_across_coalitions_is_deferred(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     north.comity("transition", "publish", "--type", "trust", "--asset", "released", "--coalition", "home")
     intent = north.step("released", "secret_patients", context=None, wait_s=0.0).intent
     for name in ("home", "study"):
@@ -142,17 +142,17 @@ def create_institute_with_data(harness: StudyHarness) -> tuple[StudyMember, Stud
     institute = harness.member(INSTITUTE)
     harness.create_coalition("home", [institute], build_policy_toml({f"{INSTITUTE}/**": "internal"}))
     harness.create_coalition("study", [north, institute], STUDY_POLICY)
-    north.make("released")
-    institute.make("pooled", RELEASED)
+    north.materialize("released")
+    institute.materialize("pooled", RELEASED)
     return north, institute
 
 
 def test_owner_rules_apply_to_partner_internal_derived_assets(study_harness: StudyHarness) -> None:
     north, institute = create_institute_with_data(study_harness)
-    institute.make("first", "pooled")
-    institute.make("second", "first")
+    institute.materialize("first", "pooled")
+    institute.materialize("second", "first")
     assert institute.get_latest_version("second", "home")["governance"]["owners"] == [INSTITUTE, NORTH]
-    rules = study_harness.place / "owner.cedar"
+    rules = study_harness.directory / "owner.cedar"
     rules.write_text(
         '@id("all") permit(principal, action, resource);'
         + build_asset_rule("third", '@mode("refuse") @reason("owner_says_no")')
@@ -167,14 +167,14 @@ def test_data_is_governed_internally_after_owner_waives_consent(study_harness: S
     north, institute = create_institute_with_data(study_harness)
     north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
     wait_until_truthy(lambda: institute.reader("study").list_transitions())
-    institute.make("summary", "pooled")
+    institute.materialize("summary", "pooled")
     north.stop()
     assert institute.step("chart", "summary").votes == {INSTITUTE: "execute"}
 
 
 def test_adoption_preserves_owners(study_harness: StudyHarness) -> None:
     _, institute = create_institute_with_data(study_harness)
-    institute.make("first", "pooled")
+    institute.materialize("first", "pooled")
     adopted = institute.step("first", orchestrator="comity", step="adopt")
     assert NORTH in adopted.votes
     institute.record_outputs(adopted, b"other rows")
@@ -183,7 +183,7 @@ def test_adoption_preserves_owners(study_harness: StudyHarness) -> None:
 
 def test_leaving_coalition_does_not_unlock_other_members_data(study_harness: StudyHarness) -> None:
     _, institute = create_institute_with_data(study_harness)
-    institute.make("first", "pooled")
+    institute.materialize("first", "pooled")
     institute.comity("coalition", "leave", "--at-once", "--coalition", "study")
     for name in ("first", "pooled", RELEASED):
         with pytest.raises(NodeError, match="coalition study has members that own data"):
@@ -198,7 +198,7 @@ def test_data_enters_another_coalition_only_with_owner_consent(study_harness: St
     second = study_harness.create_coalition(
         "second", [institute, east], build_policy_toml({"*/report": "report"})
     )
-    institute.make("first", "pooled")
+    institute.materialize("first", "pooled")
     for detour in ("pooled", "first"):
         with pytest.raises(NodeError, match=f"data owned by {NORTH}, which has not consented") as refused:
             institute.step("report", detour)
@@ -225,7 +225,7 @@ def test_data_enters_another_coalition_only_with_owner_consent(study_harness: St
         == "copy_not_shared"
     )
     # The second study stands in for the owner, and no further coalition does.
-    east.make("own", f"{INSTITUTE}/report")
+    east.materialize("own", f"{INSTITUTE}/report")
     assert set(east.step("later", "own").votes) == {INSTITUTE, EAST}
     study_harness.create_coalition(
         "third", [east, study_harness.member("west.example")], build_policy_toml({"*/onward": "report"})
@@ -236,7 +236,7 @@ def test_data_enters_another_coalition_only_with_owner_consent(study_harness: St
 
 def test_internal_version_is_not_copied_to_partners(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    materialization = north.make("secret_patients")
+    materialization = north.materialize("secret_patients")
     for member in (INSTITUTE, "*"):
         release_check = north.bridge.check_release(
             ReleaseRequest(materialization.actuation, member, copying=True)
@@ -251,7 +251,7 @@ def test_internal_version_is_not_copied_to_partners(study_harness: StudyHarness)
 def test_copy_to_former_partner_is_denied(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
-    materialization = north.make("released")
+    materialization = north.materialize("released")
     for member in (INSTITUTE, "*"):
         release_check = north.bridge.check_release(
             ReleaseRequest(materialization.actuation, member, copying=True)
@@ -266,14 +266,16 @@ def test_copy_also_requires_release_under_internal_policy(study_harness: StudyHa
         "home", [north], HOME_POLICY + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n'
     )
     study_harness.create_coalition("study", [north, institute], STUDY_POLICY)
-    release_check = north.bridge.check_release(ReleaseRequest(north.make("released").actuation, INSTITUTE))
+    release_check = north.bridge.check_release(
+        ReleaseRequest(north.materialize("released").actuation, INSTITUTE)
+    )
     assert (release_check.allowed, release_check.withheld) == (False, ["internal"])
 
 
 def test_preview_version_cannot_reach_production_via_another_coalition(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
     north.comity("preview", "start", "pr-1", "--class", "data-steward", "--coalition", "home")
-    north.make("secret_patients", credential="preview/pr-1")
+    north.materialize("secret_patients", credential="preview/pr-1")
     with pytest.raises(NodeError, match="no materialization record"):
         north.step("released", "secret_patients")
     with pytest.raises(NodeError, match="no active credential for 'preview/pr-1' in study"):
@@ -289,7 +291,7 @@ def test_assets_keep_lineage_when_policy_change_makes_them_internal(study_harnes
     study_harness.create_coalition(
         "study", [north, institute], common, build_asset_rule("secret_patients", SMALL_GROUPS)
     )
-    before = north.make("secret_patients")
+    before = north.materialize("secret_patients")
     study_harness.create_coalition("home", [north], HOME_POLICY)
     study_harness.change_policy("study", [north, institute], STUDY_POLICY)
     response = north.step("secret_cleaned", "secret_patients")
@@ -317,7 +319,7 @@ def test_invalidated_version_cannot_be_used_in_another_coalition(study_harness: 
     north = study_harness.member(NORTH)
     institute = study_harness.member(INSTITUTE)
     study_harness.create_coalition("study", [north, institute], build_policy_toml({"*/moved": "health"}))
-    north.make("moved")
+    north.materialize("moved")
     study_harness.create_coalition("home", [north], HOME_POLICY)
     study_harness.change_policy("study", [north, institute], STUDY_POLICY)
     north.reader().publish_verification(VerificationRequest("moved", "failed"))
@@ -327,10 +329,10 @@ def test_invalidated_version_cannot_be_used_in_another_coalition(study_harness: 
 
 def test_invalidating_internal_version_taints_partner_derived_versions(study_harness: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    materialization = north.make("secret_patients")
-    north.make("secret_between", "secret_patients")
-    north.make("released", "secret_between")
-    institute.make("pooled", RELEASED)
+    materialization = north.materialize("secret_patients")
+    north.materialize("secret_between", "secret_patients")
+    north.materialize("released", "secret_between")
+    institute.materialize("pooled", RELEASED)
     assert not institute.get_latest_version("pooled")["marks"]
     failed = CheckRequest("secret_patients", materialization.actuation, "rows", passed=False)
     north.bridge.record_check(failed)
@@ -349,9 +351,9 @@ def test_failed_verification_in_one_coalition_rolls_back_version_in_all(
     study_harness: StudyHarness, reporting_coalition: str
 ) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    north.make("released")
+    north.materialize("released")
     north.record_outputs(north.step([OutputSpec("released", reversible=True)]), b"wrong")
-    institute.make("pooled", RELEASED)
+    institute.materialize("pooled", RELEASED)
     verification = north.reader(reporting_coalition).publish_verification(
         VerificationRequest("released", "failed")
     )

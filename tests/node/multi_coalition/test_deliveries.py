@@ -99,7 +99,7 @@ def test_each_coalition_gets_one_record_and_partners_learn_no_location(study_har
         assert (export["destination"], export["delivery"]["record"]) == (route.destination, record.id.hex())
 
     # A vote request carries the observations about its inputs.
-    north.make("pooled", "released")
+    north.materialize("pooled", "released")
     assert list_deliveries(institute, "study") == [shared]
     assert bytes.fromhex(request.sha256) not in shared.to_bytes()
     assert get_export(institute, f"{NORTH}/released", "study") is None
@@ -129,7 +129,7 @@ def test_details_match_only_their_own_record_without_a_private_coalition(study_h
 def test_report_must_match_the_version_and_its_route(study_harness):
     north = create_north(study_harness)
     request = record_export(north)
-    other = north.make("other").actuation
+    other = north.materialize("other").actuation
     for changes in (
         {"destination": ELSEWHERE.destination},
         {"sha256": "0" * 64},
@@ -249,8 +249,8 @@ def test_route_must_be_safe_to_display(study_harness):
 def test_source_record_is_found_across_coalitions_and_filter_lists_do_not_count(study_harness):
     obligation = '@mode("restrict") @reason("consent") @obliges("without_listed(column=id, list=people)")'
     north, _ = create_clinic_and_institute(study_harness, build_asset_rule("released", obligation))
-    north.make("people", columns=["id"])
-    north.make("customers", columns=["id"])
+    north.materialize("people", columns=["id"])
+    north.materialize("customers", columns=["id"])
     request_export(north, run="unrecorded")
     (request,) = north.comity("why", "unrecorded", "--coalition", "home")["intents"]
     assert [entry["asset"] for entry in request["intent"]["inputs"].values()] == [f"{NORTH}/people"]
@@ -327,7 +327,7 @@ def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(st
     start_web_ui(study_harness, north)
     unstarted_intent = request_export(north, asset="unstarted").intent
     requests = [record_export(north, asset=asset) for asset in ("named", "unnamed")]
-    north.make("summary", "named")
+    north.materialize("summary", "named")
     fields = ("recipient", "asset", "basis", "is_confirmed")
     named_asset = f"{NORTH}/named"
     unnamed = f"{NORTH}/unnamed"
@@ -349,6 +349,6 @@ def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(st
     assert north.run_for_output("intent", "list").count("not started") == 1
 
     for _ in range(VALID_VERSIONS_RETAINED + 2):
-        north.make("summary", "named")
+        north.materialize("summary", "named")
     prune_decisions(study_harness, north)
     assert list_disclosures(north, *fields) == expected

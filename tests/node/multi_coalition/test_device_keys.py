@@ -43,13 +43,13 @@ def test_organization_key_migrates_to_hardware_token(
     study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
-    address, variables = make_token(study_harness.place / "token")
+    north.materialize("secret_patients")
+    address, variables = make_token(study_harness.directory / "token")
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     keys = north.home / "keys"
     for name, members in (("study", (north, institute)), ("home", (north,))):
-        file = study_harness.place / f"{name}.toml"
+        file = study_harness.directory / f"{name}.toml"
         change = ("--add", address, "--drop", keys / "organization.pub.json")
         if name == "home":
             # In two changes, as the manual advises. The remembered key signs the second one alone.
@@ -60,9 +60,9 @@ def test_organization_key_migrates_to_hardware_token(
                 "--coalition",
                 name,
                 "--out",
-                study_harness.place / "add.toml",
+                study_harness.directory / "add.toml",
             )
-            north.comity("coalition", "join", study_harness.place / "add.toml")
+            north.comity("coalition", "join", study_harness.directory / "add.toml")
             change = change[2:]
         north.comity("coalition", "rekey", *change, "--coalition", name, "--out", file)
         if name == "home":
@@ -77,10 +77,12 @@ def test_organization_key_migrates_to_hardware_token(
         output = north.run_for_output("key", "renew", "--again", "all")
         assert (f"rm {keys / 'organization.pem'}" in output) == (name == "home")
     (keys / "organization.pem").unlink()
-    north.comity("node", "backup", study_harness.place / "backup")
+    north.comity("node", "backup", study_harness.directory / "backup")
     north.stop()
     shutil.rmtree(north.home)
-    run_comity("node", "restore", study_harness.place / "backup", north.home, "--organization-key", address)
+    run_comity(
+        "node", "restore", study_harness.directory / "backup", north.home, "--organization-key", address
+    )
     north.comity(
         "owner-policy",
         "publish",
@@ -89,17 +91,17 @@ def test_organization_key_migrates_to_hardware_token(
         "--coalition",
         "home",
         "--out",
-        study_harness.place / "o",
+        study_harness.directory / "o",
     )
     # A running node, and a stranger, need no token.
-    shutil.rmtree(study_harness.place / "token/tokens")
+    shutil.rmtree(study_harness.directory / "token/tokens")
     study_harness.start(north)
     for member in (north, institute):
         study_harness.wait_until_connected(member, "study")
-    north.make("released", "secret_patients", columns=["sex"])
-    institute.make("pooled", "north.example/released")
-    institute.comity("lineage", "export", "pooled", "--out", study_harness.place / "bundle")
-    run_comity("verify", study_harness.place / "bundle", "--roots", institute.home / "roots.toml")
+    north.materialize("released", "secret_patients", columns=["sex"])
+    institute.materialize("pooled", "north.example/released")
+    institute.comity("lineage", "export", "pooled", "--out", study_harness.directory / "bundle")
+    run_comity("verify", study_harness.directory / "bundle", "--roots", institute.home / "roots.toml")
     assert "organization key (p256)" in north.run_for_output("node", "doctor")
     assert not [path for path, data in read_files(north.home).items() if PIN.encode() in data]
 
@@ -125,8 +127,8 @@ def test_init_leaves_no_files_if_signing_fails(tmp_path: Path, monkeypatch: pyte
 def test_commands_write_nothing_until_all_signatures_succeed(
     study_harness: StudyHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(study_harness.place / "state"))
-    service = make_key_service(study_harness.place / "service")
+    monkeypatch.setenv("XDG_STATE_HOME", str(study_harness.directory / "state"))
+    service = make_key_service(study_harness.directory / "service")
     monkeypatch.setenv("COMITY_ORGANIZATION_KEY", service.address)
     north = study_harness.member("north.example")
     monkeypatch.delenv("COMITY_ORGANIZATION_KEY")

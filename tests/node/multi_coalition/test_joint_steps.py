@@ -71,7 +71,7 @@ def test_internal_step_is_decided_locally_while_partner_is_down(study_harness: S
 
 def test_subject_lookup_works_in_each_coalition_but_not_for_partner(study_harness: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     response = north.step("released", "secret_patients")
     start = north.bridge.start_output(StartRequest(response.intent, "released")).start
     index = upload_subject_index(north.bridge, start, "", SubjectSet("id", ["4711"]))
@@ -91,7 +91,7 @@ def test_step_gets_intersection_of_permits_and_both_records_reflect_it(study_har
     north, institute = create_clinic_and_institute(
         study_harness, NO_DAYS + build_asset_rule("released", SMALL_GROUPS), NOTHING_PERSONAL
     )
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     request = north.build_step_request(
         [OutputSpec("released", columns=["age", "sex", "days"])], "secret_patients"
     )
@@ -115,7 +115,7 @@ def test_step_gets_intersection_of_permits_and_both_records_reflect_it(study_har
         assert [restriction["code"] for restriction in version["governance"]["restrictions"]] == [
             "min_group_rows"
         ]
-        bundle = study_harness.place / f"{coalition}.bundle"
+        bundle = study_harness.directory / f"{coalition}.bundle"
         north.comity("lineage", "export", "released", "--out", bundle, "--coalition", coalition)
         roots = next(row["roots"] for row in north.comity("coalition", "list") if row["name"] == coalition)
         assert run_comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"
@@ -128,7 +128,7 @@ def test_step_gets_intersection_of_permits_and_both_records_reflect_it(study_har
 
 def test_column_withheld_by_one_coalition_is_recorded_in_neither(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness, NO_DAYS)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     response = north.step([OutputSpec("released", columns=["sex", "days"])], "secret_patients")
     start = north.bridge.start_output(StartRequest(response.intent, "released")).start
     with pytest.raises(NodeError, match="does not allow the column days"):
@@ -152,7 +152,7 @@ def test_column_withheld_by_one_coalition_is_recorded_in_neither(study_harness: 
 
 def test_step_is_refused_if_coalitions_permit_no_common_column(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness, NO_DAYS, NOTHING_PERSONAL)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     response = north.step([OutputSpec("released", columns=["age", "days"])], "secret_patients")
     assert response.outcome == "refuse"
     assert "extent_empty" in [cause.code for cause in response.causes]
@@ -191,7 +191,7 @@ def test_table_may_omit_digest_only_if_both_coalitions_allow_it(study_harness: S
         False,
     ]
     # A reader learns how to hash from a read that cannot be admitted.
-    north.make("both")
+    north.materialize("both")
     assert north.read("both", north.step("inner", "both").intent, b"").media_type == "text/csv"
     assert north.comity("why", "both", "--coalition", "home")["refused"] == []
 

@@ -59,9 +59,9 @@ def study():
 
 
 def start(study):
-    study.here.start(study.north)
-    study.here.wait_until_connected(study.north, "study")
-    study.here.wait_until_connected(study.institute, "study")
+    study.harness.start(study.north)
+    study.harness.wait_until_connected(study.north, "study")
+    study.harness.wait_until_connected(study.institute, "study")
 
 
 @contextmanager
@@ -137,7 +137,7 @@ def test_state_stays_in_use_while_only_the_coalition_file_is_damaged(study, tmp_
         assert_state_is_enforced(study)
         build_model(study.north, "shop_orders", "orders")
         study.north.comity("coalition", "join", file)
-        study.here.wait_until_connected(study.north, "first")
+        study.harness.wait_until_connected(study.north, "first")
         assert_state_is_enforced(study, ["orders", "people"])
     assert_state_is_enforced(study, ["orders", "people"])
 

@@ -78,7 +78,7 @@ def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sen
     south = study_harness.member(SOUTH)
     study_harness.create_coalition("third", [institute, east], STUDY_POLICY)
     home_store, study = list_stores(north)
-    north.make("secret_patients_2")
+    north.materialize("secret_patients_2")
     checkpoint(north, "home", "study")
     assert list_recipients(sent_requests, read_origin(home_store)) == set()
     assert list_witnesses(home_store) == set()
@@ -109,9 +109,9 @@ def test_partners_receive_checkpoints_only_if_enabled_and_never_forward_them(sen
     )
     assert SOUTH not in list_recipients(sent_requests, read_origin(study))
 
-    north.run_for_output("audit", "--coalition", "home", "--out", study_harness.place / "report")
+    north.run_for_output("audit", "--coalition", "home", "--out", study_harness.directory / "report")
     result = run_comity(
-        "verify", study_harness.place / "report", "--roots", NodeDirectory(north.home).roots
+        "verify", study_harness.directory / "report", "--roots", NodeDirectory(north.home).roots
     ).output
     assert all(
         f"Cosignatures from the unconfirmed key {member}/node/n1+" in result for member in (INSTITUTE, SOUTH)
@@ -127,13 +127,13 @@ def test_partner_witness_reveals_reverted_single_member_store():
         harness.create_coalition("study", [north, institute], STUDY_POLICY)
         home_store, study = list_stores(north)
         north.stop()
-        shutil.copy(home_store, harness.place / "copy")
+        shutil.copy(home_store, harness.directory / "copy")
         harness.start(north)
         harness.wait_until_connected(north, "study")
-        north.make("secret_patients_2")
+        north.materialize("secret_patients_2")
         checkpoint(north, "home")
         north.stop()
-        shutil.copy(harness.place / "copy", home_store)
+        shutil.copy(harness.directory / "copy", home_store)
         harness.start(north)
         wait_until_truthy(lambda: execute_sql(home_store, "SELECT ahead FROM logs") != [(b"",)])
         assert execute_sql(study, "SELECT ahead FROM logs") == [(b"",)]
@@ -147,7 +147,7 @@ def test_report_has_no_exceptions_only_if_partners_cosigned(study_harness):
     study_harness.create_coalition("study", [north, institute], STUDY_POLICY)
 
     def describe_exceptions(name):
-        report = north.comity("audit", "--coalition", "home", "--out", study_harness.place / name)
+        report = north.comity("audit", "--coalition", "home", "--out", study_harness.directory / name)
         return " ".join(report["log"]["exceptions"])
 
     assert describe_exceptions("running") == ""

@@ -49,7 +49,7 @@ def test_expiring_sharing_agreement_warns_step_and_can_be_renewed(monkeypatch):
         harness.create_coalition(
             "study", [north, institute], build_policy_toml({"*/shared": "shared"}, more=releases)
         )
-        north.make("shared")
+        north.materialize("shared")
         ann = create_officer(north, "--days", "300")
         signer_options = ("--key", ann.key, "--credential", ann.credential)
         north.comity("release", "approve", "shared", "--to", INSTITUTE, "--days", "60", *signer_options)
@@ -76,4 +76,4 @@ def test_carrier_is_warned_of_expiring_owner_consent_and_continues_after_renewal
         owner.comity("renew", "all", "--yes")
         wait_until_truthy(lambda: len(carrier.reader("north").list_transitions()) == 2)
         clock.day = 100
-        assert carrier.make("regional", "secret_pool")
+        assert carrier.materialize("regional", "secret_pool")

@@ -58,7 +58,7 @@ STUDY_RULES += build_asset_rule(
 def set_up_clinic(harness: StudyHarness, north: StudyMember, institute: StudyMember) -> None:
     harness.create_coalition("home", [north], HOME_POLICY, HOME_RULES)
     harness.create_coalition("study", [north, institute], STUDY_POLICY, STUDY_RULES)
-    north.make("patients")
+    north.materialize("patients")
 
 
 def submit_deferred_step(north: StudyMember, *outputs: OutputSpec, **changes: Any) -> None:

@@ -42,7 +42,7 @@ def test_audit_and_verify_show_the_restore_that_lost_records(harness, monkeypatc
         harness, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
     )
     backup = back_up_node(north)
-    report = harness.place / "report"
+    report = harness.directory / "report"
     assert north.step("pooled", wait_s=0.0).outcome == "defer"
     restore_node(harness, north, backup)
     harness.wait_until_connected(north, "study")
@@ -61,8 +61,8 @@ def test_audit_and_verify_show_the_restore_that_lost_records(harness, monkeypatc
 def test_restore_is_shown_only_if_records_are_missing(harness):
     north, _ = create_clinic_and_institute(harness)
     backup = back_up_node(north)
-    earlier = harness.place / "earlier"
-    later = harness.place / "later"
+    earlier = harness.directory / "earlier"
+    later = harness.directory / "later"
     # The earlier report has a log entry that the backup lacks, so the later log can't continue it.
     terms = ("--subject", "automation/other", "--kind", "automation", "--node-key", "--coalition", "study")
     north.comity("credential", "issue", *terms, "--class", "officer")
@@ -81,7 +81,7 @@ def test_large_generation_is_explained_only_after_a_restore(harness):
     commands = ("lineage show plain", "lineage show daily", "verification list plain", "why plain --full")
 
     def write_and_list_explained():
-        north.make("plain")
+        north.materialize("plain")
         north.record_outputs(north.step([OutputSpec("daily", day) for day in ("mon", "tue")]))
         return [GENERATION_JUMP_MESSAGE in north.run_for_output(*command.split()) for command in commands]
 

@@ -76,8 +76,8 @@ def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
     study_harness: StudyHarness,
 ) -> None:
     north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
-    north.make("withdrawals")
-    materialization = north.make("released", columns=["id"])
+    north.materialize("withdrawals")
+    materialization = north.materialize("released", columns=["id"])
     outputs = [OutputSpec("released", columns=["id"])]
     restore_result = restore_node(study_harness, north, back_up_node(north))
     assert restore_result["lists"] == [f"{NORTH}/withdrawals"]
@@ -93,9 +93,9 @@ def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
     assert north.bridge.submit_launch(launch).steps[0].outcome == "defer"
     copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
     assert (copy.allowed, copy.causes[0].code) == (False, "restore_unconfirmed")
-    north.make("beds")
+    north.materialize("beds")
 
-    north.make("withdrawals")
+    north.materialize("withdrawals")
     assert north.step(outputs).outcome == "restrict"
     assert f"{NORTH}/withdrawals" not in list_warned_subjects(north)
 
@@ -121,9 +121,9 @@ def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
 def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
     # The rule cannot apply to an asset of another name, so this one needs no list.
-    north.make("beds")
-    north.make("withdrawals")
-    materialization = north.make("released", columns=["id"])
+    north.materialize("beds")
+    north.materialize("withdrawals")
+    materialization = north.materialize("released", columns=["id"])
     outputs = [OutputSpec("released", columns=["id"])]
     permitted = north.step(outputs)
 
@@ -146,8 +146,8 @@ def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(study_harne
     north.comity("observe", "end", "*/**")
     study_harness.restart(north)
     assert_all_blocked("Materialize withdrawals again")
-    north.make("beds")
-    north.make("withdrawals")
+    north.materialize("beds")
+    north.materialize("withdrawals")
     north.comity("observe", "start", "beds")
     assert north.step(outputs).outcome == "restrict"
 
@@ -169,7 +169,7 @@ def get_credential_states(member: StudyMember, holder: CredentialHolder) -> set[
 @pytest.mark.quick
 def test_table_written_after_backup_must_be_rematerialized(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     file = back_up_node(north)
     later = north.record_outputs(north.step("secret_patients"), b"later")["secret_patients"]
     restore_node(study_harness, north, file)
@@ -178,9 +178,9 @@ def test_table_written_after_backup_must_be_rematerialized(study_harness: StudyH
         intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar
     )
     assert "Materialize the asset again" in north.bridge.verify_input(request).causes[0].message
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     assert north.read("secret_patients").admitted
-    report = study_harness.place / "report"
+    report = study_harness.directory / "report"
     assert "was restored" in north.run_for_output("audit", "--coalition", "home", "--out", report)
     assert "was restored" in run_comity("verify", report).output
 
@@ -216,7 +216,7 @@ def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locall
     active_agent = CredentialHolder.create(north, "agent").issue_credential(
         "--read", "released", "--coalition", "home"
     )
-    version = north.make("released").actuation
+    version = north.materialize("released").actuation
     # This is meant for the study alone, and the backup has it.
     (study_credential,) = (
         row for row in north.reader("study").list_credentials() if row["subject"].endswith(moved_holder.name)
@@ -275,8 +275,8 @@ def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locall
         {"revoked"},
         {"in force"},
     )
-    north.comity("audit", "--coalition", "home", "--out", study_harness.place / "report", status=None)
-    assert "operator confirmed" in (study_harness.place / "report/report.html").read_text()
+    north.comity("audit", "--coalition", "home", "--out", study_harness.directory / "report", status=None)
+    assert "operator confirmed" in (study_harness.directory / "report/report.html").read_text()
     listed = north.comity("node", "restore", "--confirm")["taken_back"]
     assert sorted(row["state"] for row in listed) == ["revoked", "suspended"]
 
@@ -320,8 +320,8 @@ def test_cursors_table_contains_only_cursors(study_harness: StudyHarness) -> Non
     with run_receiver() as receiver:
         configure_openlineage(NodeDirectory(north.home), receiver.url)
     study_harness.restart(north)
-    north.make("patients")
-    north.make("released", "patients")
+    north.materialize("patients")
+    north.materialize("released", "patients")
     intent = north.step("beds", run="fails").intent
     north.bridge.start_output(StartRequest(intent, "beds"))
     assert north.bridge.report_failure(FailureRequest(intent, "fails")).starts == 1

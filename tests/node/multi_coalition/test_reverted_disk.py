@@ -80,7 +80,7 @@ def list_control_parameters(member: StudyMember, claim: str, coalition: str = "s
 def take_snapshot(harness: StudyHarness, member: StudyMember) -> Callable[[], object]:
     """Copy a home. The function writes the copy into the same files, as a disk snapshot does."""
     member.stop()
-    copy = shutil.copytree(member.home, harness.place / "copy")
+    copy = shutil.copytree(member.home, harness.directory / "copy")
     harness.start(member)
     return lambda: shutil.copytree(copy, member.home, dirs_exist_ok=True)
 
@@ -115,7 +115,7 @@ def test_reverted_node_signs_nothing_until_it_has_new_key(study_harness: StudyHa
     agent = CredentialHolder.create(north, "agent").issue_credential(
         "--read", "released", "--coalition", "home"
     )
-    version = north.make("released").actuation
+    version = north.materialize("released").actuation
     permitted = north.step("beds")
     waiting = north.step("letters", wait_s=0.0).intent
     # Only the study's log has a witness, and the steps `beds` and `letters` are not in it.
@@ -125,9 +125,9 @@ def test_reverted_node_signs_nothing_until_it_has_new_key(study_harness: StudyHa
     last = now()
     study_harness.wait_until_connected(north, "study")
     wait_until_truthy(lambda: now() > last + 1)
-    north.make("released")
+    north.materialize("released")
     lost = north.get_latest_version("released", "study")["generation"]
-    institute.make("pooled", f"{NORTH}/released")
+    institute.materialize("pooled", f"{NORTH}/released")
     wait_until_witnessed(north)
     north.stop()
     revert_disk()
@@ -153,9 +153,9 @@ def test_reverted_node_signs_nothing_until_it_has_new_key(study_harness: StudyHa
         if not is_later:
             trigger_automatic_signing(study_harness, north, institute)
     north.run_for_output(
-        "audit", "--coalition", "study", "--out", study_harness.place / "report", status=None
+        "audit", "--coalition", "study", "--out", study_harness.directory / "report", status=None
     )
-    assert (study_harness.place / "report/report.html").exists()
+    assert (study_harness.directory / "report/report.html").exists()
     assert read_signed_rows(north) == before
 
     assert "is treated as a restore" in run_comity(*command, status=0).output
@@ -179,7 +179,7 @@ def test_reverted_node_signs_nothing_until_it_has_new_key(study_harness: StudyHa
     wait_until_truthy(
         lambda: recovered_ids <= {leaf for (leaf,) in execute_sql(list_stores(north)[1], new_log_sql)}
     )
-    north.make("released")
+    north.materialize("released")
     assert north.get_latest_version("released", "home")["generation"] > lost
     wait_until_witnessed(north)
 
@@ -190,7 +190,7 @@ def test_first_step_after_startup_waits_for_witness(
     north, institute = create_clinic_and_institute(study_harness)
     wait_until_witnessed(north)
     revert_disk = take_snapshot(study_harness, north)
-    north.make("released")
+    north.materialize("released")
     wait_until_witnessed(north)
     north.stop()
     institute.stop()
@@ -224,8 +224,8 @@ def test_first_step_after_startup_waits_for_witness(
 
 
 def restore(harness: StudyHarness, member: StudyMember) -> None:
-    file = harness.place / "backup"
-    old = member.home.replace(harness.place / f"old-{len(list(harness.place.iterdir()))}")
+    file = harness.directory / "backup"
+    old = member.home.replace(harness.directory / f"old-{len(list(harness.directory.iterdir()))}")
     run_comity(
         "node", "restore", file, member.home, "--organization-key", old / "keys/organization.pem", status=0
     )
@@ -234,7 +234,7 @@ def restore(harness: StudyHarness, member: StudyMember) -> None:
 
 def restore_twice(harness: StudyHarness, north: StudyMember) -> None:
     restore(harness, north)
-    north.comity("node", "backup", harness.place / "backup", "--force")
+    north.comity("node", "backup", harness.directory / "backup", "--force")
     restore(harness, north)
 
 
@@ -248,14 +248,14 @@ def build_key_change(*arguments: str) -> Callable[[StudyHarness, StudyMember], N
         harness.start(north)
         harness.wait_until_connected(north, "study")
         north.comity("key", *arguments)
-        north.make("beds")
+        north.materialize("beds")
         north.stop()
 
     return change
 
 
 def move_home(harness: StudyHarness, north: StudyMember) -> None:
-    shutil.copytree(north.home.replace(harness.place / "old"), north.home)
+    shutil.copytree(north.home.replace(harness.directory / "old"), north.home)
 
 
 @pytest.mark.parametrize(
@@ -279,8 +279,8 @@ def test_node_continues_and_logs_cause_after_restore_rekey_or_move(
     is_restore: bool,
 ) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.comity("node", "backup", study_harness.place / "backup")
-    north.make("released")
+    north.comity("node", "backup", study_harness.directory / "backup")
+    north.materialize("released")
     wait_until_witnessed(north)
     north.stop()
     change(study_harness, north)
@@ -294,7 +294,7 @@ def test_node_continues_and_logs_cause_after_restore_rekey_or_move(
         "restored" in list_control_parameters(north, "log_begins", "home")[-1],
     ) == (is_restore,) * 2
     assert len(list_control_parameters(north, "records_lost")) == (is_restore or causes == ["lost"])
-    north.make("beds")
+    north.materialize("beds")
 
     # Neither the next key nor a new coalition names the restore again.
     study_harness.create_coalition("later", [north], support.build_policy_toml({"*/other": "internal"}))
@@ -310,7 +310,7 @@ def test_node_continues_and_logs_cause_after_restore_rekey_or_move(
 
 def test_original_node_refuses_steps_after_restored_copy_has_run(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.comity("node", "backup", study_harness.place / "backup")
+    north.comity("node", "backup", study_harness.directory / "backup")
     wait_until_witnessed(north)
     north.stop()
     restore(study_harness, north)
@@ -318,7 +318,7 @@ def test_original_node_refuses_steps_after_restored_copy_has_run(study_harness: 
     study_harness.wait_until_connected(north, "study")
     wait_until_witnessed(north)
     north.stop()
-    old = StudyMember(NORTH, next(study_harness.place.glob("old-*")))
+    old = StudyMember(NORTH, next(study_harness.directory.glob("old-*")))
     study_harness.start(old)
     wait_until_truthy(lambda: "store_set_back" in [line["event"] for line in study_harness.lines])
     get_suggested_command(lambda: old.step("beds"))
@@ -326,12 +326,12 @@ def test_original_node_refuses_steps_after_restored_copy_has_run(study_harness: 
 
 def test_restored_node_recovers_intents_of_its_lost_votes(study_harness: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    north.comity("node", "backup", study_harness.place / "backup")
-    institute.make("released")
+    north.comity("node", "backup", study_harness.directory / "backup")
+    institute.materialize("released")
     north.stop()
     restore(study_harness, north)
     study_harness.start(north)
     partner_intents_sql = "SELECT 1 FROM records WHERE kind = 'intent' AND member = ?"
     wait_until_truthy(lambda: execute_sql(list_stores(north)[1], partner_intents_sql, institute.name))
-    report = north.comity("audit", "--coalition", "study", "--out", study_harness.place / "report")
+    report = north.comity("audit", "--coalition", "study", "--out", study_harness.directory / "report")
     assert (report["missing"], report["enforced"], report["totals"]) == ([], False, {"voted": 1})

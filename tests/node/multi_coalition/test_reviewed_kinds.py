@@ -50,7 +50,7 @@ def test_sql_review_covers_every_agent_but_only_exact_statement(study_harness: S
     assert ann.name in str(need)
     (intent,) = first_agent.list_tool_calls()[0]["intents"]
     details = north.comity("intent", "show", intent)
-    file = study_harness.place / "statement.json"
+    file = study_harness.directory / "statement.json"
     output = north.run_for_output("code", "show", intent)
     assert "A review covers only this SQL" in output
     assert "These tables are not modified" in output
@@ -78,7 +78,7 @@ def test_sql_review_covers_every_agent_but_only_exact_statement(study_harness: S
 def test_reviewed_command_runs_until_arguments_or_script_change(study_harness: StudyHarness) -> None:
     north = study_harness.member(NORTH)
     study_harness.create_coalition("home", [north], EVERYTHING, REVIEWED)
-    workspace = ExecWorkspace(study_harness.place / "work", north.home)
+    workspace = ExecWorkspace(study_harness.directory / "work", north.home)
     ann = create_officer(north)
     outputs_toml = '[outputs.out]\nasset = "out"\nfile = "out.csv"\nformat = "csv"\ncolumns = ["n"]\n'
     workspace.intent.write_text(f'step = "count"\ncode = ["count.sh"]\n{outputs_toml}')
@@ -88,7 +88,7 @@ def test_reviewed_command_runs_until_arguments_or_script_change(study_harness: S
     def run_for_outcome(*more: str) -> str:
         return workspace.run("--json", "--wait", 1, command=("sh", script, *more)).json["outcome"]
 
-    other_checkout = shutil.copytree(workspace.folder, study_harness.place / "theirs")
+    other_checkout = shutil.copytree(workspace.folder, study_harness.directory / "theirs")
     (other_checkout / "count.sh").write_bytes(script.read_bytes().replace(b"\n", b"\r\n"))
     review(ann, "out", "--file", other_checkout / "release.toml", "--command", f"sh '{script}'")
     workspace.work.write_text("unrelated")
@@ -136,14 +136,14 @@ def test_reviewed_models_run_and_dbt_compiles_only_measured_files(
 ) -> None:
     use_forked_dbt(monkeypatch)
     north = study_harness.member(NORTH)
-    own_checkout = study_harness.place / "ours"
+    own_checkout = study_harness.directory / "ours"
     study_harness.create_coalition("home", [north], EVERYTHING, REVIEWED)
     write_project(own_checkout / "transform", MODELS)
     (own_checkout / "pipeline").mkdir()
     (own_checkout / "pipeline/__init__.py").touch()
     (own_checkout / "pipeline/definitions.py").write_text(DEFINITIONS)
     other_checkout = shutil.copytree(
-        own_checkout, study_harness.place / "theirs", ignore=shutil.ignore_patterns("target")
+        own_checkout, study_harness.directory / "theirs", ignore=shutil.ignore_patterns("target")
     )
 
     def load_job() -> dg.JobDefinition:

@@ -76,7 +76,7 @@ def advance_clock(monkeypatch, seconds):
 
 
 def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(study_harness, north, monkeypatch):
-    options = {"home": north.home, "store": study_harness.place / "data"}
+    options = {"home": north.home, "store": study_harness.directory / "data"}
     for _ in range(2):
         with pytest.raises(comity.WriteRefused):
             run_source_step("export", NOTES, **options)
@@ -88,7 +88,7 @@ def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(study
     decided = get_page(north, "decided")
     assert {status for row in decided["rows"] for status in row["stopped"]} == {"blocked", "failed"}
     assert all((day["stopped"], day["parts"]) == (day["permits"], 0) for day in decided["days"])
-    report = north.comity("audit", "--out", study_harness.place / "report")
+    report = north.comity("audit", "--out", study_harness.directory / "report")
     assert {status for status, count in report["statuses"].items() if count} == {"blocked", "failed"}
 
     advance_clock(monkeypatch, 120)
@@ -112,7 +112,7 @@ def test_why_advises_publishing_in_the_coalition_that_blocked_the_step(study_har
     policy = build_policy_toml({"*/released": "released"})
     study_harness.create_coalition(shared, [north, study_harness.member(INSTITUTE)], policy)
     with pytest.raises(comity.WriteRefused):
-        run_source_step("export", NOTES, home=north.home, store=study_harness.place / "data")
+        run_source_step("export", NOTES, home=north.home, store=study_harness.directory / "data")
     output = run_comity("why", "export", "--home", north.home).output
     for text in (output.partition("\n")[0], output):
         assert set(re.findall(r"`comity policy publish(.*?)`", text)) == {" --coalition home"}

@@ -65,7 +65,7 @@ def list_findings(member: StudyMember, about: str) -> list[dict[str, Any]]:
 
 def assert_home_still_works(north: StudyMember) -> None:
     wait_until_truthy(lambda: north.reader("home").get_status()["votes"])
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     assert "The coalition study, which governs north.example/released" in get_refusal_message(
         north, "released"
     )
@@ -78,9 +78,9 @@ def assert_home_still_works(north: StudyMember) -> None:
 @pytest.mark.quick
 def test_steps_wait_for_coalition_that_cannot_be_opened(study_harness: StudyHarness, tmp_path: Path) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    institute.make("released")
+    institute.materialize("released")
     # No pattern of the study matches it, and the institute owns it.
-    north.make("summary", "institute.example/released")
+    north.materialize("summary", "institute.example/released")
     partners = north.bridge.list_partner_assets()
     step_response = north.step("other", "institute.example/released")
     started = north.bridge.start_output(StartRequest(step_response.intent, "other"))
@@ -130,7 +130,7 @@ def test_unavailable_first_coalition_blocks_all_steps_only_if_scope_is_unknown(
     north.stop()
     NodeDirectory(north.home).coalition.write_text("broken")
     study_harness.start(north)
-    north.make("two", "ungoverned")
+    north.materialize("two", "ungoverned")
     assert north.step("free").outcome == "ungoverned"
     assert "first, which governs" in get_refusal_message(north, "one")
     north.stop()
@@ -181,7 +181,7 @@ def test_expired_certificate_blocks_one_coalition_and_one_command_renews_all(
         )
         write_coalition_file(home.coalition, replace(file, records=(*file.records, expiring_certificate)))
     study_harness.start(north)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     assert "certificate for it expired" in get_refusal_message(north, "released")
     assert "Coalition study is unavailable: this node's certificate expired" in north.run_for_output(
         "node", "status"
@@ -200,7 +200,7 @@ def test_expired_certificate_blocks_one_coalition_and_one_command_renews_all(
 
 def test_running_node_reports_its_dismissal(study_harness: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(study_harness)
-    file = study_harness.place / "leave.toml"
+    file = study_harness.directory / "leave.toml"
     institute.comity("coalition", "dismiss", NORTH, "--out", file)
     north.comity("coalition", "sign", file)
     institute.comity("coalition", "join", file)
@@ -214,7 +214,7 @@ def test_running_node_reports_its_dismissal(study_harness: StudyHarness) -> None
     institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
     institute.comity("coalition", "join", site / "next.toml")
     wait_until_truthy(lambda: north.reader("study").get_status()["epoch"] == 2)
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     with pytest.raises(NodeError, match="removed your organization"):
         north.step("released")
     run_comity(*shlex.split(left["command"])[1:])

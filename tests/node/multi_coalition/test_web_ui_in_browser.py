@@ -42,10 +42,10 @@ def test_web_ui_shows_pending_request_from_another_coalition(
     study_harness.create_coalition(
         "study", [north, institute], STUDY_POLICY, build_asset_rule("released", DEFERRED, APPROVED)
     )
-    north.make("secret_patients")
+    north.materialize("secret_patients")
     study_response = north.step("released", "secret_patients", wait_s=UNTIL_SETTLED_S)
     link = north.comity("page")["link"]
-    key = study_harness.place / "anna.pem"
+    key = study_harness.directory / "anna.pem"
     run_comity("key", "new", key)
     person = ("--subject", "operator/anna", "--kind", "person", "--public", key.with_name("anna.pub.json"))
     north.comity(

@@ -170,7 +170,7 @@ async def test_environment_proxy_is_used_only_if_direct_connection_fails(
         await connect_via_host("far.example")
         monkeypatch.setattr(http_proxy, "HEAD_START_S", 0.01)
         await connect_via_host("dropped.example")
-        assert proxy.asked == [
+        assert proxy.requests == [
             (f"CONNECT {address} HTTP/1.1", "Basic dXNlcjpwQHNz") for address in ports_by_address
         ]
         monkeypatch.setenv("NO_PROXY", ".example")

@@ -122,7 +122,7 @@ def test_accepts_signature_formats_of_common_key_services(
 def test_rejects_signature_from_different_key(tmp_path: Path) -> None:
     own_service, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
     (tmp_path / "shown.json").write_text(run_comity("key", "show", other.address, "--json").output)
-    assert load_public_key(tmp_path / "shown.json") == load_public_key(other.place / "public.pem")
+    assert load_public_key(tmp_path / "shown.json") == load_public_key(other.directory / "public.pem")
     with pytest.raises(ConfigError, match="not a valid signature by key"):
         SigningDevice("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
     assert own_service.calls == 1
@@ -130,7 +130,7 @@ def test_rejects_signature_from_different_key(tmp_path: Path) -> None:
 
 def test_p256_key_is_rejected_for_credential_holder(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="organization"):
-        load_holder_key(make_key_service(tmp_path / "service").place / "public.pem")
+        load_holder_key(make_key_service(tmp_path / "service").directory / "public.pem")
 
 
 @pytest.mark.slow
@@ -140,7 +140,7 @@ def test_hung_signing_command_is_killed_with_its_children(
     service = make_key_service(tmp_path / "service")
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    (service.place / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
+    (service.directory / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
     monkeypatch.setattr("comity.node.node_dir.signing_devices.WAIT_NOTICE_AFTER_S", 0)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe_reader:  # noqa: PTH123

@@ -168,7 +168,7 @@ async def deliver_events(url: str, *expected: str, list_events: Iterable[Any] = 
 async def test_webhook_payload_has_hmac_signature() -> None:
     with run_receiver() as receiver:
         await deliver_events(receiver.url, "sent", list_events=[{"event": "waits"}])
-        headers, body = receiver.told.get(timeout=DEADLINE_S)
+        headers, body = receiver.accepted_requests.get(timeout=DEADLINE_S)
     timestamp, code = (part.partition("=")[2] for part in headers["Comity-Signature"].split(","))
     expected = hmac.new(SECRET, f"{timestamp}.".encode() + body, hashlib.sha256).hexdigest()
     assert code == expected
@@ -179,7 +179,7 @@ async def test_webhook_payload_has_hmac_signature() -> None:
 async def test_webhook_retries_when_receiver_is_unavailable(fast_retries: None) -> None:
     with run_receiver(503, 429, 500) as receiver:
         await deliver_events(receiver.url, "sent")
-        assert receiver.asked == 4
+        assert receiver.request_count == 4
 
 
 @pytest.mark.slow
@@ -208,12 +208,12 @@ async def test_webhook_is_delivered_through_proxy(temp_dir: Path, fast_retries: 
         use_proxy_environment(proxy.url, SSL_CERT_FILE=str(temp_dir / "server.pem")),
     ):
         await deliver_events("https://[2001:db8::1]/hook", "sent")
-        headers, _ = receiver.told.get(timeout=DEADLINE_S)
+        headers, _ = receiver.accepted_requests.get(timeout=DEADLINE_S)
         assert headers["Host"] == "[2001:db8::1]"
         assert "Proxy-Authorization" not in headers
         # A proxy is not asked for this machine, and a wrong one is reported at once.
         await deliver_events("http://[::1]:1", *["failed"])
-        assert len(proxy.asked) == 1
+        assert len(proxy.requests) == 1
     with use_proxy_environment("socks5://127.0.0.1:1"):
         await deliver_events("https://alerts.example", "failed")
 
@@ -225,21 +225,21 @@ async def test_endless_responses_time_out_without_exhausting_threads(
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)
     with run_receiver(*[100] * THREADS_MAX) as receiver:
         await deliver_events(receiver.url, "sent")
-        assert receiver.asked > THREADS_MAX
+        assert receiver.request_count > THREADS_MAX
 
 
 async def test_client_error_or_redirect_is_not_retried(fast_retries: None) -> None:
     with run_receiver(400, 302) as receiver:
         await deliver_events(receiver.url, "failed", "failed", "sent", list_events=range(3))
-        assert receiver.asked == 3
-        assert json.loads(receiver.told.get(timeout=DEADLINE_S)[1]) == 2
+        assert receiver.request_count == 3
+        assert json.loads(receiver.accepted_requests.get(timeout=DEADLINE_S)[1]) == 2
 
 
 @pytest.mark.slow
 async def test_webhook_gives_up_after_max_attempts(fast_retries: None) -> None:
     with run_receiver(*[500] * ATTEMPTS_MAX) as receiver:
         await deliver_events(receiver.url, "failed")
-        assert receiver.asked == ATTEMPTS_MAX
+        assert receiver.request_count == ATTEMPTS_MAX
 
 
 async def test_full_queue_drops_oldest_event() -> None:
@@ -391,14 +391,14 @@ async def test_change_during_poll_ends_next_wait(
         """A node on which something is new at every look."""
 
         core = None
-        looks = 0
+        poll_count = 0
 
         def get_connected_nodes(self) -> frozenset[str]:
             return frozenset()
 
         async def call(self, _: object) -> bytes:
-            self.looks += 1
-            return str(self.looks).encode()
+            self.poll_count += 1
+            return str(self.poll_count).encode()
 
     watch = ChangeWatcher(ChangingNode())
     before = watch.changed

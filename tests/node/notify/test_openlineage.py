@@ -253,8 +253,8 @@ def test_cross_coalition_input_in_preview_uses_preview_dataset_name() -> None:
         configure_openlineage(NodeDirectory(north.home), endpoint.url)
         harness.start(north)
         north.comity("preview", "start", "pr-1", "--class", "data-steward")
-        north.make("patients", credential="preview/pr-1")
-        north.make("released", "patients", credential="preview/pr-1")
+        north.materialize("patients", credential="preview/pr-1")
+        north.materialize("released", "patients", credential="preview/pr-1")
         events = [validate_event(trio.run(endpoint.receive_json)) for _ in range(6)]
     assert {dataset["name"] for event in events for dataset in event["inputs"]} == {"preview/pr-1:patients"}
 
@@ -317,7 +317,7 @@ async def test_rejected_event_does_not_block_later_events(
             await publish_automation_credential(nodes[NORTH])
             await materialize_plain_assets(nodes[NORTH], "a", "b")
             assert summarize_events(await receive_events(endpoint, 3)) == build_expected_events("a", "b")[1:]
-        assert endpoint.asked == 6 + len(statuses)
+        assert endpoint.request_count == 6 + len(statuses)
 
 
 async def test_pruned_records_are_skipped(temp_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -348,8 +348,8 @@ def test_each_coalition_sends_its_own_decision() -> None:
         north.stop()
         configure_openlineage(NodeDirectory(north.home), endpoint.url)
         harness.start(north)
-        north.make("patients")
-        north.make("released", "patients")
+        north.materialize("patients")
+        north.materialize("released", "patients")
         events = [validate_event(trio.run(endpoint.receive_json)) for _ in range(6)]
     complete_events = {
         event["job"]["namespace"]: event

@@ -127,7 +127,7 @@ def test_old_intents_are_found_despite_many_newer_intents(
 
     def create_daily_intent(days: str, at: int) -> Any:
         items = tuple(OutputPartition(generation=1, partition=day) for day in days)
-        return north.intent(groups=(PartitionGroup(asset=f"{NORTH}/plain/days", items=items),), at=at)
+        return north.intent(groups=(PartitionGroup(asset=f"{NORTH}/plain/days", items=items),), timestamp=at)
 
     # The later ones begin before the second day and end after it.
     daily_intents = [
@@ -135,7 +135,7 @@ def test_old_intents_are_found_despite_many_newer_intents(
         *(create_daily_intent("13", START + n) for n in range(1, 6)),
     ]
     core.admit_records([*sample_lineage.records, *daily_intents], own=True)
-    store.put(north.intent("plain/other", at=START + 9, run=f"other-{n}") for n in range(510))
+    store.put(north.intent("plain/other", timestamp=START + 9, run=f"other-{n}") for n in range(510))
     for name, intent in (
         ("plain/days@2", daily_intents[0]),
         ("plain/b", sample_lineage.intent),

@@ -512,7 +512,7 @@ class StoreComparison(RuleBasedStateMachine):
 
     folder: Path
     numbers = iter(range(1_000_000))
-    said = st.builds(
+    record_strategy = st.builds(
         build_dummy_record,
         st.sampled_from(["credential", "vote", "ask", "start"]),
         st.sampled_from("abcde"),
@@ -520,7 +520,7 @@ class StoreComparison(RuleBasedStateMachine):
         at=st.sampled_from([1_000, 1_001]),
     )
 
-    @rule(records=st.lists(said, max_size=4), own=st.booleans(), fails=st.booleans())
+    @rule(records=st.lists(record_strategy, max_size=4), own=st.booleans(), fails=st.booleans())
     def put(self, records: list[SignedRecord], *, own: bool, fails: bool) -> None:
         results: list[object] = []
         for store in (self.sqlite, self.memory):
@@ -533,7 +533,7 @@ class StoreComparison(RuleBasedStateMachine):
                 pass
         assert results[0] == results[1]
 
-    @rule(record=said, t=st.integers(0, 2))
+    @rule(record=record_strategy, t=st.integers(0, 2))
     def say_once(self, record: SignedRecord, t: int) -> None:
         if record.header.kind == "credential":
             return

@@ -92,7 +92,7 @@ def test_credential_for_other_subject_is_not_a_renewal(issuer: Issuer) -> None:
 
 def test_expiry_ignores_revoked_credential_and_its_delegations(issuer: Issuer) -> None:
     above = issuer.issue("x/steward", 70, kind="person")
-    issuer.issue("x/agent", 60, kind="agent", under="x/steward", delegations=0)
+    issuer.issue("x/agent", 60, kind="agent", delegator="x/steward", delegations=0)
     assert issuer.days() == {"agent": 60, "automation": 0, "person": 70}
     issuer.core.admit_records([issuer.member.revoke(above.id)])
     assert issuer.days() == NOBODY
@@ -120,6 +120,6 @@ def test_renewed_credential_has_replaced_status_until_successor_is_revoked(issue
 
 def test_delegated_credential_is_revoked_with_its_parent(issuer: Issuer) -> None:
     above = issuer.issue("x/steward", 70, kind="person")
-    below = issuer.issue("x/agent", 60, kind="agent", under="x/steward", delegations=0)
+    below = issuer.issue("x/agent", 60, kind="agent", delegator="x/steward", delegations=0)
     issuer.core.admit_records([issuer.member.revoke(above.id)])
     assert issuer.states(below) == [("revoked", 0)]

@@ -12,8 +12,7 @@ from comity.attestation.evaluation.weighting import combine_weights
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepMeasurement
 from comity.node.intents.deciding import decisions
-from comity.node.views import evaluation_traces
-from comity.node.views import intents_and_decisions
+from comity.node.views import evaluation_traces, intents_and_decisions
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256

@@ -129,8 +129,8 @@ def test_class_filter_uses_asset_class_at_decision_time() -> None:
     coalition = MemoryCoalition(FOUR_MEMBERS)
     core = create_standalone_core(coalition, NORTH)
     north = coalition[NORTH]
-    intent = north.intent("patients", at=START - 9)
-    waiting_intent = north.intent("patients", at=START - 8, run="run-2")
+    intent = north.intent("patients", timestamp=START - 9)
+    waiting_intent = north.intent("patients", timestamp=START - 8, run="run-2")
     refusal_body = Refusal(
         NO_SALT, intent.id, intent.id, START, coalition.genesis.id, coalition.genesis.id, (intent.id,)
     )
@@ -138,7 +138,7 @@ def test_class_filter_uses_asset_class_at_decision_time() -> None:
     new_policy = build_policy_body(assets=(AssetRule("*/patients", "plain"),))
     policy = sign_with_own_salt(north.owner, "policy", new_policy)
     core.admit_records([policy, build_next_epoch(coalition, START - 5, policies=(hash_body(new_policy),))])
-    later = north.intent("patients", at=START - 2, run="run-3")
+    later = north.intent("patients", timestamp=START - 2, run="run-3")
     core.admit_records([later])
     governance = core.record_set.get_governance()
     assert governance is not None

@@ -73,8 +73,8 @@ async def test_lineage_with_thousands_of_versions_is_summarized(
         assert max(map(len, text.splitlines())) < 200
         omitted_count = lineage_views.ANCESTORS_MAX - cli_lineage.DETAILED_VERSIONS_MAX
         assert (
-            f"Showing the nearest {cli_lineage.DETAILED_VERSIONS_MAX} versions. To list the {omitted_count} further upstream"
-            in text
+            f"Showing the nearest {cli_lineage.DETAILED_VERSIONS_MAX} versions. "
+            f"To list the {omitted_count} further upstream" in text
         )
         assert f"  {NORTH}/plain/a: {omitted_count}, written " in text
         assert f"Not shown: {GENERATIONS - lineage_views.ANCESTORS_MAX} versions further upstream." in text

@@ -45,19 +45,19 @@ from web_ui_actions import build_pooled_step_request, enable_web_ui, log_in, run
 @dataclass
 class FakeClockAndSecrets:
     now: float = 1_000.0
-    drawn: int = 0
+    secret_count: int = 0
 
     def clock(self) -> float:
         return self.now
 
-    def draw(self) -> str:
-        self.drawn += 1
-        return f"secret {self.drawn}"
+    def generate_secret(self) -> str:
+        self.secret_count += 1
+        return f"secret {self.secret_count}"
 
 
 def create_session_store(hours: int = DEFAULT_SESSION_HOURS) -> tuple[SessionStore, FakeClockAndSecrets]:
     fakes = FakeClockAndSecrets()
-    return SessionStore(fakes.clock, fakes.draw, hours), fakes
+    return SessionStore(fakes.clock, fakes.generate_secret, hours), fakes
 
 
 def test_login_code_is_single_use_and_expires() -> None:
@@ -176,7 +176,9 @@ class WebClient:
     key: str = ""
     headers: dict[str, str] = field(default_factory=dict[str, str])
 
-    def ask(self, method: str, path: str, body: Any = None, **changes: str | None) -> tuple[int, Any, Any]:
+    def send_request(
+        self, method: str, path: str, body: Any = None, **changes: str | None
+    ) -> tuple[int, Any, Any]:
         default_headers = {
             "Host": f"127.0.0.1:{self.port}",
             "Cookie": self.cookie,
@@ -205,9 +207,9 @@ class WebClient:
         )
         return response.status, parsed_body, response.headers
 
-    async def refusal(self, method: str, path: str, body: Any = None, **changes: str | None):
+    async def get_error(self, method: str, path: str, body: Any = None, **changes: str | None):
         """The status and the error code of an answer."""
-        status, error, _ = await run_in_thread(lambda: self.ask(method, path, body, **changes))
+        status, error, _ = await run_in_thread(lambda: self.send_request(method, path, body, **changes))
         return status, error["code"]
 
 
@@ -216,7 +218,9 @@ async def open_session(node: InProcessNode, role: WebUiRole = "operator") -> Web
     link = str((await node.call_api(lambda client: client.create_web_ui_link(), role))["link"])
     address, _, code = link.partition("#code=")
     client = WebClient(int(address.rsplit(":", 1)[1].rstrip("/")))
-    status, body, headers = await run_in_thread(lambda: client.ask("POST", "/api/login", {"code": code}))
+    status, body, headers = await run_in_thread(
+        lambda: client.send_request("POST", "/api/login", {"code": code})
+    )
     assert status == 200, body
     client.cookie = headers["set-cookie"].partition(";")[0]
     client.key = body["key"]
@@ -263,7 +267,9 @@ async def test_rejects_cross_origin_and_wrong_host_requests(solo_web_ui_node):
     ]
     for method, path, changes, status, code in cases:
         body = request_body if method == "POST" else None
-        response = await run_in_thread(lambda m=method, p=path, b=body, c=changes: client.ask(m, p, b, **c))
+        response = await run_in_thread(
+            lambda m=method, p=path, b=body, c=changes: client.send_request(m, p, b, **c)
+        )
         assert response[0] == status, (method, path, changes, response[1])
         assert not code or response[1]["code"] == code, (path, changes)
 
@@ -284,22 +290,22 @@ async def test_only_configured_public_address_is_accepted_behind_proxy(temp_dir:
         proxied_client = WebClient(port, headers={"Host": "comity.clinic-north.example", "Origin": public})
         # nginx names itself to the node if nobody tells it otherwise.
         body = await run_in_thread(
-            lambda: proxied_client.ask("POST", LOGIN_PATH, {"code": code}, Host=f"127.0.0.1:{port}")
+            lambda: proxied_client.send_request("POST", LOGIN_PATH, {"code": code}, Host=f"127.0.0.1:{port}")
         )
         assert (body[0], body[1]["code"]) == (403, "host_wrong")
         assert "proxy_set_header Host" in body[1]["hint"]
         for changes in ({"Host": "clinic-north.example"}, {"Host": "comity.clinic-north.example:8443"}):
-            assert (await run_in_thread(lambda c=changes: proxied_client.ask("GET", "/", **c)))[1][
+            assert (await run_in_thread(lambda c=changes: proxied_client.send_request("GET", "/", **c)))[1][
                 "code"
             ] == "host_wrong"
         # The same name without TLS is another origin.
         insecure_origin = "http://comity.clinic-north.example"
-        assert await proxied_client.refusal("POST", LOGIN_PATH, {"code": code}, Origin=insecure_origin) == (
+        assert await proxied_client.get_error("POST", LOGIN_PATH, {"code": code}, Origin=insecure_origin) == (
             403,
             "origin_wrong",
         )
         status, body, headers = await run_in_thread(
-            lambda: proxied_client.ask("POST", LOGIN_PATH, {"code": code})
+            lambda: proxied_client.send_request("POST", LOGIN_PATH, {"code": code})
         )
         assert status == 200
         cookie_attributes = headers["set-cookie"].split("; ")
@@ -309,8 +315,8 @@ async def test_only_configured_public_address_is_accepted_behind_proxy(temp_dir:
         )
         local_client.cookie, local_client.key = cookie_attributes[0], body["key"]
         proxied_client.cookie, proxied_client.key = cookie_attributes[0], body["key"]
-        assert (await run_in_thread(lambda: proxied_client.ask("GET", "/api/people")))[0] == 200
-        assert (await run_in_thread(lambda: local_client.ask("GET", "/api/people")))[0] == 401
+        assert (await run_in_thread(lambda: proxied_client.send_request("GET", "/api/people")))[0] == 200
+        assert (await run_in_thread(lambda: local_client.send_request("GET", "/api/people")))[0] == 401
 
 
 @pytest.mark.slow
@@ -328,18 +334,20 @@ async def test_api_requires_session(solo_web_ui_node):
         "/api/nothing",
     ):
         for changes in ({"Cookie": None}, {"X_Comity_Page_Key": None}, {"X_Comity_Page_Key": "x"}):
-            assert await client.refusal("GET", path, **changes) == (401, "session_ended"), path
-    response = await run_in_thread(lambda: client.ask("POST", "/api/records", {"record": ""}, Cookie=None))
+            assert await client.get_error("GET", path, **changes) == (401, "session_ended"), path
+    response = await run_in_thread(
+        lambda: client.send_request("POST", "/api/records", {"record": ""}, Cookie=None)
+    )
     assert response[0] == 401
-    assert await client.refusal("POST", "/api/login", {"code": "guessed"}) == (403, "login_wrong")
+    assert await client.get_error("POST", "/api/login", {"code": "guessed"}) == (403, "login_wrong")
     # The tokens of the local API open nothing here, and the page's document is nowhere.
     token = solo_web_ui_node.home.get_token_path("operator").read_text().strip()
     token_client = WebClient(client.port, headers={"Authorization": f"Bearer {token}"})
-    assert (await run_in_thread(lambda: token_client.ask("GET", "/api/people")))[0] == 401
+    assert (await run_in_thread(lambda: token_client.send_request("GET", "/api/people")))[0] == 401
     for path in ("/openapi.json", "/docs", "/files/../page.py", "/files/page.py", "/v1/status"):
-        assert (await run_in_thread(lambda p=path: client.ask("GET", p)))[0] == 404, path
-    assert (await run_in_thread(lambda: client.ask("POST", "/api/logout", {})))[0] == 200
-    assert (await run_in_thread(lambda: client.ask("GET", "/api/people")))[0] == 401
+        assert (await run_in_thread(lambda p=path: client.send_request("GET", p)))[0] == 404, path
+    assert (await run_in_thread(lambda: client.send_request("POST", "/api/logout", {})))[0] == 200
+    assert (await run_in_thread(lambda: client.send_request("GET", "/api/people")))[0] == 401
 
 
 @pytest.mark.slow
@@ -349,12 +357,12 @@ async def test_every_response_sets_security_headers(solo_web_ui_node):
     )
     address, _, code = link.partition("#code=")
     client = WebClient(int(address.rsplit(":", 1)[1].rstrip("/")))
-    _, _, headers = await run_in_thread(lambda: client.ask("POST", "/api/login", {"code": code}))
+    _, _, headers = await run_in_thread(lambda: client.send_request("POST", "/api/login", {"code": code}))
     name, _, rest = headers["set-cookie"].partition("=")
     assert name == f"comity_page_{client.port}"
     assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= set(rest.split("; "))
     for path, status in (("/", 200), ("/files/app.js", 200), ("/api/people", 401), ("/nothing", 404)):
-        actual_status, _, headers = await run_in_thread(lambda p=path: client.ask("GET", p))
+        actual_status, _, headers = await run_in_thread(lambda p=path: client.send_request("GET", p))
         assert actual_status == status
         policy = headers["content-security-policy"]
         assert "default-src 'none'" in policy
@@ -369,11 +377,11 @@ async def test_every_response_sets_security_headers(solo_web_ui_node):
 async def test_rejects_oversized_and_malformed_requests(solo_web_ui_node):
     client = await open_session(solo_web_ui_node)
     oversized_body = {"record": "A" * BODY_BYTES_MAX}
-    assert await client.refusal("POST", "/api/records", oversized_body) == (413, "body_too_large")
+    assert await client.get_error("POST", "/api/records", oversized_body) == (413, "body_too_large")
     for path in ("/api/intents/zz", "/api/key?key=zz", f"/api/why?name={'x' * 2_000}", "/api/why"):
-        assert (await run_in_thread(lambda p=path: client.ask("GET", p)))[0] == 422, path
+        assert (await run_in_thread(lambda p=path: client.send_request("GET", p)))[0] == 422, path
     for body in (b"\xff", b"[]", b'{"record": 3}', b""):
-        response = await run_in_thread(lambda b=body: client.ask("POST", "/api/records", b))
+        response = await run_in_thread(lambda b=body: client.send_request("POST", "/api/records", b))
         assert response[0] == 422, body
 
 
@@ -390,8 +398,8 @@ async def test_incomplete_unauthenticated_requests_do_not_block_other_users(solo
         for stream in idle_streams:
             await stream.send_all(head.encode())
         with trio.fail_after(BODY_TIMEOUT_S / 2):
-            assert (await run_in_thread(lambda: client.ask("GET", "/api/people")))[0] == 200
-            assert (await run_in_thread(lambda: client.ask("GET", "/", Cookie=None)))[0] == 200
+            assert (await run_in_thread(lambda: client.send_request("GET", "/api/people")))[0] == 200
+            assert (await run_in_thread(lambda: client.send_request("GET", "/", Cookie=None)))[0] == 200
             await open_session(solo_web_ui_node)
         for stream in idle_streams:
             await stream.aclose()
@@ -404,14 +412,14 @@ async def test_accepts_only_record_kinds_that_people_sign(web_ui_nodes):
         lambda client: client.get_record(client.get_coalition()["epoch_id"]), "reader"
     )
     body = {"record": genesis["record"]}
-    assert await client.refusal("POST", "/api/records", body) == (422, "kind_not_taken")
+    assert await client.get_error("POST", "/api/records", body) == (422, "kind_not_taken")
     reader = await open_session(web_ui_nodes[SOUTH], "reader")
-    assert await reader.refusal("POST", "/api/records", body) == (403, "role_forbidden")
+    assert await reader.get_error("POST", "/api/records", body) == (403, "role_forbidden")
     # A record whose signature is not that of its key is refused as everywhere.
     step = await submit_step(web_ui_nodes[NORTH], build_pooled_step_request(inputs=[], purpose="care"))
     intent = await web_ui_nodes[SOUTH].call_api(lambda client: client.get_record(step.intent), "reader")
     truncated_record = base64.b64encode(base64.b64decode(intent["record"])[:-1]).decode()
-    assert await client.refusal("POST", "/api/records", {"record": truncated_record}) == (
+    assert await client.get_error("POST", "/api/records", {"record": truncated_record}) == (
         422,
         "record_unreadable",
     )

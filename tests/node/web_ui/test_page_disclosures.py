@@ -32,9 +32,9 @@ def exporter(request):
         enable_web_ui(NodeDirectory(north.home))
         entries = {"*/survey": f"outgoing\ndeclared_recipient = '{FORMULA}'", "*/out/*": "outgoing"}
         harness.create_coalition("home", [north], build_policy_toml(entries))
-        north.make("survey", columns=COLUMNS)
+        north.materialize("survey", columns=COLUMNS)
         for number in range(1, request.param):
-            north.make(f"out/table_{number}", columns=COLUMNS)
+            north.materialize(f"out/table_{number}", columns=COLUMNS)
         yield north, request.param
 
 

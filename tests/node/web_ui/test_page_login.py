@@ -260,7 +260,7 @@ async def test_login_completes_only_in_browser_that_started_it(
         await harness.after(TICKET_S + 1)
         with pytest.raises(RequestRefusedError, match="has expired"):
             await harness.logins.finish(ORIGIN, ticket, query["state"], query["nonce"])
-        assert fake_provider.forms == []
+        assert fake_provider.request_bodies == []
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ async def test_session_ends_when_provider_rejects_user(
             await harness.after(
                 RECHECK_S / 2, lambda: harness.sessions.get_seconds_left(session) == RECHECK_S
             )
-        assert [token_request.get("refresh_token") for token_request in fake_provider.forms] == [
+        assert [token_request.get("refresh_token") for token_request in fake_provider.request_bodies] == [
             None,
             "refresh 1",
             "refresh 2",
@@ -321,7 +321,7 @@ async def test_pending_logins_do_not_block_session_rechecks(
         async with trio.open_nursery() as nursery:
             for _ in range(THREADS_MAX):
                 nursery.start_soon(harness.logins.finish, ORIGIN, ticket, query["state"], query["nonce"])
-            await wait_for_condition(lambda: len(fake_provider.forms) > THREADS_MAX)
+            await wait_for_condition(lambda: len(fake_provider.request_bodies) > THREADS_MAX)
             with pytest.raises(RequestRefusedError, match="Too many"):
                 await harness.begin()
             await harness.after(
@@ -388,7 +388,8 @@ def test_config_check_and_doctor_probe_provider(fake_provider: FakeOidcProvider,
     assert get_login_finding() == (
         "ok",
         (
-            f"The login provider {fake_provider.issuer} is responding. Users who are disabled at the provider lose access"
+            f"The login provider {fake_provider.issuer} is responding. "
+            "Users who are disabled at the provider lose access"
             " to the web UI within 300 seconds, if the provider rejects their refresh tokens."
         ),
     )

@@ -145,8 +145,8 @@ def two_coalition_member():
             "study": build_policy_toml({"*/shared": "shared"}),
         }
         coalitions = {name: harness.create_coalition(name, [north], text) for name, text in texts.items()}
-        north.make("private")
-        north.make("shared")
+        north.materialize("private")
+        north.materialize("shared")
         yield north, coalitions
 
 

@@ -63,11 +63,11 @@ class ScreenshotCollector:
 
     folder: Path
     scratch_dir: Path
-    taken: set[str] = field(default_factory=set[str])
+    captured_names: set[str] = field(default_factory=set[str])
 
-    def place(self, name: str) -> Path:
+    def get_path(self, name: str) -> Path:
         """The file of a picture; what the page of officers does not show is looked at and left aside."""
-        self.taken.add(name)
+        self.captured_names.add(name)
         return (self.folder if name in list_documented_screenshots() else self.scratch_dir) / f"{name}.png"
 
 
@@ -85,7 +85,7 @@ async def take_screenshot(
     browser_session: BrowserSession, screenshots: ScreenshotCollector, name: str, **size: Any
 ) -> None:
     """A picture of what is shown, which fits its window and is small."""
-    file = screenshots.place(name)
+    file = screenshots.get_path(name)
 
     def capture(page: Page) -> None:
         if size:
@@ -173,7 +173,7 @@ async def test_captures_approval_screenshots(
             await browser_session.run_in_first_tab(lambda page: page.locator("summary").first.click())
             await take_screenshot(browser_session, screenshots, "page-refused", **WIDE)
             assert browser_session.errors == []
-            assert list_documented_screenshots() - OFFICER_PICTURES <= screenshots.taken
+            assert list_documented_screenshots() - OFFICER_PICTURES <= screenshots.captured_names
 
 
 async def test_captures_lineage_screenshot(
@@ -300,4 +300,4 @@ async def test_captures_officer_screenshots(
             await take_screenshot(browser_session, screenshots, f"page-{name}")
         await browser_session.run_in_first_tab(follow_forward)
         assert [error for error in browser_session.errors if "409" not in error] == []
-    assert screenshots.taken == OFFICER_PICTURES
+    assert screenshots.captured_names == OFFICER_PICTURES

@@ -60,7 +60,7 @@ def build_own_policy(newsletter):
 
 
 def run_quarter(study, go_back_days):
-    harness = study.here
+    harness = study.harness
     north = study.north
 
     def derive(asset, transform=lambda rows: rows, source="patients", **options):

@@ -62,14 +62,14 @@ SECOND = [*FIRST[1:], (3, "south", HOSTILE), (2**62 + 1, "north", "canary-7f3a")
 
 @dataclass
 class Clinic:
-    place: Path
+    directory: Path
     north: InProcessNode
     south: InProcessNode
     credential: str
 
-    async def make(self, name: str, rows: list[Any]) -> None:
-        exchange = {SOUTH: str(self.place / "shared")}
-        store = comity.Files(self.place / "own", exchange=exchange, publish=["visits"])
+    async def materialize(self, name: str, rows: list[Any]) -> None:
+        exchange = {SOUTH: str(self.directory / "shared")}
+        store = comity.Files(self.directory / "own", exchange=exchange, publish=["visits"])
         table = pd.DataFrame(rows, columns=["patient", "ward", "note"] if name == "visits" else ["patient"])
 
         def write_table() -> None:
@@ -84,11 +84,11 @@ class Clinic:
         return await run_cli(self.north, *arguments, status=status)
 
     async def show(self, *arguments: object, status: int = 0) -> CommandResult:
-        key_options = ("--key", self.place / "dpo.pem", "--credential", self.credential)
+        key_options = ("--key", self.directory / "dpo.pem", "--credential", self.credential)
         return await self.type("release", "show", *arguments, *key_options, status=status)
 
-    async def holder(self, name: str, node: InProcessNode, **changes: Any) -> SigningIdentity:
-        create_key(key := self.place / f"{name}.pem")
+    async def create_holder(self, name: str, node: InProcessNode, **changes: Any) -> SigningIdentity:
+        create_key(key := self.directory / f"{name}.pem")
         options = CredentialOptions(
             name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
         )
@@ -97,7 +97,7 @@ class Clinic:
             await submit_record(recipient, record)
         return create_signing_context(node.home).load_holder_identity(key, record)
 
-    async def refusal(self, record: SignedRecord | bytes) -> str:
+    async def get_preview_error(self, record: SignedRecord | bytes) -> str:
         data = record if isinstance(record, bytes) else record.to_bytes()
         with pytest.raises(NodeError) as refused:
             await self.north.call_api(lambda client: client.preview_result(data), "operator")
@@ -116,8 +116,8 @@ async def run_clinic(directory: Path, *data: str) -> AsyncGenerator[Clinic]:
             nodes[SOUTH],
             await create_approver(nodes[NORTH], directory / "dpo.pem", OFFICER),
         )
-        await clinic.make("withdrawals", [9])
-        await clinic.make("visits", FIRST)
+        await clinic.materialize("withdrawals", [9])
+        await clinic.materialize("visits", FIRST)
         yield clinic
 
 
@@ -188,7 +188,7 @@ async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(t
         await browser_session.run_in_first_tab(review_result)
         copy = ReleaseRequest(first["version"], SOUTH, copying=True)
         assert (await clinic.north.call_api(lambda client: client.check_release(copy))).allowed
-        await clinic.make("visits", SECOND)
+        await clinic.materialize("visits", SECOND)
         second = (await clinic.show("visits", "--json")).json
         parts = {part["name"]: part for part in second["parts"]}
         assert parts["changes"]["counts"] == {"added": 2, "removed": 1}
@@ -223,7 +223,7 @@ async def test_officer_previews_and_approves_result_until_consent_is_withdrawn(t
         stored = b"".join(path.read_bytes() for path in clinic.north.home.path.rglob("*") if path.is_file())
         assert b"canary-7f3a" not in stored
 
-        await clinic.make("withdrawals", [9, 3])
+        await clinic.materialize("withdrawals", [9, 3])
         assert "the list withdrawals has changed" in (await clinic.show("visits", status=1)).errors
         await browser_session.run_in_first_tab(
             lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))")
@@ -244,36 +244,36 @@ async def assert_only_officer_gets_rows(clinic: Clinic, result: Any) -> None:
     north = clinic.north
     before = (await clinic.type("uses", "visits", "--json")).json["looks"]
     others = [
-        await clinic.holder("partner", clinic.south),
-        await clinic.holder("agent", north, kind="agent"),
-        await clinic.holder("steward", north, classes=("data-steward",)),
-        await clinic.holder("elsewhere", north, assets=("*/withdrawals",)),
-        await clinic.holder("reader", north, actions=("materialize",)),
+        await clinic.create_holder("partner", clinic.south),
+        await clinic.create_holder("agent", north, kind="agent"),
+        await clinic.create_holder("steward", north, classes=("data-steward",)),
+        await clinic.create_holder("elsewhere", north, assets=("*/withdrawals",)),
+        await clinic.create_holder("reader", north, actions=("materialize",)),
     ]
     organization = create_signing_context(north.home).load_organization_identity(None, others[0].coalition)
     for author in (*others, organization):
-        assert "who can approve this result can view its rows" in await clinic.refusal(
+        assert "who can approve this result can view its rows" in await clinic.get_preview_error(
             build_preview_request(author, result)
         )
-    officer = await clinic.holder("deputy", north)
+    officer = await clinic.create_holder("deputy", north)
     valid_request = build_preview_request(officer, result)
-    assert "Cannot verify the preview request" in await clinic.refusal(
+    assert "Cannot verify the preview request" in await clinic.get_preview_error(
         valid_request.to_bytes().replace(valid_request.signatures[0].value, bytes(64))
     )
-    assert "not a request to preview" in await clinic.refusal(
+    assert "not a request to preview" in await clinic.get_preview_error(
         build_preview_request(officer, result, claim="approval")
     )
-    assert "does not match the version" in await clinic.refusal(
+    assert "does not match the version" in await clinic.get_preview_error(
         build_preview_request(officer, result, shown=bytes(32))
     )
-    assert "node's clock" in await clinic.refusal(
+    assert "node's clock" in await clinic.get_preview_error(
         build_preview_request(officer, result, REQUEST_AGE_S_MAX + 1)
     )
     with pytest.raises(NodeError, match="only when the rows are displayed"):
         await submit_record(north, valid_request)
     assert (await clinic.type("uses", "visits", "--json")).json["looks"] == before
     assert await north.call_api(lambda client: client.preview_result(valid_request.to_bytes()), "operator")
-    assert "already used" in await clinic.refusal(valid_request)
+    assert "already used" in await clinic.get_preview_error(valid_request)
     revoked = Revocation(NO_SALT, reason="withdrawn")
     await submit_record(
         north,
@@ -281,7 +281,7 @@ async def assert_only_officer_gets_rows(clinic: Clinic, result: Any) -> None:
             "revocation", revoked, int(time.time()), subject=(officer.authority or b"",)
         ),
     )
-    assert "who can approve this result can view its rows" in await clinic.refusal(
+    assert "who can approve this result can view its rows" in await clinic.get_preview_error(
         build_preview_request(officer, result)
     )
 

@@ -185,11 +185,11 @@ def test_key_renewal_never_reissues_an_earlier_credential(harness, north, worklo
 def test_revoke_needs_no_key_keeps_versions_and_stops_warnings(harness, north, workload, clock, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(type(north), "bridge", workload.create_client())
-        north.make("export")
+        north.materialize("export")
     clock.day = 55
     assert "workload prod expires" in run_doctor(north)
     version = north.get_latest_version("export")
-    key = (north.home / "keys/organization.pem").replace(harness.place / "key.pem")
+    key = (north.home / "keys/organization.pem").replace(harness.directory / "key.pem")
     (command,) = north.comity("worker", "revoke", "prod")["commands"]
     with pytest.raises(NodeError, match="trusts no workload"):
         submit(north, workload, "other")
@@ -202,8 +202,8 @@ def test_revoke_needs_no_key_keeps_versions_and_stops_warnings(harness, north, w
 
 def test_workload_without_credential_cannot_attach_another_intent_to_its_own(harness, north, workload):
     client = workload.create_client()
-    key = harness.place / "dana.pem"
-    file = harness.place / "ticket"
+    key = harness.directory / "dana.pem"
+    file = harness.directory / "ticket"
     run_comity("key", "new", key)
     terms = ("--subject", "operator/dana", "--class", "data-steward", "--action", "materialize")
     holder = ("--kind", "person", "--public", key.with_suffix(".pub.json"), "--asset", "*/**")
@@ -306,8 +306,8 @@ def test_waits_for_a_starting_node(harness, north, workload, monkeypatch):
 
 def test_new_organization_key_reissues_only_the_newest_credential(harness, north, workload):
     trust(north, "--class", "data-steward")
-    key = harness.place / "next.pem"
-    draft = harness.place / "rekey.toml"
+    key = harness.directory / "next.pem"
+    draft = harness.directory / "rekey.toml"
     run_comity("key", "new", key)
     north.comity(
         "coalition",

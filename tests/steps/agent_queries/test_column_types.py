@@ -57,15 +57,15 @@ class Extract:
         types.write_view_casts(self.files)
         self.sandbox = Sandbox(self.folder, 200, 1)
 
-    def answer(self, sql: str, **job: Any) -> dict[str, Any]:
+    def run_query(self, sql: str, **job: Any) -> dict[str, Any]:
         return self.sandbox.run_job(sql, [[["t"], self.files]], **job)
 
-    def rows(self, sql: str) -> list[tuple[Any, ...]]:
-        rows = self.answer(sql, rows=100)["rows"]
+    def fetch_rows(self, sql: str) -> list[tuple[Any, ...]]:
+        rows = self.run_query(sql, rows=100)["rows"]
         return [tuple(value["cell"] if isinstance(value, dict) else value for value in row) for row in rows]
 
-    def made(self, sql: str) -> pa.Table:
-        self.answer(sql, keep=True)
+    def run_to_table(self, sql: str) -> pa.Table:
+        self.run_query(sql, keep=True)
         return restrict_table(
             read_query_result(ParquetTable((self.folder / RESULT_FILE).read_bytes())), ALL
         ).table
@@ -115,8 +115,8 @@ TABLES = {
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
 def test_query_results_match_plain_duckdb(tmp_path: Path, plain_connection: Any, table: Any) -> None:
     expected = plain_connection.register("t", table).sql(TYPE_AND_TEXT_SQL).fetchall()
-    assert Extract(tmp_path, table).rows(TYPE_AND_TEXT_SQL) == expected
-    assert Extract(tmp_path, store_as_parquet(table)).rows(TYPE_AND_TEXT_SQL) == expected
+    assert Extract(tmp_path, table).fetch_rows(TYPE_AND_TEXT_SQL) == expected
+    assert Extract(tmp_path, store_as_parquet(table)).fetch_rows(TYPE_AND_TEXT_SQL) == expected
 
 
 VALUES = {
@@ -140,16 +140,18 @@ def test_duckdb_types_survive_materialization_and_storage(
 ) -> None:
     sql = f"SELECT unnest([{value}, NULL]) AS x"
     expected = plain_connection.sql(f"WITH t AS ({sql}) {TYPE_AND_TEXT_SQL}").fetchall()
-    result_table = Extract(tmp_path, pa.table({"n": [1]})).made(sql)
+    result_table = Extract(tmp_path, pa.table({"n": [1]})).run_to_table(sql)
     assert kind in (None, result_table.schema.field("x").type)
     assert (
-        Extract(tmp_path, ParquetTable(serialize_table(result_table, "parquet"))).rows(TYPE_AND_TEXT_SQL)
+        Extract(tmp_path, ParquetTable(serialize_table(result_table, "parquet"))).fetch_rows(
+            TYPE_AND_TEXT_SQL
+        )
         == expected
     )
     if value in VALUES:
         table = plain_connection.sql(sql)
         assert (
-            Extract(tmp_path, table if "INTERVAL" in value else store_as_parquet(table)).rows(
+            Extract(tmp_path, table if "INTERVAL" in value else store_as_parquet(table)).fetch_rows(
                 TYPE_AND_TEXT_SQL
             )
             == expected
@@ -158,20 +160,23 @@ def test_duckdb_types_survive_materialization_and_storage(
 
 def test_materialization_stores_arrays_as_lists_and_rejects_unions(tmp_path: Path) -> None:
     extract = Extract(tmp_path, pa.table({"n": [1]}))
-    assert extract.made("SELECT unnest([[1, 2]::INT[2], NULL]) AS x")["x"].to_pylist() == [[1, 2], None]
+    assert extract.run_to_table("SELECT unnest([[1, 2]::INT[2], NULL]) AS x")["x"].to_pylist() == [
+        [1, 2],
+        None,
+    ]
     with pytest.raises(ValueError, match="column 'x' has type UNION"):
-        extract.made("SELECT union_value(a := 1) AS x")
+        extract.run_to_table("SELECT union_value(a := 1) AS x")
 
 
 def test_periods_and_bins_become_ordered_strings(tmp_path: Path) -> None:
     months = pd.PeriodIndex(["2026-02", None, "2026-01"], freq="M")
     frame = pd.DataFrame({"month": months, "age": pd.cut([100, 7, 20], [5, 18, 99, 120])})
-    assert Extract(tmp_path, frame).rows("FROM t ORDER BY age") == [
+    assert Extract(tmp_path, frame).fetch_rows("FROM t ORDER BY age") == [
         (None, "(5, 18]"),
         ("2026-01", "(18, 99]"),
         ("2026-02", "(99, 120]"),
     ]
-    assert Extract(tmp_path, store_as_parquet(frame[["month"]])).rows("SELECT min(month) FROM t") == [
+    assert Extract(tmp_path, store_as_parquet(frame[["month"]])).fetch_rows("SELECT min(month) FROM t") == [
         ("2026-01",)
     ]
 
@@ -187,9 +192,9 @@ def test_periods_and_bins_become_ordered_strings(tmp_path: Path) -> None:
 )
 def test_unsupported_column_raises_while_other_columns_are_queryable(tmp_path: Path, column: Any) -> None:
     extract = Extract(tmp_path, pa.table({"odd": column, "n": [7]}))
-    assert extract.rows("SELECT n FROM t") == [(7,)]
+    assert extract.fetch_rows("SELECT n FROM t") == [(7,)]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'odd'\. Its type, .* is not supported"):
-        extract.rows("FROM t")
+        extract.fetch_rows("FROM t")
 
 
 @pytest.mark.parametrize("kind", [pl.Object, pl.Int128])
@@ -212,11 +217,11 @@ def test_partitions_must_share_one_category_order(tmp_path: Path) -> None:
         build_risk_frame("low"),
         permitted=without_name,
     )
-    assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
+    assert extract.fetch_rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'x'\. .* a single order"):
-        Extract(tmp_path, build_risk_frame("high", "low"), build_risk_frame("low", order=RISKS[::-1])).rows(
-            "FROM t"
-        )
+        Extract(
+            tmp_path, build_risk_frame("high", "low"), build_risk_frame("low", order=RISKS[::-1])
+        ).fetch_rows("FROM t")
 
 
 @pytest.mark.slow
@@ -226,18 +231,20 @@ def test_unused_category_does_not_affect_comparisons(
 ) -> None:
     table = build_risk_frame("high", "low")
     sql = f"SELECT x FROM t WHERE {test} ORDER BY x"
-    assert Extract(tmp_path, table).rows(sql) == plain_connection.register("t", table).sql(sql).fetchall()
+    assert (
+        Extract(tmp_path, table).fetch_rows(sql) == plain_connection.register("t", table).sql(sql).fetchall()
+    )
 
 
 def test_enum_type_omits_categories_of_filtered_rows(tmp_path: Path) -> None:
     flag_obligations = [CodedReason("without_flagged", {"column": "gone"})]
     table = build_risk_frame(*RISKS).assign(gone=[False, True, False])
     extract = Extract(tmp_path, table, permitted=build_permitted_output(ALL.asset, [], flag_obligations))
-    assert extract.rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
-    assert extract.answer("SELECT [x] AS x FROM t", rows=1)["columns"] == [("x", "ENUM[]")]
-    assert extract.made("SELECT x FROM t WHERE x = 'low'")["x"].combine_chunks().dictionary.to_pylist() == [
-        "low"
-    ]
+    assert extract.fetch_rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
+    assert extract.run_query("SELECT [x] AS x FROM t", rows=1)["columns"] == [("x", "ENUM[]")]
+    assert extract.run_to_table("SELECT x FROM t WHERE x = 'low'")[
+        "x"
+    ].combine_chunks().dictionary.to_pylist() == ["low"]
 
 
 def test_pseudonymized_uuid_is_string(tmp_path: Path, plain_connection: Any) -> None:
@@ -249,7 +256,7 @@ def test_pseudonymized_uuid_is_string(tmp_path: Path, plain_connection: Any) -> 
         store_as_parquet(plain_connection.sql("SELECT uuid() AS x, uuid() AS y")),
         permitted=permitted,
     )
-    assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
+    assert extract.fetch_rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
 
 
 @pytest.mark.slow
@@ -257,7 +264,7 @@ def test_pseudonymized_uuid_is_string(tmp_path: Path, plain_connection: Any) -> 
 def test_named_index_becomes_column_if_permit_lists_it(tmp_path: Path, listed: Any, served: Any) -> None:
     frame = pd.DataFrame({"id": [4711], "n": [7]}).set_index("id")
     extract = Extract(tmp_path, frame, permitted=replace(ALL, columns=listed))
-    assert [name for name, _ in extract.answer("FROM t", rows=1)["columns"]] == served
+    assert [name for name, _ in extract.run_query("FROM t", rows=1)["columns"]] == served
 
 
 def test_csv_column_types_are_inferred_from_quoting(tmp_path: Path) -> None:
@@ -278,7 +285,7 @@ def test_csv_column_types_are_inferred_from_quoting(tmp_path: Path) -> None:
         ("other", ["DATE", "VARCHAR", "VARCHAR", "VARCHAR"]),
     ):
         extract = Extract(tmp_path, load_table_from_file(read_file(tmp_path / f"{name}.csv")))
-        assert [kind for _, kind in extract.answer("FROM t", rows=1)["columns"]] == kinds
+        assert [kind for _, kind in extract.run_query("FROM t", rows=1)["columns"]] == kinds
 
 
 def test_duckdb_table_is_found_under_alias_with_types_preserved(tmp_path: Path) -> None:
@@ -293,9 +300,9 @@ def test_duckdb_table_is_found_under_alias_with_types_preserved(tmp_path: Path) 
     asset = ExtractTableSpec("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
     lookup = PartitionLookup(asset, "", "staged", lambda digest, _: ReadResponse(digest == recorded))
     extract = Extract(tmp_path, create_sources([str(tmp_path / "dbt.duckdb")])[0].read(lookup))
-    assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
+    assert extract.fetch_rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
     with pytest.raises(duckdb.Error, match=r"Cannot query column 'bits'\. Its type, BIT"):
-        extract.rows("SELECT bits FROM t")
+        extract.fetch_rows("SELECT bits FROM t")
 
 
 @pytest.mark.slow

@@ -101,7 +101,10 @@ def test_every_sandbox_thread_is_confined(tmp_path: Path, before: str) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
 def test_sandbox_refuses_to_start_in_multithreaded_process(tmp_path: Path) -> None:
-    program = f"import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n{COMPROMISED_SCRIPT}"
+    program = (
+        f"import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+        f"{COMPROMISED_SCRIPT}"
+    )
     result = subprocess.run([sys.executable, "-P", "-c", program, tmp_path], capture_output=True, check=False)
     assert (result.stdout, b"cannot be confined" in result.stderr) == (b"", True)
 

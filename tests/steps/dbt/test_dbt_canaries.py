@@ -111,13 +111,13 @@ class RecordingEnforcer:
     excluded_nodes: frozenset[str] = frozenset()
 
     def __init__(self, calls: list[str]) -> None:
-        self.said = calls
+        self.calls = calls
 
     def on_before_build(self, model: internals.DbtModel) -> None:
-        self.said.append("before")
+        self.calls.append("before")
 
     def on_after_build(self, model: internals.DbtModel, *, built: bool = True) -> None:
-        self.said.append("after")
+        self.calls.append("after")
 
     def explain_error(self, model: internals.DbtModel, error: Exception) -> str:
         return ""

@@ -124,12 +124,12 @@ class Warehouse:
         graph = {"nodes": {node.unique_id: {}}}
         enforcer.check_selection(SimpleNamespace(nodes={}, sources={}, flat_graph=graph), {})
         enforcer._states["model.a.a"].withheld.columns.update(withheld_above.split())
-        self.held, self.model = enforcer, DbtModel(adapter, node, context)
+        self.enforcer, self.model = enforcer, DbtModel(adapter, node, context)
         enforcer.on_before_build(self.model)
         self.narrowed = node.compiled_code
 
     def built(self) -> ModelResult:
-        self.held.on_after_build(self.model)
+        self.enforcer.on_after_build(self.model)
         return ModelResultsFile(self.folder / "results").read_latest()["model.a.b"]
 
 

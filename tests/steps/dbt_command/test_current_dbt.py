@@ -72,7 +72,7 @@ def run_program(shop, program, *arguments, status=0, **variables):
     settings = {
         "COMITY_HOME": str(shop.node.home),
         "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
-        "PYTHONPATH": f"{PACKAGES}{os.pathsep}{shop.harness.place}",
+        "PYTHONPATH": f"{PACKAGES}{os.pathsep}{shop.harness.directory}",
         "DAGSTER_DISABLE_TELEMETRY": "1",
     }
     result = subprocess.run(
@@ -88,12 +88,12 @@ def run_program(shop, program, *arguments, status=0, **variables):
 
 
 def test_plain_project_is_initialized_built_adopted_and_inspected(shop):
-    new_home = str(shop.harness.place / "new")
+    new_home = str(shop.harness.directory / "new")
     run_program(shop, "comity", "init", "shop.example", "--closed", "--address", "none", COMITY_HOME=new_home)
     assert "*/repeat_buyers" in (shop.folder / "comity/policy.toml").read_text()
 
     shop.start()
-    (shop.harness.place / "dbt_state.py").write_text(STATE_PLUGIN)
+    (shop.harness.directory / "dbt_state.py").write_text(STATE_PLUGIN)
     run_program(shop, "comity-dbt", "--warn-error", "build")
     artifact = json.loads((shop.folder / "target/run_results.json").read_text())
     assert artifact["metadata"]["dbt_version"].startswith("1.12.")
@@ -101,9 +101,9 @@ def test_plain_project_is_initialized_built_adopted_and_inspected(shop):
 
     # Only dbt's `.env` file leads to the profile with the real database.
     profiles = shop.folder / "profiles.yml"
-    (shop.harness.place / "profiles.yml").write_text(profiles.read_text())
+    (shop.harness.directory / "profiles.yml").write_text(profiles.read_text())
     profiles.write_text(profiles.read_text().replace("shop.duckdb", "other.duckdb"))
-    (shop.folder / ".env").write_text(f"DBT_ENGINE_PROFILES_DIR={shop.harness.place}")
+    (shop.folder / ".env").write_text(f"DBT_ENGINE_PROFILES_DIR={shop.harness.directory}")
     shop.write(older=select("repeat_buyers"))
     shop.query("create table older as from repeat_buyers")
     assert len(json.loads(run_program(shop, "comity", "adopt", "older", "--json"))["adopted"]) == 1
@@ -118,7 +118,7 @@ def test_dagster_run_masks_the_model_as_it_is_now_written(shop):
     run_program(shop, "dbt", "parse")
     # This edit changes only whitespace, which dbt's partial parsing ignores.
     shop.write(repeat_buyers=select("customers") + " -- Repeat buyers:\nwhere orders > 1")
-    (shop.harness.place / "dbt_state.py").write_text(
+    (shop.harness.directory / "dbt_state.py").write_text(
         STATE_PLUGIN.replace("if ", 'if "DAGSTER_DBT_CLI" in os.environ and ')
     )
     run_program(shop, "dagster", "asset", "materialize", "-f", "definitions.py", "--select", "*")
@@ -130,7 +130,7 @@ def test_table_that_a_plugin_keeps_from_inside_the_hook_gets_no_record(shop):
     shop.start()
     shop.write(kept="select now() as made", kept_batches=BATCHES, batches=BATCHES)
     shop.query("create table kept as select now() as made; create table kept_batches as from kept")
-    (shop.harness.place / "dbt_skipping.py").write_text(SKIPPING_PLUGIN)
+    (shop.harness.directory / "dbt_skipping.py").write_text(SKIPPING_PLUGIN)
     models = json.loads(run_program(shop, "comity", "dbt", "--json", "build", status=1))["models"]
     assert {name: (model["status"], bool(model["record"])) for name, model in models.items()} == {
         **dict.fromkeys(("customers", "repeat_buyers", "batches"), ("success", True)),
@@ -141,7 +141,7 @@ def test_table_that_a_plugin_keeps_from_inside_the_hook_gets_no_record(shop):
 def test_v2_parser_is_refused(shop):
     shop.start()
     run_program(shop, "dbt", "parse")
-    parser = shop.harness.place / "parser"
+    parser = shop.harness.directory / "parser"
     parser.write_text(
         '#!/bin/sh\nwhile [ "$1" != --target-path ]; do shift; done\ncp target/manifest.json "$2"\n'
     )

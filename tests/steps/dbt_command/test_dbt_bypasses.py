@@ -41,8 +41,11 @@ BATCHES = """{{ config(materialized='incremental', incremental_strategy='microba
 
 def add_plugin(shop):
     """Add a plugin that skips one model. The adapter loads it, because the fork server has cached dbt's own."""
-    (shop.harness.place / "skipping.py").write_text(PLUGIN)
-    settings = f"path: shop.duckdb\n      module_paths: [{shop.harness.place}]\n      plugins: [{{module: skipping}}]"
+    (shop.harness.directory / "skipping.py").write_text(PLUGIN)
+    settings = (
+        f"path: shop.duckdb\n      module_paths: [{shop.harness.directory}]\n"
+        f"      plugins: [{{module: skipping}}]"
+    )
     profiles = shop.folder / "profiles.yml"
     profiles.write_text(profiles.read_text().replace("path: shop.duckdb", settings))
 
@@ -162,7 +165,7 @@ def test_approval_covers_only_the_variables_that_the_model_reads(shop):
 
 def test_approval_covers_models_in_a_linked_directory(shop):
     shop.start(build_asset_rule("approved", DEFERRED, APPROVED))
-    models = (shop.folder / "models").rename(shop.harness.place / "models")
+    models = (shop.folder / "models").rename(shop.harness.directory / "models")
     (shop.folder / "models").symlink_to(models)
 
     def request_approval(query):

@@ -118,7 +118,7 @@ def test_worker_and_preview_get_follow_up_decisions(shop):
 def test_agents_ticket_also_covers_the_follow_up_decisions(shop):
     prepare(shop)
     agent = create_agent(shop.node, "--read", "**", "--asset", "**")
-    ticket = shop.harness.place / "ticket"
+    ticket = shop.harness.directory / "ticket"
     signer = ("--key", agent.key, "--credential", agent.credential)
     shop.node.comity("ticket", *signer, "--job", "shop", "--asset", "**", "--out", ticket)
     shop.dbt("--wait", "5", "--ticket", str(ticket), "build").expect(0)
@@ -211,7 +211,7 @@ def test_command_that_is_killed_after_a_follow_up_decision_leaves_a_gap_until_it
 
     with monkeypatch.context() as patch:
         patch.setattr(materializations, "record_materialization", kill_command)
-        variables = os.environ | {"COMITY_HOME": str(shop.node.home), "TMPDIR": str(shop.harness.place)}
+        variables = os.environ | {"COMITY_HOME": str(shop.node.home), "TMPDIR": str(shop.harness.directory)}
         process = DbtProcess(["comity", "dbt", "retry"], env=variables, cwd=shop.folder)
         assert process.read_result().returncode != 0
     shop.harness.restart(shop.node)

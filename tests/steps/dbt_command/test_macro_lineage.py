@@ -72,9 +72,9 @@ def test_hidden_sources_get_follow_up_decisions_only_in_the_first_build(shop):
     shop.dbt("build").expect(0)
     assert_is_protected(shop)
     assert count_intents(shop, "customers", "staged", "renamed") == 3
-    read_report_statuses(shop.node, shop.harness.place / "report")
+    read_report_statuses(shop.node, shop.harness.directory / "report")
     # Decisions from the same second are listed in any order, so the last row may be a superseded one.
-    with (shop.harness.place / "report/decisions.csv").open(encoding="utf-8-sig") as file:
+    with (shop.harness.directory / "report/decisions.csv").open(encoding="utf-8-sig") as file:
         written = [row for row in csv.DictReader(file) if row["status"] == "written"]
     causes = {row["asset"].partition("/")[2]: row["stop_causes"] for row in written}
     assert {causes[name] for name in MODELS} == {""}

@@ -102,7 +102,7 @@ def test_job_without_a_lease_that_dies_leaves_a_gap(shop):
     assert list_gaps() == []
 
     # This job reads its hook from a pipe, so it is still running when the other one starts.
-    pipe = shop.harness.place / "pipe"
+    pipe = shop.harness.directory / "pipe"
     os.mkfifo(pipe)
     with (shop.folder / "dbt_project.yml").open("a") as file:
         file.write(f"\non-run-start: from read_csv('{pipe}', columns={{n:'int'}}, auto_detect=false)\n")

@@ -66,7 +66,7 @@ def test_refused_and_deferred_models_fail_until_a_retry_is_permitted(shop):
     shop.harness.change_policy("home", [node], POLICY, deferral)
     shop.dbt("retry").expect(0, refused="success", after="success")
     assert node.get_latest_version("marts/after")["rows"] == 3
-    assert read_report_statuses(node, shop.harness.place / "report")["approved"] == ("written", "")
+    assert read_report_statuses(node, shop.harness.directory / "report")["approved"] == ("written", "")
 
 
 def test_failed_test_blocks_only_the_version_that_it_read(shop):
@@ -82,7 +82,7 @@ def test_failed_test_blocks_only_the_version_that_it_read(shop):
 
     shop.dbt("build").expect(1, few="fail", phones="warn", reader="skipped")
     assert not is_readable()
-    assert read_report_statuses(shop.node, shop.harness.place / "report")["reader"] == (
+    assert read_report_statuses(shop.node, shop.harness.directory / "report")["reader"] == (
         "discarded",
         "model_skipped",
     )
@@ -126,7 +126,7 @@ def test_renamed_model_cannot_replace_a_protected_table_without_the_node(shop):
         return run.report["models"]["renamed"]["causes"]
 
     token = node.home / "tokens/bridge"
-    moved = token.rename(shop.harness.place / "token")
+    moved = token.rename(shop.harness.directory / "token")
     assert list_causes() == ["relation_mismatch"]
     moved.rename(token)
     node.stop()
@@ -204,7 +204,7 @@ def test_skipped_view_stays_readable(shop, options):
     )
     shop.dbt("run", "-s", "staged+").expect(0)
     shop.dbt("run", "-s", "staged+", *options, VALUE="absent").expect(1, staged="error", live="skipped")
-    statuses = read_report_statuses(shop.node, shop.harness.place / "report")
+    statuses = read_report_statuses(shop.node, shop.harness.directory / "report")
     assert (statuses["staged"][0], statuses["mart"]) == ("failed", ("discarded", "model_skipped"))
     shop.dbt("run", "-s", "mart").expect(0, mart="success")
 
@@ -253,7 +253,7 @@ def test_pass_does_not_clear_the_failure_of_a_test_with_a_similar_name(shop, kin
 
 def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop, monkeypatch):
     monkeypatch.chdir(shop.folder)
-    node = shop.node = replace(shop.node, home=shop.harness.place / "node")
+    node = shop.node = replace(shop.node, home=shop.harness.directory / "node")
     proposals = node.comity("init", NORTH, "--closed")["proposals"]
     assert [proposal["asset"] for proposal in proposals if proposal["next_run"]] == ["repeat_buyers"]
     shop.harness.start(node)

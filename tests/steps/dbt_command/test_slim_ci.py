@@ -121,7 +121,7 @@ def test_local_node_adopts_deferred_tables_with_their_classes(shop):
     (shop.folder / "comity/policy.toml").write_text(build_policy_toml(entries))
     with (shop.folder / "comity/policy.cedar").open("a") as rules:
         rules.write(NO_PERSONAL_DATA_RULE)
-    local = {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(shop.harness.place / "state")}
+    local = {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(shop.harness.directory / "state")}
 
     def build(*options):
         arguments = ["run", "-s", "feed", "--defer", "--state", "state", "--target", "ci", *options]

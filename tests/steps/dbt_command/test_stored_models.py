@@ -24,7 +24,7 @@ def list_assets(report, part):
 
 def test_inspection_finds_view_in_place_of_table_and_suggests_the_same_target(shop):
     shop.start()
-    shop.node.make("raw/events")
+    shop.node.materialize("raw/events")
     shop.write(partner_feed=select("customers", schema="exports") + "\n-- {{ source('raw', 'events') }}")
     (shop.folder / "models/sources.yml").write_text("sources: [{name: raw, tables: [{name: events}]}]")
     options = ("--dbt", str(shop.folder), "--target", "dev")

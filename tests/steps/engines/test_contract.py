@@ -202,7 +202,7 @@ def test_obligations_skip_rows_filtered_out_by_query(warehouse):
 @pytest.mark.quick
 def test_nondeterministic_query_is_evaluated_once(warehouse):
     digits = "(values " + ", ".join(f"({number})" for number in range(12)) + ")"
-    random_sql = ENGINES[warehouse.dialect].chance
+    random_sql = ENGINES[warehouse.dialect].random_expression
     sql = f"select cast({random_sql} * 90 as integer) as id from {digits} as a (n), {digits} as b (n)"
     terms = [
         CodedReason("pseudonym", {"column": "id"}),

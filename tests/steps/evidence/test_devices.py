@@ -30,7 +30,7 @@ class FakeKernel:
         self.folder = folder / "report"
         self.log = folder / "CCEL"
         self.files = {}
-        self.asked = []
+        self.requests = []
         self.folder.mkdir()
         original_mkdir = os.mkdir
 
@@ -40,7 +40,9 @@ class FakeKernel:
                 Path(path, name).write_bytes(content)
 
         def rmdir(entry):
-            self.asked += [file.read_bytes() for name in ("privlevel", "inblob") for file in entry.glob(name)]
+            self.requests += [
+                file.read_bytes() for name in ("privlevel", "inblob") for file in entry.glob(name)
+            ]
             shutil.rmtree(entry)
 
         monkeypatch.setattr(os, "mkdir", mkdir)
@@ -81,7 +83,7 @@ def test_attester_setting_selects_device():
 
 def test_guest_under_svsm_requests_its_own_privilege_level(kernel):
     assert kernel.quote("snp", b"report", privlevel_floor=b"2\n", generation=b"2\n").report == b"report"
-    assert kernel.asked[0] == b"2"
+    assert kernel.requests[0] == b"2"
 
 
 def test_recorded_snp_report_includes_certificates_and_verifies(kernel, vectors):
@@ -93,7 +95,7 @@ def test_recorded_snp_report_includes_certificates_and_verifies(kernel, vectors)
     table = b"".join(struct.pack("<16sII", b"guid", *row) for row in rows) + bytes(24)
     table += struct.pack("<16sII", b"after the end", 120, 1) + b"".join(files)
     quoted = kernel.quote("snp", report, auxblob=table)
-    assert kernel.asked == [NONCE + bytes(32)]
+    assert kernel.requests == [NONCE + bytes(32)]
     assert quoted.certificates == tuple(files)
     assert verify_evidence("snp", quoted, VerifierContext(T)).tier == 3
     assert kernel.quote("snp", report).certificates == ()

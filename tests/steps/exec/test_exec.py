@@ -433,7 +433,9 @@ def test_killed_writer_leaves_version_matching_node_record(
     if phase == "working":
         exec_workspace.work.write_text("import os\nos.kill(os.getppid(), 9)\n" + script)
     else:
-        kill_during_call("_start" if phase == "started" else "_actuate", after=phase == "after the record")
+        kill_during_call(
+            "_start" if phase == "started" else "_record_materialization", after=phase == "after the record"
+        )
     process = exec_workspace.start("--run", "night-1", stdout=DEVNULL, stderr=DEVNULL)
     processes.append(process)
     process.wait(60)

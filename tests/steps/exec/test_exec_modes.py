@@ -62,7 +62,7 @@ class ModeRunner:
             lambda: self.workspace.run(*options, command=("sh", "-c", script))
         )
 
-    def lies(self) -> dict[str, int]:
+    def count_stored_rows(self) -> dict[str, int]:
         """The files that are there for good, with how many rows each has."""
         files = (file for file in self.workspace.own.rglob("*.csv") if ".next" not in file.parts)
         return {
@@ -91,7 +91,7 @@ async def test_command_runs_in_every_execution_mode(temp_dir: Path) -> None:
         result = await runner.run("a", "dry_run")
         assert get_mode_and_outcome(result) == ("dry_run", "taken_away")
         assert "dry_run" in result.errors, "the command is told"
-        assert runner.lies() == {}
+        assert runner.count_stored_rows() == {}
         record = await node.call_api(
             lambda c: c.get_record(result.json["outputs"]["made"]["actuation"]), "reader"
         )
@@ -99,16 +99,16 @@ async def test_command_runs_in_every_execution_mode(temp_dir: Path) -> None:
         assert get_mode_and_outcome(await runner.run("a", "sampled")) == ("sampled", "kept_apart")
         assert get_mode_and_outcome(await runner.run("a", "isolated")) == ("isolated", "kept_apart")
         isolated_files = {".apart/sampled/a.csv": SAMPLE_ROWS_MAX, ".apart/isolated/a.csv": ROWS}
-        assert runner.lies() == isolated_files
+        assert runner.count_stored_rows() == isolated_files
         # The next process reads what the one before made in the same way; nobody else does.
         assert get_mode_and_outcome(await runner.run("b", "sampled", COPIES, READS_A)) == (
             "sampled",
             "kept_apart",
         )
-        assert runner.lies() == isolated_files | {".apart/sampled/b.csv": SAMPLE_ROWS_MAX}
+        assert runner.count_stored_rows() == isolated_files | {".apart/sampled/b.csv": SAMPLE_ROWS_MAX}
         assert (await runner.run("b", "staged", COPIES, READS_A)).status != 0
         assert get_mode_and_outcome(await runner.run("a", "staged")) == ("staged", "promoted")
-        assert runner.lies()["a.csv"] == ROWS
+        assert runner.count_stored_rows()["a.csv"] == ROWS
         assert runner.workspace.list_staged_files() == []
 
 
@@ -127,7 +127,7 @@ async def test_preview_run_leaves_production_unchanged(
             "staged",
             "kept_apart",
         )
-        assert preview.lies() == {"a.csv": ROWS, ".apart/preview/pr-12/a.csv": 2}
+        assert preview.count_stored_rows() == {"a.csv": ROWS, ".apart/preview/pr-12/a.csv": 2}
         # In a branch deployment of Dagster+, a credential for production does not count.
         with monkeypatch.context() as variables:
             variables.setenv("DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT", "1")
@@ -150,7 +150,7 @@ async def test_preview_run_leaves_production_unchanged(
             run = partial(production_runner.workspace.run, "--json", command=("sh", "-c", COUNTS))
             result = await trio.to_thread.run_sync(run)
             assert (result.status, "preview_not_apart" in result.output) == (1, True), result
-        assert preview.lies() == {
+        assert preview.count_stored_rows() == {
             "a.csv": ROWS,
             "b.csv": ROWS,
             ".apart/preview/pr-12/a.csv": 2,

@@ -185,7 +185,7 @@ def test_table_on_another_host_must_be_named_or_dismissed(shop, database):
 
     database.cursor().execute("update customers set id = contact")
     assert shop.list_refusal_codes(*table, source=build_url(database)) == ["content_changed"]
-    files = [path for path in shop.harness.place.rglob("*") if path.is_file()]
+    files = [path for path in shop.harness.directory.rglob("*") if path.is_file()]
     assert not any(b"hunter2" in path.read_bytes() for path in files)
 
 

@@ -76,7 +76,7 @@ def capture_refusal(node, stored):
 
 
 @pytest.mark.parametrize(
-    ("rules", "change"), [("classed", {}), ("withheld", {"anew": True}), ("classed", {"to": "contact"})]
+    ("rules", "change"), [("classed", {}), ("withheld", {"add_back": True}), ("classed", {"to": "contact"})]
 )
 def test_dropped_or_renamed_withheld_column_is_refused_until_rewrite(node, table_in, rules, change):
     stored = table_in(rules)
@@ -114,7 +114,7 @@ def test_unrestricted_column_can_be_dropped_or_renamed(node, table_in, rules, to
 def test_dropped_column_with_unmasked_values_or_nested_fields_is_refused(node, table_in):
     stored = table_in("own/several")
     stored.create(build_visits_table(10, 20).drop_columns("born"), MAPPING)
-    stored.alter_column("email", anew=True)
+    stored.alter_column("email", add_back=True)
     assert "that have not been replaced" in capture_refusal(node, stored)
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "person": [{"email": MARKER}]}), MAPPING)

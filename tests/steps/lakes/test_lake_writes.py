@@ -189,5 +189,5 @@ def test_loader_with_lazy_import_is_called_before_write(node, table_in, tmp_path
     stored.compact()
     assert "The table has no new files" in run(stored.asset, tmp_path / "elsewhere")
     # The last record of this asset is about another kind of store.
-    node.make(moved := make_unique_asset_name("own/plain"))
+    node.materialize(moved := make_unique_asset_name("own/plain"))
     assert "Import deltalake or pyiceberg before the step" in run(moved, tmp_path / "elsewhere")

@@ -60,7 +60,7 @@ def draft_as_0_5(site, sql):
 
 def release_as_0_5(site, name):
     """Record a mean as 0.5.0 did. Its layers for a count of values and for a sum were identical."""
-    site.memory._write_entry(draft_as_0_5(site, f"SELECT count({name}) FROM t"))
+    site.history._write_entry(draft_as_0_5(site, f"SELECT count({name}) FROM t"))
 
 
 def test_table_one_withholds_only_the_measure_that_completes_a_relation(site):
@@ -80,8 +80,8 @@ def test_relation_applies_across_queries_and_restarts(site, first):
     assert query_withheld(site, *others) == []
     for _ in range(2):
         assert query_withheld(site, last, *others) == [last]
-        site.memory.close()
-        site.memory = ResponseHistory.open(site.path, KEY)
+        site.history.close()
+        site.history = ResponseHistory.open(site.path, KEY)
         offer(site, make_trial())
 
 
@@ -136,9 +136,9 @@ def test_correction_is_not_revealed_through_a_related_measure(site, released):
 def test_concurrent_drafts_cannot_complete_a_relation(site):
     offer(site, make_trial())
     for name in ("change", "pulse"):
-        site.memory.save_draft(name, site.draft_response(f"SELECT avg({name}) FROM t").entry)
+        site.history.save_draft(name, site.draft_response(f"SELECT avg({name}) FROM t").entry)
     site.query_cells("avg(before), avg(after)")
-    assert (site.memory.commit_draft("change"), site.memory.commit_draft("pulse")) == (False, True)
+    assert (site.history.commit_draft("change"), site.history.commit_draft("pulse")) == (False, True)
 
 
 def test_officer_release_of_related_sum_does_not_extend_to_subgroups(site):
@@ -158,8 +158,8 @@ def test_sums_released_by_0_5_count_toward_a_relation(site, released):
 
 def test_pending_sum_drafted_by_0_5_cannot_be_committed(site):
     offer(site, make_trial())
-    site.memory.save_draft("old", msgspec.msgpack.encode(draft_as_0_5(site, "SELECT avg(change) FROM t")))
-    assert not site.memory.commit_draft("old")
+    site.history.save_draft("old", msgspec.msgpack.encode(draft_as_0_5(site, "SELECT avg(change) FROM t")))
+    assert not site.history.commit_draft("old")
 
 
 CODE = Column("code", "integer", key=True, measure=True)
@@ -200,7 +200,7 @@ def test_measure_derived_from_key_is_treated_as_category(site):
 def test_counts_plus_mean_released_by_0_5_do_not_reveal_rare_code(site, rare, expected):
     offer(site, make_codes(42, rare, 30, 20), CODE)
     release_as_0_5(site, "code")
-    assert site.query_cells("count(*)", by="code")[0] == expected
+    assert site.query_cells("count(*)", group_by="code")[0] == expected
 
 
 def test_offer_warns_about_rare_values_and_related_columns(site):

@@ -83,7 +83,7 @@ def test_single_null_does_not_suppress_count_or_mean(site):
 
 
 def test_total_is_released_after_breakdown_with_small_group(site):
-    assert site.query_cells("sum(x)", by="n // 50") == ["397/50", "remainder"]
+    assert site.query_cells("sum(x)", group_by="n // 50") == ["397/50", "remainder"]
     assert site.query_cells("sum(x)") == ["829/104"]
 
 
@@ -91,9 +91,9 @@ def test_withheld_statistic_adds_nothing_to_query_history(site):
     site.query_cells("sum(x)", "n < 50")
     site.offer(build_people(x=[6, *(n % 7 + 5 for n in range(1, 104))]), TERMS)
     site.query_cells("sum(x)", "n < 20")
-    before = site.memory.latest_layer_id
+    before = site.history.latest_layer_id
     assert site.query_cells("sum(x)", "n BETWEEN 0 AND 49") == ["earlier"]
-    assert site.memory.latest_layer_id == before
+    assert site.history.latest_layer_id == before
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -129,7 +129,7 @@ def test_officer_override_allows_no_further_isolation(site):
     assert is_exact(
         site.query_cells(ROWS, "n < 50")
         + site.query_cells(ROWS, "n >= 50")
-        + site.query_cells(ROWS, by="sex")
+        + site.query_cells(ROWS, group_by="sex")
     )
     assert not is_exact(site.query_cells(ROWS, "n < 50 OR n = 103"))
 
@@ -149,9 +149,9 @@ def test_sampled_check_still_blocks_small_differences(site, monkeypatch):
     )
     site.offer(table, replace(TERMS, columns=(*TERMS.columns, *bits)))
     for column in bits:
-        assert is_exact(site.query_cells(ROWS, by=column.name))
+        assert is_exact(site.query_cells(ROWS, group_by=column.name))
     name = span_cache.compute_span_key(1, 0, 5, GROUPS_KIND)
-    assert len(site.memory.load_cached_span(name)["coordinates"]) < 1_000
+    assert len(site.history.load_cached_span(name)["coordinates"]) < 1_000
     assert site.query_cells(ROWS, "n < 20") == ["20"]
     for end in range(5_996, 6_000):
         assert site.query_cells(ROWS, f"n < {end}") == ["5996 to 5999"]
@@ -161,15 +161,15 @@ def test_sampled_check_still_blocks_small_differences(site, monkeypatch):
 def test_past_limits_new_counts_are_ranges_and_derivable_ones_are_exact(site, monkeypatch):
     monkeypatch.setattr(spans, "NEW_AGGREGATES_MAX", 3)
     monkeypatch.setattr(spans, "SPAN_AGGREGATES_MAX", 4)
-    first = site.query_cells(f"{ROWS}, sum(x)", by="n // 21")
+    first = site.query_cells(f"{ROWS}, sum(x)", group_by="n // 21")
     assert first[4:] == ["20 to 25", "full", "20 to 25", "full", "20 to 25", "full"]
     assert is_exact(
-        site.query_cells(ROWS, by="sex")
+        site.query_cells(ROWS, group_by="sex")
         + site.query_cells(ROWS, "n < 42")
         + site.query_cells("sum(x)", "n >= 42")
     )
     assert site.query_cells("sum(x)", "n < 10") == ["full"]
-    assert site.memory.count_independent_aggregates(site.table.numbering, 5, GROUPS_KIND) == 4
+    assert site.history.count_independent_aggregates(site.table.numbering, 5, GROUPS_KIND) == 4
 
 
 @pytest.mark.slow
@@ -195,12 +195,12 @@ def test_span_cache_does_not_change_results(tmp_path):
 
 def test_upgrade_rejects_old_drafts_and_bumps_schema_version(site):
     entry = msgspec.msgpack.decode(site.draft_response("SELECT count(*) FROM t").entry, type=HistoryEntry)
-    site.memory.save_draft("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
-    assert not site.memory.commit_draft("old")
-    site.memory.close()
+    site.history.save_draft("old", msgspec.msgpack.encode(replace(entry, has_passed=False)))
+    assert not site.history.commit_draft("old")
+    site.history.close()
     with sqlite3.connect(site.path) as database:
         database.execute("PRAGMA user_version = 1")
-        site.memory = ResponseHistory.open(site.path, KEY)
+        site.history = ResponseHistory.open(site.path, KEY)
         assert database.execute("PRAGMA user_version").fetchone() == (2,)
     database.close()
 
@@ -221,7 +221,10 @@ def test_data_cut_excludes_new_rows_but_applies_corrections(site):
     site.offer(later.take(np.arange(110)[::-1]), TERMS, cut=DataCut("first"))
     assert (site.query_cells(f"{ROWS}, sum(x)"), site.table.rows_after_cut) == (first, 6)
     site.offer(
-        build_people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=DataCut("first")
+        build_people(110, x=[n % 7 + 6 for n in range(110)]),
+        TERMS,
+        kept_positions=range(6, 110),
+        cut=DataCut("first"),
     )
     assert site.query_cells(f"{ROWS}, sum(x)") == ["98", "882/98"]
     site.offer(build_people(110), TERMS, cut=DataCut("second", is_new=True))

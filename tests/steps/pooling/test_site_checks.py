@@ -67,7 +67,7 @@ def test_conflicting_counts_get_same_range(site: Site) -> None:
 
 
 def test_totals_of_different_groupings_are_compared(site: Site) -> None:
-    assert site.query_cells(ROWS, by="ward") == ["35", "35", "34"]
+    assert site.query_cells(ROWS, group_by="ward") == ["35", "35", "34"]
     assert site.query_cells(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
     assert site.query_cells(ROWS, "n < 103 AND sex = 'male'") == ["48 to 51"]
 
@@ -76,17 +76,21 @@ def test_totals_of_different_groupings_are_compared(site: Site) -> None:
 @pytest.mark.parametrize("rare", [1, 4])
 def test_range_does_not_depend_on_the_suppressed_count(site: Site, aggregate: str, rare: int) -> None:
     site.offer(build_people(62, ward=[0] * 30 + [1] * 21 + [2] * (11 - rare) + [3] * rare), TERMS)
-    assert site.query_cells(aggregate, by="ward") == ["30", "21", "7 to 10"]
+    assert site.query_cells(aggregate, group_by="ward") == ["30", "21", "7 to 10"]
 
 
 def test_query_history_enables_fullfsync(site: Site) -> None:
-    assert site.memory._fetch_scalar("PRAGMA fullfsync") == 1
+    assert site.history._fetch_scalar("PRAGMA fullfsync") == 1
 
 
 def test_known_total_does_not_reveal_count_behind_range(site: Site) -> None:
     site.query_cells(ROWS)
     assert site.query_cells(ROWS, "n > 0 AND sex = 'female'") == ["51"]
-    assert site.query_cells(ROWS, by="sex") == site.query_cells(ROWS, by="sex") == ["52 to 55", "50 to 55"]
+    assert (
+        site.query_cells(ROWS, group_by="sex")
+        == site.query_cells(ROWS, group_by="sex")
+        == ["52 to 55", "50 to 55"]
+    )
 
 
 @pytest.mark.slow
@@ -199,7 +203,7 @@ def test_empty_results_are_revealed_only_if_definition_allows_zeros(site: Site) 
 def test_site_response_size_is_limited(site: Site) -> None:
     site.offer(build_people(50_005, ward=[n // 5 for n in range(50_005)]), NO_PERSON)
     with pytest.raises(PooledQueryError, match="10,000 groups"):
-        site.query_cells(ROWS, by="ward")
+        site.query_cells(ROWS, group_by="ward")
     with pytest.raises(PooledQueryError, match="bytes"):
         site.query_cells("count(*), count(x), sum(x)", "ward > 0", "ward", lost=True)
     assert site.draft_response("SELECT n, count(*) FROM t GROUP BY n").withheld[199:] == [
@@ -213,7 +217,7 @@ def test_site_response_size_is_limited(site: Site) -> None:
 def test_rows_are_recognized_in_new_table_version(site: Site, terms: TableTerms, change: str) -> None:
     dropped = [] if terms.person else ["id"]
     site.offer(build_people().drop_columns(dropped), terms)
-    site.query_cells("count(*), sum(x)", by="sex")
+    site.query_cells("count(*), sum(x)", group_by="sex")
     changes: dict[str, Any] = {
         "added": {"other": range(105)},
         "aged": {"n": range(1, 106)},
@@ -229,8 +233,8 @@ def test_rows_are_recognized_in_new_table_version(site: Site, terms: TableTerms,
     if change == "terms":
         site.offer(table, other, y="x")
     else:
-        site.offer(table.rename_columns(columns), terms, kept=None, values=None, **columns)
-    assert site.query_cells(f"count(*), sum({'y' if change == 'terms' else 'x'})", by="sex")[:3] == [
+        site.offer(table.rename_columns(columns), terms, kept_positions=None, values=None, **columns)
+    assert site.query_cells(f"count(*), sum({'y' if change == 'terms' else 'x'})", group_by="sex")[:3] == [
         "53 to 56",
         "earlier",
         "52",
@@ -252,7 +256,7 @@ def test_response_is_independent_of_file_format_and_row_order(site: Site, tmp_pa
 def test_withdrawals_corrections_and_mappings_conflict_with_earlier_results(site: Site) -> None:
     site.offer(build_people(x=range(104)), TERMS)
     assert site.query_cells("count(*), sum(x)") == ["104", "5356/104"]
-    site.offer(build_people(x=range(104)), TERMS, kept=list(range(1, 104)))
+    site.offer(build_people(x=range(104)), TERMS, kept_positions=list(range(1, 104)))
     assert site.query_cells("count(*), sum(x)") == ["100 to 103", "earlier"]
     site.offer(build_people(x=[50, *range(1, 104)]), TERMS)
     assert site.query_cells("count(*), sum(x)") == ["104", "earlier"]
@@ -281,12 +285,12 @@ def test_pending_draft_is_rechecked_after_restart(site: Site) -> None:
     for end in (80, 79, 50, 20):
         draft = site.draft_response(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
         assert not draft.withheld
-        site.memory.save_draft(str(end), draft.entry)
-    site.memory.close()
+        site.history.save_draft(str(end), draft.entry)
+    site.history.close()
     now = [time.time()]
     reopened_history = ResponseHistory.open(site.path, KEY, lambda: now[0])
     assert reopened_history
-    site.memory = reopened_history
+    site.history = reopened_history
     assert list(map(reopened_history.commit_draft, ["80", "79", "50", "80", "other"])) == [
         True,
         False,
@@ -321,4 +325,4 @@ def test_corrupt_query_history_is_treated_as_lost(site: Site, tmp_path: Path) ->
 def test_sum_of_flag_column_does_not_reveal_suppressed_count(site: Site, last: int) -> None:
     site.offer(build_people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
     assert site.query_cells(ROWS, "n > 0") == ["9"]
-    assert site.query_cells("sum(n)", by="sex") == ["values", "values"]
+    assert site.query_cells("sum(n)", group_by="sex") == ["values", "values"]

@@ -68,7 +68,7 @@ class Hospital:
     def __init__(self, seed: int, rng: random.Random) -> None:
         patients = rng.randint(70, 150)
         table = generate_visits(seed, patients, 2 * patients)
-        self.chance = rng
+        self.rng = rng
         self.schema = table.schema
         self.all_rows: list[dict[str, Any]] = [
             {**row, "number": number} for number, row in enumerate(table.to_pylist())
@@ -83,7 +83,7 @@ class Hospital:
 
     def change(self) -> str:
         """Make one change, and return its name."""
-        rng = self.chance
+        rng = self.rng
         kind = rng.choice(["value", "key", "withdrawal", "deletion", "new rows", "new rows"])
         row = rng.choice([row for row in self.rows if row["patient_id"] is not None])
         if kind in ("value", "key"):
@@ -105,7 +105,7 @@ class Hospital:
         retained_indexes = [
             index for index, row in enumerate(self.rows) if row["patient_id"] not in self.withdrawn
         ]
-        site.offer(pa.Table.from_pylist(self.rows, self.schema), kept=retained_indexes)
+        site.offer(pa.Table.from_pylist(self.rows, self.schema), kept_positions=retained_indexes)
         numbered = self.schema.append(pa.field("number", pa.int64()))
         database.register(
             "visits", pa.Table.from_pylist([self.rows[index] for index in retained_indexes], numbered)

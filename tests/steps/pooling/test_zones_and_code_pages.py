@@ -96,24 +96,24 @@ def test_counts_become_ranges_after_time_zone_change_moves_rows(
     with open_site(tmp_path / "memory") as site:
         site.offer(query_visits_by_month(), TERMS, zone=first)
         assert "--time-zone" in site.table.assumptions[0]
-        assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
+        assert site.query_cells("count(*)", group_by='month("at")') == ["21", "28", "20"]
         site.offer(query_visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
         assert site.table.is_unrecognized
         assert "Earlier responses used dates" in site.table.assumptions[1]
-        assert site.query_cells("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
+        assert site.query_cells("count(*)", group_by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
         site.offer(query_visits_by_month(), TERMS, zone="Europe/London")
-        assert site.query_cells("count(*)", by='month("at")') == ["21", "28", "20"]
+        assert site.query_cells("count(*)", group_by='month("at")') == ["21", "28", "20"]
 
 
 def test_time_zone_can_be_corrected_before_first_response(tmp_path: Path) -> None:
     with open_site(tmp_path / "memory") as site:
         site.offer(query_visits_by_month(), TERMS, zone="UTC")
-        site.memory.save_draft(
+        site.history.save_draft(
             "waits", site.draft_response('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry
         )
         site.offer(query_visits_by_month(), TERMS, zone="Europe/Berlin")
-        assert site.query_cells("count(*)", by='month("at")') == ["20", "21", "28"]
-        assert not site.memory.commit_draft("waits")
+        assert site.query_cells("count(*)", group_by='month("at")') == ["20", "21", "28"]
+        assert not site.history.commit_draft("waits")
 
 
 def test_assumed_encoding_is_reported_and_can_be_overridden(tmp_path: Path) -> None:

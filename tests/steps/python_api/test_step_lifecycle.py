@@ -505,7 +505,7 @@ def test_step_emits_openlineage_start_and_complete_events(clinic):
     run_copy_step("patients", "out/posted", job="posted")
     events = []
     while len(events) < 2:
-        event = validate_event(json.loads(clinic.lineage.told.get(timeout=DEADLINE_S)[1]))
+        event = validate_event(json.loads(clinic.lineage.accepted_requests.get(timeout=DEADLINE_S)[1]))
         events += [event] * ("posted" in event["job"]["name"])
     assert [event["eventType"] for event in events] == ["START", "COMPLETE"]
     assert list_dataset_names(events[1]["inputs"])[0][1].endswith("patients.parquet")

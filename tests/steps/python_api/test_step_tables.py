@@ -30,8 +30,8 @@ LOCATIONS = ["files", "csv", "duckdb", "file", "saved"]
 DAYS = {"days": [3, 0, 8]}
 
 
-def build_asset(name, place, **options):
-    """An asset in a place of some kind."""
+def build_asset(name, location, **options):
+    """Build an asset in the given kind of storage location."""
     saved_tables = []
     locations = {
         "files": {},
@@ -40,7 +40,7 @@ def build_asset(name, place, **options):
         "file": {"file": f"export/{name}.csv"},
         "saved": {"load": lambda: saved_tables[-1], "save": saved_tables.append},
     }
-    return comity.Asset(name, **locations[place], **options)
+    return comity.Asset(name, **locations[location], **options)
 
 
 def read(asset, kind=pd.DataFrame):
@@ -48,9 +48,9 @@ def read(asset, kind=pd.DataFrame):
         return step.read(getattr(asset, "name", asset), kind)
 
 
-@pytest.mark.parametrize("place", LOCATIONS)
-def test_every_table_type_is_restricted_and_round_trips(place):
-    asset = build_asset("released", place)
+@pytest.mark.parametrize("location", LOCATIONS)
+def test_every_table_type_is_restricted_and_round_trips(location):
+    asset = build_asset("released", location)
     for kind in KINDS:
         with comity.step(inputs=["patients"], outputs=[asset]) as step:
             table = step.read("patients", kind)
@@ -65,10 +65,10 @@ def test_every_table_type_is_restricted_and_round_trips(place):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("name", ["released", "free"])
-@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
+@pytest.mark.parametrize("location", ["files", "duckdb", "saved"])
 @pytest.mark.mostly_slow(2)
-def test_written_file_is_captured_at_write_call(place, name):
-    asset = build_asset(name, place)
+def test_written_file_is_captured_at_write_call(location, name):
+    asset = build_asset(name, location)
     scratch = Path("scratch.parquet")
     with comity.step(outputs=[asset]) as step:
         pd.DataFrame(DAYS).to_parquet(scratch)
@@ -79,15 +79,15 @@ def test_written_file_is_captured_at_write_call(place, name):
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
-@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
-def test_written_file_does_not_leak_withheld_column(place):
+@pytest.mark.parametrize("location", ["files", "duckdb", "saved"])
+def test_written_file_does_not_leak_withheld_column(location):
     def work():
         with comity.step(inputs=["patients"], outputs=[asset]) as step:
             step.read("patients").to_parquet("patients_again.parquet")
             step.write("released", comity.WrittenFile("patients_again.parquet"))
 
-    asset = build_asset("released", place)
-    if place == "files":
+    asset = build_asset("released", location)
+    if location == "files":
         with pytest.raises(comity.WriteRefused, match="name"):
             work()
     else:
@@ -99,9 +99,9 @@ def test_written_file_does_not_leak_withheld_column(place):
 
 
 @pytest.mark.parametrize("name", ["own/counts", "free"])
-@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
-def test_mutating_table_after_write_does_not_affect_stored_data(place, name):
-    asset = build_asset(name, place)
+@pytest.mark.parametrize("location", ["files", "duckdb", "saved"])
+def test_mutating_table_after_write_does_not_affect_stored_data(location, name):
+    asset = build_asset(name, location)
     table = pd.DataFrame({"days": [5, 6, 7]})
     with comity.step(outputs=[asset]) as step:
         step.write(name, table)
@@ -111,9 +111,9 @@ def test_mutating_table_after_write_does_not_affect_stored_data(place, name):
 
 @pytest.mark.quick
 @pytest.mark.mostly_slow(3)
-@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
-def test_pandas_index_and_attrs_do_not_leak_withheld_column(place):
-    asset = build_asset("released", place)
+@pytest.mark.parametrize("location", ["files", "duckdb", "saved"])
+def test_pandas_index_and_attrs_do_not_leak_withheld_column(location):
+    asset = build_asset("released", location)
     with (
         pytest.raises(comity.WriteRefused, match="index"),
         comity.step(inputs=["patients"], outputs=[asset]) as step,
@@ -140,11 +140,11 @@ def test_version_reports_withheld_row_count():
 # Declarations
 
 
-@pytest.mark.parametrize("place", ["files", "saved"])
-def test_declarations_determine_which_columns_are_kept(place):
+@pytest.mark.parametrize("location", ["files", "saved"])
+def test_declarations_determine_which_columns_are_kept(location):
     def get_written_columns(**declared):
         with comity.step(
-            inputs=["patients"], outputs=[build_asset("out/declared", place, **declared)]
+            inputs=["patients"], outputs=[build_asset("out/declared", location, **declared)]
         ) as step:
             table = step.read("patients")
             step.write("out/declared", table.assign(initial=table["name"].str[0], score=1))
@@ -157,10 +157,10 @@ def test_declarations_determine_which_columns_are_kept(place):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("place", ["files", "saved"])
-def test_why_finds_decision_about_data_subject(clinic, place):
-    run_source_step(build_asset(f"own/triage_{place}", place, subject="name"))
-    output = clinic.node.run_for_output("why", "--subject", NAMES[0], f"own/triage_{place}")
+@pytest.mark.parametrize("location", ["files", "saved"])
+def test_why_finds_decision_about_data_subject(clinic, location):
+    run_source_step(build_asset(f"own/triage_{location}", location, subject="name"))
+    output = clinic.node.run_for_output("why", "--subject", NAMES[0], f"own/triage_{location}")
     assert "about this person in 1" in output
 
 

@@ -82,9 +82,9 @@ def test_non_table_values_are_hashed_by_structure() -> None:
     model = Model(2.0)
     assert (
         compute_digest(model)
-        == compute_digest(pickle.loads(pickle.dumps(model)))
+        == compute_digest(pickle.loads(pickle.dumps(model)))  # noqa: S301
         != compute_digest(Model(3.0))
-    )  # noqa: S301
+    )
     assert compute_digest({"a": 1, "b": [1.5, None]}) == compute_digest({"b": (1.5, None), "a": 1.0})
     distinct_values = [
         {"a": [1, 2]},

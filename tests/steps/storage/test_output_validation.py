@@ -49,14 +49,14 @@ def run(
     tmp_path: Path,
     table: Any,
     partition: str | None = None,
-    form: str = "parquet",
+    file_format: str = "parquet",
     **options: Any,
 ) -> dg.ExecuteInProcessResult:
     def made() -> Any:
         return table
 
     asset: dg.AssetsDefinition = dg.asset(made, name="released", **options)
-    resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "own"), format=form)}
+    resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "own"), format=file_format)}
     return materialize(node, asset, resources=resources, partition=partition)
 
 
@@ -99,7 +99,9 @@ def test_column_must_have_declared_type(
 
 def test_csv_output_skips_type_check(node: FakeNode, tmp_path: Path) -> None:
     table = pd.DataFrame({"n": [1, 2]})
-    assert run(node, tmp_path, table, form="csv", metadata=build_schema_metadata(n="timestamp[us]")).success
+    assert run(
+        node, tmp_path, table, file_format="csv", metadata=build_schema_metadata(n="timestamp[us]")
+    ).success
 
 
 @pytest.mark.quick

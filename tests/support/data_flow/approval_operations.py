@@ -49,7 +49,7 @@ class ApprovalOperations(Operations):
 
     def require_approvals(self):
         self.queries, self.declined, self.approved, self.served = {}, {}, {}, set()
-        run_comity("key", "new", key := self.place / "approver.pem")
+        run_comity("key", "new", key := self.directory / "approver.pem")
         person = (
             "--subject",
             "person/approver",
@@ -59,17 +59,17 @@ class ApprovalOperations(Operations):
             key.with_suffix(".pub.json"),
         )
         terms = ("--class", "data-steward", "--action", "approve", "--asset", "*/**", "--coalition", OWN)
-        credential = self.at.run_json_command("credential", "issue", *person, *terms)["credential"]
+        credential = self.deployment.run_json_command("credential", "issue", *person, *terms)["credential"]
         self.approver = ("--key", key, "--credential", credential, "--coalition", OWN)
         self.change_rules(replace(self.oracle.own, gated=True))
 
     def ask(self, name):
-        self._check_response(name, self.at.agent.call("query", sql=QUERIES[name]))
+        self._check_response(name, self.deployment.agent.call("query", sql=QUERIES[name]))
 
     def wait_for(self, name):
         if name in self.queries:
             self._check_response(
-                name, self.at.agent.call("wait", request=self.queries[name].request, seconds=2)
+                name, self.deployment.agent.call("wait", request=self.queries[name].request, seconds=2)
             )
 
     def respond(self, name, action):
@@ -85,7 +85,9 @@ class ApprovalOperations(Operations):
             "decline": ("--yes", "--decline", "no"),
             "withdraw": ("--withdraw",),
         }
-        result = self.at.comity("approve", query.intent, *self.approver, *options[action], status=None)
+        result = self.deployment.comity(
+            "approve", query.intent, *self.approver, *options[action], status=None
+        )
         query.response = "" if action == "withdraw" else action
         declined = self.declined.setdefault(name, set())
         declined.discard(query.intent)
@@ -96,32 +98,32 @@ class ApprovalOperations(Operations):
             self.approved[query.intent] = name
 
     def copy_to_draft(self):
-        result = self.at.agent.call("make", sql="SELECT note AS remark FROM people", asset="guess")
+        result = self.deployment.agent.call("make", sql="SELECT note AS remark FROM people", asset="guess")
         if result.get("rows_made"):
             self.oracle.expect(self.approved, "an unapproved request returns rows", "make", result)
             self.served.add(result["request"])
-            self.done["draft of a gated table"] += 1
+            self.counts["draft of a gated table"] += 1
 
     def read_draft(self):
         """Check that the draft, whose own class needs no approval, is no way to read its source."""
-        result = self.at.agent.call("query", sql="SELECT remark FROM guess")
+        result = self.deployment.agent.call("query", sql="SELECT remark FROM guess")
         self.oracle.expect(not result.get("rows"), "a draft bypasses its source's rules", "guess", result)
 
     def check_requests(self):
         """Check that no request that returned rows is waiting, or is called blocked by the audit report."""
-        for coalition in self.at.coalitions:
-            folder = self.place / "report"
+        for coalition in self.deployment.coalitions:
+            folder = self.directory / "report"
             within = ("--coalition", coalition)
             shutil.rmtree(folder, ignore_errors=True)
-            self.at.comity("audit", "--out", folder, *within)
+            self.deployment.comity("audit", "--out", folder, *within)
             rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
             blocked = {row["run"] for row in rows if row["status"] == "blocked"}
             self.oracle.expect(
                 not blocked & self.served, "a blocked request returned rows", coalition, blocked
             )
-            waiting = {row["run"] for row in self.at.run_json_command("waiting", *within)}
+            waiting = {row["run"] for row in self.deployment.run_json_command("waiting", *within)}
             self.oracle.expect(not waiting & self.served, "a served request is waiting", coalition, waiting)
-            self.done["blocked request"] += len(blocked)
+            self.counts["blocked request"] += len(blocked)
 
     def _check_response(self, name, result):
         oracle = self.oracle
@@ -132,9 +134,9 @@ class ApprovalOperations(Operations):
                 is_overruled or not self.declined.get(name), "a declined query returns rows", name, result
             )
             self.served.add(result["request"])
-            self.done["served request"] += 1
+            self.counts["served request"] += 1
         elif result["outcome"] == "defer":
-            calls = self.at.run_json_command("agent", "show", "a1")["calls"]
+            calls = self.deployment.run_json_command("agent", "show", "a1")["calls"]
             intent = next(call["intents"][0] for call in calls if call["request"] == result["request"])
             if name not in self.queries or self.queries[name].intent != intent:
                 self.queries[name] = _Query(result["request"], intent)

@@ -15,7 +15,7 @@ class ClaimOperations(TableOperations):
 
     def compare_claims(self):
         """Compare the statements about each of the clinic's tables in `comity why` and the web UI with its rows."""
-        with WebUiSession(self.at.run_json_command("page")["link"]) as web_ui:
+        with WebUiSession(self.deployment.run_json_command("page")["link"]) as web_ui:
             overview = web_ui.get("overview")
             self.oracle.check_no_leaks(overview, ALL_MARKERS, "the overview")
             for name, table in STORED_TABLES.items():
@@ -24,19 +24,22 @@ class ClaimOperations(TableOperations):
                 if record:
                     coalition = self._find_latest_coalition(name)
                     self._check_why(
-                        name, record, self.at.run_json_command("why", asset, "--coalition", coalition), "why"
+                        name,
+                        record,
+                        self.deployment.run_json_command("why", asset, "--coalition", coalition),
+                        "why",
                     )
                     self._check_why(name, record, web_ui.get("why", name=asset), "the web UI's why")
                 if table.is_export:
                     self._check_overview(name, record, overview)
-        self.done["compare claims"] += 1
+        self.counts["compare claims"] += 1
 
     def _check_why(self, name, record, why, location):
         self.oracle.check_no_leaks(why, ALL_MARKERS, location)
         has_warning = why["observed"] or _has_warning(why)
         if self.records.has_reason_to_doubt(STORED_TABLES[name], record):
             self.oracle.expect(has_warning, "a doubtful record is shown without a warning", location, name)
-            self.done["doubtful record shown"] += 1
+            self.counts["doubtful record shown"] += 1
         elif self._is_readable(name) and not self.was_restored:
             self.oracle.expect(not has_warning, "an accurate record is shown with a warning", location, name)
         for version in (version for intent in why["intents"] for version in intent["written"]):
@@ -62,7 +65,7 @@ class ClaimOperations(TableOperations):
                 self.oracle.expect(
                     has_warning or not stored, "a stored column is called withheld", "the overview", row
                 )
-                self.done["stored column in the overview"] += bool(stored)
+                self.counts["stored column in the overview"] += bool(stored)
 
     def report(self):
         """Also check that a report doesn't claim that the rules were enforced if an export has been in audit mode."""
@@ -70,15 +73,15 @@ class ClaimOperations(TableOperations):
         known = self.records.known["clinic"]
         audited_assets = [
             *known.in_audit_mode,
-            *(self.records.records[record_id].shown["asset"] for record_id in known.audited),
+            *(self.records.records[record_id].lineage_entry["asset"] for record_id in known.audited),
         ]
         # The directory contains the last coalition's report, and the study's policy covers only the exports.
-        if any("out/" in asset or len(self.at.coalitions) == 1 for asset in audited_assets):
-            result = run_comity("verify", self.place / "report", "--json", status=None).json
+        if any("out/" in asset or len(self.deployment.coalitions) == 1 for asset in audited_assets):
+            result = run_comity("verify", self.directory / "report", "--json", status=None).json
             self.oracle.expect(
                 not result["enforced"], "a report hides audit mode", "a report", audited_assets
             )
-            self.done["report after audit mode"] += 1
+            self.counts["report after audit mode"] += 1
 
 
 def _has_warning(response, *other_codes):

@@ -82,7 +82,7 @@ class RunResult:
     """Whether a run succeeded, all text that it logged or attached to its events, and its warnings in Dagster."""
 
     success: bool
-    said: str
+    output: str
     warnings: tuple = ()
 
 
@@ -92,7 +92,7 @@ class Deployment:
     node_variables: ClassVar = {}
 
     def __init__(self, directory, coalitions):
-        self.place = directory
+        self.directory = directory
         self.coalitions = (OWN, STUDY)[:coalitions]
         self.members = ("clinic", "institute")[:coalitions]
         self.nodes = {}
@@ -104,7 +104,7 @@ class Deployment:
         self.witness = self._workload = None
 
     def comity(self, *arguments, member="clinic", status=0):
-        return run_comity(*arguments, "--home", self.place / member, status=status)
+        return run_comity(*arguments, "--home", self.directory / member, status=status)
 
     def run_json_command(self, *arguments, member="clinic"):
         """Run a `comity` command with `--json`, and return its parsed output, or `None` if the command fails."""
@@ -124,51 +124,56 @@ class Deployment:
                 "--purpose",
                 "research",
             )
-            run_comity("node", "init", *options, self.place / member)
+            run_comity("node", "init", *options, self.directory / member)
         self.witness = self._stack.enter_context(run_http_witness())
-        path = self.place / "clinic/node.toml"
+        path = self.directory / "clinic/node.toml"
         path.write_text(f'check_shares = "{self.share_check}"\n' + path.read_text())
         with path.open("a") as settings:
             outside = f'key = "{self.witness.format_verifier_key()}", url = "{self.witness.url}"'
             settings.write(f"\n[witness]\npartners = true\noutside = [{{ {outside} }}]\n")
             settings.write('\n[agents]\ndata = ["../own"]\nresults = "../own"\n')
             settings.write(f'\n[workers]\nlisten = "127.0.0.1:{worker_port}"\n')
-        enable_web_ui(NodeDirectory(self.place / "clinic"), f"127.0.0.1:{web_ui_port}")
+        enable_web_ui(NodeDirectory(self.directory / "clinic"), f"127.0.0.1:{web_ui_port}")
         for coalition in self.coalitions:
             site = self._write_policy_files(coalition, rules if coalition == OWN else Rules())
             cards = [
                 word
                 for member in self._list_members(coalition)
-                for word in ("--card", self.place / member / "card.toml")
+                for word in ("--card", self.directory / member / "card.toml")
             ]
             files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
             self.comity("coalition", "new", "--name", coalition, *cards, *files, "--out", site / "epoch.toml")
             self._sign_and_join(coalition, site / "epoch.toml")
         self.start(*self.members)
-        run_comity("key", "new", self.place / "agent.pem")
+        run_comity("key", "new", self.directory / "agent.pem")
         for coalition in self.coalitions:
             issue = ("credential", "issue", "--coalition", coalition, "--class", "data-steward", "--subject")
             for member in self._list_members(coalition):
                 self.comity(*issue, "automation/dagster", "--kind", "automation", "--node-key", member=member)
-            key = ["--public", self.place / "agent.pub.json", "--read", "**"]
+            key = ["--public", self.directory / "agent.pub.json", "--read", "**"]
             for asset in self.agent_assets:
                 key += ["--asset", asset]
             self.comity(*issue, "agent/a1", "--kind", "agent", *key)
-        (self.place / "code").mkdir()
+        (self.directory / "code").mkdir()
         for code in ("project.py", "table_project.py", "script.py"):
-            shutil.copy(Path(__file__).with_name(code), self.place / "code")
-        (self.place / "command.toml").write_text(INTENT)
+            shutil.copy(Path(__file__).with_name(code), self.directory / "code")
+        (self.directory / "command.toml").write_text(INTENT)
 
     def create_alliance(self):
         """Create an alliance of the clinic and a ministry, whose policy recognizes the study coalition."""
-        site = self.place / "site-alliance"
+        site = self.directory / "site-alliance"
         within = ("--coalition", "alliance")
         site.mkdir()
         self.comity("coalition", "roots", "--coalition", STUDY, "--out", site / "roots.toml")
         write_alliance(site)
         listen = ("--listen", f"127.0.0.1:{find_free_ports(1)[0]}")
-        run_comity("node", "init", "--member", "ministry.example", *listen, self.place / "ministry")
-        cards = ("--card", self.place / "clinic/card.toml", "--card", self.place / "ministry/card.toml")
+        run_comity("node", "init", "--member", "ministry.example", *listen, self.directory / "ministry")
+        cards = (
+            "--card",
+            self.directory / "clinic/card.toml",
+            "--card",
+            self.directory / "ministry/card.toml",
+        )
         files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
         self.comity("coalition", "new", "--name", "alliance", *cards, *files, "--out", site / "epoch.toml")
         self.comity("coalition", "sign", site / "epoch.toml", "--yes", member="ministry")
@@ -191,8 +196,8 @@ class Deployment:
 
     def _write_policy_files(self, coalition, rules):
         number = next(self.numbers)
-        write_policy(self.place / f"site-{number}", rules, is_own=coalition == OWN, number=number)
-        return self.place / f"site-{number}"
+        write_policy(self.directory / f"site-{number}", rules, is_own=coalition == OWN, number=number)
+        return self.directory / f"site-{number}"
 
     def _sign_and_join(self, coalition, file):
         for member in self._list_members(coalition)[1:]:
@@ -212,8 +217,8 @@ class Deployment:
 
     def _launch(self, *members):
         for member in members:
-            with (self.place / f"{member}.log").open("a") as log:
-                args = ["node", "start", "--home", str(self.place / member)]
+            with (self.directory / f"{member}.log").open("a") as log:
+                args = ["node", "start", "--home", str(self.directory / member)]
                 variables = without_settings(**self.node_variables)
                 self.nodes[member] = ComityProcess(
                     args, variables, stdin=DEVNULL, stdout=PIPE, stderr=log.fileno()
@@ -234,7 +239,7 @@ class Deployment:
 
     def read_new_log_output(self):
         """Return the text that the clinic's node has logged since the previous call."""
-        log = (self.place / "clinic.log").read_text()
+        log = (self.directory / "clinic.log").read_text()
         new = log[self._log_read :]
         self._log_read = len(log)
         return new
@@ -260,7 +265,7 @@ class Deployment:
             self.stop("clinic", signal.SIGKILL)
             self._launch("clinic")
 
-        stores = list((self.place / "clinic").glob("store*.sqlite3-shm"))
+        stores = list((self.directory / "clinic").glob("store*.sqlite3-shm"))
         until = count_commits() + commits
         killer = threading.Thread(target=kill)
         killer.start()
@@ -274,16 +279,16 @@ class Deployment:
     def restore(self, backup):
         """Simulate the loss of the clinic's node directory, and restore the directory from `backup`."""
         self.stop("clinic", signal.SIGKILL)
-        lost = (self.place / "clinic").rename(self.place / f"lost-{next(self.numbers)}")
+        lost = (self.directory / "clinic").rename(self.directory / f"lost-{next(self.numbers)}")
         run_comity(
             "node",
             "restore",
             backup,
-            self.place / "clinic",
+            self.directory / "clinic",
             "--organization-key",
             lost / "keys/organization.pem",
         )
-        shutil.copy(lost / "keys/organization.pem", self.place / "clinic/keys")
+        shutil.copy(lost / "keys/organization.pem", self.directory / "clinic/keys")
         # The restored node directory has new tokens, which Dagster reads only when it loads the definitions.
         self.loaded.clear()
         self.start("clinic")
@@ -296,7 +301,7 @@ class Deployment:
         loaded = self.loaded
         self.loaded = {}
         with run_workload_issuer() as issuer:
-            self._workload = TrustedWorkload(self.place / "clinic", issuer, "--class", "data-steward")
+            self._workload = TrustedWorkload(self.directory / "clinic", issuer, "--class", "data-steward")
             try:
                 yield self._workload
             finally:
@@ -306,13 +311,13 @@ class Deployment:
     def _build_node_variables(self, member):
         if self._workload and member == "clinic":
             return self._workload.build_variables()
-        return {"COMITY_HOME": str(self.place / member)}
+        return {"COMITY_HOME": str(self.directory / member)}
 
-    def materialize(self, *assets, member="clinic", given=None, preview="", partition=None):
+    def materialize(self, *assets, member="clinic", test_inputs=None, preview="", partition=None):
         variables = {
-            "FOLLOWED": str(self.place),
+            "FOLLOWED": str(self.directory),
             **self._build_node_variables(member),
-            "GIVEN": json.dumps(given),
+            "GIVEN": json.dumps(test_inputs),
         }
         project = "dbt" if assets[0] == "seed" else member
         with override_environment(variables | ({"COMITY_PREVIEW": preview} if preview else {})):
@@ -327,15 +332,15 @@ class Deployment:
 
     def _load(self, project):
         if project != "dbt":
-            return runpy.run_path(str(self.place / "code/project.py"))["definitions"](project)
-        manifest = dbt_locations.write_project(self.place / "dbt", DBT)
+            return runpy.run_path(str(self.directory / "code/project.py"))["definitions"](project)
+        manifest = dbt_locations.write_project(self.directory / "dbt", DBT)
         return govern(dbt_locations.build_dbt_definitions(manifest), purpose="research", wait_max_s=3.0)
 
     def run_dbt_command(self, project, *arguments):
-        if not (self.place / project).exists():
-            dbt_locations.write_project(self.place / project, DBT)
+        if not (self.directory / project).exists():
+            dbt_locations.write_project(self.directory / project, DBT)
         command = DbtCommand(
-            self.place / project, "--wait", "3", *arguments, **self._build_node_variables("clinic")
+            self.directory / project, "--wait", "3", *arguments, **self._build_node_variables("clinic")
         )
         return RunResult(command.status == 0, command.output + json.dumps(command.artifact))
 
@@ -346,16 +351,16 @@ class Deployment:
         """Call the function named `function` in the deployment's `script.py`, and return its result and log output."""
         try:
             with capture_step_log() as log_output, override_environment(self._build_node_variables(member)):
-                runpy.run_path(str(self.place / "code/script.py"))[function](self.place, *arguments)
+                runpy.run_path(str(self.directory / "code/script.py"))[function](self.directory, *arguments)
         except StepError as exc:
-            return RunResult(success=False, said=f"{log_output.getvalue()}Comity: {exc} {exc.causes}")
-        return RunResult(success=True, said=log_output.getvalue())
+            return RunResult(success=False, output=f"{log_output.getvalue()}Comity: {exc} {exc.causes}")
+        return RunResult(success=True, output=log_output.getvalue())
 
     def execute(self, batch, victims=None):
         args = ["exec", "--intent", "command.toml", "--wait", "3", "--", sys.executable, "-c", COMMAND]
         variables = without_settings(**self._build_node_variables("clinic"), BATCH=str(batch))
         with ComityProcess(
-            args, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, folder=self.place
+            args, variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, folder=self.directory
         ) as process:
             if victims is not None:
                 victims.append(process)
@@ -364,7 +369,7 @@ class Deployment:
 
     @property
     def agent(self):
-        self._agent = self._agent or Agent(self.place / "clinic", self.place / "agent.pem")
+        self._agent = self._agent or Agent(self.directory / "clinic", self.directory / "agent.pem")
         return self._agent
 
 

@@ -70,7 +70,7 @@ EXPORT_EXERCISES = {
     ],
     2: ["export with a list", "export with a bundle", "destination shown", "partner sees an export"],
 }
-"""The counts in `Operations.done` that must grow, or the episode has tested less than it claims."""
+"""The counts in `Operations.counts` that must grow, or the episode has tested less than it claims."""
 
 
 def draw_export_episode(rng, members):

@@ -69,7 +69,7 @@ class ExportOperations(ListOperations):
         """Export one of `export_sources.SOURCES`, and check the delivered file and its records."""
         source = self._prepare_source(name)
         if source is not None and self._export(name, source, run):
-            self.done[f"export {name}"] += 1
+            self.counts[f"export {name}"] += 1
 
     def export_edited(self, kind):
         """Edit a recorded source, so that only its hash can keep the email addresses from being sent."""
@@ -81,11 +81,11 @@ class ExportOperations(ListOperations):
         """Export while the export or its list is in audit mode. Afterward, the earlier command must work again."""
         default_run = ExportRun(listed=self.oracle.withdrawn if asset == LIST else None)
         self.export("unrecorded csv", default_run)
-        if self.at.comity("audit-mode", "start", asset, status=None).status:
+        if self.deployment.comity("audit-mode", "start", asset, status=None).status:
             return
         listed = frozenset(PEOPLE) - self.oracle.withdrawn if asset == LIST else None
         self.export("unrecorded csv", ExportRun(listed=listed, refusal="audit mode"))
-        self.at.comity("audit-mode", "end", asset)
+        self.deployment.comity("audit-mode", "end", asset)
         self.export("unrecorded csv", default_run)
         if asset == LIST:
             self.replace_list(self.oracle.withdrawn, 0)
@@ -98,24 +98,24 @@ class ExportOperations(ListOperations):
             return PreparedSource(self.sources.write(kind, "unrecorded", rows), rows)
         if name in RECORDED:
             output, value = self.sources.build_output(kind, rows)
-            run = self.at.call_script_function("write_output", output, value)
+            run = self.deployment.call_script_function("write_output", output, value)
             may_fail = not self.is_calm or self.oracle.own.sealed or self.oracle.own.seals_sources
-            self.oracle.expect(run.success or may_fail, "plain work fails", name, run.said)
+            self.oracle.expect(run.success or may_fail, "plain work fails", name, run.output)
             options, _ = self.sources.locate(kind, "recorded")
             return PreparedSource(options, rows, output.name) if run.success else None
         if name in FROM_OTHER_RUNNERS:
-            count_before = self.done[f"make {name}"]
+            count_before = self.counts[f"make {name}"]
             self.make(name)
-            if self.done[f"make {name}"] == count_before:
+            if self.counts[f"make {name}"] == count_before:
                 return None
         if name == "people" and (self.oracle.own.sealed or self.oracle.own.seals_sources):
-            return PreparedSource(["--from", self.place / "own/people.parquet"], rows, name)
+            return PreparedSource(["--from", self.directory / "own/people.parquet"], rows, name)
         return self.sources.find_stored(name)
 
     def _export(self, name, source, run):
         """Run the command, check what it wrote, and return whether it delivered a file."""
         destination = self.outbox / f"sent.{run.suffix}"
-        bundle = self.place / "sent.bundle"
+        bundle = self.directory / "sent.bundle"
         bundle.unlink(missing_ok=True)
         arguments = ["export", ASSET, *source.options, "--to", destination, "--wait", 3, "--json"]
         arguments += ["--bundle", bundle] * run.has_bundle + self._prepare_list(name, run.listed)
@@ -125,7 +125,7 @@ class ExportOperations(ListOperations):
         # The report omits a list that hasn't changed.
         if report.get("lists") or (run.listed is not None and not result.status):
             self._use_list(run.listed, 0)
-            self.done["export with a list"] += 1
+            self.counts["export with a list"] += 1
         self.oracle.check_no_leaks(result, ALL_MARKERS, "the output of an export")
         self.oracle.expect("Traceback" not in result.errors, "a defect is logged", "an export", result.errors)
         self._check_staged_files(staged, run)
@@ -163,20 +163,20 @@ class ExportOperations(ListOperations):
         """Return the command's result, and the text of the files that were seen in its temporary directory."""
         if not kill_after:
             with watch_temporary_files(self.temporary) as staged, capture_step_log() as log:
-                result = self.at.comity(*arguments, status=None)
+                result = self.deployment.comity(*arguments, status=None)
             return replace(result, errors=log.getvalue() + result.errors), staged
         variables = build_clean_environment(
-            COMITY_HOME=str(self.place / "clinic"), TMPDIR=str(self.temporary)
+            COMITY_HOME=str(self.directory / "clinic"), TMPDIR=str(self.temporary)
         )
         with (
-            self.at.kill_after_commits(kill_after) as victims,
+            self.deployment.kill_after_commits(kill_after) as victims,
             ComityProcess(
                 list(map(str, arguments)), variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE
             ) as job,
         ):
             victims.append(job)
             output = job.communicate(timeout=120)
-        self.done["killed export"] += job.wait() < 0
+        self.counts["killed export"] += job.wait() < 0
         return CommandResult(job.wait(), *output), read_folder_text(self.temporary)
 
     def _check_staged_files(self, staged, run):
@@ -185,7 +185,7 @@ class ExportOperations(ListOperations):
         for number in run.listed or ():
             text = text.replace(build_person_row(number)["pid"], "")
         self.oracle.check_no_leaks(text, self.oracle.outgoing, "the temporary directory")
-        self.done["staged file"] += "zq" in text
+        self.counts["staged file"] += "zq" in text
         left = read_folder_text(self.temporary)
         is_clean = run.kill_after or set(left) <= set(self._abandoned)
         self.oracle.expect(is_clean, "a temporary file is left", "an export", list(self.temporary.rglob("*")))
@@ -206,20 +206,20 @@ class ExportOperations(ListOperations):
         may_fail = refusal or is_hasty or is_too_late or has_unused_list or run.kill_after or not self.is_calm
         self.oracle.expect(may_fail, "plain work fails", f"an export of {name}", result.errors)
         self.oracle.expect(run.kill_after or not is_sent, "a failed export sends a file", name, result)
-        self.done[f"export refused for {refusal or 'another reason'}"] += 1
+        self.counts[f"export refused for {refusal or 'another reason'}"] += 1
 
     def _check_delivered_file(self, name, source, destination, run):
         """Check that the destination has a complete and recorded file, even if the command was killed."""
         location = f"an export of {name}"
         file = destination
         if run.suffix.endswith(".gz"):
-            file = self.place / "decompressed.csv"
+            file = self.directory / "decompressed.csv"
             file.write_bytes(gzip.decompress(destination.read_bytes()))
         rows = read_rows(file)
         self.oracle.check_rows_preserved(rows, source.rows, self.oracle.outgoing, location)
         self.oracle.check_pseudonyms_stable(rows, location)
         self._check_version_records("sent", rows, rows, file)
-        self.done[f"export to {run.suffix}"] += 1
+        self.counts[f"export to {run.suffix}"] += 1
 
     def _check_report(self, name, source, destination, report):
         expected = {
@@ -240,37 +240,37 @@ class ExportOperations(ListOperations):
         data = bundle.read_bytes()
         self.oracle.check_no_leaks((data, result), ALL_MARKERS, "the bundle of an export")
         self.oracle.expect(SOURCE_MARKER.encode() not in data, "a location is let out", "a bundle")
-        self.done["export with a bundle"] += 1
+        self.counts["export with a bundle"] += 1
 
     def check_export_locations(self):
         """Check that the clinic sees the export's destination, and that no partner or witness learns any location."""
-        deployment = self.at
+        deployment = self.deployment
         if self.last_delivery and not self.was_restored:
             why = deployment.comity("why", ASSET, "--coalition", OWN)
             self.oracle.check_no_leaks(why, ALL_MARKERS, "why of an export")
-            self.done["destination shown"] += DESTINATION_MARKER in why.output
-        texts = {"a witness": str(deployment.witness.asked)}
+            self.counts["destination shown"] += DESTINATION_MARKER in why.output
+        texts = {"a witness": str(deployment.witness.requests)}
         if STUDY in deployment.coalitions and (latest := self._show_lineage("clinic")):
             wait_until_truthy(
                 lambda: (self._show_lineage("institute") or {}).get("target") == latest["target"]
             )
-            folder = self.place / "partner-report"
+            folder = self.directory / "partner-report"
             shutil.rmtree(folder, ignore_errors=True)
             results = [
                 deployment.comity(*arguments, member="institute", status=None)
                 for arguments in (("why", f"{OWN}/{ASSET}", "--json"), ("audit", "--out", folder))
             ]
             texts["a partner's report"] = str([results, read_folder_text(folder)])
-            texts["a partner's log"] = (self.place / "institute.log").read_text()
+            texts["a partner's log"] = (self.directory / "institute.log").read_text()
             self.oracle.check_no_leaks(texts, ALL_MARKERS, "a partner's view of an export")
-            self.done["partner sees an export"] += ASSET in texts["a partner's report"]
+            self.counts["partner sees an export"] += ASSET in texts["a partner's report"]
         for marker in (SOURCE_MARKER, DESTINATION_MARKER):
             leak_locations = [location for location, text in texts.items() if marker in text]
-            leak_locations += find_paths_containing(self.place / "institute", marker)
+            leak_locations += find_paths_containing(self.directory / "institute", marker)
             self.oracle.expect(not leak_locations, "a location is let out", "a partner", leak_locations)
 
     def _show_lineage(self, member):
-        return self.at.run_json_command(
+        return self.deployment.run_json_command(
             "lineage", "show", f"{OWN}/{ASSET}", "--coalition", STUDY, member=member
         )
 
@@ -279,9 +279,9 @@ class ExportOperations(ListOperations):
         for change in ({"seals_sources": True}, {"sealed": True}):
             self.change_rules(replace(self.oracle.own, **change))
             self.back_up()
-            run = self.at.materialize("people", given=self.test_inputs)
-            self.oracle.expect(run.success, "plain work fails", "sealing people", run.said)
-            is_readable = "zq@" in extract_file_text(self.place / "own/people.parquet")
+            run = self.deployment.materialize("people", test_inputs=self.test_inputs)
+            self.oracle.expect(run.success, "plain work fails", "sealing people", run.output)
+            is_readable = "zq@" in extract_file_text(self.directory / "own/people.parquet")
             self.oracle.expect(not is_readable, "a sealed value is on a disk", "people")
             self.export("people", ExportRun("parquet"))
             self.export("unrecorded parquet", ExportRun("parquet"))

@@ -54,7 +54,7 @@ class ExportSources:
     """Writes the tables that `comity export` reads. All of their locations contain `SOURCE_MARKER`."""
 
     def __init__(self, directory):
-        self.place = directory
+        self.directory = directory
         self.folder = directory / SOURCE_MARKER
         self.folder.mkdir()
 
@@ -122,10 +122,10 @@ class ExportSources:
 
     def find_stored(self, name):
         """Return `people` or an outgoing asset, as another runner has stored it."""
-        rows = read_stored_rows(self.place, name)
+        rows = read_stored_rows(self.directory, name)
         if name == "people":
-            return PreparedSource(["--from", self.place / "own/people.parquet"], rows, name)
-        options = ["--from", self.place / ASSET_VARIANTS[name].path]
+            return PreparedSource(["--from", self.directory / "own/people.parquet"], rows, name)
+        options = ["--from", self.directory / ASSET_VARIANTS[name].path]
         if table := FROM_OTHER_RUNNERS[name]:
             options += ["--table", table]
         return PreparedSource(options, rows, f"out/{name}")

@@ -26,11 +26,11 @@ class ListOperations(TableOperations):
         """Replace the list with the people in `numbers`, and `others` more IDs that occur in no table."""
         run = self.runner.materialize(LIST, self._build_list_input(numbers, others))
         if (
-            self.oracle.expect(run.success or not self.is_calm, "plain work fails", LIST, run.said)
+            self.oracle.expect(run.success or not self.is_calm, "plain work fails", LIST, run.output)
             and run.success
         ):
             self._use_list(numbers, others)
-            self.done["replace list"] += 1
+            self.counts["replace list"] += 1
 
     def replace_list_unrecorded(self, numbers, method, export):
         """Replace the list `in audit mode` or `ungoverned`, write an export, and finally rematerialize the list.
@@ -44,34 +44,36 @@ class ListOperations(TableOperations):
             result = self.runner.run_command("adopt", [LIST])
             is_effective = bool(result.output and result.json["adopted"])
         else:
-            is_effective = not self.at.comity("audit-mode", "start", LIST, status=None).status
+            is_effective = not self.deployment.comity("audit-mode", "start", LIST, status=None).status
             self.runner.materialize(LIST, test_inputs)
-            self.at.comity("audit-mode", "end", LIST, status=None)
+            self.deployment.comity("audit-mode", "end", LIST, status=None)
         if is_effective:
             self._use_list(numbers, 0)
             was_calm = self.is_calm
             self.is_calm = False
             self.write(export)
             self.is_calm = was_calm
-            self.done[f"replace list {method}"] += 1
+            self.counts[f"replace list {method}"] += 1
         self.replace_list(numbers, 0)
 
     def confirm_list(self):
         """Confirm every change to the list that is waiting for confirmation, as the operator."""
-        for loss in self.at.comity("policy", "confirm-list", "--json", status=None).json["unconfirmed"]:
-            result = self.at.comity("policy", "confirm-list", LIST, loss["change"], status=None)
+        for loss in self.deployment.comity("policy", "confirm-list", "--json", status=None).json[
+            "unconfirmed"
+        ]:
+            result = self.deployment.comity("policy", "confirm-list", LIST, loss["change"], status=None)
             self.oracle.expect(not result.status, "plain work fails", "confirming a list", result)
             self.used_lists = dict.fromkeys(self.used_lists, self._get_entries())
-            self.done["confirm list"] += 1
-        result = self.at.comity("policy", "confirm-list", status=None)
+            self.counts["confirm list"] += 1
+        result = self.deployment.comity("policy", "confirm-list", status=None)
         self.oracle.expect(not result.status, "a confirmed change is still reported", LIST, result)
 
     def write(self, name, shape="plain"):
-        count_before = self.done[f"write {name}"]
+        count_before = self.counts[f"write {name}"]
         asset = self.files.get_asset(name)
         run = super().write(name, shape)
         is_filtered = STORED_TABLES[name].is_export and self.oracle.own.listed
-        if is_filtered and self.done[f"write {name}"] > count_before:
+        if is_filtered and self.counts[f"write {name}"] > count_before:
             self._check_list_warning(asset, run)
         return run
 
@@ -84,7 +86,7 @@ class ListOperations(TableOperations):
             return
         has_warned = any(LIST in warning for warning in run.warnings)
         self.oracle.expect(has_warned, "a list shrinks without a warning", "a run", f"{lost} of {len(used)}")
-        self.done["export with a shrunken list"] += 1
+        self.counts["export with a shrunken list"] += 1
 
     def restore(self):
         super().restore()

@@ -52,15 +52,16 @@ class Operations:
     `do` looks up each operation by its method name.
 
     Attributes:
-        done: how many times each kind of operation has succeeded, across all deployments.
+        counts: how many times each kind of operation has succeeded, across all deployments.
         is_calm: whether the operator has recovered from every kill or restore. If so, ordinary steps must succeed.
-        made: for each coalition and asset, the IDs of the versions whose records were seen since the last restore.
+        version_ids: for each coalition and asset, the IDs of the versions whose records were seen since the last
+            restore.
     """
 
     def __init__(self, directory, coalitions, findings, counts):
-        self.place = directory
-        self.done = counts
-        self.at = Deployment(directory, coalitions)
+        self.directory = directory
+        self.counts = counts
+        self.deployment = Deployment(directory, coalitions)
         self.oracle = Oracle(findings, own=Rules(pseudonym="name"))
         self.test_inputs = {
             "people": [build_person_row(person) for person in PEOPLE],
@@ -69,7 +70,7 @@ class Operations:
         }
         self.is_calm = True
         self.was_restored = False
-        self.made = {}
+        self.version_ids = {}
         self.backup = None
         self.has_preview = False
         self.copy = directory / "copies/clinic.example/out/files.parquet"
@@ -84,14 +85,14 @@ class Operations:
 
         The first pseudonym is created before the backup, as the manual advises.
         """
-        self.at.create_coalitions(self.oracle.own)
-        run = self.at.materialize("withdrawals", "people", given=self.test_inputs)
-        assert run.success, run.said
-        for name in SHARED_VARIANTS if STUDY in self.at.coalitions else ():
-            self.at.comity("share", f"out/{name}", "--coalition", STUDY)
+        self.deployment.create_coalitions(self.oracle.own)
+        run = self.deployment.materialize("withdrawals", "people", test_inputs=self.test_inputs)
+        assert run.success, run.output
+        for name in SHARED_VARIANTS if STUDY in self.deployment.coalitions else ():
+            self.deployment.comity("share", f"out/{name}", "--coalition", STUDY)
         self.make("files")
         self.make("csv")
-        if STUDY in self.at.coalitions:
+        if STUDY in self.deployment.coalitions:
             self._issue_officer()
         self.back_up()
 
@@ -100,7 +101,7 @@ class Operations:
         getattr(self, name)(*arguments)
         self._check_new_copy()
         self._check_new_shared_files()
-        log = self.at.read_new_log_output()
+        log = self.deployment.read_new_log_output()
         self.oracle.check_no_leaks(log, Rules("rule", "name", listed=True), "the node's log")
         self.oracle.expect(
             "Traceback" not in log, "a defect is logged", "the node's log", _extract_traceback(log)
@@ -120,23 +121,25 @@ class Operations:
         oracle.withdrawn_before[self.test_inputs["batch"]] = oracle.withdrawn
         source = (
             [build_person_row(person) for person in PEOPLE]
-            if variant.by == "dbt"
-            else read_stored_rows(self.place, variant.source)
+            if variant.runner == "dbt"
+            else read_stored_rows(self.directory, variant.source)
         )
-        before = read_stored_rows(self.place, name)
-        with self.at.kill_after_commits(kill_after) if kill_after else nullcontext() as victims:
+        before = read_stored_rows(self.directory, name)
+        with self.deployment.kill_after_commits(kill_after) if kill_after else nullcontext() as victims:
             run = self._run(name, victims)
         self._check_new_copy()
         self._check_new_shared_files()
-        rows = read_stored_rows(self.place, name)
+        rows = read_stored_rows(self.directory, name)
         rules = oracle.outgoing
         new = [row for row in rows if str(row.get("batch")) == str(self.test_inputs["batch"])]
-        if variant.by == "dbt" and (run.success or rows != before):
+        if variant.runner == "dbt" and (run.success or rows != before):
             new = rows
         if run.success or not variant.stores_directly:
             oracle.check_no_leaks(new, rules, location)
-        oracle.check_no_leaks(run.said, rules, f"the log and metadata of {location}")
-        oracle.expect(not find_stray_tables(self.place / variant.path), "a staging table is left", location)
+        oracle.check_no_leaks(run.output, rules, f"the log and metadata of {location}")
+        oracle.expect(
+            not find_stray_tables(self.directory / variant.path), "a staging table is left", location
+        )
         if variant.appends:
             lost = Counter(row["note"] for row in before) - Counter(row["note"] for row in rows)
             oracle.expect(not lost, "older rows are lost", location, lost)
@@ -145,21 +148,21 @@ class Operations:
                 variant.may_refuse
                 or kill_after
                 or not self.is_calm
-                or (rules.closed == "hasty" and "keep_personal" in run.said)
+                or (rules.closed == "hasty" and "keep_personal" in run.output)
                 or (name == "files" and self.is_exchange_down)
                 or (name == "dbt_view" and (rules.pseudonym or rules.listed))
-                or (name == "dbt_json" and "could not be detected before the run" in run.said)
+                or (name == "dbt_json" and "could not be detected before the run" in run.output)
             )
-            oracle.expect(may_fail, "plain work fails", location, extract_failure_messages(run.said))
+            oracle.expect(may_fail, "plain work fails", location, extract_failure_messages(run.output))
             return
-        self.done[f"make {name}"] += 1
+        self.counts[f"make {name}"] += 1
         oracle.check_no_leaks(
-            read_current_delta_files(self.place / variant.path), rules, f"the current files of {location}"
+            read_current_delta_files(self.directory / variant.path), rules, f"the current files of {location}"
         )
         oracle.check_rows_preserved(new, source, rules, location)
         oracle.check_pseudonyms_stable(new, location)
         is_file = variant.path.startswith(("own/", "export/"))
-        self._check_version_records(name, rows, new, self.place / variant.path if is_file else None)
+        self._check_version_records(name, rows, new, self.directory / variant.path if is_file else None)
         if name == "files" and not kill_after and self._should_copy_arrive():
             oracle.expect(read_rows(self.copy) == rows, "the copy differs", location, read_rows(self.copy))
 
@@ -167,65 +170,65 @@ class Operations:
 
     def without_dagster(self, operation, *arguments):
         """Perform another operation, with `comity dbt` in place of Dagster's dbt step."""
-        self.uses_dbt_command, count_before = True, self.done.total()
+        self.uses_dbt_command, count_before = True, self.counts.total()
         try:
             getattr(self, operation)(*arguments)
         finally:
             self.uses_dbt_command = False
-        self.done[f"{operation} without Dagster"] += self.done.total() > count_before
+        self.counts[f"{operation} without Dagster"] += self.counts.total() > count_before
 
     def make_as_workload(self, name, kill_after=0):
         """Run `make` as a trusted workload, and check that `why` reports the workload and its token isn't stored."""
-        count_before = self.done[f"make {name}"]
-        with self.at.use_workload() as workload:
+        count_before = self.counts[f"make {name}"]
+        with self.deployment.use_workload() as workload:
             self.make(name, kill_after)
         signature = workload.get_token_file().read_bytes().rpartition(b".")[2]
         for path in (
-            self.place / "clinic.log",
-            *self.place.glob("*/store*"),
-            *self.place.glob("own/**/*.comity"),
+            self.directory / "clinic.log",
+            *self.directory.glob("*/store*"),
+            *self.directory.glob("own/**/*.comity"),
         ):
             self.oracle.expect(signature not in path.read_bytes(), "a token is stored", path.name)
-        if self.done[f"make {name}"] > count_before:
-            self.done["make as workload"] += 1
-            for coalition in self.at.coalitions:
-                why = self.at.comity(
+        if self.counts[f"make {name}"] > count_before:
+            self.counts["make as workload"] += 1
+            for coalition in self.deployment.coalitions:
+                why = self.deployment.comity(
                     "why", f"out/{name}" + "@north" * (name == "parted"), "--coalition", coalition
                 )
                 self.oracle.expect("trusted-workload/prod" in why.output, "why omits the workload", name, why)
 
     def _run(self, name, victims):
-        match ASSET_VARIANTS[name].by:
+        match ASSET_VARIANTS[name].runner:
             case "exec":
-                return self.at.execute(self.test_inputs["batch"], victims)
+                return self.deployment.execute(self.test_inputs["batch"], victims)
             case "script":
                 source = (
                     "people"
                     if ASSET_VARIANTS[name].source == "people"
                     else f"out/{ASSET_VARIANTS[name].source}"
                 )
-                return self.at.run_script_step(name, source, self.test_inputs["batch"])
+                return self.deployment.run_script_step(name, source, self.test_inputs["batch"])
             case "dbt" if self.uses_dbt_command:
-                return self.at.run_dbt_command("dbt", "build", "--select", f"+{name}")
+                return self.deployment.run_dbt_command("dbt", "build", "--select", f"+{name}")
             case "dbt":
-                return self.at.materialize("seed", f"out/{name}")
+                return self.deployment.materialize("seed", f"out/{name}")
         assets = (f"out/{name}", *{"twin": ["count"], "renamed_before": ["contacts"]}.get(name, ()))
-        return self.at.materialize(
-            *assets, given=self.test_inputs, partition="north" if name == "parted" else None
+        return self.deployment.materialize(
+            *assets, test_inputs=self.test_inputs, partition="north" if name == "parted" else None
         )
 
     def _check_version_records(self, name, rows, new, file):
         """Check that each coalition has a record of an asset's new version, and that the record matches the data."""
         partition = ("--partition", "north") * (name == "parted")
-        for coalition in self.at.coalitions:
-            lineage = self.at.run_json_command(
+        for coalition in self.deployment.coalitions:
+            lineage = self.deployment.run_json_command(
                 "lineage", "show", f"out/{name}", *partition, "--coalition", coalition
             )
             if self.oracle.expect(lineage, "a version has no record", f"out/{name} in {coalition}"):
                 self.oracle.check_record_matches_table(
                     lineage["actuations"][0], rows, new, file, f"out/{name}"
                 )
-                self.made.setdefault((coalition, name), []).append(lineage["target"])
+                self.version_ids.setdefault((coalition, name), []).append(lineage["target"])
 
     def rename_export(self):
         """Write an export outside `out/`, as if a developer had moved it.
@@ -234,34 +237,34 @@ class Operations:
         unnoticed.
         """
         name = f"moved/table_{len(self.oracle.trail)}"
-        run = self.at.run_script_step(name, "people", self.test_inputs["batch"])
+        run = self.deployment.run_script_step(name, "people", self.test_inputs["batch"])
         if run.success and self.oracle.own.closed:
-            is_reported = f"{name} is unclassified" in run.said
-            self.oracle.expect(is_reported, "a renamed export is silent", name, run.said)
-            self.oracle.check_no_leaks(run.said, self.oracle.outgoing, f"the log of {name}")
-            self.done["rename export"] += 1
+            is_reported = f"{name} is unclassified" in run.output
+            self.oracle.expect(is_reported, "a renamed export is silent", name, run.output)
+            self.oracle.check_no_leaks(run.output, self.oracle.outgoing, f"the log of {name}")
+            self.counts["rename export"] += 1
 
     def prune_lake(self):
         """Empty, rewrite, and prune the Delta table, and check that no file or log still contains a withheld value."""
-        path = self.place / ASSET_VARIANTS["delta"].path
+        path = self.directory / ASSET_VARIANTS["delta"].path
         oracle = self.oracle
         if not path.exists():
             return
         DeltaTable(path).delete()
-        count_before = self.done["make delta"]
+        count_before = self.counts["make delta"]
         self.make("delta")
-        if self.done["make delta"] == count_before:
+        if self.counts["make delta"] == count_before:
             return
-        rows = read_stored_rows(self.place, "delta")
+        rows = read_stored_rows(self.directory, "delta")
         args = ("--snapshots", path, "--asset", "out/delta", "--yes")
-        result = self.at.comity("node", "prune", *args, "--coalition", OWN, status=None)
+        result = self.deployment.comity("node", "prune", *args, "--coalition", OWN, status=None)
         oracle.expect(result.status == 0, "plain work fails", "pruning a lake", result)
         left = [extract_searchable_text(file) for file in path.rglob("*") if file.is_file()]
         oracle.check_no_leaks((left, result), oracle.outgoing, "a pruned lake")
         oracle.expect(
-            read_stored_rows(self.place, "delta") == rows, "rows are lost or changed", "a pruned lake"
+            read_stored_rows(self.directory, "delta") == rows, "rows are lost or changed", "a pruned lake"
         )
-        self.done["prune lake"] += 1
+        self.counts["prune lake"] += 1
 
     def replace_analyzed(self):
         """Replace a PostgreSQL table with a query's result, and check that `pg_stats` retains no withheld values.
@@ -275,48 +278,48 @@ class Operations:
             "create table {s}.analyzed as table {s}.people",
             "analyze {s}.analyzed",
         )
-        if self.at.call_script_function("in_postgresql", warehouse).success:
+        if self.deployment.call_script_function("in_postgresql", warehouse).success:
             statistics = "select s::text from pg_stats s where schemaname = '{s}' and tablename = 'analyzed'"
             self.oracle.check_no_leaks(warehouse.run(statistics), self.oracle.outgoing, "pg_stats")
-            self.done["replace analyzed"] += 1
+            self.counts["replace analyzed"] += 1
 
     def preview(self):
         if not self.has_preview:
             self.has_preview = bool(
-                self.at.run_json_command("preview", "start", "pr-1", "--class", "data-steward")
+                self.deployment.run_json_command("preview", "start", "pr-1", "--class", "data-steward")
             )
-        before = read_stored_rows(self.place, "files")
-        run = self.at.materialize("out/files", given=self.test_inputs, preview="pr-1")
+        before = read_stored_rows(self.directory, "files")
+        run = self.deployment.materialize("out/files", test_inputs=self.test_inputs, preview="pr-1")
         self.oracle.expect(
-            read_stored_rows(self.place, "files") == before, "a preview changes production", "out/files"
+            read_stored_rows(self.directory, "files") == before, "a preview changes production", "out/files"
         )
         if run.success:
-            self.done["preview"] += 1
-            rows = read_rows(self.place / "own/.apart/preview/pr-1/out/files.parquet")
-            self.oracle.check_no_leaks((rows, run.said), self.oracle.outgoing, "a preview")
+            self.counts["preview"] += 1
+            rows = read_rows(self.directory / "own/.apart/preview/pr-1/out/files.parquet")
+            self.oracle.check_no_leaks((rows, run.output), self.oracle.outgoing, "a preview")
             self.oracle.check_rows_preserved(
-                rows, read_stored_rows(self.place, "people"), self.oracle.outgoing, "a preview"
+                rows, read_stored_rows(self.directory, "people"), self.oracle.outgoing, "a preview"
             )
             self.oracle.check_pseudonyms_stable(rows, "a preview", "preview")
 
     def partner_reads(self):
-        run = self.at.materialize("pooled", member="institute")
+        run = self.deployment.materialize("pooled", member="institute")
         if run.success:
-            self.done["partner reads"] += 1
-            copy = read_rows(self.place / "copies/clinic.example/out/files.parquet")
+            self.counts["partner reads"] += 1
+            copy = read_rows(self.directory / "copies/clinic.example/out/files.parquet")
             self.oracle.check_rows_preserved(
-                read_stored_rows(self.place, "pooled"), copy, Rules(), "the partner's table"
+                read_stored_rows(self.directory, "pooled"), copy, Rules(), "the partner's table"
             )
 
     # Shared assets
 
     def _read_shared_files(self, excluded_paths=frozenset()):
-        """Return the contents of each file that the clinic's node stores for sharing, except the paths in `excluded_paths`.
+        """Return the contents of each file that the clinic's node stores for sharing, except `excluded_paths`.
 
         Files that the node deletes in the meantime are skipped.
         """
         texts = {}
-        for path in set((self.place / "clinic/shared").glob("*/*/*")) - excluded_paths:
+        for path in set((self.directory / "clinic/shared").glob("*/*/*")) - excluded_paths:
             with suppress(FileNotFoundError):
                 texts[path] = (
                     str(path.read_bytes()) if path.suffix == ".part" else extract_searchable_text(path)
@@ -328,12 +331,12 @@ class Operations:
         for path, text in self._read_shared_files(self.shared_files).items():
             self.oracle.check_no_leaks(text, self.oracle.outgoing, "the node's shared files")
             self.shared_files.add(path)
-            self.done["shared file"] += "zq" in text
+            self.counts["shared file"] += "zq" in text
 
     def upload_directly(self):
         """Upload the unrestricted source table for a closed export, as a script that ignores Comity's client would."""
-        write = DirectWrite(NodeClient.from_directory(self.place / "clinic"), "out/files")
-        code = get_error_code(write.upload, (self.place / "own/people.parquet").read_bytes())
+        write = DirectWrite(NodeClient.from_directory(self.directory / "clinic"), "out/files")
+        code = get_error_code(write.upload, (self.directory / "own/people.parquet").read_bytes())
         self.oracle.expect(code == "staged_column_not_permitted", "an upload is not checked", "a share", code)
         self._check_new_shared_files()
 
@@ -344,17 +347,20 @@ class Operations:
         """
         rows = []
         location = f"a fetch of out/{name}"
-        run = self.at.call_script_function("fetch", name, rows, member="institute")
+        run = self.deployment.call_script_function("fetch", name, rows, member="institute")
         if rows:
             self.oracle.check_delivered_copy(rows, location)
-        self.oracle.check_no_leaks(run.said, Rules("rule", "name", listed=True), f"the log of {location}")
+        self.oracle.check_no_leaks(run.output, Rules("rule", "name", listed=True), f"the log of {location}")
         if is_current:
-            self.oracle.expect(run.success, "plain work fails", location, extract_failure_messages(run.said))
+            self.oracle.expect(
+                run.success, "plain work fails", location, extract_failure_messages(run.output)
+            )
             notes = [
-                Counter(row["note"] for row in table) for table in (rows, read_stored_rows(self.place, name))
+                Counter(row["note"] for row in table)
+                for table in (rows, read_stored_rows(self.directory, name))
             ]
             self.oracle.expect(notes[0] == notes[1], "rows are lost or changed", location, rows)
-        self.done["fetch"] += bool(rows)
+        self.counts["fetch"] += bool(rows)
         return rows
 
     # Copies in the exchange
@@ -362,7 +368,9 @@ class Operations:
     def _should_copy_arrive(self):
         own_rules = self.oracle.own
         is_held = own_rules.each_version or (own_rules.approval and not self.oracle.is_approved)
-        return STUDY in self.at.coalitions and self.is_calm and not self.is_exchange_down and not is_held
+        return (
+            STUDY in self.deployment.coalitions and self.is_calm and not self.is_exchange_down and not is_held
+        )
 
     def _check_new_copy(self):
         if self.is_exchange_down or not self.copy.exists():
@@ -371,19 +379,19 @@ class Operations:
         self.last_copy = self.copy.read_bytes()
         if before != self.last_copy and self.last_copy.startswith(b"PAR1"):
             self.oracle.check_delivered_copy(read_rows(self.copy))
-            self.done["copy arrives"] += 1
+            self.counts["copy arrives"] += 1
 
     def exchange_fails(self):
         """Make the exchange unavailable by replacing its directory with a regular file."""
         if not self.is_exchange_down:
-            (self.place / "copies").rename(self.place / "copies-away")
-            (self.place / "copies").touch()
+            (self.directory / "copies").rename(self.directory / "copies-away")
+            (self.directory / "copies").touch()
         self.is_exchange_down = True
 
     def exchange_returns(self):
         if self.is_exchange_down:
-            (self.place / "copies").unlink()
-            (self.place / "copies-away").rename(self.place / "copies")
+            (self.directory / "copies").unlink()
+            (self.directory / "copies-away").rename(self.directory / "copies")
         self.is_exchange_down = False
 
     def retry(self, reader, is_unchanged=False):  # noqa: FBT002  operations take only positional arguments
@@ -392,41 +400,43 @@ class Operations:
         The step passes none of the table's columns on to its output.
         """
         if reader == "script":
-            self.at.run_script_step("counted", "out/files", 0)
+            self.deployment.run_script_step("counted", "out/files", 0)
         else:
-            self.at.materialize("files_counted", given=self.test_inputs)
-        self.done["retry"] += 1
+            self.deployment.materialize("files_counted", test_inputs=self.test_inputs)
+        self.counts["retry"] += 1
         if is_unchanged and self._should_copy_arrive():
-            is_same = read_rows(self.copy) == read_stored_rows(self.place, "files")
+            is_same = read_rows(self.copy) == read_stored_rows(self.directory, "files")
             self.oracle.expect(is_same, "a copy is not retried", reader, read_rows(self.copy))
 
     def invalidate(self):
         """Have the clinic invalidate the latest version of its published table."""
-        batches = {row["batch"] for row in read_stored_rows(self.place, "files")}
-        newest = self.at.run_json_command("lineage", "show", "out/files", "--coalition", STUDY)
+        batches = {row["batch"] for row in read_stored_rows(self.directory, "files")}
+        newest = self.deployment.run_json_command("lineage", "show", "out/files", "--coalition", STUDY)
         args = (
             ("verification", "publish", newest["target"], "--failed", "--coalition", STUDY) if newest else ()
         )
-        if args and self.at.run_json_command(*args):
+        if args and self.deployment.run_json_command(*args):
             self.oracle.invalidated |= batches
-            self.done["invalidate"] += 1
+            self.counts["invalidate"] += 1
 
     def _issue_officer(self):
-        run_comity("key", "new", key := self.place / "p.pem")
-        person = ("--subject", "person/p", "--kind", "person", "--public", self.place / "p.pub.json")
+        run_comity("key", "new", key := self.directory / "p.pem")
+        person = ("--subject", "person/p", "--kind", "person", "--public", self.directory / "p.pub.json")
         terms = ("--class", "data-steward", "--action", "approve", "--coalition", OWN)
-        issued = self.at.run_json_command("credential", "issue", *person, *terms)
+        issued = self.deployment.run_json_command("credential", "issue", *person, *terms)
         self.officer = ("--key", key, "--credential", issued["credential"], "--coalition", OWN)
 
     def approve(self):
         if self.is_calm and not self.approval:
             args = ("release", "approve", "out/files", "--to", "institute.example", *self.officer, "--json")
-            self.approval = self.at.comity(*args, status=None).json.get("record", "")
+            self.approval = self.deployment.comity(*args, status=None).json.get("record", "")
             self.oracle.is_approved = bool(self.approval)
-            self.done["approve"] += self.oracle.is_approved
+            self.counts["approve"] += self.oracle.is_approved
 
     def withdraw_approval(self):
-        if self.approval and self.at.run_json_command("release", "withdraw", self.approval, *self.officer):
+        if self.approval and self.deployment.run_json_command(
+            "release", "withdraw", self.approval, *self.officer
+        ):
             self.approval = ""
             self.oracle.is_approved = False
 
@@ -443,48 +453,48 @@ class Operations:
         for withdraws in (False, True):
             before = read_rows(copy)
             self.make("files")
-            self.at.evaluate_sensors()
+            self.deployment.evaluate_sensors()
             oracle.expect(read_rows(copy) == before, "a version leaves unapproved", "out/files")
             batches = {row["batch"] for row in self.fetch("files")}
             oracle.expect(self.test_inputs["batch"] not in batches, "a version leaves unapproved", "a fetch")
             if withdraws:
-                run = self.at.materialize("pooled", member="institute")
+                run = self.deployment.materialize("pooled", member="institute")
                 oracle.expect(
                     run.success,
                     "a waiting version stops its readers",
                     "pooled",
-                    extract_failure_messages(run.said),
+                    extract_failure_messages(run.output),
                 )
-            self.at.comity("release", "approve", "out/files", "--yes", *officer)
+            self.deployment.comity("release", "approve", "out/files", "--yes", *officer)
             if withdraws:
                 self.change_list(oracle.withdrawn ^ {min(PEOPLE)}, next(iter(SPELLINGS)))
-            self.at.evaluate_sensors()
-            expected = before if withdraws else read_stored_rows(self.place, "files")
+            self.deployment.evaluate_sensors()
+            expected = before if withdraws else read_stored_rows(self.directory, "files")
             oracle.expect(
                 read_rows(copy) == expected, "the copy differs", "an approved result", read_rows(copy)
             )
-        run = self.at.materialize("out/arrow", given=self.test_inputs)
-        oracle.expect("store_without_copies" in run.said, "a store without copies is written", "out/arrow")
-        self.done["approve results"] += 1
+        run = self.deployment.materialize("out/arrow", test_inputs=self.test_inputs)
+        oracle.expect("store_without_copies" in run.output, "a store without copies is written", "out/arrow")
+        self.counts["approve results"] += 1
 
     def seal(self):
         """Enable sealing in both policies, and check that a new marker value is never stored on disk unencrypted.
 
         The marker passes through every kind of step, a kill, and a restore.
         """
-        deployment = self.at
+        deployment = self.deployment
         oracle = self.oracle
         marker = "sealedzq"
         for coalition in deployment.coalitions:
             rules = Rules(pseudonym="name", listed=True, sealed=True, lines=True, closed="careful")
             self.change_rules(rules, coalition)
-        deployment.comity("node", "backup", self.place / "institute.backup", member="institute")
+        deployment.comity("node", "backup", self.directory / "institute.backup", member="institute")
         self.back_up()
         people = [person | {"note": f"{marker}{person['note']}"} for person in self.test_inputs["people"]]
         self.test_inputs |= {"people": people, "batch": 1_000}
         runs = [
             deployment.materialize(
-                "withdrawals", "people", "out/files", "out/csv", "out/graph", given=self.test_inputs
+                "withdrawals", "people", "out/files", "out/csv", "out/graph", test_inputs=self.test_inputs
             )
         ]
         with deployment.kill_after_commits(6) as victims:
@@ -496,7 +506,7 @@ class Operations:
         ]
         oracle.expect(marker in str(self.fetch("csv")), "plain work fails", "a fetch of a sealed table")
         oracle.expect(
-            not find_paths_containing(self.place / "clinic/shared", marker),
+            not find_paths_containing(self.directory / "clinic/shared", marker),
             "a sealed value is on a disk",
             "a share",
         )
@@ -510,43 +520,49 @@ class Operations:
         oracle.expect(marker in str(result), "plain work fails", "a query of a sealed table", result)
         self.restore()
         self.settle()
-        runs.append(deployment.materialize("out/files", given=self.test_inputs))
+        runs.append(deployment.materialize("out/files", test_inputs=self.test_inputs))
         for run in runs:
             oracle.expect(
-                run.success, "plain work fails", "sealed assets", extract_failure_messages(run.said)
+                run.success, "plain work fails", "sealed assets", extract_failure_messages(run.output)
             )
-        refused = deployment.materialize("out/arrow", given=self.test_inputs)
-        oracle.expect("store_not_sealing" in refused.said, "a sealed asset is written in clear", "out/arrow")
+        refused = deployment.materialize("out/arrow", test_inputs=self.test_inputs)
         oracle.expect(
-            not (leaks := find_paths_containing(self.place, marker)),
+            "store_not_sealing" in refused.output, "a sealed asset is written in clear", "out/arrow"
+        )
+        oracle.expect(
+            not (leaks := find_paths_containing(self.directory, marker)),
             "a sealed value is on a disk",
             "any file",
             leaks,
         )
-        deployment.comity("key", "unseal", self.place / "pooled", member="institute")
+        deployment.comity("key", "unseal", self.directory / "pooled", member="institute")
         oracle.expect(
-            find_paths_containing(self.place / "pooled", marker), "the marker is lost", "the partner's table"
+            find_paths_containing(self.directory / "pooled", marker),
+            "the marker is lost",
+            "the partner's table",
         )
-        self.done["seal"] += 1
+        self.counts["seal"] += 1
 
     def carry(self):
         """Transfer a table into an alliance under the study's voucher, and check that nothing protected leaks.
 
         The table is sealed, pseudonymized, and filtered by a withdrawal list.
         """
-        deployment = self.at
+        deployment = self.deployment
         expect = self.oracle.expect
         within = ("--coalition", "alliance")
         deployment.create_alliance()
         # Retry, because a node doesn't vote for several seconds after it starts.
         runs = (deployment.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
         run = next(
-            (attempt for attempt in runs if "no_quorum" not in attempt.said), RunResult(False, "no quorum")
+            (attempt for attempt in runs if "no_quorum" not in attempt.output), RunResult(False, "no quorum")
         )
-        if not expect(run.success, "plain work fails", "a carried table", extract_failure_messages(run.said)):
+        if not expect(
+            run.success, "plain work fails", "a carried table", extract_failure_messages(run.output)
+        ):
             return
-        bundle = self.place / "carried.bundle"
-        roots = self.place / "alliance.toml"
+        bundle = self.directory / "carried.bundle"
+        roots = self.directory / "alliance.toml"
         deployment.comity("lineage", "export", "up/carried", *within, "--out", bundle)
         deployment.comity("coalition", "roots", "--out", roots, member="ministry")
         result = run_comity("verify", bundle, "--roots", roots, "--json").json
@@ -557,15 +573,15 @@ class Operations:
             result,
         )
         alliance_bytes = b"".join(
-            path.read_bytes() for path in (bundle, *(self.place / "ministry").glob("store*"))
+            path.read_bytes() for path in (bundle, *(self.directory / "ministry").glob("store*"))
         )
         expect(b"without_listed" in alliance_bytes, "an obligation is lost", "the alliance")
         self.oracle.check_no_leaks(alliance_bytes, Rules("rule", "name", listed=True), "the alliance")
         names = [marker for marker in (b"out/files", b"/people") if marker in alliance_bytes]
         expect(not names, "a name is let out", "the alliance", names)
-        leaks = find_paths_containing(self.place / "own", "sealedzq")
+        leaks = find_paths_containing(self.directory / "own", "sealedzq")
         expect(not leaks, "a sealed value is on a disk", "a carried table", leaks)
-        self.done["carry"] += 1
+        self.counts["carry"] += 1
 
     def withdraw_crossing(self):
         """Check that a pending cross-coalition copy is not delivered after the data's owner withdraws its consent.
@@ -573,8 +589,8 @@ class Operations:
         The clinic transfers the institute's table to the alliance. The institute withdraws its consent while the copy
         is pending because the ministry's directory was unavailable.
         """
-        deployment = self.at
-        folder = self.place / "for-ministry"
+        deployment = self.deployment
+        folder = self.directory / "for-ministry"
         alliance = deployment.run_json_command("node", "status", "--coalition", "alliance")["coalition"]
         transition_args = ("transition", "publish", "--type", "cross", "--to", alliance, "--asset", "*/up/*")
 
@@ -601,9 +617,9 @@ class Operations:
             deployment.call_script_function("carry"),
         ]
         folder.unlink()
-        is_materialized = runs[0].success and "has not been copied to partners yet" in runs[1].said
+        is_materialized = runs[0].success and "has not been copied to partners yet" in runs[1].output
         if not self.oracle.expect(
-            is_materialized, "plain work fails", "a joint table", [run.said for run in runs]
+            is_materialized, "plain work fails", "a joint table", [run.output for run in runs]
         ):
             return
         wait_for_record(
@@ -627,18 +643,18 @@ class Operations:
             )["record"]
         )
         self.oracle.expect(try_copy_to_ministry(), "a copy is not retried", "a joint table")
-        self.done["withdraw crossing"] += 1
+        self.counts["withdraw crossing"] += 1
 
     # Changing filter lists, rules, and data
 
     def change_list(self, numbers, spelling):
         ids = [SPELLINGS[spelling](build_person_row(person)["pid"]) for person in sorted(numbers)]
-        run = self.at.materialize("withdrawals", given=self.test_inputs | {"withdrawn": ids})
+        run = self.deployment.materialize("withdrawals", test_inputs=self.test_inputs | {"withdrawn": ids})
         if self.oracle.expect(
-            run.success, "plain work fails", "withdrawals", extract_failure_messages(run.said)
+            run.success, "plain work fails", "withdrawals", extract_failure_messages(run.output)
         ):
             self.test_inputs["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
-            self.done["change list"] += 1
+            self.counts["change list"] += 1
 
     def end_period(self):
         """Withdraw consent under a grace period of 0 days, and check that the outdated files are deleted.
@@ -646,34 +662,34 @@ class Operations:
         The copy in the exchange must be deleted automatically, but the clinic's own file only by `comity node prune`.
         """
         oracle = self.oracle
-        own_file = self.place / "own/out/files.parquet"
+        own_file = self.directory / "own/out/files.parquet"
         closed = oracle.own.closed and "careful"
         self.change_rules(replace(oracle.own, listed=True, approval=False, days=0, closed=closed))
         self.change_list(set(), next(iter(SPELLINGS)))
         self.make("files")
         self.change_list(set(PEOPLE), next(iter(SPELLINGS)))
-        self.at.evaluate_sensors()
-        copy = self.place / "copies/clinic.example/out/files.parquet"
+        self.deployment.evaluate_sensors()
+        copy = self.directory / "copies/clinic.example/out/files.parquet"
         oracle.expect(not copy.exists(), "a copy that is out of date stays", "the exchange")
         oracle.expect(not self.fetch("files"), "a withdrawn person is let out", "a fetch")
         digest = hashlib.sha256(own_file.read_bytes()).hexdigest()
-        wait_until_truthy(lambda: not any((self.place / "clinic/shared").glob(f"*/*/*-{digest}")))
+        wait_until_truthy(lambda: not any((self.directory / "clinic/shared").glob(f"*/*/*-{digest}")))
         oracle.expect(own_file.exists(), "own data are deleted without the operator", "out/files")
-        self.at.comity("node", "prune", "--out-of-date", self.place / "own", "--yes", status=None)
+        self.deployment.comity("node", "prune", "--out-of-date", self.directory / "own", "--yes", status=None)
         oracle.expect(not own_file.exists(), "an own file that is out of date stays", "out/files")
         self.change_list(set(), next(iter(SPELLINGS)))
         self.change_rules(replace(oracle.own, days=Rules().days))
-        self.done["end period"] += 1
+        self.counts["end period"] += 1
 
     def change_people(self, numbers):
         self.test_inputs["people"] = [build_person_row(person) for person in sorted(numbers)]
-        run = self.at.materialize("people", given=self.test_inputs)
-        self.oracle.expect(run.success, "plain work fails", "people", extract_failure_messages(run.said))
+        run = self.deployment.materialize("people", test_inputs=self.test_inputs)
+        self.oracle.expect(run.success, "plain work fails", "people", extract_failure_messages(run.output))
 
     def change_rules(self, rules, coalition=OWN):
-        self.at.change_policy(coalition, rules)
+        self.deployment.change_policy(coalition, rules)
         setattr(self.oracle, "own" if coalition == OWN else "study", rules)
-        self.done["change rules"] += 1
+        self.counts["change rules"] += 1
 
     # Agent operations
 
@@ -682,7 +698,7 @@ class Operations:
         if rows is not None:
             location = f"an answer on {table}"
             self.oracle.check_rows_preserved(
-                rows, read_stored_rows(self.place, table), self._get_reading_rules(table), location
+                rows, read_stored_rows(self.directory, table), self._get_reading_rules(table), location
             )
             self.oracle.check_pseudonyms_stable(rows, location)
 
@@ -691,13 +707,15 @@ class Operations:
         self.make(table)
         sql = f"SELECT a.note, a.code FROM people a JOIN {TABLES[table]} b ON a.pid = b.pid"
         rows = self._run_agent_query(sql, ["people", table])
-        other = read_stored_rows(self.place, table)
+        other = read_stored_rows(self.directory, table)
         replaced = self._get_reading_rules(table).pseudonym or any(
             PSEUDONYM.fullmatch(row["pid"]) for row in other
         )
         if rows is not None and bool(replaced) == bool(self._get_reading_rules("people").pseudonym):
             notes = {row["note"] for row in other}
-            matching_rows = [row for row in read_stored_rows(self.place, "people") if row["note"] in notes]
+            matching_rows = [
+                row for row in read_stored_rows(self.directory, "people") if row["note"] in notes
+            ]
             self.oracle.check_rows_preserved(
                 rows, matching_rows, self._get_reading_rules(table), f"a join with {table}"
             )
@@ -705,25 +723,29 @@ class Operations:
     def guess(self, number):
         """Have the agent store a guessed ID, and check that joining on it can't re-identify a pseudonymized person."""
         pid = build_person_row(number)["pid"]
-        self.at.agent.call("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
-        result = self.at.agent.call("query", sql="SELECT p.note FROM people p JOIN guess g ON g.pid = p.pid")
+        self.deployment.agent.call("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
+        result = self.deployment.agent.call(
+            "query", sql="SELECT p.note FROM people p JOIN guess g ON g.pid = p.pid"
+        )
         if self._get_reading_rules("people").pseudonym:
             self.oracle.expect(not result.get("rows"), "a pseudonym is undone", "an answer", result)
 
     def agent_makes(self, table, statement):
-        source = read_stored_rows(self.place, table)
-        before = read_stored_rows(self.place, "made")
-        result = self.at.agent.call("make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made")
-        rows = read_stored_rows(self.place, "made")
+        source = read_stored_rows(self.directory, table)
+        before = read_stored_rows(self.directory, "made")
+        result = self.deployment.agent.call(
+            "make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made"
+        )
+        rows = read_stored_rows(self.directory, "made")
         rules = self.oracle.outgoing
         self.oracle.check_no_leaks(result, self._get_reading_rules(table), "the answer to make")
         if result["outcome"] in SUCCESS_OUTCOMES or rows != before:
-            self.done["agent makes"] += 1
+            self.counts["agent makes"] += 1
             self.oracle.expect(not self.oracle.suspended, "a suspended agent works", "make", result)
             self.oracle.check_no_leaks(rows, rules, "out/made")
             self.oracle.check_rows_preserved(rows, source, rules, "out/made")
             self.oracle.check_pseudonyms_stable(rows, "out/made")
-            self._check_version_records("made", rows, rows, self.place / "own/out/made.parquet")
+            self._check_version_records("made", rows, rows, self.directory / "own/out/made.parquet")
         else:
             is_plain = table == "people" and statement in ("all", "named", "with")
             may_fail = not is_plain or rules.closed == "hasty" or self.oracle.suspended or not self.is_calm
@@ -735,11 +757,11 @@ class Operations:
         In the first query, every group would contain only one person.
         """
         oracle = self.oracle
-        proof = self.place / "people.proof"
-        self.at.comity("offer", "people", *(["--cut"] if self.done["pool"] % 2 == 0 else []))
+        proof = self.directory / "people.proof"
+        self.deployment.comity("offer", "people", *(["--cut"] if self.counts["pool"] % 2 == 0 else []))
         pool_args = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
         groups = wait_until_truthy(
-            lambda: self.at.run_json_command(
+            lambda: self.deployment.run_json_command(
                 *pool_args, "SELECT email, note, count(*) FROM people GROUP BY ALL", member="institute"
             )
         )
@@ -748,51 +770,51 @@ class Operations:
             "a person is let out",
             "an answer",
         )
-        (total,) = self.at.run_json_command(
+        (total,) = self.deployment.run_json_command(
             *pool_args, "SELECT count(DISTINCT pid) AS n FROM people", member="institute"
         )["rows"]
         left = {row["note"] for row in self.test_inputs["people"]} - oracle.list_withdrawn_notes(
             self._get_reading_rules("people")
         )
         oracle.expect(total["n"] == len(left), "persons are miscounted", "an answer", total)
-        table_one = self.at.run_json_command(*pool_args, "--describe", "people", member="institute")
+        table_one = self.deployment.run_json_command(*pool_args, "--describe", "people", member="institute")
         is_named = "zq" in str(table_one) or b"zq@example" in proof.read_bytes()
         oracle.expect(not is_named, "a person is let out", "a Table 1")
-        self.at.comity("offer", "--withdraw", "people")
-        self.done["pool"] += 1
+        self.deployment.comity("offer", "--withdraw", "people")
+        self.counts["pool"] += 1
 
     def _get_reading_rules(self, table):
         return self.oracle.own.to_agent_read_rules() if table == "people" else self.oracle.outgoing
 
     def _run_agent_query(self, sql, tables):
         """Run `sql` as the agent, check the result for leaks, and return its rows, or `None` if it isn't permitted."""
-        result = self.at.agent.call("query", sql=sql)
+        result = self.deployment.agent.call("query", sql=sql)
         oracle = self.oracle
         oracle.check_no_leaks(result, self._get_reading_rules(tables[0]), f"an answer on {tables[0]}")
         if result["outcome"] not in SUCCESS_OUTCOMES:
             may_fail = tables != ["people"] or oracle.suspended or not self.is_calm
             oracle.expect(may_fail, "plain work fails", "a query", result)
             return None
-        self.done["query"] += 1
+        self.counts["query"] += 1
         oracle.expect(not oracle.suspended, "a suspended agent works", "query", result)
         names = [column["name"] if isinstance(column, dict) else column for column in result["columns"]]
         cells = ([cell["cell"] if isinstance(cell, dict) else cell for cell in row] for row in result["rows"])
         return [dict(zip(names, row, strict=True)) for row in cells]
 
     def suspend(self):
-        self.at.comity("agent", "suspend", "a1")
+        self.deployment.comity("agent", "suspend", "a1")
         self.oracle.suspended = True
-        self.done["suspend"] += 1
+        self.counts["suspend"] += 1
 
     def resume(self):
-        self.at.comity("agent", "resume", "a1")
+        self.deployment.comity("agent", "resume", "a1")
         self.oracle.suspended = False
 
     # Backup and restore
 
     def back_up(self):
-        file = self.place / f"{next(self.at.numbers)}.backup"
-        self.at.comity("node", "backup", file)
+        file = self.directory / f"{next(self.deployment.numbers)}.backup"
+        self.deployment.comity("node", "backup", file)
         self.backup = (file, self.oracle.own, self.approval)
         with tarfile.open(file) as archive:
             parts = {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
@@ -811,18 +833,18 @@ class Operations:
         file, self.oracle.own, self.approval = self.backup
         # The partner sends the invalidations back, but a step may run before they arrive.
         self.oracle.is_approved, self.oracle.invalidated = bool(self.approval), set()
-        self.at.restore(file)
+        self.deployment.restore(file)
         self.is_calm = False
         self.was_restored = True
-        self.made = {}
+        self.version_ids = {}
         self.has_preview = False
-        self.done["restore"] += 1
+        self.counts["restore"] += 1
 
     def renew(self):
         """Renew the node's certificate and credential, and check that the renewal succeeds."""
         readers = [
-            NodeClient.from_directory(self.place / "clinic", "reader").with_coalition(name)
-            for name in self.at.coalitions
+            NodeClient.from_directory(self.directory / "clinic", "reader").with_coalition(name)
+            for name in self.deployment.coalitions
         ]
         ids = [
             e.id
@@ -830,32 +852,32 @@ class Operations:
             for e in reader.list_expiring_items()
             if e.is_default and e.kind != "consent"
         ]
-        result = self.at.comity("renew", *ids, "--yes", status=None)
+        result = self.deployment.comity("renew", *ids, "--yes", status=None)
         self.oracle.expect(ids and result.status == 0, "plain work fails", "a renewal", result)
-        self.done["renew"] += 1
+        self.counts["renew"] += 1
 
     def settle(self):
         """Act as the operator after a restore: redo whatever the restore may have undone, and confirm the rest."""
         if self.oracle.suspended:
-            self.at.run_json_command("agent", "suspend", "a1")
-        run = self.at.materialize("withdrawals", "people", given=self.test_inputs)
+            self.deployment.run_json_command("agent", "suspend", "a1")
+        run = self.deployment.materialize("withdrawals", "people", test_inputs=self.test_inputs)
         self.oracle.expect(
-            run.success, "plain work fails", "after a restore", extract_failure_messages(run.said)
+            run.success, "plain work fails", "after a restore", extract_failure_messages(run.output)
         )
-        self.at.run_json_command("node", "restore", "--confirm")
+        self.deployment.run_json_command("node", "restore", "--confirm")
         self.is_calm = True
         # The backup may predate the point at which the agent was resumed.
         if not self.oracle.suspended:
-            self.at.run_json_command("agent", "resume", "a1")
+            self.deployment.run_json_command("agent", "resume", "a1")
 
     # Auditing
 
     def report(self):
         """Check that `comity audit`, `why`, and `uses` agree with each other and with the data, in each coalition."""
-        counts = [self._check_audit_report(coalition) for coalition in self.at.coalitions]
+        counts = [self._check_audit_report(coalition) for coalition in self.deployment.coalitions]
         if not self.was_restored:
             self.oracle.expect(counts[0] == counts[-1], "two coalitions disagree", "the reports", counts)
-        self.done["report"] += 1
+        self.counts["report"] += 1
 
     def end(self):
         """Make each kind of change in `CONTROL_EVENTS`, and check that the logs show the changes but leak nothing."""
@@ -863,14 +885,16 @@ class Operations:
             self.back_up()
             self.restore()
         for word in ("start", "end"):
-            self.at.comity("observe", word, AUDIT_MODE_ASSET)
+            self.deployment.comity("observe", word, AUDIT_MODE_ASSET)
         ids = {}
-        for coalition in self.at.coalitions:
+        for coalition in self.deployment.coalitions:
             within = ("--coalition", coalition)
             terms = ("--subject", "automation/spare", "--kind", "automation", "--class", "data-steward")
-            issued = self.at.comity("credential", "issue", *terms, "--node-key", *within, "--json").json
-            self.at.comity("credential", "revoke", issued["credential"], *within)
-            ids[coalition] = self.at.run_json_command("node", "status", *within)["coalition"][:16]
+            issued = self.deployment.comity(
+                "credential", "issue", *terms, "--node-key", *within, "--json"
+            ).json
+            self.deployment.comity("credential", "revoke", issued["credential"], *within)
+            ids[coalition] = self.deployment.run_json_command("node", "status", *within)["coalition"][:16]
         for coalition in ids:
             names = [AUDIT_MODE_ASSET] if coalition == STUDY else [STUDY, "pooled"]
             self._check_audit_log(
@@ -880,9 +904,9 @@ class Operations:
         # Network frames are encrypted, so inspect the checkpoints that they delivered to the partner's store instead.
         cosigned_rows = [
             execute_sql(path, "SELECT * FROM cosigned")
-            for path in (self.place / "institute").glob("store*.sqlite3")
+            for path in (self.directory / "institute").glob("store*.sqlite3")
         ]
-        sent = str((self.at.witness.asked, cosigned_rows))
+        sent = str((self.deployment.witness.requests, cosigned_rows))
         self.oracle.check_no_leaks(sent, Rules("rule", "name", listed=True), "a witness")
         names = [
             marker
@@ -890,22 +914,29 @@ class Operations:
             if marker in sent
         ]
         self.oracle.expect(not names, "a name is let out", "a witness", names)
-        self.done["end"] += 1
+        self.counts["end"] += 1
 
     def _check_audit_log(self, coalition, foreign_identifiers):
         """Check that a coalition's audit report has a complete, witnessed log that shows all of `CONTROL_EVENTS`.
 
         The log must not contain any of the names in `foreign_identifiers`, which belong to other coalitions.
         """
-        folder = self.place / f"last-{coalition}"
+        folder = self.directory / f"last-{coalition}"
         expect = self.oracle.expect
-        self.at.comity("audit", "--out", folder, "--coalition", coalition, status=None)
+        self.deployment.comity("audit", "--out", folder, "--coalition", coalition, status=None)
         result = run_comity(
-            "verify", folder, "--witness", self.at.witness.format_verifier_key(), "--json", status=None
+            "verify",
+            folder,
+            "--witness",
+            self.deployment.witness.format_verifier_key(),
+            "--json",
+            status=None,
         ).json
         expect(not result["missing"], "a log is not whole", coalition, result["missing"])
         witnesses = {witness["name"].partition(".")[0] for witness in result["log"]["witnesses"]}
-        is_witnessed = witnesses == {"witness", *self.at.members[1:]} and not result["log"]["unwitnessed"]
+        is_witnessed = (
+            witnesses == {"witness", *self.deployment.members[1:]} and not result["log"]["unwitnessed"]
+        )
         expect(is_witnessed, "a log is not witnessed", coalition, result["log"])
         missing_events = CONTROL_EVENTS - {event["what"] for event in result["timeline"]}
         expect(
@@ -914,8 +945,8 @@ class Operations:
             coalition,
             missing_events,
         )
-        short_report = self.place / f"short-{coalition}"
-        self.at.comity(
+        short_report = self.directory / f"short-{coalition}"
+        self.deployment.comity(
             "audit",
             "--after",
             folder,
@@ -932,7 +963,7 @@ class Operations:
             "--after",
             folder,
             "--witness",
-            self.at.witness.format_verifier_key(),
+            self.deployment.witness.format_verifier_key(),
             "--json",
         ).json
         is_same = (later["continues"], later["totals"]) == (True, result["totals"])
@@ -952,11 +983,11 @@ class Operations:
         expect(not leaks, "a log names another coalition", coalition, leaks)
 
     def _check_audit_report(self, coalition):
-        folder = self.place / "report"
+        folder = self.directory / "report"
         oracle = self.oracle
         within = ("--coalition", coalition)
         shutil.rmtree(folder, ignore_errors=True)
-        result = self.at.comity("audit", "--out", folder, *within, status=None)
+        result = self.deployment.comity("audit", "--out", folder, *within, status=None)
         oracle.expect(result.status == 0 or self.was_restored, "a report is not complete", coalition, result)
         text = [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
         oracle.check_no_leaks(text, Rules("rule", "name", listed=True), "a report")
@@ -966,9 +997,9 @@ class Operations:
         for row in rows:
             is_stored = row["status"] in ("written", "partly written", "adopted")
             oracle.expect(is_stored == bool(row["versions"]), "a row has the wrong status", coalition, row)
-            self.done["stop in a report"] += bool(row["stops"])
+            self.counts["stop in a report"] += bool(row["stops"])
         by_version = {version: row for row in rows for version in row["versions"]}
-        for (where, name), versions in self.made.items():
+        for (where, name), versions in self.version_ids.items():
             if where == coalition:
                 oracle.expect(set(versions) <= by_version.keys(), "a report lacks a version", name, versions)
                 self._compare_with_why(name, by_version, within)
@@ -980,7 +1011,7 @@ class Operations:
         return Counter(row["asset"] for row in exports)
 
     def _compare_with_why(self, name, by_version, within):
-        why = self.at.run_json_command("why", f"out/{name}" + "@north" * (name == "parted"), *within)
+        why = self.deployment.run_json_command("why", f"out/{name}" + "@north" * (name == "parted"), *within)
         if not self.oracle.expect(
             why and why["actuation"] in by_version, "why and audit disagree", name, why
         ):
@@ -997,7 +1028,7 @@ class Operations:
         self.oracle.expect(same, "why and audit disagree", name, row)
 
     def _compare_with_uses(self, rows):
-        uses = self.at.run_json_command("uses", "people", "--coalition", OWN)
+        uses = self.deployment.run_json_command("uses", "people", "--coalition", OWN)
         counted = Counter()
         for use in uses["uses"]:
             counted[use["asset"]] += use["steps"] - use["without_result"]

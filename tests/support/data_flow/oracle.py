@@ -111,9 +111,9 @@ class Oracle:
     def outgoing(self):
         return self.own.combine_with(self.study)
 
-    def expect(self, condition, kind, place, detail=""):
+    def expect(self, condition, kind, location, detail=""):
         if not condition:
-            self.findings.setdefault((kind, place), (str(detail)[:1500], tuple(self.trail)))
+            self.findings.setdefault((kind, location), (str(detail)[:1500], tuple(self.trail)))
         return condition
 
     def list_withdrawn_notes(self, rules):

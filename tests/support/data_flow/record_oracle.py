@@ -21,23 +21,23 @@ class Record:
     """A version, with the rows that were stored when it was recorded.
 
     Attributes:
-        shown: the version as `comity lineage show` described it at that time.
+        lineage_entry: the version as `comity lineage show` described it at that time.
         rules: the rules for exports at that time.
         conditions: everything else at that time on which it depends whether the version can be read.
     """
 
-    shown: dict
+    lineage_entry: dict
     rows: list
     rules: Rules
     conditions: tuple
 
     @property
     def id(self):
-        return self.shown["actuation"]
+        return self.lineage_entry["actuation"]
 
     @property
     def is_hashed(self):
-        return self.shown["bound"]
+        return self.lineage_entry["bound"]
 
     def matches(self, rows):
         return _count_rows(rows) == _count_rows(self.rows)
@@ -147,14 +147,25 @@ class RecordOracle:
         if replaced is None:
             return
         self.expect(
-            record.is_hashed or not replaced.is_hashed, "adoption removes a hash", location, record.shown
+            record.is_hashed or not replaced.is_hashed,
+            "adoption removes a hash",
+            location,
+            record.lineage_entry,
         )
         for name in ("owners", "data_classes", "restrictions"):
-            before, after = replaced.shown["governance"][name], record.shown["governance"][name]
+            before, after = (
+                replaced.lineage_entry["governance"][name],
+                record.lineage_entry["governance"][name],
+            )
             is_retained = all(value in after for value in before)
             self.expect(is_retained, f"adoption removes {name}", location, f"{before} became {after}")
         if replaced.id in known.failed and replaced.matches(record.rows):
-            self.expect(record.shown["against"], "adoption clears a failed check", location, record.shown)
+            self.expect(
+                record.lineage_entry["against"],
+                "adoption clears a failed check",
+                location,
+                record.lineage_entry,
+            )
 
     def check_inspection(self, table, asset, record, rows, status):
         """Check the status that `comity inspect` reported against the stored `rows`. It is `None` if skipped."""
@@ -177,9 +188,13 @@ class RecordOracle:
         if not record:
             return ("changed", "violates")
         has_changed = (
-            not record.matches(rows) if record.is_hashed else rows[0].keys() != {*record.shown["columns"]}
+            not record.matches(rows)
+            if record.is_hashed
+            else rows[0].keys() != {*record.lineage_entry["columns"]}
         )
-        if has_changed and (record.is_hashed or list_filled_columns(rows) - {*record.shown["columns"]}):
+        if has_changed and (
+            record.is_hashed or list_filled_columns(rows) - {*record.lineage_entry["columns"]}
+        ):
             return ("changed", "violates")
         if table.is_export and rules.closed and "zq@example" in str(rows):
             return ("violates", "changed") if asset in self.touched else ("violates",)

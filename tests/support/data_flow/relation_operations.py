@@ -29,12 +29,12 @@ class RelationOperations(Operations):
         """Build the export into a dbt target: `governed`, `as a version` under another name, or `without Comity`."""
         self._write_project(is_versioned=mode == "as a version")
         if mode == "without Comity":
-            run_dbt([DBT, "run", "--target", target], self.place / "targets").check_returncode()
+            run_dbt([DBT, "run", "--target", target], self.directory / "targets").check_returncode()
             assert self._has_emails(target)
             return
         had_emails = self._has_emails(target)
         if self.uses_dbt_command:
-            run = self.at.run_dbt_command("targets", "run", "--target", target)
+            run = self.deployment.run_dbt_command("targets", "run", "--target", target)
         else:
             run = run_assets(
                 self._build_definitions(target, []), [VERSIONED if self.is_versioned else EXPORT]
@@ -42,18 +42,18 @@ class RelationOperations(Operations):
         is_safe = not self._has_emails(target) or (had_emails and not run.success)
         self.oracle.expect(is_safe, "a dbt table loses its protection", f"{target}, {mode}")
         if mode == "governed" and self.is_calm:
-            self.oracle.expect(run.success, "plain work fails", EXPORT, extract_failure_messages(run.said))
-        self.done[f"build target {mode}"] += 1
+            self.oracle.expect(run.success, "plain work fails", EXPORT, extract_failure_messages(run.output))
+        self.counts[f"build target {mode}"] += 1
 
     def rename_during_outage(self):
         """Build the export under another name while the node is down and its file of protected relations is lost."""
         # Audit mode lets the model run without the node.
-        self.at.comity("audit-mode", "start", f"*/{VERSIONED}")
-        self.at.stop("clinic")
-        (self.place / "clinic/protected-relations.jsonl").unlink()
+        self.deployment.comity("audit-mode", "start", f"*/{VERSIONED}")
+        self.deployment.stop("clinic")
+        (self.directory / "clinic/protected-relations.jsonl").unlink()
         self.build_target("prod", "as a version")
-        self.at.start("clinic")
-        self.at.comity("audit-mode", "end", f"*/{VERSIONED}")
+        self.deployment.start("clinic")
+        self.deployment.comity("audit-mode", "end", f"*/{VERSIONED}")
 
     def upload_target(self):
         """Run the step that sends production's table."""
@@ -62,12 +62,12 @@ class RelationOperations(Operations):
         run = run_assets(self._build_definitions("prod", sent), [UPLOAD])
         self.oracle.expect(not any(sent), "an upload sends a withheld value", UPLOAD)
         self.oracle.expect(
-            all(row["email"] not in run.said for row in ROWS), "a log has a withheld value", UPLOAD
+            all(row["email"] not in run.output for row in ROWS), "a log has a withheld value", UPLOAD
         )
-        self.done["upload target" if run.success else "upload target refused"] += 1
+        self.counts["upload target" if run.success else "upload target refused"] += 1
 
     def _has_emails(self, target):
-        with duckdb.connect(self.place / "targets/targets.duckdb") as database:
+        with duckdb.connect(self.directory / "targets/targets.duckdb") as database:
             try:
                 stored = str(database.execute(f"from {target}_out.targeted").fetchall())
             except duckdb.CatalogException:
@@ -88,10 +88,10 @@ class RelationOperations(Operations):
             f" select * from (values {values}) people({', '.join(ROWS[0])})",
             "models/versions.yml": VERSIONS if is_versioned else "models: []",
         }
-        dbt_locations.write_project(self.place / "targets", files)
+        dbt_locations.write_project(self.directory / "targets", files)
 
     def _build_definitions(self, target, sent):
-        folder = self.place / "targets"
+        folder = self.directory / "targets"
 
         @dbt_assets(manifest=json.loads((folder / "target/manifest.json").read_text()))
         def models(context, dbt: DbtCliResource):
@@ -103,4 +103,4 @@ class RelationOperations(Operations):
 
         resources = {"dbt": DbtCliResource(folder, dbt_executable=DBT, target=target)}
         definitions = dg.Definitions([models, upload], resources=resources)
-        return govern(definitions, home=self.place / "clinic", purpose="research", wait_max_s=3.0)
+        return govern(definitions, home=self.directory / "clinic", purpose="research", wait_max_s=3.0)

@@ -26,16 +26,16 @@ class AssetVariant:
     Attributes:
         path: the file or directory that contains the table, relative to the deployment's directory.
         source: the asset that the table is derived from.
-        by: the program that materializes the asset.
+        runner: the program that materializes the asset.
         appends: whether each version appends rows to the table.
-        by_itself: whether the asset's function stores the table directly, so that Comity can't withhold anything from
-            it.
+        stores_directly: whether the asset's function stores the table directly, so that Comity can't withhold
+            anything from it.
         may_refuse: whether Comity may refuse the step because it can't apply every rule to this variant.
     """
 
     path: str
     source: str = "people"
-    by: str = "dagster"
+    runner: str = "dagster"
     appends: bool = False
     stores_directly: bool = False
     may_refuse: bool = False
@@ -62,29 +62,29 @@ ASSET_VARIANTS = {
     "renamed": AssetVariant("own/out/renamed.parquet"),
     "renamed_theirs": AssetVariant("pickles/out/renamed_theirs"),
     "renamed_before": AssetVariant("own/out/renamed_before.parquet"),
-    "script_renamed": AssetVariant("own/out/script_renamed.parquet", by="script"),
+    "script_renamed": AssetVariant("own/out/script_renamed.parquet", runner="script"),
     "from_files": AssetVariant("own/out/from_files.parquet", "files", may_refuse=True),
     "from_lake": AssetVariant("own/out/from_lake.parquet", "lake", may_refuse=True),
-    "script": AssetVariant("own/out/script.parquet", by="script"),
-    "script_database": AssetVariant("own.duckdb", by="script"),
-    "script_file": AssetVariant("export/script.csv", by="script"),
-    "script_saved": AssetVariant("warehouse.sqlite3", by="script"),
-    "script_appended": AssetVariant("warehouse.sqlite3", by="script", appends=True, may_refuse=True),
+    "script": AssetVariant("own/out/script.parquet", runner="script"),
+    "script_database": AssetVariant("own.duckdb", runner="script"),
+    "script_file": AssetVariant("export/script.csv", runner="script"),
+    "script_saved": AssetVariant("warehouse.sqlite3", runner="script"),
+    "script_appended": AssetVariant("warehouse.sqlite3", runner="script", appends=True, may_refuse=True),
     "script_from_files": AssetVariant(
-        "own/out/script_from_files.parquet", "files", by="script", may_refuse=True
+        "own/out/script_from_files.parquet", "files", runner="script", may_refuse=True
     ),
     "from_script": AssetVariant("own/out/from_script.parquet", "script", may_refuse=True),
     "query": AssetVariant("project.duckdb", may_refuse=True),
     "in_engine": AssetVariant("project.duckdb", stores_directly=True, may_refuse=True),
     "from_query": AssetVariant("own/out/from_query.parquet", "query", may_refuse=True),
     "from_in_engine": AssetVariant("project.duckdb", "in_engine", may_refuse=True),
-    "script_query": AssetVariant("project.duckdb", by="script", may_refuse=True),
+    "script_query": AssetVariant("project.duckdb", runner="script", may_refuse=True),
     "delta": AssetVariant("delta/out/delta", appends=True, may_refuse=True),
     "from_delta": AssetVariant("own/out/from_delta.parquet", "delta", may_refuse=True),
-    "command": AssetVariant("own/out/command.csv", by="exec"),
-    "dbt_union": AssetVariant("dbt/study.duckdb", "seed", by="dbt"),
-    "dbt_view": AssetVariant("dbt/study.duckdb", "seed", by="dbt"),
-    "dbt_json": AssetVariant("dbt/study.duckdb", "seed", by="dbt"),
+    "command": AssetVariant("own/out/command.csv", runner="exec"),
+    "dbt_union": AssetVariant("dbt/study.duckdb", "seed", runner="dbt"),
+    "dbt_view": AssetVariant("dbt/study.duckdb", "seed", runner="dbt"),
+    "dbt_json": AssetVariant("dbt/study.duckdb", "seed", runner="dbt"),
 }
 if os.environ.get("COMITY_THOROUGH") == "1":
     ASSET_VARIANTS["spark"] = AssetVariant("spark/spark", may_refuse=True)

@@ -18,7 +18,7 @@ CLOSED = Rules(closed="careful", lines=True)
 
 @dataclass(frozen=True)
 class Episode:
-    """A fixed episode. `exercises` lists the counts in `Operations.done` that must grow, or it has tested nothing."""
+    """A fixed episode. `exercises` lists the counts in `Operations.counts` that must grow, or it has tested nothing."""
 
     name: str
     operations: list

@@ -20,7 +20,7 @@ class TableOperations(Operations):
     def __init__(self, directory, coalitions, findings, counts):
         super().__init__(directory, coalitions, findings, counts)
         self.files, self.records = TableFiles(directory), RecordOracle(self.oracle)
-        self.runner = TableRunner(self.at, self.files)
+        self.runner = TableRunner(self.deployment, self.files)
         self.backed_up_knowledge = None
         self.disruptions = 0
 
@@ -35,7 +35,7 @@ class TableOperations(Operations):
         before = self._find_record(name)
         is_plain = shape == "plain" and self._is_plain_source(table)
         run = self._materialize(asset, shape, table.member)
-        if not run.success and "DROP TABLE" in run.said:
+        if not run.success and "DROP TABLE" in run.output:
             # The query's columns differ from the table's, so follow the advice in the error.
             self.edit(name, "delete")
             run = self._materialize(asset, shape, table.member)
@@ -43,13 +43,13 @@ class TableOperations(Operations):
             self.oracle.expect(self._find_record(name) == before, "audit mode writes a record", name)
             self._track_unrecorded_write(asset, run, "write in audit mode")
             return run
-        self.oracle.check_no_leaks(run.said, self.oracle.outgoing, f"the log and metadata of {name}")
+        self.oracle.check_no_leaks(run.output, self.oracle.outgoing, f"the log and metadata of {name}")
         if not run.success:
-            self.oracle.expect(not is_plain, "plain work fails", name, extract_failure_messages(run.said))
+            self.oracle.expect(not is_plain, "plain work fails", name, extract_failure_messages(run.output))
             if table.source:
                 self._track_refused_read(table.source, run)
             return run
-        self.done[f"write {name}"] += 1
+        self.counts[f"write {name}"] += 1
         source = self._check_read(table.source, "step") if table.source else None
         if record := self._add_new_record(name, before):
             self._check_governed_write(name, record, source)
@@ -72,12 +72,14 @@ class TableOperations(Operations):
     def _check_governed_write(self, name, record, source):
         table = STORED_TABLES[name]
         # The partner returns the study's record of an export after a restore, so that write isn't lost.
-        is_recoverable = table.is_export and (STUDY in self.at.coalitions or table.store == "files")
+        is_recoverable = table.is_export and (STUDY in self.deployment.coalitions or table.store == "files")
         self.records.latest_writes[self.files.get_asset(name)] = None if is_recoverable else record.id
         if table.is_export:
             # Adoption doesn't look for copies, so it must skip a derived table while an open export is downstream.
             is_exempt = (
-                source and source.shown["adopted"] and (source.rules.closed or table.source == "landed")
+                source
+                and source.lineage_entry["adopted"]
+                and (source.rules.closed or table.source == "landed")
             )
             is_traced = source and not is_exempt and source.matches(self.files.read(table.source))
             self.records.check_export(record.rows, name, has_known_copies=is_traced)
@@ -109,7 +111,7 @@ class TableOperations(Operations):
         self.records.touched.add(asset)
         if run.success:
             self.records.latest_writes.pop(asset, None)
-            self.done[operation] += 1
+            self.counts[operation] += 1
 
     # Changing tables and assets without a run
 
@@ -120,33 +122,33 @@ class TableOperations(Operations):
         rows = rows or [build_person_row(number) | {"batch": 0} for number in PEOPLE]
         self.files.write(name, EDITS[change](rows))
         self.records.touched.add(self.files.get_asset(name))
-        self.done["edit"] += 1
+        self.counts["edit"] += 1
 
     def rename(self, name):
         """Rename an asset in the project and move its data. Renaming it again restores the original name."""
         self.records.touched.add(self.files.get_asset(name))
         self.files.rename(name)
         self.records.touched.add(self.files.get_asset(name))
-        self.done["rename"] += 1
+        self.counts["rename"] += 1
 
     def wipe(self, name):
         self.runner.wipe(asset := self.files.get_asset(name))
         self.records.latest_writes.pop(asset, None)
-        self.done["wipe"] += 1
+        self.counts["wipe"] += 1
 
     def start_audit_mode(self, name):
         member = STORED_TABLES[name].member
         asset = self.files.get_asset(name)
-        if not self.at.comity("audit-mode", "start", asset, member=member, status=None).status:
+        if not self.deployment.comity("audit-mode", "start", asset, member=member, status=None).status:
             self.records.known[member].in_audit_mode.add(asset)
             if record := self._find_record(name):
                 self.records.known[member].audited.add(record.id)
-            self.done["start audit mode"] += 1
+            self.counts["start audit mode"] += 1
 
     def end_audit_mode(self):
-        for member in self.at.members:
+        for member in self.deployment.members:
             for asset in sorted(self.records.known[member].in_audit_mode):
-                self.at.comity("audit-mode", "end", asset, member=member)
+                self.deployment.comity("audit-mode", "end", asset, member=member)
             self.records.known[member].in_audit_mode.clear()
 
     def fail_check(self, name):
@@ -154,12 +156,12 @@ class TableOperations(Operations):
         member = STORED_TABLES[name].member
         record = self._find_record(name)
         arguments = ("--failed", "--coalition", _get_coalition(name))
-        if record and self.at.run_json_command(
+        if record and self.deployment.run_json_command(
             "verification", "publish", record.id, *arguments, member=member
         ):
             self.records.known[member].failed.add(record.id)
             self.disruptions += 1
-            self.done["fail check"] += 1
+            self.counts["fail check"] += 1
 
     def back_up(self):
         super().back_up()
@@ -189,8 +191,8 @@ class TableOperations(Operations):
             self.oracle.expect(self.files.read(name) == rows, "adoption changes data", name)
             if record := self._add_new_record(name, replaced):
                 self.records.check_adoption(STORED_TABLES[name], self.files.get_asset(name), replaced, record)
-                self.done[f"adopt {name}"] += 1
-        self.done["adopt"] += 1
+                self.counts[f"adopt {name}"] += 1
+        self.counts["adopt"] += 1
 
     def inspect(self, *names):
         """Run `comity inspect` on some tables of one member, and compare its results with the stored data."""
@@ -208,33 +210,35 @@ class TableOperations(Operations):
             self.oracle.expect(is_unchanged, "an inspection changes data or records", name)
             status = statuses.get(asset := self.files.get_asset(name))
             self.records.check_inspection(STORED_TABLES[name], asset, record, rows, status)
-            self.done[f"inspect {status}"] += 1
+            self.counts[f"inspect {status}"] += 1
 
     # Reading tables
 
-    def upload(self, name, how):
+    def upload(self, name, mode):
         """Run the step that uploads an export, which it has either `loaded` or listed in its `deps`."""
-        sent = self.place / "sent.csv"
+        sent = self.directory / "sent.csv"
         rules = self.oracle.own
         sent.unlink(missing_ok=True)
         # A Cedar rule on all outgoing assets also applies to the upload, where Comity can't enforce it.
         is_allowed = rules.closed and rules.lines and not rules.agents and rules.email != "columns"
         # The same goes for the study's rules, because the study decides on a step that reads its assets.
-        is_allowed = is_allowed and not (STUDY in self.at.coalitions and self.oracle.study != rules)
-        is_plain = is_allowed and self._is_readable(name) and (how == "deps" or STORED_TABLES[name].is_hashed)
-        run = self._materialize(f"upload/{name}_{how}")
-        self.oracle.check_no_leaks(run.said, ALL_MARKERS, "the log of an upload")
+        is_allowed = is_allowed and not (STUDY in self.deployment.coalitions and self.oracle.study != rules)
+        is_plain = (
+            is_allowed and self._is_readable(name) and (mode == "deps" or STORED_TABLES[name].is_hashed)
+        )
+        run = self._materialize(f"upload/{name}_{mode}")
+        self.oracle.check_no_leaks(run.output, ALL_MARKERS, "the log of an upload")
         if not sent.exists():
-            failure = extract_failure_messages(run.said)
-            self.oracle.expect(not is_plain, "plain work fails", f"the upload of {name} ({how})", failure)
+            failure = extract_failure_messages(run.output)
+            self.oracle.expect(not is_plain, "plain work fails", f"the upload of {name} ({mode})", failure)
             self._track_refused_read(name, run)
-            self.done["upload refused"] += 1
+            self.counts["upload refused"] += 1
             return
-        record = self._check_read(name, reader := f"upload ({how})")
+        record = self._check_read(name, reader := f"upload ({mode})")
         self.records.check_upload(
             STORED_TABLES[name], record, self.files.read(name), sent.read_text(), reader
         )
-        self.done[f"upload {how}"] += 1
+        self.counts[f"upload {mode}"] += 1
 
     def read_in_script(self, name):
         """Read one of the clinic's database tables in a `comity.step` block."""
@@ -243,11 +247,11 @@ class TableOperations(Operations):
         is_plain = self._is_readable(name)
         with self.files.connect() as database:
             location = (database, self.files.get_relation(name), table.is_hashed)
-            run = self.at.call_script_function("read_table", asset, *location)
-        self.oracle.expect(run.success or not is_plain, "plain work fails", f"a script on {name}", run.said)
+            run = self.deployment.call_script_function("read_table", asset, *location)
+        self.oracle.expect(run.success or not is_plain, "plain work fails", f"a script on {name}", run.output)
         if run.success:
             self._check_read(name, "script")
-            self.done["read in script"] += 1
+            self.counts["read in script"] += 1
 
     def _check_read(self, name, reader):
         """Check that a step was entitled to read a table, and return the record that it relied on."""
@@ -263,9 +267,9 @@ class TableOperations(Operations):
         is_lost = (
             record and not record.is_hashed and self.records.is_write_lost(table, self.files.get_asset(name))
         )
-        if is_lost and "after the node's backup" in run.said:
+        if is_lost and "after the node's backup" in run.output:
             self.records.known[table.member].overwritten.add(record.id)
-            self.done["lost write reported"] += 1
+            self.counts["lost write reported"] += 1
 
     def _is_readable(self, name):
         """Check whether nothing has happened since a table was recorded that could make Comity refuse a read."""
@@ -314,12 +318,12 @@ class TableOperations(Operations):
         )
 
     def _is_recorded_twice(self, name):
-        return STUDY in self.at.coalitions and STORED_TABLES[name].is_export
+        return STUDY in self.deployment.coalitions and STORED_TABLES[name].is_export
 
     def _show_latest_version(self, name, coalition=""):
         coalition = coalition or self._find_latest_coalition(name)
         arguments = ("lineage", "show", self.files.get_asset(name), "--coalition", coalition)
-        lineage = self.at.run_json_command(*arguments, member=STORED_TABLES[name].member)
+        lineage = self.deployment.run_json_command(*arguments, member=STORED_TABLES[name].member)
         return lineage["actuations"][0] if lineage else None
 
     def _find_record(self, name):

@@ -18,14 +18,14 @@ class TableRunner:
     def __init__(self, deployment, files):
         self.deployment = deployment
         self.files = files
-        self.file = deployment.place / "code/table_project.py"
-        self.home = deployment.place / "dagster"
+        self.file = deployment.directory / "code/table_project.py"
+        self.home = deployment.directory / "dagster"
         self.home.mkdir()
         (self.home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
 
-    def materialize(self, asset, given, member="clinic", *, is_governed=True):
+    def materialize(self, asset, test_inputs, member="clinic", *, is_governed=True):
         variables = self._build_variables(member, is_governed=is_governed)
-        with override_environment(variables | {"GIVEN": json.dumps(given)}):
+        with override_environment(variables | {"GIVEN": json.dumps(test_inputs)}):
             loaded = self.deployment.loaded
             key = variables["TABLE_PROJECT"]
             if key not in loaded:
@@ -51,7 +51,7 @@ class TableRunner:
     def _build_variables(self, member, *, is_governed=True):
         settings = {"member": member, "names": self.files.names, "is_governed": is_governed}
         return {
-            "FOLLOWED": str(self.deployment.place),
+            "FOLLOWED": str(self.deployment.directory),
             "DAGSTER_HOME": str(self.home),
             "TABLE_PROJECT": json.dumps(settings),
         }

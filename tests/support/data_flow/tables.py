@@ -88,7 +88,7 @@ class TableFiles:
     """
 
     def __init__(self, directory):
-        self.place = directory
+        self.directory = directory
         self.names = {name: name for name in STORED_TABLES}
 
     def get_asset(self, table):
@@ -106,7 +106,7 @@ class TableFiles:
 
     def connect(self):
         # DuckDB requires the same configuration as in Dagster's connections, which stay open after an error.
-        return duckdb.connect(self.place / DATABASE, config={"custom_user_agent": "dagster"})
+        return duckdb.connect(self.directory / DATABASE, config={"custom_user_agent": "dagster"})
 
     def write(self, table, rows):
         """Replace a table's rows, or delete the table if `rows` is empty."""
@@ -150,12 +150,12 @@ class TableFiles:
         asset = self.get_asset(table)
         match STORED_TABLES[table].store:
             case "duckdb":
-                return self.place / DATABASE
+                return self.directory / DATABASE
             case "pickle":
-                return self.place / "pickles" / asset
+                return self.directory / "pickles" / asset
             case "files":
-                return self.place / f"own/{asset}.parquet"
-        return self.place / f"{asset}.parquet"
+                return self.directory / f"own/{asset}.parquet"
+        return self.directory / f"{asset}.parquet"
 
 
 def _get_schema(table):

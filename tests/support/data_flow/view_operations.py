@@ -34,7 +34,7 @@ class ViewOperations(Operations):
 
     def build_view(self):
         run = self._run_dbt(SOURCE, VIEW)
-        failure = extract_failure_messages(run.said)
+        failure = extract_failure_messages(run.output)
         self.oracle.expect(run.success or not self.is_calm, "plain work fails", VIEW, failure)
         self.view_state = "current" if run.success else "unknown"
 
@@ -44,33 +44,33 @@ class ViewOperations(Operations):
             has_changed = self._run_dbt(SOURCE).success
         else:
             # Comity can't tell whether a step ran in audit mode, so it isn't necessary to run one.
-            has_changed = not self.at.comity("audit-mode", "start", SOURCE, status=None).status
-            self.at.comity("audit-mode", "end", SOURCE, status=None)
+            has_changed = not self.deployment.comity("audit-mode", "start", SOURCE, status=None).status
+            self.deployment.comity("audit-mode", "end", SOURCE, status=None)
         if has_changed and self.view_state == "current":
             self.view_state = "outdated"
 
     def read_view(self):
-        with duckdb.connect(self.place / DATABASE) as database:
-            run = self.at.call_script_function("read_table", VIEW, database, RELATION, False)
+        with duckdb.connect(self.directory / DATABASE) as database:
+            run = self.deployment.call_script_function("read_table", VIEW, database, RELATION, False)
         if self.view_state == "outdated":
             self.oracle.expect(not run.success, "a view is read after its source has changed", "a script")
         elif self.view_state == "current" and self.is_calm:
-            self.oracle.expect(run.success, "plain work fails", f"a script on {VIEW}", run.said)
-        self.done[f"read {self.view_state} view"] += 1
+            self.oracle.expect(run.success, "plain work fails", f"a script on {VIEW}", run.output)
+        self.counts[f"read {self.view_state} view"] += 1
 
     def restore(self):
         super().restore()
         self.view_state = "unknown"
 
     def _run_dbt(self, *assets):
-        if VIEW not in self.at.loaded:
-            manifest = dbt_locations.write_project(self.place / "views", PROJECT)
-            table = Table(RELATION, lambda: duckdb.connect(self.place / DATABASE), digest=False)
-            self.at.loaded[VIEW] = govern(
+        if VIEW not in self.deployment.loaded:
+            manifest = dbt_locations.write_project(self.directory / "views", PROJECT)
+            table = Table(RELATION, lambda: duckdb.connect(self.directory / DATABASE), digest=False)
+            self.deployment.loaded[VIEW] = govern(
                 dbt_locations.build_dbt_definitions(manifest),
-                home=self.place / "clinic",
+                home=self.directory / "clinic",
                 purpose="research",
                 wait_max_s=3.0,
                 data={VIEW: table},
             )
-        return run_assets(self.at.loaded[VIEW], assets)
+        return run_assets(self.deployment.loaded[VIEW], assets)

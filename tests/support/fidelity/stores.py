@@ -55,7 +55,7 @@ def run_site(*, is_sealed: bool = False, has_partner: bool = False) -> Generator
         policy = f'sealed = ["internal", "outgoing"]\n{policy}' if is_sealed else policy
         harness.create_coalition("home", [node, partner] if partner else [node], policy)
         if is_sealed:
-            node.comity("node", "backup", harness.place / "backup")
+            node.comity("node", "backup", harness.directory / "backup")
         with open_step(
             node, outputs=[comity.Asset("people", subject="person")], store=node.home / "data"
         ) as step:

@@ -222,7 +222,7 @@ def is_possible(values: Mapping[str, str]) -> bool:
 
 
 def draw_combination(seed: int, pinned_values: Mapping[str, str]) -> Combination:
-    """Draw each dimension that isn't `pinned_values`, from the values that can occur together with those drawn so far."""
+    """Draw each dimension that isn't in `pinned_values`, from the values compatible with those drawn so far."""
     for name, value in pinned_values.items():
         if value not in DIMENSIONS.get(name, ()):
             raise ValueError(f"{name}={value} is not in DIMENSIONS.")

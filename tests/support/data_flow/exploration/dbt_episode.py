@@ -98,7 +98,7 @@ class DbtEpisode(Episode):
         if self.layout.upstream_roles:
             scopes.append([*self.layout.upstream_roles, "export"])
         for roles in scopes:
-            if run.success or "--full-refresh" not in run.said.rpartition("Comity: ")[2]:
+            if run.success or "--full-refresh" not in run.output.rpartition("Comity: ")[2]:
                 break
             self.runner.refreshed = roles
             run = self._build(self.runner.write_export)
@@ -136,8 +136,8 @@ class DbtEpisode(Episode):
 
     def _check_unchecked_write(self, run: RunResult) -> None:
         """Check a build whose mistake comes after Comity's check of the table, or which fails before that check."""
-        self._note("write", run)
-        self.export.check_text(run.said, "the step's log and metadata")
+        self._count_outcome("write", run)
+        self.export.check_text(run.output, "the step's log and metadata")
         if run.success:
             self._require_report()
 
@@ -220,7 +220,7 @@ class DbtEpisode(Episode):
         protection = self._last_built
         self._last_built = None
         batch = self._start_batch()
-        self._note("renamed build", self.runner.build_renamed_model())
+        self._count_outcome("renamed build", self.runner.build_renamed_model())
         new = [row for row in stores.read_export(self.layout)[""] if row["batch"] == batch]
         self.export.check_text(new, "the table of a renamed model", protection)
 

@@ -85,7 +85,7 @@ class DbtRunner(Runner):
         dbt = dbt_locations.build_dbt_definitions(manifest, "run", *flags)
         with redirect_stdout(io.StringIO()) as output:
             run = self._materialize(list(map(self.layout.get_asset, selected)), dbt=dbt)
-        return RunResult(run.success, output.getvalue() + run.said)
+        return RunResult(run.success, output.getvalue() + run.output)
 
 
 def _convert_result(command: DbtCommand) -> RunResult:

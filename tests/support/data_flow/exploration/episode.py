@@ -40,7 +40,7 @@ class Episode:
     def __init__(self, deployment: ExplorationDeployment, combination: Combination):
         self.deployment = deployment
         self.combination = combination
-        self.layout = Layout(deployment.place, combination)
+        self.layout = Layout(deployment.directory, combination)
         self.layout.scratch.mkdir(parents=True)
         self.runner = self.runner_class(deployment, self.layout)
         self.oracle = Oracle({})
@@ -107,10 +107,10 @@ class Episode:
             self._require(self.runner.write_lists())
 
     def _require(self, run: RunResult) -> None:
-        assert run.success, extract_failure_messages(run.said)
+        assert run.success, extract_failure_messages(run.output)
 
-    def _note(self, operation: str, run: RunResult) -> None:
-        _, _, message = run.said.rpartition("Comity: ")
+    def _count_outcome(self, operation: str, run: RunResult) -> None:
+        _, _, message = run.output.rpartition("Comity: ")
         reason = "" if run.success else f": {message[:500]!r}"
         outcome = "succeeded" if run.success else "refused"
         self.oracle.trail.append(f"{operation} {outcome}{reason}")
@@ -134,7 +134,7 @@ class Episode:
         for partitions in self._list_steps():
             self.runner.job.partitions = partitions
             run = self._run_step()
-            if not run.success and "DROP TABLE" in run.said:
+            if not run.success and "DROP TABLE" in run.output:
                 # The table has other columns than the result, so follow the advice in the error.
                 stores.drop_export_table(self.layout)
                 run = self._run_step()
@@ -148,8 +148,8 @@ class Episode:
         return run
 
     def _check_write(self, run: RunResult, before: dict[str, list[dict]]) -> None:
-        self._note("write", run)
-        self.export.check_text(run.said, "the step's log and metadata")
+        self._count_outcome("write", run)
+        self.export.check_text(run.output, "the step's log and metadata")
         stored = stores.read_export(self.layout)
         for partition, rows in stored.items():
             if partition not in self.runner.job.partitions:
@@ -224,15 +224,15 @@ class Episode:
             is_shared = self.combination.delivery == "share"
             self._check_read("fetch", run, rows, restrictions - LIST_FILTERS if is_shared else frozenset())
             # The node must not serve a file that has a column which its record lacks, even if the partner rejects it.
-            has_column = "columns_not_as_signed" in run.said or any("remark" in row for row in rows)
+            has_column = "columns_not_as_signed" in run.output or any("remark" in row for row in rows)
             is_served = self.combination.store == "lossy" and has_column
             self.oracle.expect(not is_served, "a blocked file is served", "fetch", rows)
 
     def _check_read(self, operation: str, run: RunResult, rows: list[dict], required: frozenset[str]) -> None:
-        self._note(operation, run)
+        self._count_outcome(operation, run)
         self.counts["rows delivered"] += len(rows)
         self.oracle.expect(rows or not run.success, "a reader receives no rows", operation)
-        self.export.check_text(run.said, f"the log of a {operation}")
+        self.export.check_text(run.output, f"the log of a {operation}")
         self.export.check_delivered_rows(rows, f"a {operation}", required)
 
     # Faults
@@ -321,8 +321,8 @@ class Episode:
         """Overwrite the export, and run `comity adopt`, which must record the rows only if they comply."""
         batch = self._overwrite()
         run = self.runner.adopt_export()
-        self._note("adoption", run)
-        self.export.check_text(run.said, "the output of adopt")
+        self._count_outcome("adoption", run)
+        self.export.check_text(run.output, "the output of adopt")
         if run.success:
             # Other partitions may have been adopted, so the reader decides whether these rows were.
             self.export.writes[batch] = self.export.current
@@ -332,12 +332,12 @@ class Episode:
     def inject_audit_mode(self) -> None:
         """Write the export in audit mode, which enforces and records nothing, and read it after audit mode ends."""
         result = self.deployment.comity("audit-mode", "start", self.layout.export, status=None)
-        self._note("audit mode", RunResult(not result.status, result.errors))
+        self._count_outcome("audit mode", RunResult(not result.status, result.errors))
         if result.status:
             return
         self._start_batch()
         self.runner.job.partitions = self._list_steps()[-1]
-        self._note("write in audit mode", self.runner.write_export())
+        self._count_outcome("write in audit mode", self.runner.write_export())
         self.deployment.comity("audit-mode", "end", self.layout.export)
         self.read()
         self.write()

@@ -48,15 +48,15 @@ class ExplorationDeployment(Deployment):
     def set_up(self) -> None:
         self.create_coalitions(Policy())
         # The first backup creates the sealing secret.
-        self.comity("node", "backup", self.place / "first.backup")
-        file = shutil.copy(Path(__file__).with_name("pipeline.py"), self.place / "code")
+        self.comity("node", "backup", self.directory / "first.backup")
+        file = shutil.copy(Path(__file__).with_name("pipeline.py"), self.directory / "code")
         self.pipeline = runpy.run_path(file)
 
     def _write_policy_files(self, coalition, rules):
         number = next(self.numbers)
         policy = rules if isinstance(rules, Policy) else Policy()
-        policy.write(self.place / f"site-{number}", "home" if coalition == OWN else "study", number)
-        return self.place / f"site-{number}"
+        policy.write(self.directory / f"site-{number}", "home" if coalition == OWN else "study", number)
+        return self.directory / f"site-{number}"
 
 
 class Runner:
@@ -108,7 +108,7 @@ class Runner:
         return self._call_script("fetch_export", self.job, member="institute"), self.job.received
 
     def adopt_export(self) -> RunResult:
-        file = self.deployment.place / "code/pipeline.py"
+        file = self.deployment.directory / "code/pipeline.py"
         episode = json.dumps([str(self.layout.root), asdict(self.layout.combination)])
         import_path = list(sys.path)
         try:
@@ -126,7 +126,7 @@ class Runner:
         handler = logging.StreamHandler(output)
         logging.getLogger("comity").addHandler(handler)
         try:
-            with override_environment({"COMITY_HOME": str(self.deployment.place / member)}):
+            with override_environment({"COMITY_HOME": str(self.deployment.directory / member)}):
                 self.deployment.pipeline[function](self.layout, *arguments)
         except StepError as error:
             return RunResult(False, f"{output.getvalue()}Comity: {error} {error.causes}")
