@@ -797,7 +797,7 @@ def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
             )
         elif evidence["type"] == "software" and evidence["tier"]:
             out.print(
-                "      Tiers 2 and 3 require attestation hardware, and are experimental. Set COMITY_ATTESTER as"
+                "      Tiers 2 and 3 are experimental, and require attestation hardware. Set COMITY_ATTESTER as"
                 " described in docs/attestation.md."
             )
         elif deciding in ("code", "lock", "platform"):
