@@ -193,7 +193,8 @@ def test_confidential_machine_output_gets_tier_3_and_verifies_offline(
     program = harness.directory / "attest"
     program.write_text(
         f"#!{sys.executable}\nimport sys, time\nsys.path.insert(0, {str(Path(synthetic_evidence.__file__).parent)!r})\n"
-        "import synthetic_evidence\nmade = synthetic_evidence.nitro(bytes.fromhex(sys.argv[1]), int(time.time()))\n"
+        "import synthetic_evidence\n"
+        "made = synthetic_evidence.build_nitro_evidence(bytes.fromhex(sys.argv[1]), int(time.time()))\n"
         "sys.stdout.buffer.write(made.quoted.report)\n"
     )
     program.chmod(0o755)

@@ -93,7 +93,7 @@ def test_manual_reexecution_is_not_treated_as_scheduled_run(queue: RunQueue, nod
     first = submit_and_poll(queue, "a", tags=TICK)
     node.already_held_run_id = first
     manual_run = queue.submit("a", tags=TICK, parent_run_id=first)
-    daemon_run = submit_and_poll(queue, "a", tags={**TICK, "dagster/retry_number": "1"}, again=first)
+    daemon_run = submit_and_poll(queue, "a", tags={**TICK, "dagster/retry_number": "1"}, parent_run_id=first)
     assert {request.run: request.recurring for request in node.launches} == {
         first: True,
         manual_run: False,
