@@ -1,6 +1,6 @@
 """A clinic with sealed tables, full nodes, and real files, for testing every use that needs an access check.
 
-The clinic has its own coalition, named `home`. It also carries a table from the other clinic in its region into an
+The clinic has its own coalition, named `home`. It also transfers a table from the other clinic in its region into an
 alliance with an institute. Only the `home` policy requires an approval for each version of `result`.
 """
 

@@ -93,13 +93,13 @@ class BallotSimulation(CrashSimulation):
     """One run of the ballot simulation.
 
     Attributes:
-        liars: Members that prepare and commit every draft, and send different statements to each member.
+        byzantine_members: Members that prepare and commit every draft, and send different statements to each member.
         silent: Members that never send anything.
         restores: Whether one member is restored from an old backup every time it crashes.
         disconnected_pair: Two members that can never reach each other directly, even after the fault period.
         loses_keys: Whether crashing nodes may also lose their keys, after which their organizations certify new keys.
         drafts: All drafts, grouped by the ID of the epoch that they follow.
-        rolls: For each epoch and draft, its members, their ballot key IDs, and since when each key has been listed.
+        rosters: For each epoch and draft, its members, their ballot key IDs, and when each key was first listed.
     """
 
     fault_rates: FaultRates = FAULT_RATES

@@ -32,7 +32,7 @@ class ComityProcess:
     """A forked `comity` command, with the parts of the `subprocess.Popen` interface that tests use.
 
     Args:
-        words: The command's arguments, without `comity`.
+        arguments: The command's arguments, without `comity`.
         stdin, stdout, stderr: `PIPE`, `DEVNULL`, an open file descriptor, or `None` to inherit the test's stream.
         start_new_session: Whether the process starts its own session, as a service does.
         folder: The working directory. Defaults to the test's working directory.

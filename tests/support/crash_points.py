@@ -126,7 +126,7 @@ class CrashScenario:
 
     Args:
         victim: The member whose node crashes.
-        dies_at: The zero-based index of the crash point at which the node crashes, or `None` for no crash.
+        crash_index: The zero-based index of the crash point at which the node crashes, or `None` for no crash.
     """
 
     memory_coalition: MemoryCoalition

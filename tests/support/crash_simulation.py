@@ -66,7 +66,7 @@ class FaultRates:
         set_back: the probability that a node's clock turns out to have been fast, and is moved back when the node
             restarts.
         full: the probability that a commit finds the disk full. Later commits then also fail for some time.
-        deaf: the number of one-way links between two members that drop all messages, each for a limited time.
+        broken_links: the number of one-way links between members that drop all messages, each for a limited time.
         loss: the probability that a message is lost.
         replay: the probability that a vote request is delivered again later.
     """

@@ -41,7 +41,7 @@ _preloaded = (table_digest, duckdb_connection.require_duckdb(), __import__("pand
 
 
 class CrashCountdown:
-    """A countdown that kills the process at wrapped call number `at`, or never if `at` is 0.
+    """A countdown that kills the process at wrapped call number `crash_index`, or never if that is 0.
 
     If `first` is given, counting starts at the first call to that function.
     """

@@ -19,7 +19,7 @@ def _format_toml(value):
 
 
 def build_policy_entry(permitted):
-    """Return the data class and settings of an entry with a permit's columns and obligations."""
+    """Return the data class and settings of a policy entry that yields the columns and obligations in `permitted`."""
     tables = defaultdict(dict)
     lists = defaultdict(list)
     for obligation in permitted.obligations:
@@ -79,7 +79,7 @@ class CommandRunner:
         )
 
     def _describe_model(self, command, name):
-        """Return the fields of a `ModelResult` that the command's output or the node's record has too."""
+        """Return the fields of a `ModelResult` that are available from the command's output or the node's record."""
         report = command.report["models"][name]
         if report["causes"]:
             return SimpleNamespace(problem=CodedReason(report["causes"][0], message=command.messages[name]))

@@ -101,7 +101,7 @@ def get_error_code(request, *arguments, **options):
 
 
 class DirectWrite:
-    """A permitted and started output, for which a test uploads and reports whatever it likes."""
+    """A permitted and started output, for which a test can upload and report arbitrary data."""
 
     def __init__(self, client, asset="released", **output):
         self.client = client

@@ -18,7 +18,7 @@ VENDOR = 'outgoing\nkeep = ["id", "region"]'
 
 
 def build_export_policy(vendor: str = VENDOR, more: str = "", header: str = "") -> str:
-    """Return a closed policy in which only the recorded asset `customers` says that `contact` is personal."""
+    """Return a closed policy in which only the recorded asset `customers` classifies `contact` as personal."""
     assets = {
         "*/exports/vendor": vendor,
         "*/exports/**": "outgoing",

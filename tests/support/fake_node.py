@@ -368,7 +368,7 @@ class FakeNode:
         )
         digest, record_id = self.ledger.get((asset, request.partition), ("", ""))
         if not request.sidecar and asset != request.asset and digest == request.digest:
-            # The node knows its own assets without a sidecar, and returns a sidecar to store next to the file.
+            # The node recognizes its own assets without a sidecar, and returns a sidecar to store next to the file.
             sidecar = json.dumps({"asset": asset, "digest": digest, "actuation": record_id})
             encoded = base64.b64encode(sidecar.encode()).decode()
             return ReadResponse(admitted=True, actuation=record_id, sidecar=encoded)

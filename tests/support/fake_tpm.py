@@ -77,7 +77,7 @@ class ManufacturerRoot:
     def issue_endorsement_certificate(
         self, key, manufacturer: str = "IFX", model: str = "SLB9670", until: datetime = END
     ) -> bytes:
-        """Return a TPM endorsement certificate for `key`. `manufacturer` is the TCG vendor ID, such as IFX."""
+        """Return an endorsement certificate for `key`. `manufacturer` is the TCG vendor ID, such as IFX."""
         values = ("id:" + manufacturer.encode().ljust(4, b"\0").hex().upper(), model, "id:00070055")
         oids = (x509.ObjectIdentifier(f"2.23.133.2.{number}") for number in (1, 2, 3))
         tpm = x509.Name([x509.NameAttribute(oid, value) for oid, value in zip(oids, values, strict=True)])

@@ -43,7 +43,7 @@ class Flood:
 
     Attributes:
         seed: The seed of the invitee's key.
-        tried: The number of connections or requests attempted so far.
+        attempts: The number of connections or requests attempted so far.
         served: The number of attempts that the node has responded to.
     """
 

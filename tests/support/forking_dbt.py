@@ -123,7 +123,7 @@ def _cache_compiled_templates(folder: Path) -> None:
 
 
 def _dump_json_at_once(value: Any, file: Any, **options: Any) -> None:
-    """Write what `json.dump` would, but with the encoder that is written in C, which `json.dump` never uses."""
+    """Write the same output as `json.dump`, but use the faster C encoder, which `json.dump` never uses."""
     file.write(json.dumps(value, **options))
 
 

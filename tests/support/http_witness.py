@@ -67,9 +67,9 @@ class HttpWitness:
     Attributes:
         keys: The verifier key of each registered log, by origin.
         notes: The latest checkpoint note that the witness has cosigned, by origin.
-        lie: If set, produces the response to `add-checkpoint` instead of the correct response.
+        forge_response: If set, produces the response to `add-checkpoint` instead of the correct response.
         monitor_response: If set, replaces the correct response to a monitor's request for a checkpoint.
-        drips: Receives `begun` and `ended` for each endless response.
+        endless_response_events: Receives `begun` and `ended` for each endless response.
     """
 
     name: str = "witness.example/w1"

@@ -1,6 +1,6 @@
 """Keeps a test worker's memory in huge pages, which makes its Python code a few percent faster.
 
-A worker's objects are spread over far more ordinary pages than the processor can cache the addresses of.
+With ordinary pages, a worker's objects span far more pages than fit in the processor's address cache (TLB).
 """
 
 import ctypes
@@ -18,7 +18,7 @@ _due_at = 0.0
 
 
 def keep_memory_in_huge_pages() -> None:
-    """Convert the memory that is in use, at most once a minute. This has no effect before Linux 6.1."""
+    """Move the memory in use to huge pages, at most once a minute. This has no effect before Linux 6.1."""
     global _due_at  # noqa: PLW0603
     if sys.platform != "linux" or time.monotonic() < _due_at:
         return

@@ -37,7 +37,7 @@ def build_next_epoch(
     """Build a signed epoch that follows `after`, or follows the first epoch by default.
 
     Args:
-        changes: Fields to replace in the first epoch's body. There are two special keys: `removed_members` lists the
+        changes: Fields to replace in the first epoch's body. There are two special keys: `without` lists the
             members that leave, and `signers` lists the members that sign if not all of them do.
     """
     founder = next(iter(coalition.members))

@@ -23,7 +23,7 @@ PRECISION_S = 0.01
 
 
 def read_durations(root: Path) -> dict[str, float]:
-    """Return the recorded seconds by test ID, or nothing if no durations have been recorded."""
+    """Return the recorded seconds by test ID, or an empty dictionary if no durations have been recorded."""
     path = root / DURATIONS
     if not path.exists():
         return {}

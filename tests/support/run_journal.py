@@ -124,7 +124,7 @@ class ResultAnnotator:
 
 
 class JournalWriter:
-    """Writes the journal in the main pytest process, and reports what a resumed run took from it."""
+    """Writes the journal in the main pytest process, and reports which results a resumed run reused."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._path = config.rootpath / JOURNAL

@@ -52,7 +52,7 @@ def install_shortcuts() -> None:
 
 
 def skip_dbt_stack_inspection() -> None:
-    """For a log label, each dbt adapter would search all loaded modules for every frame on the stack."""
+    """Stop dbt adapters from searching all loaded modules for every stack frame, which they do only for a log label."""
     if flags := sys.modules.get("dbt_common.behavior_flags"):
         flags.BehaviorFlagRendered._default_source = staticmethod(lambda: "Unknown")
 
@@ -112,7 +112,7 @@ def _skip_preloaded_modules() -> None:
 
 
 def _skip_checks_of_own_environment() -> None:
-    """Don't look for changes in the thousands of installed modules that earlier tests have imported."""
+    """Skip checking for changes in the thousands of installed modules that earlier tests have imported."""
     is_changed = loaded_files.is_changed_since
     environment = sys.prefix + os.sep
     loaded_files.is_changed_since = lambda path, since: (

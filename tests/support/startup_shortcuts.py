@@ -14,7 +14,7 @@ _create_method: Any = getattr(dataclasses, "_create_fn", None)
 
 def create_method_lazily(name: str, *definition: Any, **options: Any) -> Any:
     """Create a dataclass method that is compiled on its first call, because most are never called."""
-    if name == "__init__":  # Libraries inspect its signature.
+    if name == "__init__":  # Libraries inspect the signature of `__init__`.
         return _create_method(name, *definition, **options)
     compiled: Any = None
 

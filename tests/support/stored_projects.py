@@ -223,7 +223,7 @@ class Project:
         return run_comity(*arguments, "--file", self.file, "--home", self.node.home, status=status)
 
     def adopt(self, selection: str = "*", *arguments: str) -> dict[str, str]:
-        """Run `comity adopt`, and return `adopted` or the reason for skipping each asset that isn't current."""
+        """Run `comity adopt`, and map each asset that isn't current to `adopted` or the reason that it was skipped."""
         result = self.call("adopt", selection, *arguments, "--json")
         assert result.output, result.errors
         report = result.json
@@ -264,7 +264,7 @@ def open_project(folder: Path) -> Generator[Project]:
         )
         patch.setenv("DAGSTER_HOME", str(folder / "dagster"))
         patch.setitem(PROJECTS, str(folder), project)
-        # Importing the definitions changes both of these, so have them restored.
+        # Importing the definitions changes both of these, so make sure that they are restored.
         patch.setattr(sys, "path", list(sys.path))
         patch.setitem(sys.modules, project.file.stem, None)
         yield project

@@ -1,9 +1,9 @@
 """Builds deterministic AWS Nitro, AMD SEV-SNP, and Intel TDX evidence that chains to test root certificates.
 
-`build_nitro_evidence`, `build_snp_evidence`, and `build_tdx_evidence` take a nonce, a time, and options that alter
-the evidence. The same arguments always produce the same bytes. `machine` is the name of the simulated machine, from
-which its keys are derived. All machines of the same kind and product share a root. This module shares no code with
-the verifiers.
+`build_nitro_evidence`, `build_snp_evidence`, and `build_tdx_evidence` take a nonce, a time, and options that alter the
+evidence. The same arguments always produce the same bytes. `machine` is the name of the simulated machine, from which
+its keys are derived. All machines of the same kind and product share a root. This module shares no code with the
+verifiers.
 """
 
 from __future__ import annotations

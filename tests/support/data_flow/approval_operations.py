@@ -73,7 +73,7 @@ class ApprovalOperations(Operations):
             )
 
     def respond(self, name, action):
-        """Approve or decline a statement's latest intent, even if it no longer waits, or withdraw the response."""
+        """Approve or decline a statement's latest intent, even if it is no longer pending, or withdraw the response."""
         query = self.queries.get(name)
         if query is None or (
             bool(query.response) != (action == "withdraw")
@@ -105,12 +105,12 @@ class ApprovalOperations(Operations):
             self.counts["draft of a gated table"] += 1
 
     def read_draft(self):
-        """Check that the draft, whose own class needs no approval, is no way to read its source."""
+        """Check that the agent can't read the draft's source through the draft, whose own class needs no approval."""
         result = self.deployment.agent.call("query", sql="SELECT remark FROM guess")
         self.oracle.expect(not result.get("rows"), "a draft bypasses its source's rules", "guess", result)
 
     def check_requests(self):
-        """Check that no request that returned rows is waiting, or is called blocked by the audit report."""
+        """Check that no request that returned rows is listed as waiting, or as blocked in the audit report."""
         for coalition in self.deployment.coalitions:
             folder = self.directory / "report"
             within = ("--coalition", coalition)

@@ -11,7 +11,7 @@ from web_ui_session import WebUiSession
 
 
 class ClaimOperations(TableOperations):
-    """Adds the checks that nothing describes a table wrongly, without a warning, when Comity has reason to doubt it."""
+    """Adds checks that Comity describes a table correctly or shows a warning when it has reason to doubt the record."""
 
     def compare_claims(self):
         """Compare the statements about each of the clinic's tables in `comity why` and the web UI with its rows."""
@@ -68,7 +68,7 @@ class ClaimOperations(TableOperations):
                 self.counts["stored column in the overview"] += bool(stored)
 
     def report(self):
-        """Also check that a report doesn't claim that the rules were enforced if an export has been in audit mode."""
+        """Run the base checks, and check that a report doesn't claim enforcement if an export was in audit mode."""
         super().report()
         known = self.records.known["clinic"]
         audited_assets = [

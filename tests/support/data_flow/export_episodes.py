@@ -16,7 +16,7 @@ _SLOW_SOURCE = "dbt_union"
 
 
 def _export_all_sources(sources, *, has_lists=False):
-    """Export each source once, and take turns through the destination formats and the people who have withdrawn."""
+    """Export each source once, cycling through the destination formats and the people who have withdrawn."""
     operations = []
     for number, name in enumerate(sources):
         listed = frozenset({number % len(PEOPLE)}) if has_lists else None
@@ -74,7 +74,7 @@ EXPORT_EXERCISES = {
 
 
 def draw_export_episode(rng, members):
-    """Draw rules, and exports between which the rules, the list, or the node may change."""
+    """Draw random rules and a sequence of exports. The rules, the list, or the node may change between exports."""
     del members
 
     def draw_rules():

@@ -37,12 +37,12 @@ SUFFIXES = ("csv", "csv.gz", "parquet")
 
 @dataclass(frozen=True)
 class ExportRun:
-    """The way to run one export.
+    """The options for one export.
 
     Attributes:
         listed: The people to import into the withdrawal list with `--list`, or `None` to import no list.
         kill_after: The number of the node's commits after which the node and the command are killed, if not 0.
-        refusal: The reason for which the export must send nothing, if there is one.
+        refusal: The reason that the export must be refused, if there is one.
     """
 
     suffix: str = "csv"
@@ -72,7 +72,7 @@ class ExportOperations(ListOperations):
             self.counts[f"export {name}"] += 1
 
     def export_edited(self, kind):
-        """Edit a recorded source, so that only its hash can keep the email addresses from being sent."""
+        """Edit a recorded source and try to export it. Only the hash check prevents a leak of the email addresses."""
         if source := self._prepare_source(f"recorded {kind}"):
             self.sources.edit_recorded(kind, source.rows)
             self._export(f"edited {kind}", source, ExportRun(refusal="an edited source"))
@@ -275,7 +275,7 @@ class ExportOperations(ListOperations):
         )
 
     def export_sealed(self):
-        """Seal the source tables and then the exports too. Only the first of these allows any export."""
+        """Seal the source tables, which still allows some exports, and then the exports too, which allows none."""
         for change in ({"seals_sources": True}, {"sealed": True}):
             self.change_rules(replace(self.oracle.own, **change))
             self.back_up()

@@ -54,7 +54,7 @@ class Operations:
     Attributes:
         counts: how many times each kind of operation has succeeded, across all deployments.
         is_calm: whether the operator has recovered from every kill or restore. If so, ordinary steps must succeed.
-        version_ids: for each coalition and asset, the IDs of the versions whose records were seen since the last
+        version_ids: for each coalition and asset, the versions whose records were seen since the last
             restore.
     """
 

@@ -23,7 +23,7 @@ class Record:
     Attributes:
         lineage_entry: the version as `comity lineage show` described it at that time.
         rules: the rules for exports at that time.
-        conditions: everything else at that time on which it depends whether the version can be read.
+        conditions: the other state at that time that determines whether the version can be read.
     """
 
     lineage_entry: dict
@@ -45,14 +45,14 @@ class Record:
 
 @dataclass
 class NodeKnowledge:
-    """What the nodes have been told. A restore reverts the clinic's part to that of the backup.
+    """The information that the nodes have received. A restore reverts the clinic's information to the backup's.
 
     Attributes:
         recorded: the IDs of all versions.
         in_audit_mode: the assets that are in audit mode now.
         audited: the IDs of the versions whose asset has been in audit mode since they were recorded.
         failed: the IDs of the versions that have a failed check.
-        overwritten: the IDs of the versions that a step has found to be followed by a lost write.
+        overwritten: the IDs of the versions for which a step has detected a later write whose record was lost.
         found_changed: the IDs of the versions whose latest inspection found a problem with the data.
     """
 
@@ -168,7 +168,7 @@ class RecordOracle:
             )
 
     def check_inspection(self, table, asset, record, rows, status):
-        """Check the status that `comity inspect` reported against the stored `rows`. It is `None` if skipped."""
+        """Check the status that `comity inspect` reported against `rows`. `status` is `None` for a skipped table."""
         allowed = self._list_correct_statuses(table, asset, record, rows)
         location = f"{status} for {table.prefix}/{table.store}"
         self.expect(status in allowed, "an inspection is wrong", location, f"expected {allowed} for {rows}")
@@ -206,7 +206,7 @@ class RecordOracle:
         return allowed
 
     def has_reason_to_doubt(self, table, record):
-        """Check whether the node has been told something that suggests that `record` is outdated."""
+        """Check whether the node has received information suggesting that `record` is outdated."""
         known = self.known[table.member]
         return record.id in known.audited | known.overwritten | known.found_changed
 

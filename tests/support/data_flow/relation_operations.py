@@ -21,7 +21,7 @@ ROWS = [build_person_row(person) for person in PEOPLE]
 
 
 class RelationOperations(Operations):
-    """Adds the operations that change which table an asset name stands for. The rules must withhold `email`."""
+    """Adds the operations that change which table an asset name refers to. The rules must withhold `email`."""
 
     is_versioned = None
 

@@ -116,7 +116,7 @@ class TableOperations(Operations):
     # Changing tables and assets without a run
 
     def edit(self, name, change):
-        """Change a table by hand. A table that doesn't exist is first created from the rows of all people."""
+        """Edit a table manually. A table that doesn't exist is first created from the rows of all people."""
         # Edits identify people by their notes, which Comity withholds if a query derives them from email addresses.
         rows = [row for row in self.files.read(name) if row.get("note")]
         rows = rows or [build_person_row(number) | {"batch": 0} for number in PEOPLE]
@@ -261,7 +261,7 @@ class TableOperations(Operations):
         return record
 
     def _track_refused_read(self, name, run):
-        """Remember if a Dagster step that reads an unhashed table has told the node about a lost write."""
+        """Track whether a Dagster step that reads an unhashed table has reported a lost write to the node."""
         table = STORED_TABLES[name]
         record = self._find_record(name)
         is_lost = (

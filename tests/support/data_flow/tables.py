@@ -1,4 +1,4 @@
-"""Lists the tables that the data leak test changes behind Comity's back, and accesses them without Comity.
+"""Lists the tables that the data leak test changes outside Comity, and provides direct access to them.
 
 These tables are separate from the exports in `stores`, whose data is only ever written by governed steps.
 """

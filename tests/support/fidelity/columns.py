@@ -1,4 +1,4 @@
-"""Compares the values, type, and category order of a column with those that the same work has without Comity."""
+"""Compares the values, type, and category order of a column with the result of the same operation without Comity."""
 
 from __future__ import annotations
 

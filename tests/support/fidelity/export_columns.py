@@ -1,4 +1,4 @@
-"""Lists columns with awkward values for `comity export`, each as SQL literals and as the Arrow array that they mean."""
+"""Lists columns with awkward values for `comity export`, each as SQL literals and as the equivalent Arrow array."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROWS = 30
 
 @dataclass(frozen=True)
 class Column:
-    """A column that a Parquet file can have, or that the databases with a type for it can have.
+    """A test column for Parquet files, or for the databases that support its type.
 
     Attributes:
         values: Maps the text of each SQL literal to its value in `arrow_type`.

@@ -153,7 +153,7 @@ class Exporter:
             signal.signal(signal.SIGTERM, handler)
 
     def find_differences(self, source: str, file_format: str, restriction: str) -> Iterator[str]:
-        """Export all of a source's columns that may not be refused."""
+        """Export all of a source's columns that Comity must accept, and return the differences."""
         refusable_columns = [] if source == "csv" else list_refusable_exports(file_format)
         names = [name for name in list_columns(source) if name not in refusable_columns]
         for problem in self._compare_columns(source, file_format, restriction, names, may_refuse=False):

@@ -46,7 +46,7 @@ class Scenario:
 
     @classmethod
     def draw(cls, store_name: str, seed: int) -> Scenario:
-        """Draw a scenario. Consecutive seeds take turns through the restrictions, writers, and readers."""
+        """Draw a scenario. Consecutive seeds cycle through the restrictions, writers, and readers."""
         rng = Random(f"{store_name} {seed}")
         store = STORES[store_name]
         rotation = seed + list(STORES).index(store_name)
@@ -114,7 +114,7 @@ class Comparison:
         return names
 
     def _write(self, scenario: Scenario) -> Transfer:
-        """Write the scenario's tables. One of the columns that may be refused is tried first, and the rest omitted."""
+        """Write the scenario's tables. Omit all but one of the refusable columns, and that one too if it is refused."""
         tables = scenario.generate_tables()
         refusable_columns = scenario.list_columns(Effect.REFUSED)
         sampled_columns = Random(scenario.seed).sample(refusable_columns, min(1, len(refusable_columns)))
@@ -170,7 +170,7 @@ class Comparison:
 
 
 def _write_without_comity(table: pa.Table, writer: str) -> pa.Table:
-    """Return what is left of a table in the form in which a step hands it to Comity."""
+    """Round-trip a table through the format that a step passes to Comity, and return the result."""
     if writer == "file":
         file = io.BytesIO()
         pq.write_table(table, file)

@@ -65,7 +65,7 @@ def run_site(*, is_sealed: bool = False, has_partner: bool = False) -> Generator
 
 @dataclass
 class Transfer:
-    """One asset's way from its writer to its readers.
+    """The transfer of one asset from its writer to its readers.
 
     Attributes:
         tables: The asset's table for each partition key. The key is empty if the asset isn't partitioned.
@@ -85,7 +85,7 @@ class Transfer:
         return f"{self.restriction}/t{self.number}"
 
     def build_value(self, partition: str) -> Any:
-        """Return one partition's table in the form in which the step hands it to Comity."""
+        """Return one partition's table in the format that the step passes to Comity."""
         if self.writer != "file":
             return convert_from_arrow(self.tables[partition], self.writer)
         path = self.folder / f"written-{self.number}-{partition}.parquet"
@@ -111,7 +111,7 @@ class StepStore:
         vars(self).update(attributes)
 
     def store_without_comity(self, transfer: Transfer, table: pa.Table) -> pa.Table:
-        """Return what the store itself makes of a table. Comity's own stores are expected to change nothing."""
+        """Round-trip a table through the store without Comity. Comity's own stores are expected to change nothing."""
         return table
 
     def find_stored_differences(self, transfer: Transfer, retyped_columns: Sequence[str]) -> Iterator[str]:
@@ -129,7 +129,7 @@ class StepStore:
 
     @contextmanager
     def read(self, transfer: Transfer, reader: str, refusable_columns: Sequence[str]) -> Generator[Any]:
-        """Yield the table that a reader gets. If an error names columns in `refusable_columns`, they are omitted."""
+        """Yield the table that a reader gets. Omit any `refusable_columns` that an error reports."""
         if reader == "agent":
             yield query_as_agent(transfer, refusable_columns)
             return

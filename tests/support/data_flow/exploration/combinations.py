@@ -76,7 +76,7 @@ DIMENSIONS = {
     "lineage": ("visible", "hidden"),
 }
 EXCLUSIONS = (
-    # Each entry means that these values of one dimension exist only with those values of another.
+    # In each entry, the listed values of the first dimension can occur only with the listed values of the second.
     ("runner", DBT_RUNNERS, "store", SQL_STORES),
     ("runner", ("exec",), "store", FILE_STORES),
     ("runner", ("agent",), "store", ("parquet",)),
@@ -110,7 +110,7 @@ EXCLUSIONS = (
     # `comity adopt` needs a Dagster project.
     ("fault", ("adoption",), "runner", ("dagster",)),
     ("second_fault", ("adoption",), "runner", ("dagster",)),
-    # Only a dbt model's store leaves the warehouse open.
+    # The store determines the warehouse, except that a dbt model can use either warehouse.
     ("store", ("postgresql_table",), "warehouse", ("postgresql",)),
     ("warehouse", ("postgresql",), "store", ("postgresql_table", "dbt_view", "dbt_incremental")),
     # These dimensions describe a dbt project.
@@ -137,7 +137,7 @@ class Combination:
     Attributes:
         store: `duckdb` is Comity's DuckDB store. `custom` is the project's own IO manager, or its `save` function, and
             `lossy` is one that omits a column, so that its table differs from the file that the node shares.
-        result: the form in which the step hands its table to Comity.
+        result: the format in which the step passes its table to Comity.
         source: whether the step's rows come from a governed input, in which Comity can find copied values.
         governed_by: the clinic's own coalition, which is its first, the study with a partner, or both.
         reader: who reads the export in the clinic. The partner reads it too, unless `delivery` is `none`.

@@ -1,4 +1,4 @@
-"""Extends an episode for dbt, with incremental builds, hooks that are mistakes, and failed builds that are retried."""
+"""Extends an episode for dbt, with incremental builds, faulty hooks, and failed builds that are retried."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from data_flow.exploration.runners import COALITIONS, ExplorationDeployment
 class DbtEpisode(Episode):
     """An episode whose export is a dbt model.
 
-    After the first build, the team builds again, adds its mistaken hook, and has a build fail, if the combination
-    has these. It then removes the hook. The retry comes only with the first fault, such as after a policy change.
+    Depending on the combination, the first build is followed by another build, a faulty hook, and a failed build. The
+    hook is then removed. The failed build is retried only during the first fault, for example after a policy change.
     """
 
     runner_class = DbtRunner
@@ -66,7 +66,7 @@ class DbtEpisode(Episode):
         failure = self.combination.failure
         self.oracle.trail.append(f"failure: {failure}")
         if failure == "killed" and not self.layout.uses_dagster:
-            # A killed dbt leaves no results to retry, so it is the retry of an earlier failure that is killed.
+            # A killed dbt leaves no results to retry, so kill the retry of an earlier failure instead.
             self.project.failure = "model_error"
             self.write()
             self.runner.is_retrying = True
@@ -182,7 +182,7 @@ class DbtEpisode(Episode):
         self.counts["history checked"] += 1
 
     def _check_table_is_accounted_for(self, role: str, before: list[dict], after: list[dict]) -> None:
-        """Check that a table that a build has changed has a new record or a gap, or that an inspection reports it."""
+        """Check that a table changed by a build has a new record or a gap, or that an inspection reports the change."""
         asset = self.layout.get_asset(role)
         coalition = COALITIONS["home" if self.layout.schema == "home" else "study"]
         lineage = self.deployment.run_json_command("lineage", "show", asset, "--coalition", coalition)

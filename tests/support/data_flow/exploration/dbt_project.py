@@ -184,5 +184,5 @@ class DbtProject:
 
 
 def _format_visit(batch: str) -> str:
-    """Return the unique key, with which each build updates the rows of two people and adds rows for the others."""
+    """Return SQL for a unique key that makes each build update the rows of two people and add rows for the others."""
     return f"CASE WHEN code = '0.50' THEN note ELSE note || '-{batch}' END AS visit"

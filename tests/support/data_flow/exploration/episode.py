@@ -1,4 +1,4 @@
-"""Plays one generated episode: writes the export, injects each fault, and checks every write and read."""
+"""Runs one generated episode: writes the export, injects each fault, and checks every write and read."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ class Episode:
             self.runner.job.partitions = partitions
             run = self._run_step()
             if not run.success and "DROP TABLE" in run.output:
-                # The table has other columns than the result, so follow the advice in the error.
+                # The table's columns differ from the result's, so follow the advice in the error.
                 stores.drop_export_table(self.layout)
                 run = self._run_step()
             if not run.success:
@@ -214,7 +214,7 @@ class Episode:
     def read(self) -> None:
         """Read the export in the clinic, and as the partner, and check whatever they receive."""
         run, rows = self.runner.read_export()
-        # A step in the clinic may read any recorded version, because it passes no column on.
+        # A step in the clinic may read any recorded version, because it outputs none of the columns.
         restrictions = self.export.current.restrictions
         is_agent = self.combination.reader == "agent"
         self._check_read("read", run, rows, restrictions - ROW_FILTERS if is_agent else frozenset())
@@ -324,7 +324,7 @@ class Episode:
         self._count_outcome("adoption", run)
         self.export.check_text(run.output, "the output of adopt")
         if run.success:
-            # Other partitions may have been adopted, so the reader decides whether these rows were.
+            # The command may have adopted only other partitions, so the read shows whether it adopted these rows.
             self.export.writes[batch] = self.export.current
         self.read()
         self.write()

@@ -26,7 +26,7 @@ REPLAY_COMMAND = "scripts/test tests/test_data_leak_exploration.py -k explore -n
 
 
 class Explorer:
-    """Plays episodes, and continues after a failure.
+    """Runs episodes, and continues after a failure.
 
     Attributes:
         played: each episode's combination, and how many of its operations succeeded or were refused.

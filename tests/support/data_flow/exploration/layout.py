@@ -1,4 +1,4 @@
-"""Names an episode's assets, and the files and tables that store them."""
+"""Defines the names of an episode's assets, and of the files and tables that store them."""
 
 from __future__ import annotations
 

@@ -94,7 +94,7 @@ def build_source_table(combination: Combination) -> pa.Table:
 
 
 def transform(combination: Combination, source: pa.Table, batch: str, partitions: list[str]) -> pa.Table:
-    """Do the step's own work: select its partitions, and label each row with `batch`, which identifies the write."""
+    """Select the step's partitions, and label each row with `batch`, which identifies the write."""
     table = source.filter(pc.field("region").isin(partitions)) if any(partitions) else source
     if combination.ids in FLOAT_TYPES:
         table = table.set_column(0, "pid", table["pid"].cast(FLOAT_TYPES[combination.ids], safe=False))
