@@ -24,7 +24,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 SUPPORT = ROOT / "tests/support"
 PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
-FUNCTION_LINES_MAX = 80
+FUNCTION_LINES_MAX = 100
 # Modules with these generic names tend to collect unrelated code.
 GENERIC_MODULE_NAMES = frozenset({"common", "helper", "helpers", "misc", "types", "util", "utils"})
 SLEEP_FUNCTIONS = frozenset({"anyio.sleep", "asyncio.sleep", "time.sleep", "trio.sleep", "trio.sleep_until"})

@@ -695,9 +695,12 @@ class Report:
 
     def iter_loss_intervals(self) -> Iterator[tuple[int, int]]:
         """Yield the first and last second of each `records_lost` record's interval (section 7)."""
-        intervals, log, latest = dict[str, tuple[int, int]](), "", 0
+        intervals = dict[str, tuple[int, int]]()
+        log = ""
+        latest = 0
         for record in self.controls:
-            values, at = record.body.get("parameters", {}), record.header["at"]
+            values = record.body.get("parameters", {})
+            at = record.header["at"]
             if record.body["claim"] == "records_lost":
                 yield intervals.get(values.get("log"), (0, max(at, latest)))
             elif record.body["claim"] == "log_begins":

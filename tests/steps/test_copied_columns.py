@@ -591,13 +591,13 @@ def test_copy_whose_name_is_too_long_to_mask_is_refused():
     longest_name = "ж" * 36
     too_long_name = "ж" * 37
     export("own/by_name", lambda table: table.assign(**{longest_name: table.email}))
-    assert set(stored("own/by_name")[longest_name]) == {"hidden"}
+    assert set(read_stored("own/by_name")[longest_name]) == {"hidden"}
     for _ in range(2):
         with pytest.raises(comity.StepRefused) as refusal:
             export("own/by_name", lambda table: table.assign(**{too_long_name: table.email}))
         assert refusal.value.codes == ["form_invalid"]
-    assert list(stored("own/by_name")) == ["email", "days", longest_name]
+    assert list(read_stored("own/by_name")) == ["email", "days", longest_name]
 
     # A mask for a class needs no list of names, if the output doesn't declare its columns.
     export("own/by_class", lambda table: table.assign(**{too_long_name: table.email}))
-    assert stored("own/by_class")[too_long_name].str.startswith("p_").all()
+    assert read_stored("own/by_class")[too_long_name].str.startswith("p_").all()
