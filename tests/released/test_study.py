@@ -72,7 +72,7 @@ class Study:
 
     Attributes:
         release: the folder of the release.
-        made: what `make_study.py` has written down: when that was, ids, steps, and what commands said.
+        manifest: what `make_study.py` has written down: when that was, ids, steps, and what commands said.
     """
 
     folder: Path

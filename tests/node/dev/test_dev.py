@@ -74,10 +74,10 @@ defs = dg.Definitions(
 
 
 class DevProcess:
-    """One `comity dev --json`, in a process of its own, with its temporary files below `place`.
+    """One `comity dev --json`, in a process of its own, with its temporary files below `directory`.
 
     Args:
-        anew: it and its nodes are programs that import everything, as on a laptop. Otherwise they are forked.
+        fresh_process: it and its nodes are programs that import everything, as on a laptop. Otherwise they are forked.
     """
 
     def __init__(self, directory: Path, *arguments: object, fresh_process: bool = False) -> None:
