@@ -29,13 +29,22 @@ from comity.steps.tables.arrow import convert_to_arrow, pa
 
 
 class DatabaseSource(Source):
-    """A table or view. If it has a record, every row must belong to a recorded partition."""
+    """A table or view. If it has a record, every row must belong to a recorded partition.
 
-    def __init__(self, url: str, table: str) -> None:
+    Args:
+        is_list: Whether the table is a filter list, which is read whole or not at all.
+        allows_hidden_rows: Whether the user accepts that the database hides rows of a table that isn't a list.
+    """
+
+    def __init__(
+        self, location: str, table: str, *, is_list: bool = False, allows_hidden_rows: bool = False
+    ) -> None:
         self._table = Table(table, "unused")
-        self._url = url
+        self._url = location
+        self._is_list = is_list
+        self._allows_hidden_rows = allows_hidden_rows
         self._identity = 0
-        self._duckdb_path = get_duckdb_path(url)
+        self._duckdb_path = get_duckdb_path(location)
         self._stack = ExitStack()
         self._is_view = False
         self._dataset_name = ""
@@ -61,6 +70,10 @@ class DatabaseSource(Source):
         try:
             yield
         finally:
+            # The next snapshot must not use this one's connection, hashes, or rows.
+            vars(self).pop("_target", None)
+            self._hashed.clear()
+            self._stored_tables.clear()
             # Nothing was written, so a lost connection no longer matters.
             with suppress(Exception):
                 self._stack.close()
