@@ -572,10 +572,4 @@ async def get_obligation_keys_and_lists(at: NodeContextParam, body: PermitValues
     """Get the keys and lists that a permit's obligations require."""
     intent = parse_hex_id(body.intent, "intent")
     await at.authorize_request(intent)
-    return await at.call_and_respond(
-        build_permit_values,
-        at.core,
-        at.dependencies.home,
-        intent,
-        stops_on_list_loss=at.dependencies.config.stop_on_opt_out_loss,
-    )
+    return await at.call_and_respond(build_permit_values, at.core, at.dependencies.home, intent)

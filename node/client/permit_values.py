@@ -46,6 +46,11 @@ class FilterListValues:
     """The same hashes for the normalized spelling of each entry that is spelled differently."""
     pseudonyms: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
     """The pseudonymized columns that the entries may come from."""
+    padded_widths: list[int] = field(default_factory=list[int])
+    """The lengths of the all-digit entries with a leading zero, so that a step can pad `1001` to find `001001`.
+
+    This is also empty if the list was indexed by Comity 0.8.0 or earlier.
+    """
 
 
 @dataclass(frozen=True, slots=True)

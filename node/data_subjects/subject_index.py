@@ -14,9 +14,10 @@ import hmac
 import mmap
 import re
 import unicodedata
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from decimal import Decimal
+from itertools import chain
 from typing import Final
 from uuid import UUID
 
@@ -29,6 +30,8 @@ SUBJECTS_MAX: Final = 10_000_000
 """The maximum number of data subjects in one version. The step keeps all of them in memory."""
 HEADER_BYTES_MAX: Final = 4_096
 """The maximum size of an index's first line, allowing for the longest column name."""
+PADDED_WIDTHS_MAX: Final = 64
+"""The maximum number of lengths in `IndexHeader.padded_widths`, so that they fit in the header."""
 INDEX_BYTES_MAX: Final = HEADER_BYTES_MAX + SUBJECTS_MAX * HASH_BYTES
 _FLOAT_EXACT_LIMIT: Final = 2**53
 """From this value upward, a float can't distinguish consecutive integers."""
@@ -72,6 +75,8 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     nonce: str = ""
     """A random value in the index of a salted version. Without it, two versions of a list could have the same digest.
     """
+    padded_widths: tuple[int, ...] = ()
+    """The distinct lengths of the all-digit IDs and normalized spellings with a leading zero, in ascending order."""
 
 
 def canonicalize_subject(value: object) -> str | None:
@@ -150,10 +155,17 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     normalized = set(map(normalize_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
     entries = [hash_subject(key, text) for text in subjects.texts]
     entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in normalized)
-    header = msgspec.json.encode(
-        IndexHeader(subjects.column, salt, hash_subject(key, "").hex(), pseudonyms, spellings, nonce)
+    widths = _list_padded_widths(chain(subjects.texts, normalized))
+    header = IndexHeader(
+        subjects.column, salt, hash_subject(key, "").hex(), pseudonyms, spellings, nonce, widths
     )
-    return header + b"\n" + b"".join(sorted(entries))
+    return msgspec.json.encode(header) + b"\n" + b"".join(sorted(entries))
+
+
+def _list_padded_widths(texts: Iterable[str]) -> tuple[int, ...]:
+    """Return the shortest distinct lengths of the all-digit IDs with a leading zero. The ID `0` is not padded."""
+    widths = {len(text) for text in texts if text.startswith("0") and text.isascii() and text.isdigit()}
+    return tuple(sorted(widths - {1})[:PADDED_WIDTHS_MAX])
 
 
 def parse_index_header(prefix: bytes) -> IndexHeader | None:

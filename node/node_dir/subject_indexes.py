@@ -241,4 +241,6 @@ def load_filter_list_values(
             "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
             " differently"
         )
-    return FilterListValues(key, bytes(hashes), header.pseudonyms, bytes(spellings))
+    return FilterListValues(
+        key, bytes(hashes), header.pseudonyms, bytes(spellings), padded_widths=list(header.padded_widths)
+    )

@@ -11,7 +11,6 @@ from typing import Final, Literal
 
 from comity.node.access_checks.authorization import AccessGrant, authorize_access
 from comity.node.access_checks.request import AccessRequest, list_step_permits
-from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.permit_values import FilterListValues, PermitValues, compute_pseudonym_key_id
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepResponse
@@ -47,9 +46,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 _SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
-def build_permit_values(
-    core: CoalitionCore, home: NodeDirectory, intent: bytes, *, stops_on_list_loss: bool = False
-) -> PermitValues:
+def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
     """Return the pseudonym keys and filter lists that a step needs, and the masking that its inputs already have.
 
     Keys and lists are returned only while the step's permits are valid. As an exception, work that has already started
@@ -116,9 +113,7 @@ def build_permit_values(
         )
         if exports and (version := find_filter_list_version(core, intent, name)):
             extracts = _select_production_extracts(intent_record, exports)
-            # A file that `comity export` has sent can't be recalled.
-            stops = stops_on_list_loss or intent_record.body.run.orchestrator == EXPORT_ORCHESTRATOR
-            values.warnings.extend(check_opt_out_list(core, home, version[1], extracts, stops_on_loss=stops))
+            values.warnings.extend(check_opt_out_list(core, home, version[1], extracts, stops_on_loss=True))
     return values
 
 
