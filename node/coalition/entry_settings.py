@@ -20,6 +20,7 @@ from comity.attestation.policy.rules import parse_rules
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.cedar_patterns import build_entry_condition
 from comity.node.coalition.export_settings import CLASS_PREFIX, has_allowlist
+from comity.node.coalition.list_entry_settings import compile_list_settings
 from comity.node.coalition.policy_file_keys import AssetEntry, GeneralizationSpec, GroupEntry, ListEntry
 from comity.node.coalition.protections import (
     DROPPED,
@@ -252,7 +253,8 @@ def compile_entry_settings(
     Raises:
         `ConfigError`: if a setting is invalid. The message gives the line and the reason.
     """
-    output = CompiledSettings(document, source_rules)
+    # The list settings come first, so that a node that doesn't support them decompiles them into its Cedar file.
+    output = CompiledSettings(document, source_rules, rules=compile_list_settings(document, entries, assets))
     for position, (entry, asset) in enumerate(zip(entries, assets, strict=True)):
         settings = [
             EntrySetting(position, verb, _normalize_setting_values(value))

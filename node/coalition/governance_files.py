@@ -26,6 +26,7 @@ from comity.node.coalition.entry_settings import (
     compile_entry_settings,
 )
 from comity.node.coalition.export_settings import compile_exports
+from comity.node.coalition.list_entry_settings import require_settings_on_lists
 from comity.node.coalition.policy_file_keys import (
     EXPECTED_VALUE_HINTS,
     POLICY_EXPECTED_VALUE_HINTS,
@@ -287,6 +288,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         ),
     )
     lines.lint_generated_rules(policy)
+    require_settings_on_lists(document, parsed_file.assets, policy)
     return PolicySource(parsed_file.name, policy, rules_path, lines)
 
 

@@ -143,6 +143,11 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             `distinct = "patient_id"` to count individuals instead of rows.
         min_count: Removes rows in which a count is below a minimum. Map each count column to its minimum, as in
             `{ persons = 5 }`.
+        max_age: On a list's own entry: how long the list may be used after it was last written or imported, such as
+            `"26h"`. The units are `s`, `m`, `h`, and `d`. Steps that are filtered with an older list fail.
+        max_loss: On an opt-out list's own entry: the share of its entries that the list may lose without
+            `comity policy confirm-list`, such as `"50%"`. Defaults to `"10%"`. Losing a single entry needs no
+            confirmation unless the share is `"0%"`, but becoming empty always does.
     """
 
     pattern: str
@@ -167,6 +172,8 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     without_flagged: tuple[_Column, ...] = ()
     min_group: GroupEntry | None = None
     min_count: dict[_Column, _Count] = {}
+    max_age: str | None = None
+    max_loss: str | None = None
 
     def list_classified_columns(self) -> tuple[ColumnClass, ...]:
         if isinstance(self.columns, dict):
@@ -383,6 +390,8 @@ POLICY_EXPECTED_VALUE_HINTS: Final = {
     "without_flagged": 'a list of columns, such as ["opted_out"]',
     "min_group": 'a table such as { by = ["ward", "sex"], size = 5 }',
     "min_count": "a table that maps columns to their minimum value, such as { persons = 5 }",
+    "max_age": 'a positive whole number with the unit s, m, h, or d, such as "26h"',
+    "max_loss": 'a whole percentage from "0%" to "100%", such as "50%"',
     "by": "a column name or a list of columns",
     **dict.fromkeys(("size", "first", "step"), "a positive integer, without quotes"),
     "classes": 'a table that maps the other coalition\'s classes to yours, such as { regional = "shared" }',
