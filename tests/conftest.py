@@ -27,6 +27,9 @@ NO_VECTORS = "The third-party test vectors were not found. Set COMITY_VECTORS to
 CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
 _case_counters = defaultdict[str, Iterator[int]](itertools.count)
 
+# These tests write filter lists on their own nodes. To act as a user's test does, delete the variable.
+os.environ["COMITY_ALLOW_TEST_LISTS"] = "1"
+
 # Deadlines are disabled because the machine is shared, and the benchmarks measure speed. Each failure prints
 # a blob, which `@reproduce_failure` can use to reproduce the failure elsewhere.
 settings.register_profile("default", max_examples=50, deadline=None, print_blob=True)

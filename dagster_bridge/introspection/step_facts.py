@@ -30,6 +30,7 @@ from comity.dagster_bridge.introspection.partner_mappings import (
 from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
 from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
 from comity.node.client import StepRequest
+from comity.node.client.suspected_tests import detect_test_sign
 from comity.node.launching.ticket_tags import read_ticket_from_tags
 from comity.protocol.serialization.identifiers import sha256
 
@@ -118,6 +119,7 @@ def collect_step_facts(
         # dbt can skip individual models.
         together=not is_dbt,
         unloaded=[] if is_dbt else _list_unloaded_inputs(context),
+        test_sign=detect_test_sign(has_ephemeral_instance=context.instance.is_ephemeral),
     )
     return StepFacts(
         request,

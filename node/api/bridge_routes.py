@@ -93,6 +93,7 @@ from comity.node.intents.deciding.export_checks import (
     iter_open_export_warnings,
     list_possible_exports,
 )
+from comity.node.intents.deciding.lists_from_tests import block_lists_from_tests
 from comity.node.intents.deciding.returned_column_tracking import (
     record_downstream_readers,
     record_returned_columns,
@@ -178,6 +179,8 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         )
         warnings = [*warnings, *list_warnings]
         causes = [*causes, *list_causes]
+        if not is_audit_mode:
+            causes += block_lists_from_tests(at.core, body)
         if body.follows:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)

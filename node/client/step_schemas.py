@@ -26,6 +26,7 @@ from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa
 from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
 from comity.node.client.reason_schemas import ParameterValue as ParameterValue  # noqa: PLC0414
 from comity.node.client.stored_data_schemas import InputEvidence, RelationBuild
+from comity.node.client.suspected_tests import TestSign
 from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 from comity.protocol.exchange.partitioning import Partitioning
@@ -334,6 +335,8 @@ class StepRequest:
     """The inputs that the step depends on without receiving their data, as with Dagster's `deps`. This affects only how
     column lineage is displayed.
     """
+    test_sign: TestSign = ""
+    """Why the step seems to be a test. It then can't write a production filter list. This isn't part of the intent."""
 
 
 @dataclass(frozen=True, slots=True)

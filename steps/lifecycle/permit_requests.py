@@ -19,6 +19,7 @@ from comity.node.client import (
     WorkerAccess,
 )
 from comity.node.client.problems import GAVE_UP_WAITING, format_clause
+from comity.node.client.suspected_tests import detect_test_sign
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import (
     DENIAL_ERRORS,
@@ -86,6 +87,7 @@ def request_decision(
         `NodeError`: if the request to the node fails.
     """
     policies = read_project_policies(code) if code is not None else []
+    request = replace(request, test_sign=request.test_sign or detect_test_sign())
     deadline = client.clock() + wait_max_s
     # Keep the first wait short, so that users soon see what the step is waiting for.
     response = client.submit_step(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import csv
 import json
-import os
 from pathlib import Path
 
 from command_line import run_comity
 from dbt_processes import DbtProcess
+from in_process_nodes import build_clean_environment
 
 
 def _get_node_name(unique_id):
@@ -24,9 +24,8 @@ class DbtCommand:
         if warehouse is not None:
             process_result = warehouse.run_comity_dbt(*arguments, cwd=folder, **variables)
         else:
-            inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
             process_result = DbtProcess(
-                [*program, *arguments], env=inherited | variables, cwd=folder
+                [*program, *arguments], env=build_clean_environment(**variables), cwd=folder
             ).read_result()
         self.status = process_result.returncode
         self.output = process_result.stdout.decode()

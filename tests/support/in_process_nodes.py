@@ -254,6 +254,13 @@ def disable_gossip(home: NodeDirectory) -> None:
 
 
 def build_clean_environment(**more: str) -> dict[str, str]:
-    """Return the environment for a subprocess, without inherited `COMITY_` variables and with `more` added."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+    """Return the environment for a subprocess, with `more` added.
+
+    The only `COMITY_` variable that it inherits is the one that lets tests write filter lists.
+    """
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if name == "COMITY_ALLOW_TEST_LISTS" or not name.startswith("COMITY_")
+    }
     return inherited | more

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dbt_shop import Shop, select
+from in_process_nodes import build_clean_environment
 from study_coalitions import run_study_harness
 from system_tools import skip_or_fail_in_ci
 
@@ -68,7 +69,7 @@ def shop():
 
 def run_program(shop, program, *arguments, status=0, **variables):
     """Run a program in the project with the newest dbt, and return its standard output."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+    inherited = build_clean_environment()
     settings = {
         "COMITY_HOME": str(shop.node.home),
         "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
