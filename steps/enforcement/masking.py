@@ -43,6 +43,12 @@ from comity.protocol.decision_inputs.value_obligations import (
     ColumnObligation,
 )
 from comity.steps.enforcement.column_names import fold_case, plan_column_obligations
+from comity.steps.enforcement.leading_zeros import (
+    MismatchResponse,
+    build_mismatch_error,
+    choose_mismatch_response,
+    flag_listed_with_other_zeros,
+)
 from comity.steps.enforcement.obligations import (
     MIN_GROUP_ROWS,
     CountObligation,
@@ -71,6 +77,7 @@ _HASH_BATCH: Final = 8_192
 """The number of strings to hash at a time, chosen so that they stay in the CPU cache."""
 _SHA256_BLOCK_BYTES: Final = 64
 """The block size of SHA-256."""
+_HASH_TYPE: Final = f"S{LIST_HASH_BYTES}"
 
 
 class BatchMasker:
@@ -98,8 +105,10 @@ class BatchMasker:
         )
         self.conditions = [obligation for obligation in self.changes if obligation.code in ROW_FILTERS]
         self._values = (permitted.values or PermitValues()).for_output(permitted.asset)
+        on_mismatch = choose_mismatch_response(permitted)
         self._row_filters = {
-            obligation: build_row_filter(obligation, self._values) for obligation in self.conditions
+            obligation: build_row_filter(obligation, self._values, on_mismatch)
+            for obligation in self.conditions
         }
         self._removed_row_counts = Counter[tuple[str, str]]()
 
@@ -533,7 +542,9 @@ def _round_down(value: Any, obligation: ColumnObligation) -> object:
     return str(math.floor(number) // step * step)
 
 
-def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Callable[[Any], Any]:
+def build_row_filter(
+    obligation: ColumnObligation, values: PermitValues, on_mismatch: MismatchResponse = "fail"
+) -> Callable[[Any], Any]:
     """Build the function that applies a row filter: it takes a column's values and returns which rows to keep.
 
     A filter can remove flagged rows. It then keeps only the rows whose flag is missing, empty, zero, false, or "no".
@@ -543,6 +554,7 @@ def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Call
     - A row whose ID is missing or empty is never kept.
     - If the list names people to exclude, an ID also matches after its spelling is normalized.
     - A row with a pseudonym is kept without a lookup if an upstream step applied the list before pseudonymizing.
+    - If an ID is listed only with a different number of leading zeros, `on_mismatch` decides what happens.
 
     The returned function raises `UnwritableError` if an AI agent wrote the IDs. It also does so if the list and the
     column can't be compared, because only one of them is pseudonymized or because they use different pseudonym keys.
@@ -561,12 +573,12 @@ def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Call
 
     keeps_listed = obligation.code == ONLY_LISTED
     _require_comparable_with_list(obligation, value_list, values)
-    entries = _to_hash_array(value_list.hashes if keeps_listed else value_list.hashes + value_list.spellings)
+    entries = _sort_hashes(value_list.hashes)
+    spellings = b"" if keeps_listed else _sort_hashes(value_list.spellings)
 
     def is_listed(texts: Sequence[bytes | None]) -> Any:
-        return pc.is_in(
-            _to_hash_array(_compute_hmacs(texts, value_list.key, LIST_HASH_BYTES)), value_set=entries
-        )
+        hashes = _compute_hmacs(texts, value_list.key, LIST_HASH_BYTES)
+        return _search_hashes(entries, hashes) | _search_hashes(spellings, hashes)
 
     def compute_keep_mask(distinct: Any) -> Any:
         texts = _canonicalize_values(distinct, obligation)
@@ -589,11 +601,14 @@ def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Call
         if not keeps_listed and not pa.types.is_integer(distinct.type):
             plain = [text and normalize_spelling(text.decode()).encode() for text in texts]
             if plain != texts:
-                listed = pc.or_(listed, is_listed(plain))
+                listed |= is_listed(plain)
             texts = plain
-        has_value = pa.array(list(map(bool, texts)), pa.bool_())
-        is_allowed = listed if keeps_listed else pc.invert(listed)
-        return pc.or_(already_met, pc.and_(has_value, is_allowed))
+        ids = pa.array(texts, pa.large_string()).fill_null("")
+        mismatched = ~listed & flag_listed_with_other_zeros(ids, value_list.padded_widths, is_listed)
+        if mismatched.any() and on_mismatch != "remove_rows":
+            raise build_mismatch_error(obligation, int(mismatched.sum()) if on_mismatch == "fail" else None)
+        is_allowed = listed if keeps_listed else ~(listed | mismatched)
+        return pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
 
     return compute_keep_mask
 
@@ -678,10 +693,24 @@ def _format_apply_list_advice(prior: MaskedColumn) -> str:
     )
 
 
-def _to_hash_array(hashes: bytes) -> Any:
-    return pa.Array.from_buffers(
-        pa.binary(LIST_HASH_BYTES), len(hashes) // LIST_HASH_BYTES, [None, pa.py_buffer(hashes)]
-    )
+def _sort_hashes(hashes: bytes) -> bytes:
+    """Return a list's concatenated hashes in ascending order. The node sends them sorted, so they are rarely copied."""
+    prefixes = np.frombuffer(hashes, ">u8")[:: LIST_HASH_BYTES // 8]
+    if (prefixes[:-1] < prefixes[1:]).all():
+        return hashes
+    return np.sort(np.frombuffer(hashes, _HASH_TYPE)).tobytes()
+
+
+def _search_hashes(sorted_entries: bytes, hashes: bytes) -> Any:
+    """Return a NumPy mask of the `hashes` that are among `sorted_entries`.
+
+    This is a binary search, because Arrow's `is_in` would build a hash table of the whole list for every batch of rows.
+    """
+    entries = np.frombuffer(sorted_entries, _HASH_TYPE)
+    wanted = np.frombuffer(hashes, _HASH_TYPE)
+    if not len(entries):
+        return np.zeros(len(wanted), bool)
+    return entries.take(entries.searchsorted(wanted), mode="clip") == wanted
 
 
 def _is_false_flag(value: object) -> bool:

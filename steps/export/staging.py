@@ -140,7 +140,7 @@ class ExportLocation(StagedLocation):
         if self._file_format == "csv":
             mistakes.require_csv_types(sample.schema, permitted)
         mistakes.warn_about_missing_columns(sample.column_names, permitted, lifecycle.client.warn)
-        return mistakes.check_leading_zeros(reader, permitted, self._expected.lists)
+        return reader
 
 
 def _build_first_run_error(

@@ -33,8 +33,8 @@ class StagedOutput(OutputWriter):
     Call `close` when you are done.
 
     Attributes:
-        remaining_permit: If part of the permit has already been applied to the table, the part that remains to be
-            applied.
+        remaining_permit: If the table is an agent's query result, the part of the permit that wasn't already applied to
+            the queried tables.
         kind: The DataFrame library, such as pandas, in which the table is loaded by default when it is read. If this is
             empty, the library of the written table is used.
         checks_whole_table: Whether a directly written table is checked in full even in the `sampled` execution mode,
@@ -95,6 +95,7 @@ class StagedOutput(OutputWriter):
             version.prepared = sample
             version.restricted = sample.restricted
             return version
+        from comity.steps.enforcement.leading_zeros import mark_as_agent_result
         from comity.steps.enforcement.restriction import restrict_table
         from comity.steps.tables.column_checks import cast_null_columns_to_string
         from comity.steps.tables.data_frames import PANDAS, get_default_table_kind, is_lazy, with_table_kind
@@ -104,6 +105,8 @@ class StagedOutput(OutputWriter):
         is_pandas_frame = get_default_table_kind(table) == PANDAS and not is_written
         if is_sample:
             table = sample_rows(self._store.read_written_table(table) if is_written else table)
+        if self.remaining_permit is not None:
+            permitted = mark_as_agent_result(permitted)
         version.restricted = restrict_table(table, permitted, preserve_order=self._storage.stores_categories)
         permitted_table = version.restricted.table
         if is_pandas_frame and getattr(permitted_table, "num_rows", None) == 0:

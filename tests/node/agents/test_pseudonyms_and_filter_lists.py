@@ -215,6 +215,24 @@ def test_agent_cannot_reverse_pseudonyms_or_probe_list_with_chosen_values(
 
 
 @pytest.mark.slow
+def test_agent_cannot_probe_list_with_other_leading_zeros(
+    clinic: StudyMember, agent: CredentialHolder
+) -> None:
+    materialize(clinic, "withdrawals", {"id": ["012"]}, subject="id")
+    assert "at least 1 of" in capture_refusal(clinic, "listed/patients", PATIENTS)
+
+    materialize(clinic, "read/patients", PATIENTS)
+    message = get_error_message(agent, "FROM read.patients")
+    assert "leading zeros" in message
+    assert not any(map(str.isdigit, message))
+
+    # If only one of these failed, the agent would know who is on the list.
+    for person in (11, 12):
+        result = make_asset(agent, f"SELECT id FROM patients WHERE id = {person}", "listed/one")
+        assert (result["rows_made"], result["cut"]) == (0, True)
+
+
+@pytest.mark.slow
 def test_agent_can_read_own_drafts_derived_from_extract(clinic: StudyMember, agent: CredentialHolder) -> None:
     materialize(clinic, "read/patients", PATIENTS)
     make_asset(agent, "SELECT id, days FROM read.patients", "read/draft")

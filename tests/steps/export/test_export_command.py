@@ -218,16 +218,19 @@ def test_list_that_the_policy_does_not_use_stops_the_export(shop):
 
 
 @pytest.mark.parametrize("listed", ["7", "08", "7.0"])
-def test_opt_out_with_other_leading_zeros_stops_the_export_unless_that_id_exists(shop, listed):
+def test_opt_out_with_other_leading_zeros_stops_the_export_until_both_forms_are_listed(shop, listed):
     shop.start(FILTERED)
     Path("opt_outs.csv").write_text(f"person\n{listed}\n")
     # The second run finds the list unchanged, and doesn't import it.
     for _ in range(2):
-        assert shop.list_refusal_codes(*LIST) == ["export_not_sendable"]
+        assert shop.list_refusal_codes(*LIST) == ["obligation_column_invalid"]
 
     Path("customers.csv").write_text(f"{CUSTOMERS}{listed},d@example.org,north\n")
+    assert shop.list_refusal_codes(*LIST) == ["obligation_column_invalid"]
+
+    Path("opt_outs.csv").write_text(f"person\n{listed}\n007\n8\n")
     shop.export(*LIST)
-    assert read_sent_rows() == SENT
+    assert read_sent_rows()["id"] == ["9"]
 
 
 def test_truncated_opt_out_list_stops_the_export_by_default(shop):

@@ -1,0 +1,151 @@
+"""Tests that a list filter refuses IDs that are listed only with other leading zeros, and that it finds every hash."""
+
+from __future__ import annotations
+
+import io
+
+import duckdb
+import pyarrow as pa
+import pytest
+
+from comity.node.client import CodedReason
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
+from comity.node.data_subjects.subject_index import hash_subject
+from comity.steps.dbt.restricting import restrict_model_query
+from comity.steps.enforcement import masking
+from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
+from comity.steps.enforcement.leading_zeros import mark_as_agent_result
+from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.enforcement.written_csv import restrict_csv
+from comity.steps.tables import batches, csv_reader
+from comity.steps.tables.arrow import parse_written_table
+from comity.steps.tables.formats import UnwritableError
+from dbt_adapter import FakeDbtAdapter
+from engine_contract import parametrize_all_engines, publish_test_query
+from permits import build_permitted_output
+from warehouses import create_warehouse
+
+FILTERS = pytest.mark.parametrize("code", ["without_listed", "only_listed"])
+MISMATCH = "at least 1 of the column's IDs only with a different number of leading zeros"
+
+
+def build_permit(listed, code="without_listed"):
+    hashes = b"".join(hash_subject(b"k", text)[:LIST_HASH_BYTES] for text in listed)
+    widths = sorted({len(text) for text in listed if text.startswith("0") and text.isdigit()} - {1})
+    values = PermitValues(lists={"them": FilterListValues(b"k", hashes, padded_widths=widths)})
+    return build_permitted_output(
+        "north/t", [], [CodedReason(code, {"column": "id", "list": "them"})], values
+    )
+
+
+def list_kept_ids(ids, permitted):
+    return restrict_table(pa.table({"id": ids}), permitted).table["id"].to_pylist()
+
+
+@FILTERS
+@pytest.mark.parametrize(
+    ("listed", "ids"),
+    [
+        (["4711"], ["004711", "004712", None]),
+        (["004711"], [4711, 4712, None]),
+        (["004711"], [4711.0, None]),
+        (["004711"], ["4711.0", "", "a"]),
+        (["01", "004711"], ["04711", "01"]),
+        (["04711"], ["004711"]),
+        (["0"], ["000"]),
+        (["000"], [0]),
+        # A union of a string column and an integer column has both forms of one person's ID.
+        (["004711"], ["004711", "4711"]),
+        (["4711"], ["004711", "4711"]),
+    ],
+)
+def test_id_listed_with_other_leading_zeros_is_refused(code, listed, ids):
+    with pytest.raises(UnwritableError, match=MISMATCH) as caught:
+        list_kept_ids(ids, build_permit(listed, code))
+
+    assert caught.value.cause.code == "obligation_column_invalid"
+    assert "4711" not in repr(caught.value.cause)
+    # Adding the other form to a consent list could send someone who didn't consent.
+    assert ("list both forms" in str(caught.value.cause)) == (code == "without_listed")
+
+
+@pytest.mark.parametrize(
+    ("listed", "others"),
+    [
+        (["0020", "7"], ["0021", "21", "200", "0", "00", "0020a", "-20", "70"]),
+        (["020", "20"], ["030", "30"]),
+        (["c020"], ["c20", "20"]),
+        ([], ["020", "20"]),
+    ],
+)
+def test_unambiguous_ids_are_filtered(listed, others):
+    ids = [*listed, *others, None, ""]
+    assert list_kept_ids(ids, build_permit(listed)) == others
+    assert list_kept_ids(ids, build_permit(listed, "only_listed")) == listed
+
+
+def test_list_in_any_order_is_searched_completely():
+    ids = [str(number) for number in range(2_000)]
+    # Some of these hashes end with a zero byte, which NumPy treats as padding.
+    ids.sort(key=lambda text: hash_subject(b"k", text))
+    for listed in (ids[1:-1], ids[-2:0:-1]):
+        assert list_kept_ids(ids, build_permit(listed)) == [ids[0], ids[-1]]
+
+
+@pytest.mark.parametrize(
+    ("listed", "ids"), [(["7"], [7, 8]), (["7"], ["7", "a0"]), (["007"], ["007", "100"])]
+)
+def test_ids_without_another_possible_form_are_hashed_once(monkeypatch, listed, ids):
+    hashed = []
+    compute_hmacs = masking._compute_hmacs
+    monkeypatch.setattr(
+        masking, "_compute_hmacs", lambda texts, *more: hashed.extend(texts) or compute_hmacs(texts, *more)
+    )
+    list_kept_ids(ids, build_permit(listed))
+    assert hashed.count(str(ids[1]).encode()) == 1
+    assert len(hashed) == len(ids) + (listed == ["007"])
+
+
+def test_stream_stops_before_the_batch_that_has_the_id(monkeypatch):
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
+    monkeypatch.setattr(csv_reader, "BLOCK_CHARS", 60)
+    reader = csv_reader.open_csv_reader(io.BytesIO(b"id\n" + b"001\n" * 200 + b"020\n"))
+    result = restrict_table(reader, build_permit(["20"])).table
+    sent = []
+    with pytest.raises(UnwritableError, match=MISMATCH):
+        sent.extend(value for batch in result.tables for value in batch["id"].to_pylist())
+    assert set(sent) == {"001"}
+
+
+def test_written_file_and_existing_table_are_refused():
+    data = b"id\n020\n021\n"
+    cells = parse_written_table(data, "csv")
+    with pytest.raises(UnwritableError, match=MISMATCH):
+        restrict_csv(data, cells, build_permit(["20"]))
+    with pytest.raises(UnwritableError, match=MISMATCH):
+        require_within_permit(wrap_arrow_table(cells, "older"), build_permit(["20"]))
+
+
+@FILTERS
+def test_dbt_model_is_refused(code):
+    with duckdb.connect(config={"threads": 1}) as database:
+        model = FakeDbtAdapter("duckdb", database).create_model("select 20 as id")
+        with pytest.raises(UnwritableError, match=MISMATCH):
+            restrict_model_query(model, build_permit(["020"], code))
+
+
+@pytest.fixture
+def warehouse(request):
+    return create_warehouse(request.param)
+
+
+@pytest.mark.slow
+@parametrize_all_engines
+def test_engine_refuses_the_query(warehouse):
+    with pytest.raises(UnwritableError, match=MISMATCH):
+        publish_test_query(warehouse, "t", "select 20 as id", build_permit(["020"]))
+
+
+@pytest.mark.parametrize(("code", "kept"), [("without_listed", ["30"]), ("only_listed", ["020"])])
+def test_agent_result_loses_the_rows_instead(code, kept):
+    assert list_kept_ids(["020", "20", "30"], mark_as_agent_result(build_permit(["020"], code))) == kept
