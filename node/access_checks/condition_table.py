@@ -14,6 +14,7 @@ gives a reason. If several conditions are unmet, a refusal reports the first. Th
 | `values` | Gives a step a pseudonym key or a filter list |
 | `look` | Shows an approver the rows of a version that is held for approval |
 | `extract` | Returns rows for an agent's query, or gives a site's response to the step that pools it |
+| `delivery` | Lets `comity export` or an upload step send an export. `sending.py` adds the conditions on its lists. |
 | `voucher` | Endorses a version that is passed to another coalition |
 | `rollback` | Signs that an earlier version replaces an invalidated one |
 | `start` | Lets work start, and provides the key for a sealed output |
@@ -63,13 +64,16 @@ _NO_RECEIVER: Final[Exemptions] = {
     **_NO_RESULT,
     "look": "The approver is reviewing a result that can't be released yet.",
 }
+_NOT_SENT: Final[Exemptions] = {use: reason for use, reason in _NO_RECEIVER.items() if use != "delivery"}
 _NO_PERMIT: Final[Exemptions] = {
     **_exempt_uses("This use doesn't require a permit.", "check", "look", "voucher", "rollback"),
     "read": (
         "The reader already has the data, or requests its key separately."
         " The permit is required to start the step and to record its output."
     ),
-    "copy": "The work is finished, so the expiration of its permit doesn't block a copy.",
+    **_exempt_uses(
+        "The work is finished, so the expiration of its permit doesn't block a copy.", "copy", "delivery"
+    ),
 }
 _NO_SHARE: Final = _exempt_uses("The node doesn't send a shared file.", *_list_uses_except("fetch"))
 _WORK_STARTED: Final[Exemptions] = {
@@ -133,7 +137,7 @@ CONDITION_TABLE: Final = (
         "voucher": "The carrier's output is a separate version, which must pass its own access checks.",
     }),
     ConditionRow(version_conditions.check_no_coalition_skipped, Remedy.NEW_VERSION, {
-        **_NO_RECEIVER, "look": "The rows are not sent outside the organization.",
+        **_NOT_SENT, "look": "The rows are not sent outside the organization.",
     }),
     ConditionRow(version_conditions.check_no_protection_lost_by_rename, Remedy.OPERATOR, _NO_RECEIVER),
     ConditionRow(version_conditions.check_applied_filter_lists_current, Remedy.OPERATOR, {
@@ -145,7 +149,7 @@ CONDITION_TABLE: Final = (
         **_exempt_uses("The data is not sent outside the organization.", "check", "extract", "rollback"),
     }),
     ConditionRow(version_conditions.check_restore_is_confirmed, Remedy.OPERATOR, {
-        **_NO_RECEIVER, "look": "`check_result_is_current` treats every result from before a restore as outdated.",
+        **_NOT_SENT, "look": "`check_result_is_current` treats every result from before a restore as outdated.",
     }),
     ConditionRow(version_conditions.check_sealed_if_required, Remedy.OPERATOR, _exempt_uses(
         "No file is sent from the store.", *_list_uses_except("copy", "fetch"),

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 from comity.attestation.evaluation.tally import find_decisive_double_voters, find_permit_problem
 from comity.attestation.state_machines.stricter_policies import list_owners_with_new_rules
+from comity.node.access_checks.list_trust import find_stale_record_error
 from comity.node.access_checks.request import AccessKind, AccessRequest, CoalitionPermit, UnmetCondition
-from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, require_governance
 from comity.node.derived_state.exports import get_export_kind
-from comity.node.derived_state.filter_lists import get_filter_list_ids, require_current_filter_lists
+from comity.node.derived_state.filter_lists import get_filter_list_ids
 from comity.node.derived_state.permit_use import is_permit_invalidated
 from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
 from comity.node.messages.coded_reasons import convert_cause_to_reason
@@ -154,16 +154,10 @@ def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> 
 
 
 def check_permit_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each permit that requires a filter list that may be stale.
-
-    A filter list may be stale if either of these happened after its latest version was written:
-
-    - The node was restored from a backup, and the operator has not confirmed the restore.
-    - The list was in audit mode, in which changes are not recorded.
-    """
+    """Yield an unmet condition for each permit that requires a filter list whose record may be stale."""
     for core, intent, permit in request.permits:
         obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
-        try:
-            require_current_filter_lists(core, get_filter_list_ids(core, obligations), intent.header.realm)
-        except RequestRefusedError as refusal:
+        if refusal := find_stale_record_error(
+            core, get_filter_list_ids(core, obligations), intent.header.realm
+        ):
             yield UnmetCondition.from_refusal(refusal)

@@ -26,7 +26,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 AccessKind: TypeAlias = Literal[
     "read", "check", "copy", "own_key", "partner_key", "fetch", "values",
-    "look", "extract", "voucher", "rollback", "start", "finish",
+    "look", "extract", "delivery", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
 U_co = TypeVar("U_co", bound=AccessKind, covariant=True)
 CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]

@@ -12,6 +12,7 @@ from typing import Final
 
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
 from comity.attestation.state_machines.stricter_policies import would_withhold
+from comity.node.access_checks.list_trust import find_stale_record_error
 from comity.node.access_checks.request import AccessKind, AccessRequest, UnmetCondition
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
@@ -19,7 +20,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.derived_state.assets import is_asset_governed, require_governance
 from comity.node.derived_state.file_checks import explain_unserved_file, list_shared_columns
-from comity.node.derived_state.filter_lists import require_current_lists_for_copy
+from comity.node.derived_state.filter_lists import collect_applied_restrictions, get_filter_list_ids
 from comity.node.derived_state.renamed_shares import explain_lost_protections, list_shares_to_compare
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.sealing import must_be_sealed
@@ -171,21 +172,11 @@ def check_no_protection_lost_by_rename(request: AccessRequest[AccessKind]) -> It
 
 
 def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each version whose rows were filtered with a filter list that may be stale.
-
-    A filter list may be stale if either of these happened after its latest version was written:
-
-    - The node was restored from a backup, and the operator has not confirmed the restore.
-    - The list was in audit mode, in which changes are not recorded.
-    """
+    """Yield an unmet condition for each version that was filtered with a list whose record may be stale."""
     for core, version in request.versions:
-        try:
-            require_current_lists_for_copy(
-                core,
-                (counterpart for _, counterpart in list_records_across_coalitions(core, version)),
-                version.header.realm,
-            )
-        except RequestRefusedError as refusal:
+        records = [counterpart for _, counterpart in list_records_across_coalitions(core, version)]
+        lists = get_filter_list_ids(core, collect_applied_restrictions(core, records))
+        if refusal := find_stale_record_error(core, lists, version.header.realm):
             yield UnmetCondition.from_refusal(refusal, version.body.asset)
 
 

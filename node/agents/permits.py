@@ -19,6 +19,7 @@ from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.tracked_intent import TrackedIntent, extract_decisive_fields
 from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
 from comity.node.access_checks.request import AccessRequest, Remedy, list_step_permits
+from comity.node.access_checks.sending import require_step_may_proceed
 from comity.node.agents import tables as catalogue
 from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.agents.delegations import Agent
@@ -43,6 +44,7 @@ from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
 from comity.node.intents.drafting.drafts import IntentDraft, build_draft_evaluation_context
 from comity.node.intents.drafting.filter_lists import add_filter_list_inputs
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Intent
@@ -429,12 +431,15 @@ def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool
     ) != extract_decisive_fields(own_vote.body.judgements)
 
 
-def authorize_extract_access(core: CoalitionCore, extract: StepResponse) -> AccessGrant[Literal["extract"]]:
+def authorize_extract_access(
+    core: CoalitionCore, home: NodeDirectory, extract: StepResponse
+) -> AccessGrant[Literal["extract"]]:
     """Run the access check that allows an agent to receive an extract's rows, and return the grant.
 
     Raises:
         `StaleDecisionError`: if the members must vote again.
         `AccessDeniedError`: if a condition is not met and a new vote is not the remedy.
+        `RequestRefusedError`: if a filter list can't be trusted, or the extract's rows are outdated.
     """
     permits = list_step_permits(core, bytes.fromhex(extract.intent)) if extract.intent else []
     if extract.intent and not permits:
@@ -447,11 +452,14 @@ def authorize_extract_access(core: CoalitionCore, extract: StepResponse) -> Acce
         )
     ]
     try:
-        return authorize_access(AccessRequest("extract", core, versions, permits))
+        grant = authorize_access(AccessRequest("extract", core, versions, permits))
     except AccessDeniedError as refusal:
         if any(unmet.remedy is Remedy.NEW_DECISION for unmet in refusal.unmet):
             raise StaleDecisionError from refusal
         raise
+    # A cached extract has no new start, so its lists are checked here.
+    require_step_may_proceed(core, home, permits)
+    return grant
 
 
 class StaleDecisionError(ComityError):

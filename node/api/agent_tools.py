@@ -539,7 +539,7 @@ class _ToolCall(CatalogCall):
     def _authorize_rows(
         self, tables: list[QueryTable], extract: StepResponse
     ) -> AccessGrant[Literal["extract"]]:
-        grant = authorize_extract_access(self.at.core, extract)
+        grant = authorize_extract_access(self.at.core, self.at.dependencies.home, extract)
         self._commit_to_serving(tables, extract)
         return grant
 

@@ -17,6 +17,7 @@ import structlog
 import trio
 from starlette.responses import Response
 
+from comity.node.access_checks.sending import check_step_start
 from comity.node.api import step_requests as api_steps
 from comity.node.api.context import (
     NodeContextParam,
@@ -358,8 +359,9 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
         at.require_authorized(request)
         intent = parse_hex_id(request.intent, "intent")
         warnings = require_reliable_inputs(at.core, intent, request.inputs) if request.inputs else []
+        refused_if_retained = check_step_start(at.core, at.dependencies.home, request)
         response = sealing_keys.record_start_and_issue_key(at.core, at.dependencies.home, request, since)
-        return replace(response, warnings=warnings)
+        return replace(response, warnings=warnings, refused_if_retained=refused_if_retained)
 
     since = at.compute_first_sent_time()
     responses = [await at.service.call(check_inputs_and_start, body)]

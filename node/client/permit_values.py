@@ -67,6 +67,8 @@ class PermitValues:
     """
     warnings: list[str] = field(default_factory=list[str])
     """Warnings about inputs whose pseudonyms may not match in a join, and opt-out lists that have lost entries."""
+    refused_if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """Always empty in responses. The step copies it from its `StartResponse`."""
 
     def for_output(self, asset: str) -> PermitValues:
         """Return a copy of a step's pseudonym keys and filter lists, for use with one of the step's outputs.

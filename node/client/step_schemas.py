@@ -25,7 +25,7 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa: PLC0414
 from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
 from comity.node.client.reason_schemas import ParameterValue as ParameterValue  # noqa: PLC0414
-from comity.node.client.stored_data_schemas import InputEvidence, RelationBuild
+from comity.node.client.stored_data_schemas import InputEvidence, ListReport, RelationBuild
 from comity.node.client.suspected_tests import TestSign
 from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
@@ -529,9 +529,9 @@ class StepResponse:
     stopped_inputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The partitions that partners have stopped sharing, keyed by the input's fully qualified ID."""
     restored_lists: list[str] = field(default_factory=list[str])
-    """The fully qualified IDs of the filter lists that a permitted step relies on, and whose records predate a restore.
-    The step presents evidence for them, as it does for its inputs.
-    """
+    """Always empty, because a step is refused if it relies on a filter list whose record predates a restore."""
+    filter_lists: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:
@@ -598,6 +598,10 @@ class StartRequest:
     """Requests for other assets, up to `FOLLOWING_STARTS_MAX`. The node handles each as if it had been sent separately,
     but ignores its own `following`. Releases before 0.7.0 ignore this field.
     """
+    lists: list[ListReport] = field(default_factory=list[ListReport])
+    """The step's doubts about its `filter_lists`, sent with its first start. The node then refuses the start."""
+    may_send: bool = False
+    """Whether the step may upload the exports that it reads, because it isn't known to store only tables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -620,6 +624,10 @@ class StartResponse:
     following: list[StartResponse] = field(default_factory=list["StartResponse"])
     """The responses to the `following` requests, in order, up to the first partition that cannot start. To find out
     why it can't, request it again.
+    """
+    refused_if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """The exports that must not be written if one of the step's outputs retains its rows, because a filter list has
+    changed. Each export's ID maps to the IDs of those outputs, each with the message for the refusal.
     """
 
 

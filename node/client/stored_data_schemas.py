@@ -173,6 +173,18 @@ class InputEvidence:
     writes: WriteEvidence = field(default_factory=WriteEvidence)
 
 
+@dataclass(frozen=True, slots=True)
+class ListReport:
+    """What a step has seen that casts doubt on a filter list's record.
+
+    `pending` means that the step's own run writes the list too, but hadn't recorded it in time. `differs` means that
+    the stored list doesn't match the record.
+    """
+
+    asset: str
+    state: Literal["pending", "differs"]
+
+
 InspectionStatus: TypeAlias = Literal["matches", "columns_match", "changed", "violates", "unreadable"]
 INSPECTION_LABELS: Final[dict[InspectionStatus, str]] = {
     "matches": "matches its record",

@@ -1,41 +1,28 @@
-"""Refuses steps and copies that rely on a filter list that may be missing recent withdrawals of consent.
-
-A list's latest recorded version may be out of date in two cases:
-
-- Its record has a blocking gap, for example because the list has been in audit mode since then.
-- The node has since been restored from a backup.
-
-Work that depends on such a list is blocked until the list is materialized again or, in the second case, until the
-operator confirms the restore (docs/spec/crossing.md section 6).
-"""
+"""Looks up the filter lists that policies use, and the lists' latest records."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
+from functools import lru_cache
+from itertools import chain
 
-from comity.node.client.problems import RequestRefusedError, format_truncated_list
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy
+from comity.attestation.policy.count_lint import list_rule_obligations
+from comity.attestation.policy.rules import ParsedRule
+from comity.attestation.policy.satisfiability import is_satisfiable_for_assets
+from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.step_schemas import CodedReason
-from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.record_gaps import find_record_gaps
-from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
+from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.versions import find_latest_version_records
 from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, get_grace_period_days
+from comity.protocol.limits import BODY_BYTES_MAX
+from comity.protocol.serialization.encoding import decode, encode
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
-
-
-def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRecord], realm: str) -> None:
-    """Refuse to copy a version if a filter list that was applied to it may be out of date.
-
-    Raises:
-        `RequestRefusedError`: in the same cases as `require_current_filter_lists`.
-    """
-    require_current_filter_lists(
-        core, get_filter_list_ids(core, collect_applied_restrictions(core, records)), realm
-    )
 
 
 def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
@@ -59,17 +46,6 @@ def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | 
     }
 
 
-def find_filter_list_gap(
-    core: CoalitionCore, lists: Iterable[str], realm: str
-) -> tuple[str, RecordGap] | None:
-    """Return the ID of the first filter list whose latest record has a blocking gap, together with that gap."""
-    for name in sorted({resolve_asset_id(core, name) for name in lists}):
-        for record in find_latest_list_records(core, name, realm)[:1]:
-            if gaps := find_record_gaps(*record, only_blocking=True):
-                return name, gaps[0]
-    return None
-
-
 def find_latest_list_records(
     core: CoalitionCore, name: str, realm: str
 ) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
@@ -80,28 +56,53 @@ def find_latest_list_records(
     return find_latest_version_records(core, resolve_asset_id(core, name), "", realm)
 
 
-def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:
-    """Refuse if a filter list's latest version has a blocking gap, or predates an unconfirmed restore.
-
-    Raises:
-        `RequestRefusedError`: with the code `input_without_lineage` for a gap, or `restore_unconfirmed` for a
-            restore.
-    """
-    if stale := find_filter_list_gap(core, lists, realm):
-        name = format_local_asset_name(core, stale[0])
-        gap = stale[1]
-        message = f"The list {name} may have changed without being recorded: {gap.message}"
-        raise RequestRefusedError("input_without_lineage", message, 409, gap.advice)
-    restore = core.restore_state.find_unconfirmed_restore()
-    if restore is None:
-        return
-    newest = {name: find_latest_list_records(core, name, realm) for name in sorted(lists)}
-    old = [
-        format_local_asset_name(core, name)
-        for name, records in newest.items()
-        if records and not any(restore.is_before_record(version.record) for _, version in records)
+def find_withdrawal_period_days(core: CoalitionCore, table: str, list_id: str, code: str) -> list[int | None]:
+    """Return the `within_days` of each current rule that can filter a table with a list. It is `None` if unset."""
+    obligations: list[Obligation] = []
+    for coalition in core.coalitions.list_active_cores():
+        for policy in coalition.policies:
+            obligations += find_filter_list_obligations(policy, table)
+    return [
+        get_grace_period_days(code, obligation.parameters)
+        for obligation in obligations
+        if obligation.code == code and list_id in get_filter_list_ids(core, [obligation])
     ]
-    if old:
-        names = format_truncated_list(old)
-        concern = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since then"
-        raise build_unconfirmed_restore_error(core, concern, f"Materialize {names} again")
+
+
+def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
+    """Return the filter list obligations that a policy's rules can place on an asset."""
+    rule = bundle.find_asset_rule(asset)
+    demands = (
+        _index_list_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    )
+    return [
+        obligation
+        for obligation, parsed_rule in demands
+        if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), parsed_rule.policy)
+    ]
+
+
+def is_filter_list(core: CoalitionCore, asset: str) -> bool:
+    """Check whether a policy in any of the node's coalitions filters rows with an asset, which is given by its ID."""
+    for coalition in core.coalitions:
+        for bundle in coalition.policies:
+            demands = chain.from_iterable(_index_list_rules_by_pattern(encode(bundle.policy)).values())
+            if asset in get_filter_list_ids(core, (obligation for obligation, _ in demands)):
+                return True
+    return False
+
+
+@lru_cache(maxsize=16)
+def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
+    """Index a policy's filter list obligations by the asset pattern that they apply to.
+
+    The policy is passed as encoded bytes. Each key is the pattern of an `[[assets]]` entry, and each value is a list of
+    `(obligation, rule)` pairs.
+    """
+    policy = decode(encoded, Policy, BODY_BYTES_MAX)
+    lists = dict[str, list[tuple[Obligation, ParsedRule]]]()
+    for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
+        name = demand.obligation.parameters.get("list")
+        if demand.obligation.code in LIST_FILTERS and demand.entry is not None and isinstance(name, str):
+            lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.parsed_rule))
+    return lists

@@ -97,7 +97,7 @@ def find_record_gaps(
     if not only_blocking:
         if has_unfinished_start(core, version, except_intent):
             gaps.append(describe_gap(core, version, "unfinished_start"))
-        if _predates_restore(core, version) and "lost_write" not in overwrites:
+        if predates_restore(core, version) and "lost_write" not in overwrites:
             gaps.append(describe_gap(core, version, "restore"))
     return gaps
 
@@ -132,7 +132,7 @@ def remember_lost_writes(core: CoalitionCore, known: KnownWrites, realm: str) ->
     """Save the lost writes that a pipeline has found, for readers and commands that have no event log."""
     for asset, partition in known.lost_writes:
         for coalition, version in list_latest_versions(core, asset, partition, realm)[:1]:
-            if version.header.realm == realm and _predates_restore(coalition, version):
+            if version.header.realm == realm and predates_restore(coalition, version):
                 _save_lost_write(core, version, _LOST_IN_RESTORE)
 
 
@@ -164,7 +164,7 @@ def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, l
 
 def _needs_facts(core: CoalitionCore, version: Version) -> bool:
     """Check whether a version may be a view or may have a lost write."""
-    return bool(version.body.content.bound_by) or _predates_restore(core, version)
+    return bool(version.body.content.bound_by) or predates_restore(core, version)
 
 
 def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None:
@@ -184,7 +184,7 @@ def _iter_overwrites(core: CoalitionCore, version: Version, known: KnownWrites) 
     lost_write = facts.has_lost_write if facts else 0
     if lost_write == _UNRECORDED:
         yield "unrecorded_write"
-    elif (lost_write or slot in known.lost_writes) and _predates_restore(core, version):
+    elif (lost_write or slot in known.lost_writes) and predates_restore(core, version):
         yield "lost_write"
     if slot in known.hash_mismatches:
         yield "hash_mismatch"
@@ -218,7 +218,8 @@ def _was_in_audit_mode(core: CoalitionCore, version: Version) -> bool:
     return core.read_audit_mode().covers(asset)
 
 
-def _predates_restore(core: CoalitionCore, version: Version) -> bool:
+def predates_restore(core: CoalitionCore, version: Version) -> bool:
+    """Check whether this organization wrote a version before the node's latest restore from a backup."""
     restores = core.restore_state.read_restores()
     is_own = version.member == core.identity.member
     return is_own and bool(restores) and not restores[-1].is_before_record(version.record)
@@ -282,7 +283,7 @@ def _iter_changed_sources(
         for asset, recorded in sources.items():
             latest, is_changed = _compare_source(coalition, view, asset, recorded)
             changes: list[GapReason] = [kind for pair in latest for kind in _iter_overwrites(*pair, known)]
-            if _predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known):
+            if predates_restore(coalition, view) and _has_unrecorded_lost_write(asset, latest, known):
                 changes.append("lost_write")
             if is_changed:
                 changes.append("view_source")

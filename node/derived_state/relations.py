@@ -46,6 +46,14 @@ def find_version_relation(core: CoalitionCore, version: Version) -> Relation | N
     return msgspec.json.decode(row.relation, type=Relation)
 
 
+def find_dbt_model(core: CoalitionCore, asset: str, realm: str) -> str:
+    """Return dbt's unique ID for the model or snapshot that has built an asset, or `""` if there is none."""
+    for row in core.coalitions.node_state.find_all(RelationRow, realm):
+        if row.asset == asset:
+            return msgspec.json.decode(row.build, type=RelationBuild).model
+    return ""
+
+
 def is_known_table(core: CoalitionCore, version: Version) -> bool:
     """Check whether dbt reported a partition's latest version as a relation that stores rows and not a query."""
     state = core.coalitions.node_state

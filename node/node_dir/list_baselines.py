@@ -61,6 +61,8 @@ class ListHistory(msgspec.Struct, frozen=True):
     baselines: tuple[ListBaseline, ...] = ()
     confirmed: int = 0
     incomplete: tuple[IncompleteList, ...] = ()
+    refreshed_at: dict[int, int] = {}
+    """When an import last found a list with a `max_age` unchanged, keyed by the generation that it matched."""
 
 
 def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:

@@ -224,6 +224,7 @@ class PermitEnforcer:
         try:
             self._check_relations(model, permitted)
             self._check_settings(model, permitted)
+            self._require_no_outdated_rows(permitted)
             stored_query.require_recorded_query()
             if model.has_pre_hooks:
                 self._check_before_pre_hooks(model, permitted)
@@ -260,6 +261,16 @@ class PermitEnforcer:
             self._states[model.id].warnings.append(warning)
             # That table was filtered with older lists, if at all.
             self._keeps_older_rows[parent] = True
+
+    def _require_no_outdated_rows(self, permitted: PermittedOutput) -> None:
+        """Refuse an export if it, or a model upstream, retains rows that the node has found to be outdated."""
+        values = self._plan.values or PermitValues()
+        refusals = values.refused_if_retained.get(permitted.asset)
+        if not refusals:
+            return
+        for model_id, source in self._plan.models.items():
+            if source.asset in refusals and self._keeps_older_rows.get(model_id):
+                raise UnwritableError(CodedReason("input_without_lineage", message=refusals[source.asset]))
 
     def _check_settings(self, model: DbtModel, permitted: PermittedOutput) -> None:
         """Run the checks that need neither the model's query nor its rows."""

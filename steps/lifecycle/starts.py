@@ -134,6 +134,8 @@ def start_outputs(
             if response.intent != previous.intent:
                 position = 0
             continue
+        if start_response.refused_if_retained:
+            values = replace(values or PermitValues(), refused_if_retained=start_response.refused_if_retained)
         for warning in start_response.warnings:
             client.warn(warning)
         for batch, keyring, first in zip(

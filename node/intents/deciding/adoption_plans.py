@@ -23,11 +23,16 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.derived_state.exports import get_export_kind
-from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps, remember_lost_writes
+from comity.node.derived_state.filter_lists import find_filter_list_obligations, is_filter_list
+from comity.node.derived_state.list_limits import find_list_limits
+from comity.node.derived_state.record_gaps import (
+    KnownWrites,
+    find_record_gaps,
+    predates_restore,
+    remember_lost_writes,
+)
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
-from comity.node.derived_state.restored_lists import may_have_lost_write
 from comity.node.derived_state.versions import find_original_version, is_adopted
-from comity.node.intents.drafting.filter_lists import find_filter_list_obligations, is_filter_list
 
 _STANDARD_CLASSES: Final = frozenset({"internal", UNREVIEWED, OUTGOING})
 """The asset classes that only tell exports from other assets, and so say nothing about downstream data."""
@@ -90,13 +95,7 @@ class AdoptionPlanner:
             is_match = _has_same_content(candidate, replaced)
             has_same_rows = is_match or candidate.is_compacted
             gaps = find_record_gaps(*replaced.records[0], known, only_blocking=has_same_rows)
-            # Only a new record tells the node that a filter list from before a restore is still the latest.
-            is_restored_list = (
-                candidate.has_subject
-                and may_have_lost_write(*replaced.records[0])
-                and is_filter_list(core, asset)
-            )
-            is_valid = not replaced.objections and not is_restored_list
+            is_valid = not replaced.objections and not self._needs_refresh(asset, candidate, replaced)
             if is_valid and _is_current(candidate, replaced, gaps, is_match=is_match):
                 return _CURRENT
             reason = _explain_kept_objection(candidate, replaced, has_same_rows=has_same_rows)
@@ -112,6 +111,14 @@ class AdoptionPlanner:
         return AdoptionPlan(
             "adopt", has_filter_lists=any(find_filter_list_obligations(policy, asset) for policy in policies)
         )
+
+    def _needs_refresh(self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion) -> bool:
+        """Check whether only a new record can tell the node that a filter list is still the latest."""
+        if not candidate.has_subject or not is_filter_list(self._core, asset):
+            return False
+        # Adopting a list that a step writes doesn't read its source again, so it doesn't make the list younger.
+        has_max_age = candidate.is_external and find_list_limits(self._core, asset).max_age_s is not None
+        return has_max_age or predates_restore(*replaced.records[0])
 
     def _explain_rollback(
         self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion | None

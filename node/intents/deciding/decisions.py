@@ -56,10 +56,10 @@ from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import is_isolated_environment
 from comity.node.derived_state.exports import is_export, list_closed_input_assets
 from comity.node.derived_state.record_gaps import list_assets_with_gap
-from comity.node.derived_state.restored_lists import find_restored_lists
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
 from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
 from comity.node.derived_state.shares import list_sharing_coalitions
+from comity.node.derived_state.step_lists import list_possible_lists
 from comity.node.derived_state.stopped_inputs import list_stopped_partitions
 from comity.node.intents.deciding import intent_submission, joint_decision
 from comity.node.intents.deciding.follow_up_intents import register_second_intent, resume_second_intent_drafts
@@ -240,7 +240,8 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
     - The outputs whose digests any of those coalitions requires to be salted.
     - The outputs to share with partners.
     - The inputs that need decryption keys, and the partitions of inputs that are no longer shared.
-    - The inputs that audit mode may have overwritten, and the periods and filter lists that a restore affects.
+    - The inputs that audit mode may have overwritten, and the periods that a restore affects.
+    - The filter lists that the step may rely on.
     - The inputs that are closed exports in any coalition. These are listed only if the step also writes a closed
       export.
     """
@@ -276,7 +277,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
         export_inputs=sorted(asset for asset, core in input_assets.items() if is_export(core, asset)),
         checks_evidence=True,
-        restored_lists=list(find_restored_lists(step, all_inputs)),
+        filter_lists=list_possible_lists(step, all_inputs),
         stopped_inputs=list_stopped_partitions(responses[0].core, input_assets),
         inputs_needing_hash=list_assets_with_gap(all_inputs, "audit_mode") if has_used_audit_mode else [],
         restore_periods=[

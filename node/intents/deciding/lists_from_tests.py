@@ -11,9 +11,9 @@ from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.client.suspected_tests import ALLOW_TEST_LISTS_VARIABLE
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.filter_lists import is_filter_list
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import resolve_output_asset_ids
-from comity.node.intents.drafting.filter_lists import is_filter_list
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 _LOCAL_NODE_ADVICE: Final = "unset COMITY_HOME, and set COMITY_LOCAL=1 to use a local node"

@@ -4,39 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from functools import lru_cache
-from itertools import chain
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
-from comity.attestation.policy.count_lint import list_rule_obligations
-from comity.attestation.policy.rules import ParsedRule
-from comity.attestation.policy.satisfiability import is_satisfiable_for_assets
-from comity.attestation.policy.vocabulary import PolicyNames
+from comity.node.access_checks.list_trust import find_stale_record_error
 from comity.node.access_checks.request import CoalitionVersion
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason, InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
-from comity.node.derived_state.filter_lists import (
-    collect_applied_restrictions,
-    find_filter_list_gap,
-    get_filter_list_ids,
-    require_current_filter_lists,
-)
+from comity.node.derived_state.filter_lists import find_filter_list_obligations, get_filter_list_ids
 from comity.node.derived_state.record_limits import suggest_upgrade
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
-from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
 from comity.node.intents.drafting.drafts import resolve_output_asset_ids
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
-from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.decision_inputs.value_obligations import GRACE_PERIOD_PARAMETER, LIST_FILTERS
-from comity.protocol.limits import BODY_BYTES_MAX
+from comity.protocol.decision_inputs.value_obligations import GRACE_PERIOD_PARAMETER
 from comity.protocol.pooling.records import is_site_response_asset
-from comity.protocol.serialization.encoding import decode, encode
 
 
 def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepRequest:
@@ -127,45 +112,6 @@ def _find_asset_filter_lists(bundles: Iterable[CompiledPolicy], asset: str) -> l
     return sorted({str(obligation.parameters["list"]) for obligation in obligations})
 
 
-def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
-    """Return the filter list obligations that a policy's rules can place on an asset."""
-    rule = bundle.find_asset_rule(asset)
-    demands = (
-        _index_list_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
-    )
-    return [
-        obligation
-        for obligation, parsed_rule in demands
-        if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), parsed_rule.policy)
-    ]
-
-
-def is_filter_list(core: CoalitionCore, asset: str) -> bool:
-    """Check whether a policy in any of the node's coalitions filters rows with an asset, which is given by its ID."""
-    for coalition in core.coalitions:
-        for bundle in coalition.policies:
-            demands = chain.from_iterable(_index_list_rules_by_pattern(encode(bundle.policy)).values())
-            if asset in get_filter_list_ids(core, (obligation for obligation, _ in demands)):
-                return True
-    return False
-
-
-@lru_cache(maxsize=16)
-def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
-    """Index a policy's filter list obligations by the asset pattern that they apply to.
-
-    The policy is passed as encoded bytes. Each key is the pattern of an `[[assets]]` entry, and each value is a list of
-    `(obligation, rule)` pairs.
-    """
-    policy = decode(encoded, Policy, BODY_BYTES_MAX)
-    lists = dict[str, list[tuple[Obligation, ParsedRule]]]()
-    for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
-        name = demand.obligation.parameters.get("list")
-        if demand.obligation.code in LIST_FILTERS and demand.entry is not None and isinstance(name, str):
-            lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.parsed_rule))
-    return lists
-
-
 def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> CoalitionVersion | None:
     """Return the version of a filter list that a step reads in any of its coalitions.
 
@@ -203,29 +149,20 @@ def require_withdrawal_period_support(core: CoalitionCore) -> None:
 def require_step_filter_lists_current(
     core: CoalitionCore, request: StepRequest, obligations: Iterable[Obligation | CodedReason]
 ) -> None:
-    """Refuse a step if a filter list in its obligations, or a list applied to its inputs, may be stale.
+    """Refuse a step before the vote if the record of a filter list in its obligations may be stale.
 
     Args:
         obligations: The obligations that the step's permit would have. They are iterated only if a list may be stale.
 
     Raises:
-        `RequestRefusedError`: for the same reasons as `require_current_filter_lists`.
+        `RequestRefusedError`: `input_without_lineage`.
     """
     names = _find_filter_lists_by_output(core, request)
-    is_restored = core.restore_state.find_unconfirmed_restore() is not None
-    if not request.outputs or not (is_restored or any(names.values())):
+    candidates = {resolve_asset_id(core, name) for name in _iter_list_names(names)}
+    if not candidates:
         return
     realm = predict_environment(core, request.credential, request.ticket)
-    if not is_restored:
-        if find_filter_list_gap(core, _iter_list_names(names), realm):
-            require_current_filter_lists(core, get_filter_list_ids(core, obligations) - names.keys(), realm)
+    if find_stale_record_error(core, candidates, realm) is None:
         return
-    slots = ((resolve_asset_id(core, version.asset), version.partition) for version in request.inputs)
-    versions = (find_latest_input_version(core.coalitions, *slot, realm) for slot in slots)
-    applied = collect_applied_restrictions(
-        core, (record for version in versions if version for record in version.records.values())
-    )
-    lists = get_filter_list_ids(core, (*applied, *obligations))
-    outputs = set(resolve_output_asset_ids(core, request).values())
-    # Exempt the step that rematerializes a list, because it may read a table to which that list was applied.
-    require_current_filter_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)
+    if error := find_stale_record_error(core, get_filter_list_ids(core, obligations) - names.keys(), realm):
+        raise error

@@ -1,14 +1,13 @@
 """Decides whether a step may rely on the records of its inputs, given the evidence that it presents for each one.
 
 A step may rely on a record if a hash matched, the record has no blocking gap, or the user waived the check. A waiver
-never applies to the input of an export. Neither a hash nor a waiver makes up for a blocking gap in a filter list,
-because the node applies the list from its own index. If the node already knows of that gap, it refuses the step
-earlier, in `node/derived_state/filter_lists.py`.
+never applies to the input of an export. `node/access_checks/list_trust.py` decides about filter lists, which the node
+applies from its own index.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -19,6 +18,7 @@ from comity.node.client.stored_data_schemas import InputEvidence, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import build_export_terms, is_export
+from comity.node.derived_state.filter_lists import is_filter_list
 from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.record_gaps import (
     NO_KNOWN_WRITES,
@@ -27,12 +27,9 @@ from comity.node.derived_state.record_gaps import (
     list_view_sources,
     remember_lost_writes,
 )
-from comity.node.derived_state.restored_lists import find_restored_lists
-from comity.node.derived_state.results import explain_changed_filter_list
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.stricter_rules import explain_stricter_rules, lacks_current_obligations
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
-from comity.node.intents.drafting.filter_lists import is_filter_list
 
 GAP_CAUSE: Final = "content_changed"
 
@@ -61,8 +58,7 @@ def require_reliable_inputs(
     a step's inputs, and the step doesn't read them.
 
     Raises:
-        `RequestRefusedError`: `content_changed`, or `input_without_lineage` for an outdated filter list or the upload
-            of an outdated export.
+        `RequestRefusedError`: `content_changed`.
     """
     permits = list_step_permits(core, intent)
     inputs = list(_iter_inputs(permits))
@@ -74,7 +70,7 @@ def require_reliable_inputs(
     outputs = {group.asset for permit in permits for group in permit.intent.body.classes}
     waiver = WaiverRule(core, intent)
     blocking = dict[str, RecordGap]()
-    warnings = _check_restored_lists(permits, [(each, version) for each, version, _ in inputs], by_asset)
+    warnings = dict[str, str]()
     for coalition, version, own_intent in inputs:
         asset = version.body.asset
         entry = by_asset.get(asset)
@@ -98,54 +94,22 @@ def require_reliable_inputs(
             warnings[asset] = f"{gaps[0].message} This step reads it without a content hash. {gaps[0].advice}"
     if blocking:
         raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
-    return [*warnings.values(), *_check_outdated_exports(core, permits, by_asset.keys() - outputs)]
+    return [*warnings.values(), *_describe_outdated_exports(core, permits, by_asset.keys() - outputs)]
 
 
 def _is_hashed(entry: InputEvidence, version: Version) -> bool:
     return entry.kind != "unhashed" and version.body.content.bound_by != "nothing"
 
 
-def _check_restored_lists(
-    permits: Sequence[CoalitionPermit],
-    inputs: Sequence[tuple[CoalitionCore, Version]],
-    evidence: Mapping[str, InputEvidence],
-) -> dict[str, str]:
-    """Refuse a step if a restore lost a write to one of its filter lists, and warn about each list it hasn't hashed."""
-    warnings = dict[str, str]()
-    for asset, (core, version) in find_restored_lists(permits, inputs).items():
-        entry = evidence.get(asset, InputEvidence(asset, "unhashed"))
-        known = KnownWrites.from_evidence(core, entry.writes)
-        _remember_lost_inputs(core, version, known, permits[0].intent.header.realm)
-        gaps = find_record_gaps(core, version, known)
-        name = format_local_asset_name(core, asset)
-        if gaps[0].is_blocking:
-            message = f"The node's version of the list {name} is out of date: {gaps[0].message}"
-            raise RequestRefusedError("input_without_lineage", message, 409, gaps[0].advice)
-        if not _is_hashed(entry, version):
-            gap = next(gap for gap in gaps if gap.kind == "restore")
-            warnings[asset] = (
-                f"The list {name} may be out of date, and this step can't verify it. {gap.message} {gap.advice}"
-            )
-    return warnings
-
-
-def _check_outdated_exports(
+def _describe_outdated_exports(
     core: CoalitionCore, permits: Sequence[CoalitionPermit], inputs: Iterable[str]
 ) -> list[str]:
-    """Refuse an upload step, and return warnings for any other step, if an export predates one of its row filters.
-
-    Exports with newly withheld or masked columns are refused earlier, for every reader. A newer version of a filter
-    list only causes a warning, because the policy sets the deadline for a withdrawal.
-    """
+    """Return a warning for each export that predates one of its row filters. A step that sends one is refused."""
     exports = {asset for asset in inputs if is_export(core, asset)}
-    warnings = dict[str, str]()
     if not exports:
         return []
-    is_upload = any(
-        all(group.listed and not group.columns for group in permit.intent.body.classes) for permit in permits
-    )
+    warnings = dict[str, str]()
     active = core.coalitions.list_active_cores()
-    older_lists = dict[str, str]()
     for coalition, version, _ in _iter_inputs(permits):
         asset = version.body.asset
         if asset not in exports or asset in warnings:
@@ -153,20 +117,9 @@ def _check_outdated_exports(
         for recorded_in, record in list_records_across_coalitions(coalition, version):
             if recorded_in in active and lacks_current_obligations(recorded_in, record):
                 label = format_version_label(core, version)
-                message = f"The export {label} is out of date: {explain_stricter_rules(recorded_in, record)}."
-                advice = f"Materialize {label} again."
-                if is_upload:
-                    raise RequestRefusedError("input_without_lineage", message, 409, advice)
-                warnings[asset] = f"{message} {advice}"
-            elif asset not in older_lists and (
-                change := explain_changed_filter_list(recorded_in, record, set(), set())
-            ):
-                label = format_version_label(core, version)
-                older_lists[asset] = (
-                    f"The export {label} may contain people who have since opted out: {change}. Materialize it again,"
-                    " and make it depend on the list."
-                )
-    return list((older_lists | warnings).values())
+                reason = explain_stricter_rules(recorded_in, record)
+                warnings[asset] = f"The export {label} is out of date: {reason}. Materialize {label} again."
+    return list(warnings.values())
 
 
 def _remember_lost_inputs(core: CoalitionCore, version: Version, known: KnownWrites, realm: str) -> None:

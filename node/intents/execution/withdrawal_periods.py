@@ -36,13 +36,13 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import compute_crossing_key
 from comity.node.core.invalidation import sign_out_of_date_report
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.filter_lists import find_filter_list_obligations
 from comity.node.derived_state.versions import (
     get_producing_run,
     list_intent_execution_records,
     list_records_across_coalitions,
 )
 from comity.node.intents.drafting.deciding_coalitions import find_latest_input_version
-from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
 from comity.node.node_dir import subject_indexes
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory

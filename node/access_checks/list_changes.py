@@ -1,0 +1,100 @@
+"""Finds the filter lists that have excluded someone new since a table's rows were filtered, and explains the fix.
+
+A list *excludes* a person who is on an opt-out list, or missing from a consent list. The node compares hashes, and
+doesn't know who is in a table, so any new exclusion makes the rows outdated.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from functools import cache, partial
+
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.applied_lists import AppliedList
+from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.filter_lists import find_latest_list_records, find_withdrawal_period_days
+from comity.node.derived_state.relations import find_dbt_model
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
+
+
+class ListChanges:
+    """Compares applied lists with the latest versions in one environment, during one call on the worker thread."""
+
+    def __init__(self, core: CoalitionCore, home: NodeDirectory, realm: str) -> None:
+        self._core = core
+        self._home = home
+        self._realm = realm
+        self._is_outdated = cache(self._check_outdated)
+        self._find_model = cache(partial(find_dbt_model, core, realm=realm))
+
+    def find_outdated(self, lists: Iterable[AppliedList]) -> AppliedList | None:
+        """Return a list that now excludes someone new, unless a withdrawal period applies to it."""
+        outdated = [applied for applied in lists if self._is_outdated(applied)]
+        return min(outdated, key=self._rank, default=None)
+
+    def describe(self, table: str, applied: AppliedList) -> str:
+        name = self._format_name(get_extract_source(table) or table)
+        if applied.retained_by:
+            rows = f"the rows that {self._format_name(applied.retained_by)} retains from earlier runs were"
+        else:
+            rows = f"{self._format_name(applied.table)} was"
+        return (
+            f"{name} may contain people whom the list {self._format_name(applied.asset)} now excludes, because {rows}"
+            " filtered with an earlier version of that list."
+        )
+
+    def advise(self, table: str, applied: AppliedList) -> str:
+        """Return the advice for a table that doesn't apply an outdated list itself."""
+        name = self._format_name(get_extract_source(table) or table)
+        setting = f"{applied.code} = {{ ID_COLUMN = {json.dumps(self._format_name(applied.asset))} }}"
+        add_filter = f"`{setting}` to the policy entry of {name}"
+        if not applied.retained_by:
+            source = self._format_name(applied.table)
+            return f"Materialize {source} and its downstream assets again, or add {add_filter}."
+        source = self._format_name(applied.retained_by)
+        model = self._find_model(applied.retained_by)
+        # A snapshot's history can't be rebuilt, and a model that retains rows can't apply a list.
+        if table == applied.retained_by and model.startswith("snapshot."):
+            return f"Make {name} internal, and export a table that selects from it and has the setting `{setting}`."
+        if model.startswith("snapshot."):
+            return f"Add {add_filter}."
+        rebuild = (
+            f"Rebuild {source} with `--full-refresh`" if model else f"Empty {source} and materialize it again"
+        )
+        return f"{rebuild}." if table == applied.retained_by else f"{rebuild}, or add {add_filter}."
+
+    def _format_name(self, asset: str) -> str:
+        return format_local_asset_name(self._core, asset)
+
+    def _rank(self, applied: AppliedList) -> tuple[bool, bool, AppliedList]:
+        """Rank snapshots first and plain tables last, because the earlier advice also resolves the later problems."""
+        is_snapshot = bool(applied.retained_by) and self._find_model(applied.retained_by).startswith(
+            "snapshot."
+        )
+        return not is_snapshot, not applied.retained_by, applied
+
+    def _check_outdated(self, applied: AppliedList) -> bool:
+        return self._excludes_someone_new(applied) and not self._has_period(applied)
+
+    def _excludes_someone_new(self, applied: AppliedList) -> bool:
+        records = find_latest_list_records(self._core, applied.asset, self._realm)
+        # A list without a record is a partner's.
+        if not records or records[0][1].body.subjects == applied.index:
+            return False
+        latest = records[0][1].body.subjects
+        if latest is None:
+            return True
+        # Whoever is newly excluded is in this index and not in the other. If the two can't be compared, anyone may be.
+        candidates = latest if applied.code == WITHOUT_LISTED else applied.index
+        comparison = compare_indexes(self._home, applied.index, latest) if applied.index else None
+        common = comparison[0] if comparison is not None else 0
+        return not candidates or count_index_entries(self._home, candidates) != common
+
+    def _has_period(self, applied: AppliedList) -> bool:
+        """Check whether the current rules, or else the table's permit, set a withdrawal period of at least a day."""
+        periods = find_withdrawal_period_days(self._core, applied.table, applied.asset, applied.code)
+        return all(periods or [applied.period_days])

@@ -1,0 +1,161 @@
+"""Decides whether a filter list can be trusted. Runners report what they saw, and only this module decides.
+
+A step uses a list's latest record. It is refused if there is evidence that the record lacks someone's decision:
+
+- The list may have been written after its record, for example in audit mode, or the record predates a restore.
+- The step's own run is about to write the list, or the step found a stored copy that differs from the record.
+- The list is older than its `max_age`.
+- An opt-out list has lost entries, and nobody has confirmed the loss.
+
+Spec: docs/spec/execution.md section 12.3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from comity.node.access_checks.list_losses import find_list_loss, find_opt_out_lists, format_loss_warning
+from comity.node.client.problems import RequestRefusedError
+from comity.node.client.stored_data_schemas import ListReport
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.filter_lists import find_latest_list_records
+from comity.node.derived_state.list_limits import find_list_limits
+from comity.node.derived_state.list_settings import format_age
+from comity.node.derived_state.record_gaps import find_record_gaps, predates_restore
+from comity.node.derived_state.versions import Version, get_producing_run
+from comity.node.messages.escaping import quote_for_shell
+from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.toml_values import format_utc_timestamp
+
+STALE_LIST: Final = "input_without_lineage"
+"""The cause for a list that may be out of date, or for rows that were filtered with an outdated list."""
+LIST_IMPORT_ORCHESTRATOR: Final = "comity-export-list"
+
+
+def require_trusted_lists(
+    core: CoalitionCore,
+    home: NodeDirectory,
+    lists: Iterable[str],
+    realm: str,
+    reports: Iterable[ListReport] = (),
+) -> None:
+    """Refuse work that relies on the given lists, unless each one can be trusted.
+
+    Raises:
+        `RequestRefusedError`: `input_without_lineage`, `list_loss_unconfirmed`, or `list_unusable`.
+    """
+    states = {resolve_asset_id(core, report.asset): report.state for report in reports}
+    for asset in sorted(lists):
+        for coalition, version in find_latest_list_records(core, asset, realm)[:1]:
+            if asset in states:
+                raise _build_report_error(coalition, version, states[asset])
+            if error := _find_record_error(coalition, version):
+                raise error
+            history = _read_history(home, asset)
+            _require_recent(coalition, version, history)
+            _require_no_loss(coalition, home, version, history)
+
+
+def find_stale_record_error(
+    core: CoalitionCore, lists: Iterable[str], realm: str
+) -> RequestRefusedError | None:
+    """Return the refusal for the first list whose latest record may not describe its latest write.
+
+    This is the part of `require_trusted_lists` that needs only records, so it can be checked before a vote.
+    """
+    for asset in sorted(lists):
+        for coalition, version in find_latest_list_records(core, asset, realm)[:1]:
+            if error := _find_record_error(coalition, version):
+                return error
+    return None
+
+
+def refresh_list(core: CoalitionCore, home: NodeDirectory, asset_id: str, digest: bytes, size: int) -> bool:
+    """Check whether an import would only repeat a list's latest record, and if so, count it as a refresh."""
+    records = find_latest_list_records(core, asset_id, PRODUCTION)
+    if not records:
+        return False
+    coalition, version = records[0]
+    content = version.body.content
+    if (content.digest, content.size) != (digest, size) or _find_record_error(coalition, version):
+        return False
+    if find_list_limits(core, asset_id).max_age_s is not None:
+        history = replace(
+            _read_history(home, asset_id), refreshed_at={version.body.generation: core.clock.now()}
+        )
+        write_list_histories(home, read_list_histories(home) | {asset_id: history})
+    return True
+
+
+def _read_history(home: NodeDirectory, asset: str) -> ListHistory:
+    try:
+        return read_list_histories(home).get(asset, ListHistory())
+    except ConfigError as exc:
+        raise RequestRefusedError("list_unusable", str(exc), 409) from exc
+
+
+def _advise_refresh(core: CoalitionCore, version: Version) -> str:
+    """Return the advice to record a list again, in the way in which it was last recorded."""
+    name = format_local_asset_name(core, version.body.asset)
+    run = get_producing_run(core, version.body)
+    if run.orchestrator == LIST_IMPORT_ORCHESTRATOR:
+        return f"Import it again, by running `comity export` with `--list {quote_for_shell(name)}=SOURCE`."
+    if run.is_adoption:
+        return f"Run `comity adopt {quote_for_shell(name)}`."
+    return f"Materialize {name} again."
+
+
+def _find_record_error(core: CoalitionCore, version: Version) -> RequestRefusedError | None:
+    name = format_local_asset_name(core, version.body.asset)
+    if predates_restore(core, version):
+        message = (
+            f"The node was restored from a backup, so its version of the list {name} may be out of date."
+        )
+        return RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
+    for gap in find_record_gaps(core, version, only_blocking=True):
+        message = f"The list {name} may have changed without being recorded: {gap.message}"
+        return RequestRefusedError(STALE_LIST, message, 409, gap.advice)
+    return None
+
+
+def _build_report_error(core: CoalitionCore, version: Version, state: str) -> RequestRefusedError:
+    name = format_local_asset_name(core, version.body.asset)
+    if state == "pending":
+        message = f"This run also writes the list {name}, but hadn't recorded it when this step began."
+        hint = (
+            f"Make the filtered asset depend on {name} by adding the list to its `deps`, and start a new run."
+        )
+    else:
+        message = f"The stored list {name} differs from its record, so the record may be out of date."
+        hint = _advise_refresh(core, version)
+    return RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _require_recent(core: CoalitionCore, version: Version, history: ListHistory) -> None:
+    max_age_s = find_list_limits(core, version.body.asset).max_age_s
+    refreshed_at = history.refreshed_at.get(version.body.generation, version.header.at)
+    if max_age_s is not None and core.clock.now() - refreshed_at > max_age_s:
+        message = (
+            f"The list {format_local_asset_name(core, version.body.asset)} was last refreshed at"
+            f" {format_utc_timestamp(refreshed_at)}, which is longer ago than its `max_age` of {format_age(max_age_s)}."
+        )
+        raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
+
+
+def _require_no_loss(
+    core: CoalitionCore, home: NodeDirectory, version: Version, history: ListHistory
+) -> None:
+    if version.header.realm != PRODUCTION or version.body.asset not in find_opt_out_lists(core):
+        return
+    if loss := find_list_loss(core, home, history, version.body):
+        # Agents see the message but not the hint, which has the counts and the node's directory.
+        name = format_local_asset_name(core, version.body.asset)
+        message = f"The opt-out list {name} has changed in a way that needs an operator's confirmation."
+        raise RequestRefusedError("list_loss_unconfirmed", message, 409, format_loss_warning(loss))

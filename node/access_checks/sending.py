@@ -1,0 +1,146 @@
+"""The last check before data is sent, for `comity export`, upload steps, exports, and queries.
+
+Sending can't be undone, so the node answers from its state at that moment. It refuses if the rules have become
+stricter, if a list that the rows rely on can't be trusted, or if a list has excluded someone new since the rows were
+filtered. A withdrawal period suspends the last condition, and marks the rows as out of date when it ends.
+
+Spec: docs/spec/execution.md section 12.3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from comity.node.access_checks.authorization import iter_unmet_conditions
+from comity.node.access_checks.list_changes import ListChanges
+from comity.node.access_checks.list_trust import STALE_LIST, require_trusted_lists
+from comity.node.access_checks.request import (
+    AccessRequest,
+    CoalitionPermit,
+    CoalitionVersion,
+    list_step_permits,
+)
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.client.step_schemas import StartRequest
+from comity.node.client.stored_data_schemas import ListReport
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.applied_lists import find_applied_lists
+from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.exports import is_export
+from comity.node.derived_state.gap_descriptions import format_version_label
+from comity.node.derived_state.step_lists import StepLists
+from comity.node.derived_state.versions import Version, is_sent_by_export
+from comity.node.node_dir.node_directory import NodeDirectory
+
+
+class ListChangedError(RequestRefusedError):
+    """A version can't be sent only because a list that it applied has changed, so filtering again is enough."""
+
+
+def require_sendable(
+    core: CoalitionCore, home: NodeDirectory, version: Version, *, is_second_run: bool = False
+) -> None:
+    """Refuse to send a recorded version as it is.
+
+    Args:
+        is_second_run: Whether the version was written because of a `ListChangedError`. Entries that its own lists have
+            gained since then wait for the next delivery, so that a busy list can't block a feed forever.
+
+    Raises:
+        `RequestRefusedError`: `input_without_lineage`, or a refusal from `require_trusted_lists` or an access check.
+    """
+    applied = find_applied_lists(core, version)
+    require_trusted_lists(core, home, {each.asset for each in applied}, version.header.realm)
+    changes = ListChanges(core, home, version.header.realm)
+    table = version.body.asset
+    own = {each for each in applied if each.table == table and not each.retained_by}
+    if outdated := changes.find_outdated(applied - own):
+        raise RequestRefusedError(
+            STALE_LIST, changes.describe(table, outdated), 409, changes.advise(table, outdated)
+        )
+    if not is_second_run and (outdated := changes.find_outdated(own)):
+        raise ListChangedError(
+            STALE_LIST, changes.describe(table, outdated), 409, _advise_rewrite(core, version)
+        )
+    _require_access(core, [(core, version)])
+
+
+def check_step_start(
+    core: CoalitionCore, home: NodeDirectory, request: StartRequest
+) -> dict[str, dict[str, str]]:
+    """Call `require_step_may_proceed`, unless the request only adds outputs to a step that has already passed it."""
+    permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
+    has_started = any(each.core.record_set.list_permit_records(each.permit.id) for each in permits)
+    if has_started and not (request.inputs or request.lists or request.may_send):
+        return {}
+    return require_step_may_proceed(core, home, permits, request.lists, may_send=request.may_send)
+
+
+def require_step_may_proceed(
+    core: CoalitionCore,
+    home: NodeDirectory,
+    permits: Sequence[CoalitionPermit],
+    reports: Iterable[ListReport] = (),
+    *,
+    may_send: bool = False,
+) -> dict[str, dict[str, str]]:
+    """Refuse a step that relies on an untrusted list, or that would export or upload outdated rows.
+
+    Args:
+        may_send: Whether the runner can't rule out that the step uploads the exports that it reads.
+
+    Returns:
+        The refusals that depend on whether the step's own outputs retain their rows, as in `StartResponse`.
+
+    Raises:
+        `RequestRefusedError`: as for `require_sendable`.
+    """
+    if not permits:
+        return {}
+    realm = permits[0].intent.header.realm
+    step = StepLists(core, permits, may_send=may_send)
+    require_trusted_lists(core, home, step.list_relied_lists(), realm, reports)
+
+    # An export that the step passes on must meet the current rules.
+    sent = step.list_sent_inputs()
+    _require_access(core, [pair for pair in sent if is_export(core, pair[1].body.asset)])
+
+    changes = ListChanges(core, home, realm)
+    for coalition, version in step.list_uploaded_inputs():
+        table = version.body.asset
+        if outdated := changes.find_outdated(find_applied_lists(coalition, version)):
+            is_own = outdated.table == table and not outdated.retained_by
+            hint = _advise_rewrite(coalition, version) if is_own else changes.advise(table, outdated)
+            raise RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
+
+    refused_if_retained: dict[str, dict[str, str]] = {}
+    for table in step.list_sent_outputs():
+        if outdated := changes.find_outdated(step.find_inherited_lists(table)):
+            message = changes.describe(table, outdated)
+            raise RequestRefusedError(STALE_LIST, message, 409, changes.advise(table, outdated))
+        for source, lists in step.find_retainable_lists(table).items():
+            if outdated := changes.find_outdated(lists):
+                message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
+                refused_if_retained.setdefault(table, {})[source] = message
+    return refused_if_retained
+
+
+def _require_access(core: CoalitionCore, versions: Sequence[CoalitionVersion]) -> None:
+    if not versions:
+        return
+    for unmet in iter_unmet_conditions(AccessRequest("delivery", core, versions)):
+        coalition, version = next(
+            (pair for pair in versions if pair[1].body.asset == unmet.asset), versions[0]
+        )
+        name = format_local_asset_name(core, version.body.asset)
+        code = STALE_LIST if unmet.cause.code == "copy_outdated" else unmet.cause.code
+        message = f"The export {name} can't be sent: {unmet.cause.describe()}."
+        raise RequestRefusedError(
+            code, message, unmet.status, unmet.hint or _advise_rewrite(coalition, version)
+        )
+
+
+def _advise_rewrite(core: CoalitionCore, version: Version) -> str:
+    if is_sent_by_export(core, version.body):
+        return "Run the export again."
+    return f"Materialize {format_version_label(core, version)} again."
