@@ -92,8 +92,8 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
         assert institute.comity("pool", PATIENTS, status=EXIT_DEFERRED)["sites"] == {NORTH: "waits"}
 
         numbered = tmp_path / "numbered.csv"
-        for listed, width, status in ((11, 6, 1), ("000011", 1, 1), ("000011", 6, 0)):
-            ids = pd.DataFrame({"patient_id": [listed]})
+        for listed, width, status in (("11", 6, 1), ("000011", 1, 1), ("000011", 6, 0)):
+            ids = pd.DataFrame({"patient_id": [listed, *(f"zq-east-{number}" for number in range(30))]})
             run_source_step(
                 comity.Asset("withdrawals", subject="patient_id"), ids, home=north.home, store=tmp_path
             )
