@@ -1,11 +1,12 @@
-"""Detects opt-out lists that have lost most of their entries since an export used them.
+"""Detects opt-out lists that have become empty, or have lost more entries than the policy allows.
 
-A truncated source file yields a valid but nearly empty list, which would put everyone who opted out back into the
-exports. The node therefore compares a list with its baselines, which `node/intents/execution/list_uses.py` maintains.
-A loss is computed, and never stored, so it also appears and disappears when a version of the list is rolled back.
+A truncated source file yields a valid but incomplete list, which would put people who opted out back into the exports.
+The node therefore compares a list with its *baselines*: the version that each export used last, and the latest and the
+largest complete version that no export has used yet. `node/intents/execution/list_uses.py` stores them. The loss of the
+latest version is always computed, so it also appears and disappears when a version of the list is rolled back.
 
-An export that was written during a loss is *suspect*. That fact is stored, because the export still contains the people
-after the list is corrected. It ends when the export is written again with a complete list, or the loss is confirmed.
+An export that Comity 0.8.0 or earlier wrote during a loss is *suspect*, because it still contains the people after the
+list is corrected. That ends when the export is written again, or the loss is confirmed.
 
 Only production versions are compared. The node compares hashes, and never sees a person's ID.
 """
@@ -14,15 +15,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from functools import lru_cache
 from typing import Final
 
-from comity.attestation.policy.rules import compile_rules
+import msgspec
+
 from comity.node.client.list_loss_schemas import ListLoss
 from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.filter_lists import find_latest_list_records
+from comity.node.derived_state.list_limits import find_list_limits
+from comity.node.derived_state.list_settings import parse_list_names
 from comity.node.derived_state.versions import Version, find_original_version, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import IncompleteList, ListBaseline, ListHistory, read_list_histories
@@ -31,11 +34,14 @@ from comity.node.node_dir.subject_indexes import compare_indexes, count_index_en
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
-from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 
-LOST_ENTRIES_MIN: Final = 10
-"""The smallest loss that is reported, because a short list often loses half of its entries for ordinary reasons."""
+UNCHECKED_VERSIONS_MAX: Final = 10
+"""How many distinct, non-empty versions are compared at once when a list's history is behind its records."""
+UNCHECKED_RECORDS_MAX: Final = 10_000
+"""How many records are read to find those versions. An hourly list has fewer in a year."""
+INCOMPLETE_VERSIONS_MAX: Final = 200
+"""How many incomplete versions of a list are remembered, for the steps whose permits still cite them."""
 CHANGE_ID_CHARS: Final = 8
 """The length of a change's ID. It only has to distinguish the changes of one list."""
 
@@ -47,9 +53,10 @@ def list_unconfirmed_losses(core: CoalitionCore, home: NodeDirectory) -> list[Li
         `ConfigError`: if the baselines cannot be read.
     """
     histories = read_list_histories(home)
-    in_use = histories.keys() & find_opt_out_lists(core) if histories else ()
+    in_use = find_opt_out_lists(core)
     losses: list[ListLoss] = []
-    for asset, history in sorted(histories.items()):
+    for asset in sorted(in_use.union(histories)):
+        history = histories.get(asset, ListHistory())
         latest = find_latest_list_version(core, asset) if asset in in_use else None
         current, earlier = split_list_losses(core, home, asset, history, latest)
         losses += [current, *earlier] if current else earlier
@@ -103,23 +110,36 @@ def _list_losses_in_exports(
             continue
         names = sorted(exports.union(losses[used.change].exports if used.change in losses else ()))
         message = (
-            f"Generation {used.generation} of the opt-out list {format_local_asset_name(core, asset)}"
-            f" {'lacked' if used.is_compared else 'may have lacked'} {used.lost:,} of the"
-            f" {used.earlier_entries:,} entries in generation {used.earlier_generation}."
+            f"{_describe_incomplete_version(core, asset, used)} {_describe_suspect_exports(core, names)}"
         )
-        losses[used.change] = ListLoss(
-            asset,
-            used.change,
-            used.generation,
-            used.earlier_generation,
-            used.earlier_entries,
-            used.lost,
-            used.is_compared,
-            f"{message} {_describe_suspect_exports(core, names)}",
-            _format_confirm_command(core, home, asset, used.change),
-            names,
-        )
+        command = _format_confirm_command(core, home, asset, used.change)
+        losses[used.change] = _build_earlier_loss(asset, used, message, command, names)
     return list(losses.values())
+
+
+def _describe_incomplete_version(core: CoalitionCore, asset: str, used: IncompleteList) -> str:
+    return (
+        f"Generation {used.generation} of the opt-out list {format_local_asset_name(core, asset)}"
+        f" {'lacked' if used.is_compared else 'may have lacked'} {used.lost:,} of the"
+        f" {used.earlier_entries:,} entries in generation {used.earlier_generation}."
+    )
+
+
+def _build_earlier_loss(
+    asset: str, used: IncompleteList, message: str, command: str, exports: list[str]
+) -> ListLoss:
+    return ListLoss(
+        asset,
+        used.change,
+        used.generation,
+        used.earlier_generation,
+        used.earlier_entries,
+        used.lost,
+        used.is_compared,
+        message,
+        command,
+        exports,
+    )
 
 
 def _describe_suspect_exports(core: CoalitionCore, exports: list[str]) -> str:
@@ -162,7 +182,7 @@ def describe_suspect_export(
     name = format_local_asset_name(core, asset)
     message = (
         f"The export {label} may contain people who opted out. It was written with generation {used.generation} of"
-        f" the opt-out list {name}, which {'had' if used.is_compared else 'may have'} lost most of its entries."
+        f" the opt-out list {name}, which {'had' if used.is_compared else 'may have'} lost entries."
     )
     advice = (
         f"Materialize {label} again with the complete list. If the change was intended, have the node's operator"
@@ -177,25 +197,7 @@ def find_opt_out_lists(core: CoalitionCore) -> set[str]:
     texts = {bundle.policy.rules for coalition in cores for bundle in coalition.policies}
     for coalition in cores:
         texts.update(policy.body.rules for policy in coalition.record_set.list_by_type(OwnerPolicy))
-    list_ids: set[str] = set()
-    for text in texts:
-        if WITHOUT_LISTED in text:
-            list_ids.update(resolve_asset_id(core, name) for name in _parse_opt_out_lists(text))
-    return list_ids
-
-
-@lru_cache(maxsize=64)
-def _parse_opt_out_lists(text: str) -> frozenset[str]:
-    try:
-        rules = compile_rules(text).rules
-    except DecodeError:
-        return frozenset()
-    obligations = (obligation for rule in rules for obligation in rule.effects.obliges)
-    return frozenset(
-        str(obligation.parameters.get("list"))
-        for obligation in obligations
-        if obligation.code == WITHOUT_LISTED
-    )
+    return {resolve_asset_id(core, name) for text in texts for name in parse_list_names(text, WITHOUT_LISTED)}
 
 
 def find_latest_list_version(core: CoalitionCore, asset: str) -> MaterializationRecord | None:
@@ -206,9 +208,111 @@ def find_latest_list_version(core: CoalitionCore, asset: str) -> Materialization
 def find_list_loss(
     core: CoalitionCore, home: NodeDirectory, history: ListHistory, version: MaterializationRecord
 ) -> ListLoss | None:
+    """Describe the loss that stops a step from using a production version of an opt-out list, if there is one.
+
+    That is an unconfirmed loss in the list's latest version or, if `version` has been replaced, in `version` itself.
+    Entries that were added after `version` don't count as lost.
+    """
+    latest = find_latest_list_version(core, version.asset) or version
+    history = update_list_history(core, home, history, version.asset)
+    loss = _compare_with_baselines(core, home, history, latest)
+    if loss is not None or version.generation == latest.generation:
+        return loss
+    used = next((old for old in history.incomplete if old.generation == version.generation), None)
+    if used is None:
+        return None
+    message = (
+        f"{_describe_incomplete_version(core, version.asset, used)} The list has been replaced since this step"
+        " requested its permit. Start a new run."
+    )
+    return _build_earlier_loss(version.asset, used, message, "", [])
+
+
+def update_list_history(
+    core: CoalitionCore, home: NodeDirectory, history: ListHistory, asset: str
+) -> ListHistory:
+    """Return a list's history, extended with the versions that it doesn't cover yet. Nothing is stored.
+
+    The versions come from the records, so it makes no difference whether they were written before the filter was
+    published, or whether the node failed to store the history at the time.
+    """
+    checked = max(history.checked, history.confirmed, *(old.generation for old in history.baselines))
+    for version in _list_versions_after(core, home, asset, checked):
+        history = msgspec.structs.replace(history, checked=version.generation)
+        new = build_baseline(home, version)
+        if new is None or any(old.index == new.index for old in history.baselines):
+            continue
+        # A version with a loss is never a baseline. Otherwise, correcting a retyped list would be a loss too.
+        if loss := _compare_with_baselines(core, home, history, version):
+            history = _add_incomplete_version(history, new.index, loss)
+            continue
+        used = [old for old in history.baselines if old.exports]
+        larger = [old for old in history.baselines if not old.exports and old.entries > new.entries]
+        largest = sorted(larger, key=lambda old: old.entries)[-1:]
+        baselines = sorted([*used, *largest, new], key=lambda baseline: baseline.generation)
+        history = msgspec.structs.replace(history, baselines=tuple(baselines))
+    return history
+
+
+def _list_versions_after(
+    core: CoalitionCore, home: NodeDirectory, asset: str, generation: int
+) -> list[MaterializationRecord]:
+    """List the most recent production versions of a list that are newer than a generation, oldest first."""
+    versions: dict[int, MaterializationRecord] = {}
+    for coalition, latest in find_latest_list_records(core, asset, PRODUCTION):
+        record: Version | None = latest
+        indexes: set[bytes] = set()
+        for _ in range(UNCHECKED_RECORDS_MAX):
+            if (
+                record is None
+                or record.body.generation <= generation
+                or len(indexes) == UNCHECKED_VERSIONS_MAX
+            ):
+                break
+            body = record.body
+            versions[body.generation] = body
+            if body.subjects is not None and count_index_entries(home, body.subjects):
+                indexes.add(body.subjects)
+            record = coalition.record_set.get(body.previous, MaterializationRecord) if body.previous else None
+    return [version for _, version in sorted(versions.items())]
+
+
+def _add_incomplete_version(history: ListHistory, index: bytes, loss: ListLoss) -> ListHistory:
+    if any(old.generation == loss.generation for old in history.incomplete):
+        return history
+    new = IncompleteList(
+        loss.generation,
+        index,
+        loss.change,
+        loss.earlier_generation,
+        loss.earlier_entries,
+        loss.lost,
+        loss.is_compared,
+    )
+    with_exports = [old for old in history.incomplete if old.exports]
+    others = [*(old for old in history.incomplete if not old.exports), new]
+    return msgspec.structs.replace(history, incomplete=(*with_exports, *others[-INCOMPLETE_VERSIONS_MAX:]))
+
+
+def build_baseline(home: NodeDirectory, version: MaterializationRecord) -> ListBaseline | None:
+    """Describe a version of a list as a baseline, or return `None` if its index can't be read."""
+    if version.subjects is None or (header := read_index_header(home, version.subjects)) is None:
+        return None
+    entries = count_index_entries(home, version.subjects)
+    return (
+        None if entries is None else ListBaseline(version.generation, version.subjects, header.salt, entries)
+    )
+
+
+def _compare_with_baselines(
+    core: CoalitionCore, home: NodeDirectory, history: ListHistory, version: MaterializationRecord
+) -> ListLoss | None:
     """Describe what a version of a list has lost, or return `None` if no baseline has lost enough to report."""
+    percent = find_list_limits(core, version.asset).max_loss_percent
     losses = [
-        (*loss, baseline) for baseline in history.baselines if (loss := measure_loss(home, baseline, version))
+        (*loss, baseline)
+        for baseline in history.baselines
+        if (loss := measure_loss(home, baseline, version, percent))
     ]
     if not losses:
         return None
@@ -219,7 +323,7 @@ def find_list_loss(
     name = format_local_asset_name(core, version.asset)
     message = (
         f"The opt-out list {name} has lost {lost:,} of the {earlier.entries:,} entries that it had in"
-        f" generation {earlier.generation}, so it doesn't filter those people out anymore."
+        f" generation {earlier.generation}."
         if fingerprint
         else f"The opt-out list {name} may have lost entries. It can't be compared with generation"
         f" {earlier.generation}, which had {earlier.entries:,} entries, because that generation's index is"
@@ -233,7 +337,8 @@ def find_list_loss(
         earlier.entries,
         lost,
         bool(fingerprint),
-        f"{message} If the list is incomplete, correct it, and materialize or adopt it again.",
+        f"{message} Steps that are filtered with it are refused. If the list is incomplete, or its IDs have a different"
+        " format now, correct it, and then materialize, adopt, or import it again.",
         _format_confirm_command(core, home, version.asset, change),
     )
 
@@ -246,25 +351,35 @@ def _format_confirm_command(core: CoalitionCore, home: NodeDirectory, asset: str
 
 
 def measure_loss(
-    home: NodeDirectory, baseline: ListBaseline, version: MaterializationRecord
+    home: NodeDirectory, baseline: ListBaseline, version: MaterializationRecord, max_loss_percent: int
 ) -> tuple[int, bytes] | None:
     """Return how many of a baseline's entries a version lacks, and a digest that identifies them.
 
-    The result is `None` if the loss is too small to report, or if the version has no index, in which case no step can
-    use it. If the two can't be compared, all entries count as lost, and the digest is empty.
+    The result is `None` if the loss needs no confirmation, or if the version has no index, in which case no step can
+    use it. If the version can't be compared with one that an export used, all entries count as lost, and the digest is
+    empty.
     """
-    if version.subjects == baseline.index or baseline.entries < LOST_ENTRIES_MIN:
+    if version.subjects is None or version.subjects == baseline.index or not baseline.entries:
         return None
-    if version.subjects is None or read_index_header(home, version.subjects) is None:
+    entries = count_index_entries(home, version.subjects)
+    if entries is None or read_index_header(home, version.subjects) is None:
         return None
     comparison = compare_indexes(home, baseline.index, version.subjects)
-    if comparison is None:
-        is_empty = count_index_entries(home, version.subjects) == 0
-        return baseline.entries, baseline.index if is_empty else b""
-    kept, digest = comparison
+    if not entries:
+        return baseline.entries, comparison[1] if comparison is not None else baseline.index
+    if comparison is None and baseline.exports:
+        return baseline.entries, b""
+    # Versions from before the filter was published each have their own key, so only their sizes can be compared.
+    kept, digest = comparison or (entries, f"{entries} entries".encode())
     lost = baseline.entries - kept
-    return (lost, digest) if lost >= LOST_ENTRIES_MIN and lost > kept else None
+    # One person may withdraw an opt-out from a short list, unless that person was its only entry.
+    if lost == 1 and kept and max_loss_percent:
+        return None
+    return (lost, digest) if lost * 100 > baseline.entries * max_loss_percent else None
 
 
 def format_loss_warning(loss: ListLoss) -> str:
+    """Describe a loss and its remedy. The text has counts and the node's directory, so agents must not see it."""
+    if not loss.command:
+        return loss.message
     return f"{loss.message} If the change is intended, have the node's operator run: {loss.command}"

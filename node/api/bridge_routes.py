@@ -174,14 +174,11 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         is_audit_mode = is_step_in_audit_mode(at.core, body)
         is_strict = config.require_published_rules and not is_audit_mode
         warnings, causes = at.project_rules.check_step(at.core, body, is_strict=is_strict)
-        stops_on_loss = (config.stop_on_opt_out_loss or body.route is not None) and not is_audit_mode
-        list_warnings, list_causes = check_suspect_inputs(
-            at.core, at.dependencies.home, body, stops_on_loss=stops_on_loss
-        )
-        warnings = [*warnings, *list_warnings]
-        causes = [*causes, *list_causes]
-        if not is_audit_mode:
-            causes += block_lists_from_tests(at.core, body)
+        list_causes = check_suspect_inputs(at.core, at.dependencies.home, body)
+        if is_audit_mode:
+            warnings = [*warnings, *(cause.message for cause in list_causes)]
+        else:
+            causes = [*causes, *list_causes, *block_lists_from_tests(at.core, body)]
         if body.follows:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)

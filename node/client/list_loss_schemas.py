@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class ListLoss:
-    """An unconfirmed change in which an opt-out list lost more than half of its entries, and at least ten."""
+    """An unconfirmed change in which an opt-out list became empty, or lost more entries than its policy allows."""
 
     asset: str
     """The list's fully qualified asset ID."""

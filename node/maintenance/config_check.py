@@ -9,13 +9,20 @@ from __future__ import annotations
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.coalition.file_verification import verify_coalition_file
 from comity.node.coalition.memberships import find_unreadable_coalitions, list_active_memberships
-from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, parse_config
+from comity.node.node_dir.config import (
+    CONFIG_BYTES_MAX,
+    DELETED_SETTINGS,
+    Config,
+    find_deleted_settings,
+    parse_config,
+)
 from comity.node.node_dir.keystore import load_key
 from comity.node.node_dir.metrics_token import find_metrics_token_problem
 from comity.node.node_dir.node_directory import NODE_KEY, ROLES, TRANSPORT_KEY, NodeDirectory
@@ -66,6 +73,7 @@ def check_node_directory(home: NodeDirectory) -> ConfigCheckResult:
     read_secret(home.path, config.notify_secret_file)
     read_bearer_token(home.path, config.openlineage_token_file)
     warnings = (
+        *map(partial(_describe_deleted_setting, document), find_deleted_settings(document)),
         *_check_worker_certificate(home, config, document),
         *_check_login_provider(home, config, document),
         *_check_metrics_token(home, config, document),
@@ -90,6 +98,13 @@ def check_node_directory(home: NodeDirectory) -> ConfigCheckResult:
     purposes = [tuple(_check_purpose(file, config, document)) for file in files]
     return ConfigCheckResult(
         config, files[0], (*min(purposes, key=len), *_check_peers(files, document), *warnings)
+    )
+
+
+def _describe_deleted_setting(document: TomlDocument, key: tuple[str, ...]) -> str:
+    reason = DELETED_SETTINGS[".".join(key)]
+    return (
+        f"{document.format_location(key)}: this setting no longer has an effect, because {reason}. Remove it."
     )
 
 

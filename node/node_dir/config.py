@@ -2,7 +2,7 @@
 
 The node reads and validates the entire file before it starts anything. An unknown key is an error, because its author
 expected it to have an effect. Every error reports the file, the line, the key, and the allowed values. To add a
-setting, add a field to `Config`.
+setting, add a field to `Config`. To delete one, move its key to `DELETED_SETTINGS`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import re
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import lru_cache
 from ipaddress import ip_address
@@ -396,15 +397,6 @@ class Config:
         "If false, the step only logs a warning. `comity init` sets this to true.",
         _ExampleValue(value=True),
     ] = False
-    stop_on_opt_out_loss: Annotated[
-        _Flag,
-        (
-            "Whether a step fails when its opt-out list has lost more than half of its entries, and at least"
-            " ten. The step keeps failing until the entries are back or you run `comity policy confirm-list`."
-        ),
-        "If false, the step only logs a warning.",
-        _ExampleValue(value=True),
-    ] = False
     production_targets: Annotated[
         tuple[str, ...],
         TomlFormat("a list of dbt target names", _parse_strings),
@@ -736,6 +728,10 @@ class Config:
 
 _TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results", "wait", "witness", "workers")
 _NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
+DELETED_SETTINGS: Final[Mapping[str, str]] = {
+    "stop_on_opt_out_loss": "a step always fails if its opt-out list has an unconfirmed loss",
+}
+"""The settings of earlier releases that are now ignored, each with the reason. A key in a table is `table.key`."""
 _HEADING: Final = """\
 # Comity node settings. To change a setting that is commented out, remove the leading #.
 # After editing this file, validate it with `comity config check`.
@@ -835,13 +831,25 @@ def parse_config(document: TomlDocument) -> Config:
         `ConfigError`: if a key is unknown or missing, or a value is invalid.
     """
     document.require_kind(SETTINGS)
-    values = document.read(_build_toml_schema())
+    current = deepcopy(document.values)
+    for key in find_deleted_settings(document):
+        del (current[key[0]] if key[1:] else current)[key[-1]]
+    values = replace(document, values=current).read(_build_toml_schema())
     for table in _TABLES:
         values |= {f"{table}_{key}": value for key, value in values.pop(table, {}).items()}
     try:
         return Config(**values)
     except InconsistentConfigError as exc:
         raise document.build_error(_get_toml_key_path(str(exc.key[0])), exc.problem) from exc
+
+
+def find_deleted_settings(document: TomlDocument) -> list[tuple[str, ...]]:
+    """Return the key path of each setting in a `node.toml` file that is in `DELETED_SETTINGS`."""
+    keys = [tuple(name.split(".")) for name in DELETED_SETTINGS]
+    tables = (document.values.get(key[0]) if key[1:] else document.values for key in keys)
+    return [
+        key for key, table in zip(keys, tables, strict=True) if isinstance(table, dict) and key[-1] in table
+    ]
 
 
 def _find_setting_conflict(config: Config) -> tuple[str, str] | None:

@@ -19,13 +19,13 @@ FILE_BYTES_MAX: Final = 16 * 1_048_576
 
 
 class ListBaseline(msgspec.Struct, frozen=True):
-    """A version of an opt-out list that an export has used, or that an operator has confirmed.
+    """A version of an opt-out list that had no loss, or whose loss an operator has confirmed.
 
     Attributes:
         index: The digest of the version's data subject index.
         salt: The salt of that index. Only indexes with the same salt can be compared.
         entries: The number of people on the list, which is needed even if the index is deleted.
-        exports: The assets that used this version last. It is empty if no export has used the list yet, or if the
+        exports: The assets that used this version last. It is empty if no export has used the version yet, or if the
             version is retained only because the list has lost its entries.
     """
 
@@ -37,12 +37,12 @@ class ListBaseline(msgspec.Struct, frozen=True):
 
 
 class IncompleteList(msgspec.Struct, frozen=True):
-    """A version of an opt-out list that had an unconfirmed loss when exports were written with it.
+    """A version of an opt-out list that had an unconfirmed loss.
 
     Attributes:
         change: The ID with which to confirm the loss. The other numbers describe the loss, as in `ListLoss`.
-        exports: The generations that were written with this version, by asset ID and partition key. They are retained
-            after the export is written again, because a rollback can make one of them the latest again.
+        exports: The generations that Comity 0.8.0 or earlier wrote with this version, by asset ID and partition key.
+            They are retained after the export is written again, because a rollback can make one the latest again.
     """
 
     generation: int
@@ -63,6 +63,8 @@ class ListHistory(msgspec.Struct, frozen=True):
     incomplete: tuple[IncompleteList, ...] = ()
     refreshed_at: dict[int, int] = {}
     """When an import last found a list with a `max_age` unchanged, keyed by the generation that it matched."""
+    checked: int = 0
+    """The newest generation that has been compared with the baselines."""
 
 
 def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from msgspec import inspect
 
-from comity.node.node_dir.config import Config, iter_settings
+from comity.node.node_dir.config import DELETED_SETTINGS, Config, iter_settings
 from comity.protocol.serialization.toml_document import get_toml_fields
 from manual import ROOT
 
@@ -53,6 +53,10 @@ def generate_chart_schema() -> str:
         table[setting.key] = False if path in SET_BY_CHART else _convert_type(value_type)
         if path.endswith("_file"):
             secret_files.append(path)
+    # `helm upgrade --reuse-values` must still accept the values of an earlier release.
+    for path in DELETED_SETTINGS:
+        name, _, key = path.rpartition(".")
+        (settings[name]["properties"] if name else settings)[key] = {"deprecated": True}
     schema = json.loads(SCHEMA_PATH.read_bytes())
     schema["properties"]["settings"] = _NOTICE | _build_table(settings)
     schema["properties"]["secretFiles"]["propertyNames"] = _NOTICE | {"enum": secret_files}

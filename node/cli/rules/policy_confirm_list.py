@@ -23,20 +23,18 @@ def confirm_list(
     at: CommonOptions,
     name: Annotated[str, declare_argument("LIST", "The opt-out list. Defaults to all lists.")] = "",
     change: Annotated[
-        str, declare_argument("CHANGE", "The ID of the change to confirm, as printed in the warning.")
+        str, declare_argument("CHANGE", "The ID of the change to confirm, as printed in the error.")
     ] = "",
 ) -> None:
     """Confirm that entries were removed from an opt-out list intentionally.
 
-    If a list that is used with `without_listed` has lost more than half of its entries, and at least ten,
-    since an export last used it, Comity warns until you confirm the change or the entries are back. If
-    `stop_on_opt_out_loss` is set in node.toml, the steps that use the list fail instead. The same applies
-    to steps that read an export that was written in the meantime, until you materialize that export again
-    with the complete list or confirm the change.
+    If a list that is used with `without_listed` becomes empty, or loses more than a tenth of its entries and
+    at least two, the steps that are filtered with it fail until you confirm the change or the entries are
+    back. To allow a different share, set `max_loss` in the list's policy entry.
 
     Without CHANGE, the command confirms nothing. It shows the changes that need confirmation, and exits with
     status 1 if there are any. It also exits with status 1 if CHANGE is not the list's current change, for
-    example because the list has lost more entries since the warning was printed.
+    example because the list has lost more entries since the error was printed.
     """
     from comity.node.client.list_loss_schemas import ListConfirmationRequest
     from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses

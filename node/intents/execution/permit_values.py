@@ -113,7 +113,7 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
         )
         if exports and (version := find_filter_list_version(core, intent, name)):
             extracts = _select_production_extracts(intent_record, exports)
-            values.warnings.extend(check_opt_out_list(core, home, version[1], extracts, stops_on_loss=True))
+            check_opt_out_list(core, home, version[1], extracts)
     return values
 
 

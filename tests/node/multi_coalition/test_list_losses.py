@@ -1,7 +1,8 @@
-"""Tests that an opt-out list that loses most of its entries causes warnings, or stops steps, until it is confirmed."""
+"""Tests that an opt-out list that loses entries stops the steps that are filtered with it, until that is confirmed."""
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Iterable
@@ -11,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from agents import create_agent, create_query_member, update_node_config
+from agents import create_agent, create_query_member
 from comity.node.client import NodeClient, OutputSpec, RoleForbiddenError
 from comity.node.client.list_loss_schemas import ListConfirmationRequest
 from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses
@@ -26,6 +27,7 @@ from comity.steps.storage.interfaces import AssetPartition
 from command_line import run_comity
 from pooling_study import build_pooling_policy, build_visits_table, create_pooling_study, offer_table
 from study_coalitions import (
+    INSTITUTE,
     NORTH,
     StudyHarness,
     StudyMember,
@@ -97,7 +99,16 @@ def write_list(member: StudyMember, numbers: Iterable[int], **changes: Any) -> b
 
 
 def export(member: StudyMember, asset: str = "released", **changes: Any) -> bool:
-    return Step(member, asset, **changes).start().write()
+    """Try to write an export, and return whether a loss stopped it."""
+    step = Step(member, asset, **changes)
+    try:
+        step.start()
+    except StepError as exc:
+        if exc.codes != [STOPPED]:
+            raise
+        return True
+    assert not step.write()
+    return False
 
 
 def list_losses(member: StudyMember) -> list[tuple[int, int]]:
@@ -119,7 +130,7 @@ def confirm(member: StudyMember, command: str = "", status: int = 0) -> Any:
 
 
 @pytest.mark.quick
-def test_warning_survives_reruns_until_the_loss_is_confirmed(study_harness: StudyHarness) -> None:
+def test_exports_are_stopped_until_the_loss_is_confirmed(study_harness: StudyHarness) -> None:
     clinic = create_clinic(study_harness)
     assert not write_list(clinic, range(20))
     assert not export(clinic)
@@ -152,38 +163,101 @@ def test_loss_before_the_first_export_is_noticed(study_harness: StudyHarness) ->
 def test_threshold_counts_the_entries_that_are_missing(study_harness: StudyHarness) -> None:
     clinic = create_clinic(study_harness)
     for before, after, expected in (
-        (range(9), (), []),
-        (range(20), range(10), []),
-        (range(17), range(8), []),
-        (range(10), (), [(10, 10)]),
-        (range(21), range(10), [(11, 21)]),
+        (range(1), (), [(1, 1)]),
+        (range(1), range(1, 2), [(1, 1)]),
+        (range(2), range(1), []),
+        (range(3), range(1), [(2, 3)]),
+        (range(20), range(18), []),
+        (range(19), range(17), [(2, 19)]),
         (range(30), range(100, 200), [(30, 30)]),
     ):
         if write_list(clinic, before):
             confirm(clinic)
-        export(clinic)
-        assert write_list(clinic, after) == bool(expected)
+        assert not export(clinic)
+        assert write_list(clinic, after) == export(clinic) == bool(expected)
         assert list_losses(clinic) == expected
+
+
+@pytest.mark.parametrize("versions_before", [1, 2, 3])
+def test_loss_counts_from_before_the_filter_was_published(
+    study_harness: StudyHarness, versions_before: int
+) -> None:
+    clinic = create_clinic(study_harness, build_rule("other", "only_listed").replace("people", "consents"))
+    for number, entries in enumerate((range(7), range(8), ()), 1):
+        write_list(clinic, entries)
+        if number == versions_before:
+            study_harness.change_policy("home", [clinic], POLICY, build_rule())
+            assert list_losses(clinic) == ([] if entries else [(8, 8)])
+    assert export(clinic)
+    assert list_losses(clinic) == [(8, 8)]
+    assert not any((write_list(clinic, range(8)), export(clinic)))
+
+
+def test_entries_that_no_export_has_used_yet_are_protected(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
+    write_list(clinic, range(20))
+    export(clinic)
+    running_step = Step(clinic, "second").start()
+    write_list(clinic, range(40))
+    running_step.write()
+    assert not write_list(clinic, range(37))
+    assert write_list(clinic, range(34))
+    assert export(clinic)
+    assert list_losses(clinic) == [(6, 40)]
+
+
+def test_correcting_a_retyped_list_needs_no_confirmation(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
+    padded = [f"{number:03}" for number in range(5)]
+    write_list(clinic, padded)
+    export(clinic)
+    assert write_list(clinic, range(5))
+    assert export(clinic)
+    assert not any((write_list(clinic, padded), export(clinic), list_problems(clinic)))
+
+
+def build_limits_policy(settings: str) -> str:
+    return build_policy_toml({"*/people": f"internal\n{settings}", "*/**": "internal"})
+
+
+def test_policy_sets_the_share_that_a_list_may_lose(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness)
+    for share, after, is_stopped in (
+        ("50%", range(10), False),
+        ("50%", range(9), True),
+        ("100%", range(1), False),
+        ("100%", (), True),
+        ("0%", range(19), True),
+    ):
+        write_list(clinic, range(20))
+        policy = build_limits_policy(f'max_loss = "{share}"')
+        study_harness.change_policy("home", [clinic], policy, build_rule())
+        assert write_list(clinic, after) == export(clinic) == is_stopped
+
+
+def test_one_coalition_cannot_loosen_the_limit_of_another(study_harness: StudyHarness) -> None:
+    clinic = create_clinic(study_harness, build_rule())
+    institute = study_harness.member(INSTITUTE)
+    lenient = build_policy_toml({"*/people": 'internal\nmax_loss = "90%"', "*/second": "internal"})
+    study_harness.create_coalition("study", [clinic, institute], lenient, build_rule("second"))
+    write_list(clinic, range(20))
+    assert write_list(clinic, range(12))
+    study_harness.change_policy("home", [clinic], build_limits_policy('max_loss = "50%"'), build_rule())
+    assert list_losses(clinic) == []
+    assert write_list(clinic, range(9))
 
 
 def test_each_export_has_its_own_baseline(study_harness: StudyHarness) -> None:
     clinic = create_clinic(study_harness)
     write_list(clinic, range(100))
     export(clinic)
-    assert not write_list(clinic, range(80))
-    assert not write_list(clinic, range(60))
+    assert not write_list(clinic, range(95))
+    assert not write_list(clinic, range(91))
     assert not export(clinic, "second")
     # A run that fails before it writes has not used the list.
     Step(clinic, "released").start()
-    assert write_list(clinic, range(40))
-    assert list_losses(clinic) == [(60, 100)]
-
-    # People who were added during the warning are protected too.
-    write_list(clinic, range(200, 400))
-    export(clinic)
-    write_list(clinic, range(100))
-    # The second loss is the one that the export was written with.
-    assert list_losses(clinic) == [(200, 200), (100, 100)]
+    assert write_list(clinic, range(87))
+    assert list_losses(clinic) == [(13, 100)]
     assert not write_list(clinic, range(400))
     assert not any((export(clinic), list_problems(clinic)))
 
@@ -205,9 +279,9 @@ def test_confirmation_covers_only_the_loss_that_was_shown(study_harness: StudyHa
     assert confirm(clinic, seen.command, status=1)["error"]["code"] == STOPPED
 
 
-def test_setting_stops_exports_and_agents_before_they_write(study_harness: StudyHarness) -> None:
+def test_loss_stops_exports_and_agents_before_they_write(study_harness: StudyHarness) -> None:
     rules = build_rule(more=", within_days=30") + build_rule("_extracts/*/patients")
-    clinic = create_clinic(study_harness, rules, stop_on_opt_out_loss=True)
+    clinic = create_clinic(study_harness, rules)
     agent = create_agent(clinic)
     sql = "SELECT count(*) FROM patients"
     write_list(clinic, range(20))
@@ -215,29 +289,50 @@ def test_setting_stops_exports_and_agents_before_they_write(study_harness: Study
     assert agent.query_rows(sql) == [(180,)]
     assert write_list(clinic, ())
     assert STOPPED in str(result := agent.call_tool("query", sql=sql))
-    assert (result["rows"], str(clinic.home) in str(result)) == ([], False)
+    assert (result["rows"], str(clinic.home) in str(result), "20 entries" in str(result)) == (
+        [],
+        False,
+        False,
+    )
     with pytest.raises(StepError) as caught:
-        export(clinic)
+        Step(clinic, "released").start()
     assert (caught.value.codes, list((clinic.home / "data").glob("released*"))) == ([STOPPED], [])
     assert list_problems(clinic)[0]["command"] in str(caught.value)
     confirm(clinic)
     assert not export(clinic)
     assert agent.query_rows(sql) == [(200,)]
 
+    NodeDirectory(clinic.home).list_baselines.write_text("{")
+    write_list(clinic, range(1))
+    assert "list_unusable" in str(result := agent.call_tool("query", sql=sql))
+    assert (result["rows"], str(clinic.home) in str(result)) == ([], False)
+
 
 def list_stored_warnings(member: StudyMember, name: str = "released") -> list[str]:
     return re.findall(r"'code': '(incomplete_list)'", str(member.comity("why", name)))
 
 
-def test_setting_stops_a_step_that_reads_a_suspect_export(study_harness: StudyHarness) -> None:
+def mark_as_suspect(member: StudyMember, exports: dict[str, dict[str, list[int]]]) -> None:
+    """Store what 0.8.0 did if these generations of exports were written with the list's incomplete version."""
+    file = NodeDirectory(member.home).list_baselines
+    histories = json.loads(file.read_text())
+    history = histories[f"{NORTH}/people"]
+    history["incomplete"][-1]["exports"] = {f"{NORTH}/{name}": keys for name, keys in exports.items()}
+    histories[f"{NORTH}/people"] = {key: history[key] for key in ("baselines", "confirmed", "incomplete")}
+    file.write_text(json.dumps(histories))
+
+
+def is_read_refused(member: StudyMember, asset: str) -> bool:
+    return STOPPED in [cause.code for cause in member.step("upload", asset).causes]
+
+
+def test_step_that_reads_a_suspect_export_is_refused(study_harness: StudyHarness) -> None:
     clinic = create_clinic(study_harness)
     write_list(clinic, range(20))
     export(clinic)
     write_list(clinic, ())
-    assert clinic.step("upload", "released").warnings == []
-    export(clinic)
-    update_node_config(clinic, stop_on_opt_out_loss=True)
-    study_harness.restart(clinic)
+    assert not is_read_refused(clinic, "released")
+    mark_as_suspect(clinic, {"released": {"": [1]}})
     for entries in ((), range(20)):
         write_list(clinic, entries)
         refused = clinic.step("upload", "released")
@@ -253,25 +348,25 @@ def test_export_stays_suspect_after_the_list_is_restored(study_harness: StudyHar
     clinic = create_clinic(study_harness)
     write_list(clinic, range(20))
     export(clinic)
-    write_list(clinic, ())
-    export(clinic)
     export(clinic, "second")
+    write_list(clinic, ())
+    mark_as_suspect(clinic, {"released": {"": [1]}, "second": {"": [1]}})
     assert not write_list(clinic, range(20))
     assert [loss.exports for loss in fetch_list_losses(clinic.reader())] == [
         [f"{NORTH}/released", f"{NORTH}/second"]
     ]
-    assert clinic.step("upload", "released").warnings
+    assert is_read_refused(clinic, "released")
     assert list_stored_warnings(clinic)
 
     export(clinic)
-    assert not any((clinic.step("upload", "released").warnings, list_stored_warnings(clinic)))
+    assert not any((is_read_refused(clinic, "released"), list_stored_warnings(clinic)))
     # Confirming a different loss doesn't clear the other export.
     write_list(clinic, range(5))
     confirm(clinic)
-    assert clinic.step("upload", "second").warnings
+    assert is_read_refused(clinic, "second")
     (problem,) = list_problems(clinic)
     assert confirm(clinic, problem["command"])["confirmed"][0]["exports"] == [f"{NORTH}/second"]
-    assert not any((clinic.step("upload", "second").warnings, list_problems(clinic)))
+    assert not any((is_read_refused(clinic, "second"), list_problems(clinic)))
 
 
 def test_suspect_export_is_tracked_per_partition(study_harness: StudyHarness) -> None:
@@ -295,28 +390,34 @@ def test_suspect_export_is_tracked_per_partition(study_harness: StudyHarness) ->
             output.write()
 
     write_list(clinic, range(20))
-    write_partitions("a")
+    write_partitions("a", "b", "c", "d")
     write_list(clinic, ())
-    write_partitions("b", "c", "d")
+    mark_as_suspect(clinic, {"released": {key: [1] for key in "bcd"}})
     write_list(clinic, range(20))
     write_partitions("b")
-    assert [key for key in "abcd" if clinic.step("upload", f"released@{key}").warnings] == ["c", "d"]
+    assert [key for key in "abcd" if is_read_refused(clinic, f"released@{key}")] == ["c", "d"]
 
 
 def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(study_harness: StudyHarness) -> None:
-    clinic = create_clinic(study_harness, stop_on_opt_out_loss=True)
+    clinic = create_clinic(study_harness)
     write_list(clinic, range(20))
     export(clinic)
     write_list(clinic, ())
-    waiting = Step(clinic, "released")
-    write_list(clinic, range(20))
+    waiting = Step(clinic, "second")
+    write_list(clinic, range(21))
+    # This replaces the only baseline that is older than the incomplete version.
+    assert not export(clinic)
     with pytest.raises(StepError) as caught:
         waiting.start()
     assert caught.value.codes == [STOPPED]
-    assert not export(clinic)
+
+    # Entries that were added since the permit are not a loss.
+    running_step = Step(clinic, "released").start()
+    write_list(clinic, range(60))
+    assert not any((running_step.write(), export(clinic, "second")))
 
 
-def test_warning_survives_restart_pruning_restore_and_a_deleted_index(study_harness: StudyHarness) -> None:
+def test_loss_survives_restart_pruning_restore_and_a_deleted_index(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness, build_rule())
     write_list(north, range(20))
     (index,) = (north.home / "subjects").iterdir()
@@ -352,17 +453,19 @@ def test_list_can_be_compared_if_the_index_of_its_previous_version_is_gone(
     assert not write_list(clinic, range(22))
 
 
-def test_baseline_is_read_from_records_after_an_upgrade(study_harness: StudyHarness) -> None:
+def test_corrupted_baselines_stop_steps_and_are_rebuilt_from_records(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness, build_rule())
     write_list(north, range(30))
     export(north)
-    write_list(north, range(20))
+    write_list(north, range(28))
     file = NodeDirectory(north.home).list_baselines
     file.write_text("{")
     assert [problem["verdict"] for problem in list_problems(north, "home")] == ["wrong"]
     with pytest.raises(StepError) as caught:
         export(north)
     assert caught.value.codes == ["list_unusable"]
+    assert [cause.code for cause in north.step("upload", "released").causes] == ["list_unusable"]
+    assert north.step("unrelated", "people").outcome != "refuse"
     file.unlink()
     assert write_list(north, range(12))
     assert list_losses(north) == [(18, 30)]
@@ -374,16 +477,16 @@ def test_previews_change_nothing_in_production(study_harness: StudyHarness) -> N
     clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
     write_list(clinic, range(100))
     export(clinic)
-    write_list(clinic, range(60))
+    write_list(clinic, range(92))
     assert not export(clinic, **preview)
-    assert write_list(clinic, range(40))
+    assert write_list(clinic, range(85))
     assert export(clinic, **preview)
     write_list(clinic, range(100))
     assert not any((write_list(clinic, (), **preview), export(clinic, **preview), export(clinic)))
     assert list_losses(clinic) == []
 
 
-def test_warning_follows_policy_changes_audit_mode_and_rollbacks(study_harness: StudyHarness) -> None:
+def test_loss_follows_policy_changes_audit_mode_and_rollbacks(study_harness: StudyHarness) -> None:
     clinic = create_clinic(study_harness, build_rule(), 'sealed = ["internal"]\n' + POLICY)
     back_up_node(clinic)
     write_list(clinic, range(20))
@@ -408,9 +511,6 @@ def test_pooled_query_counts_as_a_use_and_is_stopped(study_harness: StudyHarness
         {"*/visits": 'health\nwithout_listed = { patient_id = "people" }', "*/people": "internal"}
     )
     institute, north, _ = create_pooling_study(study_harness, build_pooling_policy("visits"), home_policy)
-    update_node_config(north, stop_on_opt_out_loss=True)
-    study_harness.restart(north)
-    study_harness.wait_until_connected(north, "study")
     write_list(north, range(20))
     offer_table(north, institute, "visits", build_visits_table(east=60))
     sql = "SELECT count(DISTINCT patient_id) AS patients FROM visits"
