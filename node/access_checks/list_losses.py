@@ -222,8 +222,7 @@ def find_list_loss(
     if used is None:
         return None
     message = (
-        f"{_describe_incomplete_version(core, version.asset, used)} The list has been replaced since this step"
-        " requested its permit. Start a new run."
+        f"{_describe_incomplete_version(core, version.asset, used)} It has been replaced, so start a new run."
     )
     return _build_earlier_loss(version.asset, used, message, "", [])
 

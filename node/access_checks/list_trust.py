@@ -58,9 +58,8 @@ def require_trusted_lists(
                 raise _build_report_error(coalition, version, states[asset])
             if error := _find_record_error(coalition, version):
                 raise error
-            history = _read_history(home, asset)
-            _require_recent(coalition, version, history)
-            _require_no_loss(coalition, home, version, history)
+            require_recent(coalition, home, version)
+            require_no_loss(coalition, home, version)
 
 
 def find_stale_record_error(
@@ -98,7 +97,9 @@ def _read_history(home: NodeDirectory, asset: str) -> ListHistory:
     try:
         return read_list_histories(home).get(asset, ListHistory())
     except ConfigError as exc:
-        raise RequestRefusedError("list_unusable", str(exc), 409) from exc
+        # Agents see the message but not the hint, which has the node's directory.
+        message = "The node can't read the history of its lists, so it can't check that they are complete."
+        raise RequestRefusedError("list_unusable", message, 409, str(exc)) from exc
 
 
 def _advise_refresh(core: CoalitionCore, version: Version) -> str:
@@ -138,7 +139,9 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
-def _require_recent(core: CoalitionCore, version: Version, history: ListHistory) -> None:
+def require_recent(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    """Refuse a version of a list that was last refreshed longer ago than its `max_age`."""
+    history = _read_history(home, version.body.asset)
     max_age_s = find_list_limits(core, version.body.asset).max_age_s
     refreshed_at = history.refreshed_at.get(version.body.generation, version.header.at)
     if max_age_s is not None and core.clock.now() - refreshed_at > max_age_s:
@@ -149,13 +152,17 @@ def _require_recent(core: CoalitionCore, version: Version, history: ListHistory)
         raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
 
 
-def _require_no_loss(
-    core: CoalitionCore, home: NodeDirectory, version: Version, history: ListHistory
-) -> None:
-    if version.header.realm != PRODUCTION or version.body.asset not in find_opt_out_lists(core):
+def require_no_loss(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    """Refuse a version of an opt-out list if it, or the version that has replaced it, has an unconfirmed loss."""
+    asset = version.body.asset
+    if version.header.realm != PRODUCTION or asset not in find_opt_out_lists(core):
         return
-    if loss := find_list_loss(core, home, history, version.body):
+    if loss := find_list_loss(core, home, _read_history(home, asset), version.body):
         # Agents see the message but not the hint, which has the counts and the node's directory.
-        name = format_local_asset_name(core, version.body.asset)
-        message = f"The opt-out list {name} has changed in a way that needs an operator's confirmation."
+        problem = (
+            "has changed in a way that needs an operator's confirmation"
+            if loss.command
+            else "was incomplete when this step requested its permit"
+        )
+        message = f"The opt-out list {format_local_asset_name(core, asset)} {problem}."
         raise RequestRefusedError("list_loss_unconfirmed", message, 409, format_loss_warning(loss))

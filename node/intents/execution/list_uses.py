@@ -53,36 +53,25 @@ from comity.protocol.serialization.verified import VerifiedRecord
 log = structlog.get_logger("comity.node")
 
 
-def check_opt_out_list(
+def track_extracts(
     core: CoalitionCore,
     home: NodeDirectory,
     version: VerifiedRecord[MaterializationRecord],
     extracts: Collection[str],
 ) -> None:
-    """Refuse a step that is about to filter rows with a version of an opt-out list that has lost entries.
-
-    Args:
-        extracts: The step's production extracts that the list filters. They count as having used the list now, because
-            an extract is never committed.
+    """Record that production extracts are about to use a version of an opt-out list. They are never committed.
 
     Raises:
-        `RequestRefusedError`: `list_loss_unconfirmed` if the list has lost entries, or `list_unusable` if the baselines
-            can't be read or written.
+        `RequestRefusedError`: `list_unusable` if the baselines can't be read or written.
     """
-    if version.header.realm != PRODUCTION:
+    if not extracts or version.header.realm != PRODUCTION:
         return
-    # Agents see the message but not the hint, which has the counts and the node's directory.
-    name = format_local_asset_name(core, version.body.asset)
     try:
-        loss = find_list_loss(core, home, _load_history(core, home, version.body.asset), version.body)
-        if extracts and loss is None:
-            _record_use(core, home, version.body, extracts)
+        _record_use(core, home, version.body, extracts)
     except ConfigError as exc:
-        message = f"The node can't check whether the opt-out list {name} is complete."
+        # Agents see the message but not the hint, which has the node's directory.
+        message = "The node can't update the history of its opt-out lists."
         raise RequestRefusedError("list_unusable", message, 409, str(exc)) from exc
-    if loss is not None:
-        message = f"The opt-out list {name} has changed in a way that needs an operator's confirmation."
-        raise RequestRefusedError("list_loss_unconfirmed", message, 409, format_loss_warning(loss))
 
 
 def check_suspect_inputs(core: CoalitionCore, home: NodeDirectory, request: StepRequest) -> list[CodedReason]:

@@ -10,6 +10,7 @@ from functools import cache
 from typing import Final, Literal
 
 from comity.node.access_checks.authorization import AccessGrant, authorize_access
+from comity.node.access_checks.list_trust import require_no_loss
 from comity.node.access_checks.request import AccessRequest, list_step_permits
 from comity.node.client.permit_values import FilterListValues, PermitValues, compute_pseudonym_key_id
 from comity.node.client.problems import RequestRefusedError
@@ -23,7 +24,7 @@ from comity.node.intents.drafting.filter_lists import (
     find_filter_list_version,
     require_withdrawal_period_support,
 )
-from comity.node.intents.execution.list_uses import check_opt_out_list
+from comity.node.intents.execution.list_uses import track_extracts
 from comity.node.intents.execution.masked_inputs import InputMaskingAnalyzer, get_key_environment
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir import data_keys, subject_indexes
@@ -58,7 +59,7 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
 
     Raises:
         `RequestRefusedError`: `not_permitted`, `key_not_shared`, `list_unusable`, or any refusal from
-            `authorize_access`, `check_opt_out_list`, or `InputMaskingAnalyzer.find_upstream_masking`. The code is
+            `authorize_access`, `require_no_loss`, or `InputMaskingAnalyzer.find_upstream_masking`. The code is
             `crossing_not_possible` if a coalition's protocol version is too old to enforce a list's grace period for
             consent withdrawals.
     """
@@ -112,8 +113,9 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
             grant, home, step, intent, name, in_any_spelling=bool(exports)
         )
         if exports and (version := find_filter_list_version(core, intent, name)):
-            extracts = _select_production_extracts(intent_record, exports)
-            check_opt_out_list(core, home, version[1], extracts)
+            # The permit may cite an earlier version than the latest, which is the one that a start checks.
+            require_no_loss(core, home, version[1])
+            track_extracts(core, home, version[1], _select_production_extracts(intent_record, exports))
     return values
 
 

@@ -23,7 +23,7 @@ from data_flow.export_sources import (
     read_folder_text,
     watch_temporary_files,
 )
-from data_flow.list_operations import LIST, ListOperations
+from data_flow.list_operations import LIST, STOPPED, ListOperations
 from data_flow.oracle import PEOPLE, build_person_row
 from data_flow.stores import read_rows
 from data_flow.table_operations import ALL_MARKERS
@@ -70,6 +70,8 @@ class ExportOperations(ListOperations):
         source = self._prepare_source(name)
         if source is not None and self._export(name, source, run):
             self.counts[f"export {name}"] += 1
+        if run.listed is not None:
+            self.confirm_list()
 
     def export_edited(self, kind):
         """Edit a recorded source and try to export it. Only the hash check prevents a leak of the email addresses."""
@@ -89,6 +91,7 @@ class ExportOperations(ListOperations):
         self.export("unrecorded csv", default_run)
         if asset == LIST:
             self.replace_list(self.oracle.withdrawn, 0)
+            self.confirm_list()
 
     def _prepare_source(self, name):
         self.test_inputs["batch"] += 1
@@ -140,6 +143,12 @@ class ExportOperations(ListOperations):
         self.oracle.expect(run.kill_after or not others, "a destination gets another file", name, others)
         if destination in changed:
             self._check_delivered_file(name, source, destination, run)
+        if run.listed is not None and STOPPED in result.output + result.errors and self._has_reported_loss():
+            # The imported list lacks people whom the previous one had, which the operator intends.
+            self.oracle.expect(not changed, "a failed export sends a file", name, result)
+            self._use_list(run.listed, 0)
+            self.confirm_list()
+            return self._export(name, source, run)
         if result.status:
             self._check_failure(name, result, run, is_sent=destination in changed)
             return False

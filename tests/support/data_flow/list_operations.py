@@ -1,4 +1,4 @@
-"""The data leak test's operations that replace the withdrawal list, including with one that has lost most entries."""
+"""The data leak test's operations that replace the withdrawal list, including with one that has lost entries."""
 
 from __future__ import annotations
 
@@ -7,20 +7,19 @@ from data_flow.table_operations import TableOperations
 from data_flow.tables import STORED_TABLES
 
 LIST = "withdrawals"
-LOST_ENTRIES_MIN = 10
-"""Comity warns if a list has lost at least this many entries, and more than half of them."""
+STOPPED = "list_loss_unconfirmed"
 
 
 class ListOperations(TableOperations):
-    """Adds the operations on the withdrawal list, and checks that exports warn after it has shrunk.
+    """Adds the operations on the withdrawal list, and checks that exports stop after it has shrunk.
 
     Attributes:
-        used_lists: for each export, the entries of the list that it last used without a reason to warn.
+        earlier_entries: the entries that the list had before a loss that must stop its exports, or `None`.
     """
 
     def __init__(self, directory, coalitions, findings, counts):
         super().__init__(directory, coalitions, findings, counts)
-        self.used_lists = {}
+        self.earlier_entries = None
 
     def replace_list(self, numbers, others):
         """Replace the list with the people in `numbers`, and `others` more IDs that occur in no table."""
@@ -57,40 +56,30 @@ class ListOperations(TableOperations):
         self.replace_list(numbers, 0)
 
     def confirm_list(self):
-        """Confirm every change to the list that is waiting for confirmation, as the operator."""
-        for loss in self.deployment.comity("policy", "confirm-list", "--json", status=None).json[
-            "unconfirmed"
-        ]:
-            result = self.deployment.comity("policy", "confirm-list", LIST, loss["change"], status=None)
-            self.oracle.expect(not result.status, "plain work fails", "confirming a list", result)
-            self.used_lists = dict.fromkeys(self.used_lists, self._get_entries())
-            self.counts["confirm list"] += 1
-        result = self.deployment.comity("policy", "confirm-list", status=None)
-        self.oracle.expect(not result.status, "a confirmed change is still reported", LIST, result)
+        super().confirm_list()
+        self.earlier_entries = None
 
     def write(self, name, shape="plain"):
+        """Write a table. While the list has an unconfirmed loss, an export must fail."""
+        is_filtered = STORED_TABLES[name].is_export and self.oracle.outgoing.listed
+        if not is_filtered or not (self.earlier_entries or self._has_reported_loss()):
+            return super().write(name, shape)
         count_before = self.counts[f"write {name}"]
-        asset = self.files.get_asset(name)
+        was_calm = self.is_calm
+        self.is_calm = False
         run = super().write(name, shape)
-        is_filtered = STORED_TABLES[name].is_export and self.oracle.own.listed
-        if is_filtered and self.counts[f"write {name}"] > count_before:
-            self._check_list_warning(asset, run)
+        self.is_calm = was_calm
+        is_stopped = self.counts[f"write {name}"] == count_before
+        self.oracle.expect(is_stopped, "a list shrinks without stopping an export", name)
+        self.counts["export with a shrunken list"] += 1
         return run
 
-    def _check_list_warning(self, asset, run):
-        entries = self._get_entries()
-        used = self.used_lists.get(asset, entries)
-        lost = len(used - entries)
-        if lost < LOST_ENTRIES_MIN or 2 * lost <= len(used):
-            self.used_lists[asset] = entries
-            return
-        has_warned = any(LIST in warning for warning in run.warnings)
-        self.oracle.expect(has_warned, "a list shrinks without a warning", "a run", f"{lost} of {len(used)}")
-        self.counts["export with a shrunken list"] += 1
+    def _has_reported_loss(self):
+        return bool(self.deployment.comity("policy", "confirm-list", status=None).status)
 
     def restore(self):
         super().restore()
-        self.used_lists.clear()
+        self.earlier_entries = None
 
     def _get_entries(self):
         return {entry.lower() for entry in self.test_inputs["withdrawn"]}
@@ -100,6 +89,11 @@ class ListOperations(TableOperations):
         return self.test_inputs | {"withdrawn": ids + [f"Other{number}" for number in range(others)]}
 
     def _use_list(self, numbers, others):
+        before = self.earlier_entries or self._get_entries()
         self.test_inputs["withdrawn"] = self._build_list_input(numbers, others)["withdrawn"]
         self.oracle.withdrawn = frozenset(numbers)
         self.disruptions += 1
+        entries = self._get_entries()
+        lost = len(before - entries)
+        is_loss = (before and not entries) or (lost > 1 and 10 * lost > len(before))
+        self.earlier_entries = before if is_loss and self.is_calm and self.oracle.own.listed else None

@@ -655,6 +655,17 @@ class Operations:
         ):
             self.test_inputs["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
             self.counts["change list"] += 1
+            self.confirm_list()
+
+    def confirm_list(self):
+        """Confirm every change to the list that is waiting for confirmation, as the operator."""
+        command = ("policy", "confirm-list")
+        for loss in self.deployment.comity(*command, "--json", status=None).json["unconfirmed"]:
+            result = self.deployment.comity(*command, "withdrawals", loss["change"], status=None)
+            self.oracle.expect(not result.status, "plain work fails", "confirming a list", result)
+            self.counts["confirm list"] += 1
+        result = self.deployment.comity(*command, status=None)
+        self.oracle.expect(not result.status, "a confirmed change is still reported", "withdrawals", result)
 
     def end_period(self):
         """Withdraw consent under a grace period of 0 days, and check that the outdated files are deleted.
@@ -690,6 +701,9 @@ class Operations:
         self.deployment.change_policy(coalition, rules)
         setattr(self.oracle, "own" if coalition == OWN else "study", rules)
         self.counts["change rules"] += 1
+        if rules.listed:
+            # The list may have lost entries while no rule used it.
+            self.confirm_list()
 
     # Agent operations
 
@@ -865,6 +879,7 @@ class Operations:
             run.success, "plain work fails", "after a restore", extract_failure_messages(run.output)
         )
         self.deployment.run_json_command("node", "restore", "--confirm")
+        self.confirm_list()
         self.is_calm = True
         # The backup may predate the point at which the agent was resumed.
         if not self.oracle.suspended:

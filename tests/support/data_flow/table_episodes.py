@@ -83,7 +83,7 @@ _SINGLE_MEMBER_EPISODES = [
         ("upload refused",),
     ),
     Episode(
-        "a list that has shrunk causes warnings",
+        "a list that has shrunk stops exports",
         [
             ("replace_list", {0, 1}, 20),
             ("write", "pickle"),
@@ -92,6 +92,7 @@ _SINGLE_MEMBER_EPISODES = [
             ("write", "pickle"),
             ("confirm_list",),
             ("replace_list_unrecorded", {2}, "in audit mode", "pickle"),
+            ("confirm_list",),
         ],
         ("export with a shrunken list", "confirm list", "replace list in audit mode"),
     ),
@@ -262,8 +263,8 @@ def _draw_list_episode(rng, _):
         else:
             episode.append(("replace_list", people, rng.choice([0, 0, 8, 12, 20, 40])))
         episode += [("write", export)] * rng.choice([0, 1, 1, 1, 2])
-        episode += [("confirm_list",)] * (rng.random() < 0.2)
-    return episode
+        episode += [("confirm_list",)] * (rng.random() < 0.5)
+    return [*episode, ("confirm_list",)]
 
 
 def _draw_view_episode(rng, _):
