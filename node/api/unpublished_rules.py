@@ -27,7 +27,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.filter_lists import get_filter_list_ids
 from comity.node.intents.drafting.credentials_and_tickets import PREVIEW_PREFIX, predict_environment
+from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.verified import has_body_type
@@ -147,7 +149,19 @@ def _describe_added_protections(
     inherited = comparison.find_newly_assigned_classes(
         resolve_asset_id(core, name) for name in {read.asset for read in step.inputs}
     )
-    for asset in _list_output_assets(core, step):
+    outputs = _list_output_assets(core, step)
+    # Stricter limits on a list protect the outputs that are filtered with it.
+    bundles = [bundle for coalition in core.coalitions.list_active_cores() for bundle in coalition.policies]
+    filters = (
+        each
+        for bundle in bundles
+        for asset in outputs
+        for each in find_filter_list_obligations(bundle, asset)
+    )
+    for asset in sorted(get_filter_list_ids(core, filters).difference(outputs)):
+        if phrases := comparison.list_tightened_list_limits(asset):
+            yield f"For {format_local_asset_name(core, asset)}, the changes would: {'; '.join(phrases)}"
+    for asset in outputs:
         phrases = [phrase for phrase in comparison.list_gained_protections(asset) if phrase != GOVERN_PHRASE]
         if phrases := phrases or comparison.list_inherited_protections(inherited, asset):
             yield f"For {format_local_asset_name(core, asset)}, the changes would: {'; '.join(phrases)}"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from itertools import groupby
@@ -23,6 +23,7 @@ from comity.node.coalition.decompiled_settings import RENAMED_SUFFIX, RecoveredS
 from comity.node.coalition.entry_settings import REPLACEMENT_SETTINGS
 from comity.node.coalition.export_settings import CLASS_PREFIX
 from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.list_entry_settings import recover_list_settings
 from comity.node.coalition.protections import DROPPED
 from comity.node.coalition.table_terms import DEFAULT_POOLING_ENTRIES
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export, Policy
@@ -55,6 +56,7 @@ class _Entry:
     classes: list[ColumnClass]
     plain: list[str]
     is_closed: bool
+    list_settings: dict[str, str] = field(default_factory=dict[str, str])
 
 
 def decompile_policy(
@@ -75,6 +77,9 @@ def decompile_policy(
         _recover_entry(rule, own, policy, lists_plain=lists_plain)
         for rule, own in zip(policy.assets, settings, strict=True)
     ]
+    rules, list_settings = recover_list_settings(policy, rules)
+    for entry, own in zip(entries, list_settings, strict=True):
+        entry.list_settings = own
     while policy.tables and entries and entries[-1].rule in DEFAULT_POOLING_ENTRIES:
         entries.pop()
     tables = _format_class_tables(policy, entries) + _format_other_tables(policy)
@@ -189,6 +194,7 @@ def _format_entry_keys(entry: _Entry, previous: Mapping[str, Any]) -> list[str]:
     if rule.bound or rule.unbound:
         lines += _format_pairs({"unbound": rule.unbound})
     keys: dict[str, Any] = {
+        **entry.list_settings,
         "rows_by": rule.rows_by,
         "declared_recipient": rule.declared_recipient,
         "columns": {unescape_column_name(column.name): column.column_class for column in rule.columns},

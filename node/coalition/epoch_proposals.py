@@ -31,6 +31,7 @@ from comity.node.client.governance_schemas import ProposalRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.epoch_signing import list_signing_members
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.list_settings import read_entry_list_settings
 from comity.node.messages.coded_reasons import require_valid_code
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.governance import Comment, Epoch, Policy
@@ -183,7 +184,9 @@ def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object
             ids = (annotation.value for annotation in rule.annotations if annotation.name.text == "id")
             rule_id = next((token.text.strip('"') for token in ids if token is not None), "")
             parts[f"rule {quote_if_needed(f'{name}/{rule_id}')}"] = rule.text
-        parts |= {f"asset {quote_if_needed(f'{name}/{entry.pattern}')}": entry for entry in policy.assets}
+        for entry in policy.assets:
+            list_settings = read_entry_list_settings(policy.rules, entry.pattern)
+            parts[f"asset {quote_if_needed(f'{name}/{entry.pattern}')}"] = (entry, list_settings)
         parts |= {f"purpose {quote_if_needed(f'{name}/{entry.name}')}": entry for entry in policy.purposes}
     return parts
 

@@ -26,6 +26,7 @@ from comity.node.coalition.epoch_signing import decode_epoch, list_signing_membe
 from comity.node.coalition.fault_tolerance import describe_fault_tolerance
 from comity.node.coalition.file_verification import CoalitionFileStatus, verify_coalition_file
 from comity.node.coalition.table_terms import describe_table_terms
+from comity.node.derived_state.list_settings import read_entry_list_settings, strip_list_settings
 from comity.node.messages.reason_text import format_need, format_obligation
 from comity.protocol.bodies.governance import (
     AssetRule,
@@ -225,7 +226,10 @@ def _summarize_policy(record: SignedRecord) -> JsonObject:
         "observers": list(policy.observers),
         "rules": [_summarize_rule(parsed_rule, policy.sentences) for parsed_rule in analysis.rules],
         "problems": [str(problem) for problem in analysis.problems],
-        "assets": [_summarize_asset_entry(rule) for rule in policy.assets],
+        "assets": [
+            _summarize_asset_entry(rule) | read_entry_list_settings(policy.rules, rule.pattern)
+            for rule in policy.assets
+        ],
         "purposes": [
             {"name": p.name, "columns": list(p.columns), "ways": list(p.ways)} for p in policy.purposes
         ],
@@ -363,7 +367,7 @@ def diff_epochs(before: JsonObject, after: JsonObject) -> list[JsonObject]:
 def _diff_policies(old: JsonObject, new: JsonObject) -> list[JsonObject]:
     name = new["name"]
     rows = _diff_entries("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
-    if not rows and old["text"] != new["text"]:
+    if not rows and strip_list_settings(old["text"]) != strip_list_settings(new["text"]):
         rows.append(
             _build_change("rules", name, "changed", old["text"], new["text"])
             | {"note": "only comments, whitespace, or rule order changed"}

@@ -1,4 +1,4 @@
-"""Compiles and validates `max_age` and `max_loss`, the settings of a list's own `[[assets]]` entry."""
+"""Compiles, validates, and recovers `max_age` and `max_loss`, the settings of a list's own `[[assets]]` entry."""
 
 from __future__ import annotations
 
@@ -9,12 +9,18 @@ from comity.attestation.policy.rules import parse_rules
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.policy_file_keys import POLICY_EXPECTED_VALUE_HINTS, AssetEntry
 from comity.node.coalition.protections import build_example_asset_ids
-from comity.node.derived_state.list_settings import VALUE_PATTERNS, format_list_setting, parse_list_names
+from comity.node.derived_state.list_settings import (
+    LIMITED_FILTERS,
+    VALUE_PATTERNS,
+    format_list_setting,
+    list_limited_assets,
+    list_limited_names,
+    read_entry_list_settings,
+)
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, WITHOUT_LISTED
 from comity.protocol.serialization.identifiers import get_member_id, matches_pattern
 from comity.protocol.serialization.name_escaping import unescape_asset_names
-from comity.protocol.serialization.toml_document import KeyPath, TomlDocument
+from comity.protocol.serialization.toml_document import TomlDocument
 
 
 def compile_list_settings(
@@ -45,33 +51,52 @@ def require_settings_on_lists(document: TomlDocument, entries: Sequence[AssetEnt
         `ConfigError`: if a setting would have no effect.
     """
     for position, entry in enumerate(entries):
-        for name, filters in (("max_age", sorted(LIST_FILTERS)), ("max_loss", [WITHOUT_LISTED])):
+        for name in VALUE_PATTERNS:
+            problem = _explain_misplaced_setting(policy, position, name) if getattr(entry, name) else ""
             # Rules that don't compile are reported separately.
-            if getattr(entry, name) is not None and not parse_rules(policy.rules).problems:
-                _require_list_entry(document, ("assets", position, name), policy, position, filters)
+            if problem and not parse_rules(policy.rules).problems:
+                raise document.build_error(("assets", position, name), problem)
 
 
-def _require_list_entry(
-    document: TomlDocument, key: KeyPath, policy: Policy, position: int, filters: Sequence[str]
-) -> None:
-    lists = sorted({name for code in filters for name in parse_list_names(policy.rules, code)})
+def _explain_misplaced_setting(policy: Policy, position: int, name: str) -> str:
+    """Explain why a list setting would have no effect on the entry at `position`, or return `""` if it has one."""
     pattern = policy.assets[position].pattern
     member = get_member_id(build_example_asset_ids(pattern)[0])
-    # A rule can refer to a list with or without its member.
-    candidates = [*lists, *(f"{member}/{name}" for name in lists)]
-    matching = [asset for asset in candidates if matches_pattern(pattern, asset)]
+    matching = [
+        asset for asset in list_limited_assets(policy, name, member) if matches_pattern(pattern, asset)
+    ]
     earlier = [entry.pattern for entry in policy.assets[:position]]
     shadowing = [next((each for each in earlier if matches_pattern(each, asset)), "") for asset in matching]
     if "" in shadowing:
-        return
+        return ""
     if shadowing:
-        problem = (
+        return (
             f"this setting never applies, because the earlier entry {unescape_asset_names(shadowing[0])} matches"
             " the list first. Move this entry above it."
         )
-        raise document.build_error(key, problem)
-    problem = f"this entry matches no list that this policy uses with `{'` or `'.join(filters)}`."
-    if lists:
-        names = format_truncated_list([unescape_asset_names(name) for name in lists])
-        raise document.build_error(key, f"{problem} Move the setting to the list's own entry ({names}).")
-    raise document.build_error(key, f"{problem} Remove the setting, or add the filter to an export's entry.")
+    problem = (
+        f"this entry matches no list that this policy uses with `{'` or `'.join(LIMITED_FILTERS[name])}`."
+    )
+    if names := [unescape_asset_names(each) for each in list_limited_names(policy, name)]:
+        return f"{problem} Move the setting to the list's own entry ({format_truncated_list(names)})."
+    return f"{problem} Remove the setting, or add the filter to an export's entry."
+
+
+def recover_list_settings(policy: Policy, rules: str) -> tuple[str, list[dict[str, str]]]:
+    """Split the Cedar text before a policy's generated rules into its handwritten part and each entry's list settings.
+
+    If the settings wouldn't compile to the same text again, they remain in the handwritten part, where they also apply.
+    """
+    settings: list[dict[str, str]] = []
+    compiled = ""
+    for position, entry in enumerate(policy.assets):
+        written = read_entry_list_settings(rules, entry.pattern)
+        names = [name for name in VALUE_PATTERNS if name in written]
+        own = {
+            name: written[name] for name in names if not _explain_misplaced_setting(policy, position, name)
+        }
+        compiled += "".join(format_list_setting(entry.pattern, name, value) for name, value in own.items())
+        settings.append(own)
+    if not rules.endswith(compiled):
+        return rules, [{} for _ in policy.assets]
+    return rules.removesuffix(compiled), settings

@@ -29,6 +29,7 @@ from comity.attestation.policy.vocabulary import Glob, PolicyNames, globs_overla
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.problems import format_truncated_list
 from comity.node.derived_state.export_entries import is_retired
+from comity.node.derived_state.list_settings import format_age, list_limited_assets, read_policy_list_limits
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation, OutcomeKind
@@ -49,6 +50,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     get_grace_period_days,
     resolve_obligation_columns,
 )
+from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 DROPPED: Final = "dropped"
@@ -421,6 +423,9 @@ class PolicyComparison:
     def list_gained_protections(self, asset: str) -> list[str]:
         return self._diff_protections(self.after, self.before, asset)
 
+    def list_tightened_list_limits(self, asset: str) -> list[str]:
+        return list(_describe_looser_list_limits(self.after, self.before, asset))
+
     def list_added_or_changed_protections(self, asset: str) -> list[str]:
         """List the protections that an asset gains, plus any switches between masking and dropping a column."""
         before, after = (
@@ -517,6 +522,7 @@ class PolicyComparison:
             phrases += AssetProtections.from_rules(
                 policy.rules, entry, asset, self.classes
             ).describe_lost_protections(weaker)
+        phrases += _describe_looser_list_limits(policy, other, asset) if renamed == asset else ()
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append("seal (encrypt) it")
         if policy.releases and not (
@@ -524,6 +530,21 @@ class PolicyComparison:
         ):
             phrases.append("restrict which partners can receive copies of it")
         return list(dict.fromkeys(phrases))
+
+
+def _describe_looser_list_limits(policy: Policy, other: Policy, asset: str) -> Iterator[str]:
+    """Describe each limit on a list that `other` raises or removes. A removed filter is its exports' loss instead."""
+    limits = read_policy_list_limits(policy, asset)
+    looser = read_policy_list_limits(other, asset)
+
+    def is_limited(name: str) -> bool:
+        return all(asset in list_limited_assets(each, name, get_member_id(asset)) for each in (policy, other))
+
+    age_s = limits.max_age_s
+    if age_s is not None and (looser.max_age_s is None or looser.max_age_s > age_s) and is_limited("max_age"):
+        yield f"stop its exports when it is older than {format_age(age_s)} (`max_age`)"
+    if looser.max_loss_percent > limits.max_loss_percent and is_limited("max_loss"):
+        yield f"stop its exports when it loses more than {limits.max_loss_percent}% of its entries (`max_loss`)"
 
 
 def _covers_permit_rule(old: ParsedRule, new: ParsedRule, action: str) -> bool:

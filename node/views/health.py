@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from comity.attestation.state_machines.node_certificates import get_node_certificates_by_member
 from comity.node.access_checks.list_losses import list_unconfirmed_losses
+from comity.node.access_checks.list_trust import require_recent
 from comity.node.client.expiry_schemas import (
     EXPIRY_WARNING_S,
     FREE_BYTES_MIN,
@@ -20,6 +21,7 @@ from comity.node.client.expiry_schemas import (
     RENEWAL_WINDOW_S,
     HealthProblem,
 )
+from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.expiring_items import find_expiring_items, list_expiring_items
 from comity.node.coalition.expiry_messages import (
     DEFAULT_EXPIRY_CHECK,
@@ -31,12 +33,15 @@ from comity.node.coalition.expiry_messages import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.filter_lists import find_latest_list_records
+from comity.node.derived_state.list_settings import list_limited_names
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state
 from comity.node.views.stored_data import iter_inspection_problems
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import VOTE_REQUEST_PAST_S
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 if TYPE_CHECKING:
@@ -186,7 +191,23 @@ def _list_opt_out_list_problems(core: CoalitionCore) -> list[HealthProblem]:
             format_local_asset_name(core, loss.asset),
         )
         for loss in losses
-    ]
+    ] + list(_iter_expired_list_problems(core))
+
+
+def _iter_expired_list_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
+    if core.home is None:
+        return
+    policies = (
+        bundle.policy for coalition in core.coalitions.list_active_cores() for bundle in coalition.policies
+    )
+    names = {name for policy in policies for name in list_limited_names(policy, "max_age")}
+    for name in sorted(names):
+        for coalition, version in find_latest_list_records(core, name, PRODUCTION)[:1]:
+            try:
+                require_recent(coalition, NodeDirectory(core.home), version)
+            except RequestRefusedError as exc:
+                label = format_local_asset_name(core, version.body.asset)
+                yield _build_problem("lists", f"{exc.message} {exc.hint}", "", label)
 
 
 def _iter_host_problems(core: CoalitionCore) -> Iterator[HealthProblem]:

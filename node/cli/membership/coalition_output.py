@@ -297,6 +297,7 @@ def _format_asset_columns(asset: Any) -> str:
     parts.append(_format_column_classes(asset.get("column_classes", ())))
     if recipient := asset.get("declared_recipient"):
         parts.append(f"declared recipient: {quote_if_needed(recipient)}")
+    parts += [f"{name}: {asset[name]}" for name in ("max_age", "max_loss") if name in asset]
     parts += [f"unchanged entries in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
     return "; ".join(filter(None, parts)) or "-"
 

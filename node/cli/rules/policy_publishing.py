@@ -65,6 +65,7 @@ from comity.node.coalition.protections import PolicyComparison, build_example_as
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import is_safe_folder_name, regenerate_policy_files
 from comity.node.coalition.signed_successors import record_new_draft
+from comity.node.derived_state.list_settings import list_limited_assets
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.signing.context import SigningContext, now
 from comity.node.signing.known_names import load_known_members
@@ -302,6 +303,8 @@ def _iter_protection_changes(
     before = before or msgspec.structs.replace(after, assets=(), releases=())
     comparison = PolicyComparison(before, after)
     examples = {asset: [asset] for asset in sorted(assets)}
+    lists = {asset for member in members for asset in list_limited_assets(after, "max_age", member)}
+    lists.difference_update(assets)
     for pattern in (entry.pattern for entry in (*after.assets, *before.assets)):
         unknown = [
             asset
@@ -309,6 +312,12 @@ def _iter_protection_changes(
             for asset in build_example_asset_ids(pattern, member)
             if asset not in assets
         ]
+        # A list that hasn't been written yet has limits that no made-up name would show.
+        unknown += (
+            asset
+            for asset in sorted(lists)
+            if (entry := after.find_entry(asset)) and entry.pattern == pattern
+        )
         examples.setdefault(pattern, unknown)
     for name, example_assets in examples.items():
         gained, lost = (

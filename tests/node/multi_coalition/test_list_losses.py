@@ -12,9 +12,10 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from agents import create_agent, create_query_member
+from agents import create_agent, create_query_member, update_node_config
 from comity.node.client import NodeClient, OutputSpec, RoleForbiddenError
 from comity.node.client.list_loss_schemas import ListConfirmationRequest
+from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.steps.lifecycle.errors import StepError
@@ -520,3 +521,38 @@ def test_pooled_query_counts_as_a_use_and_is_stopped(study_harness: StudyHarness
     assert (f"{NORTH} has declined" in output, "people" in output) == (True, False)
     confirm(north)
     assert institute.comity("pool", sql, "--wait", 30)["rows"][0]["patients"] == 60
+
+
+def test_publishing_shows_limits_and_needs_consent_to_loosen_them(
+    study_harness: StudyHarness, tmp_path
+) -> None:
+    def build_policy(settings: str) -> str:
+        entries = {"*/people": f"internal\n{settings}", "*/released": f"internal\n{filtered}"}
+        return build_policy_toml(entries).partition("\n")[2]
+
+    def publish(settings: str, *options: str, status: int = 0) -> str:
+        file.write_text(build_policy(settings))
+        return clinic.run_for_output("policy", "publish", "--policy", file, *options, status=status)
+
+    filtered = 'without_listed = { patient_id = "people" }'
+    file = tmp_path / "policy.toml"
+    clinic = create_clinic(study_harness)
+    publish("", "--yes")
+    write_list(clinic, range(20))
+    assert "max_age" in publish('max_age = "1s"')
+    assert "max_age: 1s" in clinic.run_for_output("coalition", "show")
+    (problem,) = wait_until_truthy(lambda: list_problems(clinic))
+    assert (problem["about"], "max_age" in problem["sentence"]) == ("people", True)
+
+    assert "max_age" in publish("", status=2)
+    assert "max_loss" in publish('max_age = "1s"\nmax_loss = "50%"', status=2)
+    publish("", "--yes")
+    assert list_problems(clinic) == []
+
+    # An unpublished limit stops the steps that it would apply to.
+    update_node_config(clinic, require_published_rules=True)
+    study_harness.restart(clinic)
+    edited = [ProjectPolicyFiles("policy.toml", {"policy.toml": build_policy('max_age = "26h"')})]
+    assert [cause.code for cause in clinic.step("released", policies=edited).causes] == [
+        "rules_not_published"
+    ]

@@ -71,6 +71,13 @@ def test_minimal_config_uses_defaults() -> None:
     )
 
 
+@pytest.mark.parametrize("value", ["true", "false"])
+def test_deleted_setting_is_ignored(value: str) -> None:
+    assert parse_config(f"{LEAST}stop_on_opt_out_loss = {value}\n") == parse_config(LEAST)
+    with pytest.raises(ConfigError, match=r"node\.toml:4: gosip"):
+        parse_config(f"{LEAST}stop_on_opt_out_loss = {value}\ngosip = true\n")
+
+
 def test_parses_config_with_every_setting() -> None:
     text = f"""
 member = '{MEMBER}'
