@@ -4,6 +4,7 @@ A step uses a list's latest record. It is refused if there is evidence that the 
 
 - The list may have been written after its record, for example in audit mode, or the record predates a restore.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
+- The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list is older than its `max_age`.
 - An opt-out list has lost entries, and nobody has confirmed the loss.
 
@@ -18,11 +19,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from comity.node.access_checks.list_losses import find_list_loss, find_opt_out_lists, format_loss_warning
+from comity.node.client.delivery_schemas import LIST_IMPORT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.filter_lists import find_latest_list_records
+from comity.node.derived_state.filter_lists import find_latest_list_records, get_filter_list_ids
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.list_settings import format_age
 from comity.node.derived_state.record_gaps import find_record_gaps, predates_restore
@@ -30,13 +32,14 @@ from comity.node.derived_state.versions import Version, get_producing_run
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.name_escaping import has_member_prefix, quote_asset_for_shell
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 STALE_LIST: Final = "input_without_lineage"
 """The cause for a list that may be out of date, or for rows that were filtered with an outdated list."""
-LIST_IMPORT_ORCHESTRATOR: Final = "comity-export-list"
 
 
 def require_trusted_lists(
@@ -74,6 +77,38 @@ def find_stale_record_error(
             if error := _find_record_error(coalition, version):
                 return error
     return None
+
+
+def require_lists_imported(
+    core: CoalitionCore, lists: Iterable[str], imported: Iterable[str], obligations: Iterable[Obligation]
+) -> None:
+    """Refuse a run of `comity export` that lacks `--list` for a list that nothing else keeps current.
+
+    Args:
+        lists: The IDs of the lists that rules can apply to the export.
+        imported: The names of the lists that the run has imported, or found unchanged.
+        obligations: The obligations that the permit would have. They are iterated only if an import may be missing.
+
+    Raises:
+        `RequestRefusedError`: `input_without_lineage`.
+    """
+    forgotten: dict[str, RequestRefusedError] = {}
+    for asset in sorted(set(lists) - {resolve_asset_id(core, name) for name in imported}):
+        name = format_local_asset_name(core, asset)
+        advice = f"Add `--list {quote_asset_for_shell(name)}=SOURCE --id-column NAME` to the command"
+        records = find_latest_list_records(core, asset, PRODUCTION)
+        if not records and not has_member_prefix(name):
+            message = f"The export is filtered with the list {name}, which has no recorded version."
+            raise RequestRefusedError(STALE_LIST, message, 409, f"{advice}, or materialize the list first.")
+        for coalition, version in records[:1]:
+            if get_producing_run(coalition, version.body).orchestrator == LIST_IMPORT_ORCHESTRATOR:
+                message = (
+                    f"The list {name} was last imported with --list, and this run doesn't import it, so it could send"
+                    " people who have opted out since."
+                )
+                forgotten[asset] = RequestRefusedError(STALE_LIST, message, 409, f"{advice}.")
+    if forgotten and (applied := forgotten.keys() & get_filter_list_ids(core, obligations)):
+        raise forgotten[min(applied)]
 
 
 def refresh_list(core: CoalitionCore, home: NodeDirectory, asset_id: str, digest: bytes, size: int) -> bool:

@@ -1,28 +1,93 @@
-"""The API route with which `comity export` reports that it uploaded a file."""
+"""The API routes with which `comity export` refreshes a list, gets its last check, and reports an upload."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from starlette.responses import Response
 
-from comity.node.api.context import NodeContextParam, create_role_routes
-from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse
-from comity.node.client.problems import parse_hex_id
-from comity.node.derived_state.versions import get_version_record
-from comity.node.intents.execution.delivery_observations import record_delivery
+from comity.node.access_checks import list_trust
+from comity.node.access_checks.sending import ListChangedError, require_sendable
+from comity.node.api.context import NodeContextParam, RequestContext, create_role_routes
+from comity.node.api.scope_targets import AssetAccess
+from comity.node.client.delivery_schemas import (
+    DeliveryRequest,
+    DeliveryResponse,
+    ListRefreshRequest,
+    ListRefreshResponse,
+    SendCheckRequest,
+    SendCheckResponse,
+)
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.deliveries import find_delivery
+from comity.node.derived_state.versions import Version, get_version_record
+from comity.node.intents.execution import delivery_order
+from comity.node.intents.execution.delivery_observations import record_delivery, require_route
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 routes = create_role_routes("bridge")
+
+
+@routes.post("/list-refreshes", ListRefreshResponse)
+async def refresh_list(at: NodeContextParam, body: ListRefreshRequest) -> Response:
+    """Check whether a filter list's latest record has the given content. If so, count that as a refresh."""
+    digest = parse_hex_id(body.digest, "digest")
+
+    def refresh() -> ListRefreshResponse:
+        # Only a caller that could import the list may vouch that it is current.
+        at.require_authorized(AssetAccess([body.asset], PRODUCTION))
+        asset = resolve_asset_id(at.core, body.asset)
+        at.core.coalitions.require_coalitions_available([asset])
+        return ListRefreshResponse(
+            list_trust.refresh_list(at.core, at.dependencies.home, asset, digest, body.size)
+        )
+
+    return await at.call_and_respond(refresh)
+
+
+@routes.post("/send-checks", SendCheckResponse)
+async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Response:
+    """Check whether an export job may upload a version's file now, or commit that upload."""
+
+    def check() -> SendCheckResponse:
+        core, version = find_authorized_version(at, body.version)
+        require_route(core, version)
+        try:
+            delivery_order.require_no_newer_delivery(core, version)
+            require_sendable(core, at.dependencies.home, version, is_second_run=body.is_second_run)
+        except RequestRefusedError as exc:
+            delivery_order.note_send_check(core, version, is_refused=True)
+            if isinstance(exc, ListChangedError):
+                return SendCheckResponse(has_list_changed=True)
+            raise
+        delivery_order.note_send_check(core, version, is_refused=False)
+        return SendCheckResponse()
+
+    return await at.call_and_respond(check)
 
 
 @routes.post("/deliveries", DeliveryResponse)
 async def confirm_delivery(at: NodeContextParam, body: DeliveryRequest) -> Response:
     """Record an export job's report that it uploaded a version's file to its destination."""
-    version_id = parse_hex_id(body.version, "version")
 
     def confirm() -> DeliveryResponse:
-        core = at.core.coalitions.find_core_with_record(version_id, at.core)
-        version = get_version_record(core, version_id)
-        # Checking the intent also keeps a trusted workload's versions exclusive to that workload.
-        at.require_authorized(version.body.intent)
-        return record_delivery(core, version, body)
+        core, version = find_authorized_version(at, body.version)
+        is_repeat = find_delivery(core, version) is not None
+        response = record_delivery(core, version, body)
+        being_sent = at.dependencies.leases.list_versions_being_sent()
+        is_late = delivery_order.note_overtaken_versions(core, version, being_sent, is_repeat=is_repeat)
+        return replace(response, may_have_replaced_newer=is_late)
 
     return await at.call_and_respond(confirm)
+
+
+def find_authorized_version(at: RequestContext, hex_id: str) -> tuple[CoalitionCore, Version]:
+    """Return a version and its coalition, or refuse a caller that may not act under the version's intent."""
+    version_id = parse_hex_id(hex_id, "version")
+    core = at.core.coalitions.find_core_with_record(version_id, at.core)
+    version = get_version_record(core, version_id)
+    # Checking the intent also keeps a trusted workload's versions exclusive to that workload.
+    at.require_authorized(version.body.intent)
+    return core, version

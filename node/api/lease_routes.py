@@ -1,4 +1,4 @@
-"""The API routes with which a dbt step requests, renews, and releases its lease."""
+"""The API routes with which a dbt step or an export requests, renews, and releases its lease."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from starlette.responses import Response
 
 from comity.node.api.context import NodeContextParam, RequestContext, create_role_routes
+from comity.node.api.delivery_routes import find_authorized_version
 from comity.node.api.leases import Lease
 from comity.node.client.lease_schemas import LeaseConflict, LeaseEndRequest, LeaseRequest, LeaseResponse
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
@@ -14,14 +15,16 @@ from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX, is_covered_by_audit_mode, is_governed
+from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.messages.escaping import escape_inline
+from comity.protocol.serialization.identifiers import sha256
 
 routes = create_role_routes("bridge")
 
 
 @routes.post("/leases", LeaseResponse)
 async def request_lease(at: NodeContextParam, body: LeaseRequest) -> Response:
-    """Request or renew a dbt step's lease on its outputs and inputs."""
+    """Request or renew a step's lease on its outputs and inputs, or an export's lease on its destination."""
     return await at.call_and_respond(_update_lease, at, body)
 
 
@@ -49,13 +52,18 @@ def _update_lease(at: RequestContext, request: LeaseRequest) -> LeaseResponse:
     key = _build_key(at, request.id)
     lease = queue.renew(key)
     if lease is None:
-        lease = _build_lease(at, request)
+        if request.is_renewal:
+            return LeaseResponse("lost")
+        lease = _build_destination_lease(at, request) if request.version else _build_lease(at, request)
         if lease is None:
             return LeaseResponse("unneeded")
         queue.add(key, lease)
     blocker = queue.grant_or_find_blocker(lease)
     if blocker is None:
         return LeaseResponse("held")
+    if lease.destination and lease.caller not in ("", blocker.caller):
+        # A worker must not learn which other jobs write to a destination.
+        return LeaseResponse("waiting", LeaseConflict("", "", blocker.is_held, []))
     assets = [format_local_asset_name(at.core, asset) for asset in lease.list_conflicts(blocker)]
     return LeaseResponse("waiting", LeaseConflict(blocker.run, blocker.step, blocker.is_held, assets))
 
@@ -91,6 +99,23 @@ def _build_lease(at: RequestContext, request: LeaseRequest) -> Lease | None:
         inputs=inputs,
         # Without a permit, a worker can't read those inputs at all.
         unreserved=unreserved if request.outputs else {},
+        is_revocable=request.is_revocable,
+    )
+
+
+def _build_destination_lease(at: RequestContext, request: LeaseRequest) -> Lease:
+    """Return a lease on the destination in a version's intent. A worker can't lease any other destination."""
+    core, version = find_authorized_version(at, request.version)
+    return Lease(
+        caller=_get_caller(at),
+        realm=version.header.realm,
+        run=escape_inline(request.run[:RUN_ID_CHARS_MAX]),
+        step=escape_inline(request.step[:RUN_ID_CHARS_MAX]),
+        outputs={},
+        inputs={},
+        destination=sha256(require_route(core, version).destination.encode()).hex(),
+        version=version.id.hex(),
+        is_revocable=True,
     )
 
 

@@ -1,7 +1,8 @@
-"""Queues the leases of dbt steps, so that overlapping jobs wait for each other.
+"""Queues the leases of dbt steps and exports, so that overlapping jobs wait for each other.
 
 A lease is exclusive on a step's outputs and shared on its inputs, within one environment. A step gets all of its assets
 at once, so there is no deadlock. It gets them after the earlier requests that conflict with it, so no step starves.
+`comity export` leases each list that it imports, and then its destination.
 
 A lease only orders work. It isn't signed, and no permit or record depends on it. Use this module on the worker thread.
 """
@@ -23,6 +24,8 @@ from comity.protocol.errors import ConfigError
 
 LEASE_S: Final = 120.0
 """How long a lease, or a place in the queue, lasts after the step's latest request."""
+REVOCABLE_AFTER_S: Final = 15.0
+"""How long a revocable lease delays another step after its latest request, and so how long a killed export does."""
 RESTART_GRACE_S: Final = 30.0
 """How long a restarted node keeps the leases of its previous run. That is three heartbeats, and no more, because a step
 that ended during the outage couldn't release its lease.
@@ -36,7 +39,8 @@ class Lease:
     """One step's lease. `outputs` and `inputs` map asset IDs to partitions, where `""` stands for all of them.
 
     `unreserved` contains the inputs that the caller's token doesn't cover. The step waits for their current writers,
-    but doesn't delay later ones.
+    but doesn't delay later ones. A lease on a destination has that destination's digest, and the hex ID of the version
+    to be sent there.
     """
 
     caller: str
@@ -48,6 +52,13 @@ class Lease:
     is_held: bool = False
     expires_at: float = 0.0
     unreserved: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
+    destination: str = ""
+    version: str = ""
+    is_revocable: bool = False
+    renewed_at: float = 0.0
+
+    def must_wait_for(self, other: Lease) -> bool:
+        return self.destination == other.destination if self.destination else bool(self.list_conflicts(other))
 
     def list_conflicts(self, other: Lease) -> list[str]:
         """Return the assets that make this step wait for another."""
@@ -75,7 +86,8 @@ class LeaseQueue:
         with suppress(OSError, msgspec.DecodeError, UnicodeError):
             self._leases = msgspec.json.decode(path.read_bytes(), type=dict[str, Lease])
         for lease in self._leases.values():
-            lease.expires_at = clock.monotonic() + RESTART_GRACE_S
+            lease.renewed_at = clock.monotonic()
+            lease.expires_at = lease.renewed_at + RESTART_GRACE_S
 
     def renew(self, key: str) -> Lease | None:
         """Extend a lease that is held or awaited, and return it. Return `None` if it is unknown or has expired."""
@@ -83,15 +95,17 @@ class LeaseQueue:
         for expired in [other for other, lease in self._leases.items() if lease.expires_at <= now]:
             self.remove(expired)
         if (lease := self._leases.get(key)) is not None:
+            lease.renewed_at = now
             lease.expires_at = now + LEASE_S
         return lease
 
     def add(self, key: str, lease: Lease) -> None:
         """Put a new lease at the end of the queue, or raise `RequestRefusedError` if its caller has too many."""
         if sum(other.caller == lease.caller for other in self._leases.values()) >= LEASES_PER_CALLER_MAX:
-            message = f"{LEASES_PER_CALLER_MAX:,} of this caller's dbt steps are already running or waiting."
+            message = f"{LEASES_PER_CALLER_MAX:,} of this caller's steps are already running or waiting."
             raise RequestRefusedError("busy", message, 503)
-        lease.expires_at = self._clock.monotonic() + LEASE_S
+        lease.renewed_at = self._clock.monotonic()
+        lease.expires_at = lease.renewed_at + LEASE_S
         self._leases[key] = lease
 
     def grant_or_find_blocker(self, lease: Lease) -> Lease | None:
@@ -99,14 +113,21 @@ class LeaseQueue:
         if lease.is_held:
             return None
         is_earlier = True
-        for other in self._leases.values():
+        for key, other in list(self._leases.items()):
             if other is lease:
                 is_earlier = False
-            elif (is_earlier or other.is_held) and lease.list_conflicts(other):
-                return other
+            elif (is_earlier or other.is_held) and lease.must_wait_for(other):
+                if not other.is_revocable or self._clock.monotonic() < other.renewed_at + REVOCABLE_AFTER_S:
+                    return other
+                self.remove(key)
         lease.is_held = True
         self._save()
         return None
+
+    def list_versions_being_sent(self) -> list[bytes]:
+        """Return the IDs of the versions whose exports hold the lease on their destination."""
+        held = (lease for lease in self._leases.values() if lease.is_held)
+        return [bytes.fromhex(lease.version) for lease in held if lease.version]
 
     def remove(self, key: str) -> None:
         lease = self._leases.pop(key, None)

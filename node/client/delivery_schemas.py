@@ -1,4 +1,4 @@
-"""Defines the API types for `comity export`: where a table comes from, where it is sent, and the proof of delivery."""
+"""Defines the API types for `comity export`: where a table comes from, its lists, the last check, and the delivery."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Final
 
 EXPORT_ORCHESTRATOR: Final = "comity-export"
 """The orchestrator in the intents of `comity export`."""
+LIST_IMPORT_ORCHESTRATOR: Final = "comity-export-list"
+"""The orchestrator in the intents with which `comity export --list` imports a list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +23,41 @@ class ExportRoute:
     """Whether the user passed `--unrecorded` although a similar location has a record."""
     is_gzipped: bool = False
     """Whether the CSV file is compressed during the upload, so that its bytes differ from the recorded ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListRefreshRequest:
+    """A report of what a filter list's source contains now, as the digest and size that an import would record."""
+
+    asset: str
+    digest: str
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class ListRefreshResponse:
+    """The result of comparing a filter list's source with its latest record."""
+
+    is_recorded: bool
+    """Whether that record has the same content and is still valid, so that the list needn't be imported."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendCheckRequest:
+    """A request for the last check before a version's file is uploaded, or before that upload is committed."""
+
+    version: str
+    """The ID of the materialization record."""
+    is_second_run: bool = False
+    """Whether the export already ran again because a list changed. Later entries then wait for the next delivery."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendCheckResponse:
+    """The result of a last check. If running the export once more wouldn't help, the request is refused instead."""
+
+    has_list_changed: bool = False
+    """If true, the version must not be sent, because a list that the export applied now excludes someone new."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,3 +77,5 @@ class DeliveryResponse:
     """The ID of the signed observation of a delivery."""
 
     record: str
+    may_have_replaced_newer: bool = False
+    """Whether a newer version was sent, or was being sent, to the same destination before this report arrived."""

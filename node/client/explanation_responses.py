@@ -162,6 +162,10 @@ class ExportRun(TypedDict):
     """The ID of the version that was committed for upload. Empty if there is none."""
     delivery: ConfirmedDelivery | None
     """The delivery of that version. Null if it is not confirmed."""
+    is_send_refused: NotRequired[bool]
+    """Whether the version failed the node's last check before sending."""
+    overtaken_by: NotRequired[str]
+    """The ID of an older version whose upload may have replaced this one at the destination. Usually empty."""
 
 
 class ExplainedIntent(TypedDict):

@@ -1,4 +1,4 @@
-"""Defines the API types with which overlapping dbt steps take turns. See `node/api/leases.py`."""
+"""Defines the API types with which overlapping dbt steps and exports take turns. See `node/api/leases.py`."""
 
 from __future__ import annotations
 
@@ -27,11 +27,17 @@ class LeaseRequest:
     credential: str = ""
     """As in the step's request. Together with `ticket`, it determines the environment."""
     ticket: str = ""
+    version: str = ""
+    """If set, the lease is instead on the destination of this version, which `comity export` has recorded."""
+    is_revocable: bool = False
+    """Whether a waiting step may take the lease after a few missed renewals. The holder must be able to stop safely."""
+    is_renewal: bool = False
+    """Whether the lease was granted earlier. If the node no longer has it, the status is then `lost`."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseConflict:
-    """Another step that has to finish first."""
+    """Another step that has to finish first. For a destination, a worker learns only about its own steps."""
 
     run: str
     step: str
@@ -45,7 +51,7 @@ class LeaseConflict:
 class LeaseResponse:
     """The status of a lease. A step that no policy is enforced for gets `unneeded`."""
 
-    status: Literal["held", "waiting", "unneeded"]
+    status: Literal["held", "waiting", "unneeded", "lost"]
     conflict: LeaseConflict | None = None
     """While the step is waiting, the first of the steps that it waits for."""
 

@@ -68,7 +68,14 @@ if TYPE_CHECKING:
         WithdrawalResponse,
     )
     from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
-    from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse
+    from comity.node.client.delivery_schemas import (
+        DeliveryRequest,
+        DeliveryResponse,
+        ListRefreshRequest,
+        ListRefreshResponse,
+        SendCheckRequest,
+        SendCheckResponse,
+    )
     from comity.node.client.expiry_schemas import ExpiringItem
     from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
     from comity.node.client.export_responses import ExportsResponse
@@ -320,6 +327,18 @@ class NodeClient:
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quote_url_part(intent)}{query}", StepResponse, wait_s=wait_s)
 
+    def refresh_list(self, form: ListRefreshRequest) -> ListRefreshResponse:
+        """Check whether a filter list's latest record has the given content. If so, the list counts as refreshed."""
+        from comity.node.client.delivery_schemas import ListRefreshResponse
+
+        return self._post("/v1/list-refreshes", form, ListRefreshResponse)
+
+    def check_sendable(self, form: SendCheckRequest) -> SendCheckResponse:
+        """Check whether an export's recorded version may be sent to its destination now."""
+        from comity.node.client.delivery_schemas import SendCheckResponse
+
+        return self._post("/v1/send-checks", form, SendCheckResponse)
+
     def confirm_delivery(self, form: DeliveryRequest) -> DeliveryResponse:
         """Report that an export's file was uploaded, so that the node signs the delivery. It is safe to retry."""
         from comity.node.client.delivery_schemas import DeliveryResponse
@@ -327,13 +346,13 @@ class NodeClient:
         return self._post("/v1/deliveries", form, DeliveryResponse)
 
     def request_lease(self, form: LeaseRequest) -> LeaseResponse:
-        """Request or renew a dbt step's lease on its outputs and inputs, without waiting for it."""
+        """Request or renew a lease on a step's assets or an export's destination, without waiting for it."""
         from comity.node.client.lease_schemas import LeaseResponse
 
         return self._post("/v1/leases", form, LeaseResponse)
 
     def release_lease(self, form: LeaseEndRequest) -> None:
-        """Release a dbt step's lease, or stop waiting for it."""
+        """Release a lease, or stop waiting for it."""
         self._post("/v1/leases/ended", form, type(form))
 
     def get_compared_columns(self, intent: str) -> ComparedColumns:

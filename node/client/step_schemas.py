@@ -337,6 +337,8 @@ class StepRequest:
     """
     test_sign: TestSign = ""
     """Why the step seems to be a test. It then can't write a production filter list. This isn't part of the intent."""
+    imported_lists: list[str] | None = None
+    """The filter lists that this run of `comity export` read with `--list`. Null for other steps, and before 0.9.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,13 @@ from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.client.stored_data_schemas import GapKind, InspectionStatus
 
 WarningCode: TypeAlias = Literal[
-    "gap", "inspection_failed", "stricter_rules", "no_record", "not_inspected", "incomplete_list"
+    "gap",
+    "inspection_failed",
+    "stricter_rules",
+    "no_record",
+    "not_inspected",
+    "incomplete_list",
+    "older_delivery",
 ]
 
 
@@ -64,7 +70,8 @@ class StoredDataWarning(TypedDict):
     code: WarningCode
     """`gap` for a blocking gap, `inspection_failed`, `stricter_rules` if the current policy would restrict the version
     more than its permit did, `no_record` for an export without a record, `not_inspected` for an adopted export
-    whose data has not been inspected, or `incomplete_list` if it was written while an opt-out list had lost entries.
+    whose data has not been inspected, `incomplete_list` if it was written while an opt-out list had lost entries, or
+    `older_delivery` if a late upload of an older version may have replaced it at its destination.
     """
     asset: str
     """The fully qualified asset ID."""

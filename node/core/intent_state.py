@@ -45,6 +45,8 @@ class IntentState:
         route: the source and destination, if the intent is from `comity export`.
         filter_lists: the IDs of an export's filter lists, which are inputs but not its source.
         list_reads: by output and filter list, whether the step's own code reads the list, if that is known.
+        is_send_refused: whether the export's version failed its latest check before sending.
+        overtaken_by: the hex ID of an older version whose upload may have replaced the export's file.
     """
 
     ticket: bytes = b""
@@ -58,6 +60,8 @@ class IntentState:
     route: ExportRoute | None = None
     filter_lists: list[str] = field(default_factory=list[str])
     list_reads: dict[str, dict[str, bool]] = field(default_factory=dict[str, dict[str, bool]])
+    is_send_refused: bool = False
+    overtaken_by: str = ""
 
     def encode(self) -> bytes:
         """Encode the state as bytes. If only `ticket` is set, the result is just the ticket's ID."""

@@ -49,6 +49,7 @@ def summarize_export_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
         return None
     records = filter_by_body_type(MaterializationRecord, list_intent_execution_records(core, intent.id))
     version = next((record for record in records if record.header.outcome == "promoted"), None)
+    state = load_intent_state(core, intent.id)
     return {
         "source": route.source,
         "source_assets": _list_source_assets(core, intent.id),
@@ -56,6 +57,8 @@ def summarize_export_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
         "destination": route.destination,
         "version": version.id.hex() if version is not None else "",
         "delivery": _summarize_delivery(core, version) if version is not None else None,
+        "is_send_refused": state.is_send_refused,
+        "overtaken_by": state.overtaken_by,
     }
 
 

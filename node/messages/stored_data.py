@@ -11,12 +11,13 @@ from comity.node.messages.inspections import describe_worst_partition, format_ag
 from comity.node.messages.version_states import OVERWRITTEN_MESSAGE, describe_audit_mode_sources
 
 if TYPE_CHECKING:
-    from comity.node.client.explanation_responses import WhyResponse
+    from comity.node.client.explanation_responses import ExportRun, WhyResponse
     from comity.node.client.version_responses import Lineage
 
 _CAVEATS: Final = {
     "inspection_failed": "Warning: the latest inspection of the stored data failed.",
     "incomplete_list": "Warning: the stored data may contain people who opted out.",
+    "older_delivery": "Warning: an older version may have replaced it at the destination.",
     "gap": "Warning: the stored data may have been overwritten since then.",
     "stricter_rules": "Warning: the stored data may not comply with the current policy.",
     "not_inspected": "Warning: the stored rows have not been inspected.",
@@ -34,14 +35,22 @@ def format_summary_caveat(explanations: Sequence[WhyResponse]) -> str:
         if not (explanation["observed"] and warning["code"] == "gap")
     }
     caveat = next((f" {caveat}" for code, caveat in _CAVEATS.items() if code in codes), "")
-    return caveat + (" Warning: delivery not confirmed." if any(map(_lacks_delivery, explanations)) else "")
+    undelivered = [export for explanation in explanations for export in _iter_undelivered(explanation)]
+    if not all(export.get("is_send_refused") for export in undelivered):
+        return f"{caveat} Warning: delivery not confirmed."
+    if undelivered:
+        return f"{caveat} Warning: a version failed the last check, and was not delivered."
+    return caveat
 
 
-def _lacks_delivery(explanation: WhyResponse) -> bool:
-    """Check whether an export's version has no confirmed delivery. For an asset, only its latest version counts."""
-    exports = (request["export"] for request in explanation["intents"] if "export" in request)
-    versions = {export["version"] for export in exports if export["version"] and not export["delivery"]}
-    return explanation["actuation"] in versions if explanation["what"] == "asset" else bool(versions)
+def _iter_undelivered(explanation: WhyResponse) -> Iterator[ExportRun]:
+    """Yield the exports whose version has no confirmed delivery. For an asset, only its latest version counts."""
+    for request in explanation["intents"]:
+        export = request.get("export")
+        if export is None or not export["version"] or export["delivery"]:
+            continue
+        if explanation["what"] != "asset" or export["version"] == explanation["actuation"]:
+            yield export
 
 
 def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:

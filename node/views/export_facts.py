@@ -33,15 +33,20 @@ def _describe_source_record(export: ExportRun) -> str:
 
 def _describe_delivery(export: ExportRun) -> str:
     delivery = export["delivery"]
+    if delivery is None and export.get("is_send_refused"):
+        return "not delivered. This version failed the node's last check before sending."
     if delivery is None:
         return (
             "delivery not confirmed. The export job hasn't reported an upload, so the destination may or may not have"
             " this version. If the job has stopped, run `comity export` again."
         )
-    return (
+    report = (
         f"the export job reported the upload at {format_utc_timestamp(delivery['at'])}:"
         f" {delivery['size']:,} bytes, SHA-256 {delivery['sha256']}"
     )
+    if older := export.get("overtaken_by"):
+        return f"{report}. A late upload of the older version {older[:12]} may have replaced that file."
+    return report
 
 
 def _describe_approval(export: ExportRun) -> str:

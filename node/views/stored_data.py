@@ -26,6 +26,7 @@ from comity.node.client.stored_data_responses import (
 )
 from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS, RecordGap
 from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.deliveries import was_requested_by_export
@@ -107,6 +108,12 @@ def _iter_version_warnings(
     if version.member != core.identity.member:
         return
     yield from _warn_if_list_was_incomplete(core, version)
+    if is_exported and load_intent_state(core, version.body.intent).overtaken_by:
+        message = (
+            f"The destination of {_format_label(core, asset, partition)} may have an older version, because a slow run"
+            " reported its upload after the latest version was sent."
+        )
+        yield _build_warning("older_delivery", asset, partition, message, EXPORT_AGAIN_ADVICE)
     for gap in find_record_gaps(core, version, only_blocking=True):
         yield _build_warning("gap", asset, partition, gap.message, gap.advice)
     active = core.coalitions.list_active_cores() if checks_policy else ()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import os
 import posixpath
 import re
@@ -60,7 +61,8 @@ class UploadedFile:
 class _Transfer:
     """The bytes to upload, and the state of their upload."""
 
-    def __init__(self) -> None:
+    def __init__(self, before_commit: Callable[[], None]) -> None:
+        self._before_commit = before_commit
         self.digest = hashlib.sha256()
         self.size = 0
         self.may_have_committed = False
@@ -70,6 +72,10 @@ class _Transfer:
             self.digest.update(chunk)
             self.size += len(chunk)
             yield chunk
+
+    def begin_commit(self) -> None:
+        self._before_commit()
+        self.may_have_committed = True
 
 
 def require_reachable(destination: FileUrl) -> None:
@@ -101,19 +107,24 @@ def require_reachable(destination: FileUrl) -> None:
 
 
 def upload_file(
-    source: BinaryIO, expected_sha256: str, destination: FileUrl, on_progress: Callable[[int], None]
+    source: BinaryIO,
+    expected_sha256: str,
+    destination: FileUrl,
+    on_progress: Callable[[int], None],
+    before_commit: Callable[[], None] = lambda: None,
 ) -> UploadedFile:
     """Replace the destination with the rest of `source`, compressing it if the destination's name ends in `.gz`.
 
     Args:
         expected_sha256: the hex digest that the bytes of `source` must have.
         on_progress: receives the total number of bytes that have been read from `source` so far.
+        before_commit: is called just before the commit, and can cancel the upload by raising a `ComityError`.
 
     Raises:
         `CommitUnknownError`: if the destination may have been replaced with the complete new file.
         `FileError`, `ConfigError`: if the upload failed, and the destination is unchanged.
     """
-    transfer = _Transfer()
+    transfer = _Transfer(before_commit)
     chunks = _read_verified(source, expected_sha256, on_progress)
     chunks = transfer.measure(_compress(chunks) if destination.is_gzipped else chunks)
     senders = {"": _send_to_disk, "s3": _send_to_s3, "sftp": _send_to_sftp}
@@ -183,7 +194,7 @@ def _send_to_disk(chunks: Iterator[bytes], destination: FileUrl, transfer: _Tran
             file.writelines(chunks)
             file.flush()
             os.fsync(file.fileno())
-        transfer.may_have_committed = True
+        transfer.begin_commit()
         replace_file(Path(temporary), path)
     # A drop directory may not be readable.
     with contextlib.suppress(PermissionError):
@@ -207,7 +218,7 @@ def _send_to_sftp(chunks: Iterator[bytes], destination: FileUrl, transfer: _Tran
             with contextlib.suppress(OSError, TypeError):
                 file.chmod(stat.S_IMODE(sftp.stat(path).st_mode))
             write_and_close(file, chunks)
-            transfer.may_have_committed = True
+            transfer.begin_commit()
             rename_sftp_file(sftp, temporary, path)
 
 
@@ -219,10 +230,16 @@ def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], 
     try:
         yield temporary
     except BaseException:
-        with contextlib.suppress(Exception):
+        try:
             remove(temporary)
             # The file still had its temporary name.
             transfer.may_have_committed = False
+        except Exception as exc:  # noqa: BLE001  # the drivers' exceptions have no common base class
+            if transfer.size and not isinstance(exc, FileNotFoundError):
+                text = (
+                    "Comity: Could not remove the upload's temporary file %s. Delete it at the destination."
+                )
+                logging.getLogger("comity").warning(text, temporary)
         raise
 
 
@@ -259,7 +276,7 @@ def _send_to_object_store(chunks: Iterator[bytes], destination: FileUrl, transfe
     with tempfile.TemporaryFile() as file, destination.connect() as filesystem:
         file.writelines(chunks)
         file.seek(0)
-        transfer.may_have_committed = True
+        transfer.begin_commit()
         filesystem.put_file(f"/dev/fd/{file.fileno()}", destination.driver_path)
 
 
@@ -270,7 +287,7 @@ def _send_to_s3(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transf
         call = partial(_call_s3, filesystem, destination, Key=destination.path[1:])
 
         def commit(method: str, **arguments: Any) -> None:
-            transfer.may_have_committed = True
+            transfer.begin_commit()
             try:
                 call(method, **arguments)
             except PermissionError:

@@ -1,19 +1,30 @@
-"""Reads the IDs of a filter list for `comity export --list`, and checks whether the node already has them."""
+"""Reads a filter list's IDs for `comity export --list`, in turn with other runs, and compares them with its record."""
 
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
+import secrets
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from comity.node.client import NodeClient, ReadRequest
+from comity.node.client import CodedReason, NodeClient, NodeError, StepRequest
+from comity.node.client.delivery_schemas import ListRefreshRequest
+from comity.node.client.lease_schemas import LeaseRequest
+from comity.node.client.stored_data_schemas import PartitionName
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.steps.enforcement.column_names import find_matching_columns
 from comity.steps.export.source import Source
+from comity.steps.lifecycle.errors import StepRefused, translate_node_error
+from comity.steps.lifecycle.leases import hold_requested_lease
+from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.python_api.step import log
 from comity.steps.tables.arrow import Table, pa, serialize_table
 from comity.steps.tables.batches import collect_table, convert_step_output
 from comity.steps.tables.data_frames import get_default_table_kind, with_table_kind
+from comity.steps.tables.formats import CsvSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +34,39 @@ class ListImport:
     asset: str
     source: str = field(repr=False)
     id_column: str
+    csv: CsvSettings = field(default_factory=CsvSettings)
+
+    @contextmanager
+    def take_turn(self, client: RetryingClient, step: StepRequest) -> Generator[Callable[[], None]]:
+        """Keep other runs from importing the list during the block, so that no read replaces a later one.
+
+        Yields:
+            A function that raises `StepRefused` if another run may have taken its turn in the meantime.
+        """
+        outputs = [PartitionName(escape_asset_name(self.asset))]
+        request = LeaseRequest(
+            secrets.token_hex(16),
+            step.run,
+            step.step,
+            outputs,
+            credential=step.credential,
+            ticket=step.ticket,
+            is_revocable=True,
+        )
+        try:
+            with hold_requested_lease(client, request, log.warning) as is_lease_held:
+
+                def require_turn() -> None:
+                    if not is_lease_held():
+                        text = (
+                            f"Cannot import {self.asset}: This run was suspended or couldn't reach the node, and lost"
+                            " its turn. Another run may have read a newer list. Run the export again."
+                        )
+                        raise StepRefused(text, [CodedReason("lease_held", message=text)])
+
+                yield require_turn
+        except NodeError as exc:
+            raise translate_node_error(StepRefused, f"Cannot import {self.asset}", exc) from exc
 
     def read_ids(self, reader: Any) -> Table:
         """Return a table with only the ID column of an Arrow batch reader."""
@@ -37,14 +81,13 @@ class ListImport:
         batches = (batch.select(matches) for batch in reader)
         return collect_table(convert_step_output(pa.RecordBatchReader.from_batches(schema, batches)))
 
-    def read_if_recorded(self, client: NodeClient, source: Source) -> Table | None:
-        """Return the IDs if importing them would repeat the latest version, and so needlessly void an approval."""
+    def is_recorded(self, client: NodeClient, source: Source) -> bool:
+        """Check whether an import would repeat the latest version, and so needlessly void an approval."""
         # The import itself reports any problem.
         with suppress(ComityError), source.open_snapshot():
             ids = self.read_ids(source.open_reader())
             data = serialize_table(with_table_kind(ids, get_default_table_kind(ids)), "parquet")
-            request = ReadRequest("", self.asset, hashlib.sha256(data).hexdigest(), len(data))
-            response = client.verify_input(request)
-            if response.admitted and response.bound and not response.unrecorded_in:
-                return ids
-        return None
+            digest = hashlib.sha256(data).hexdigest()
+            request = ListRefreshRequest(escape_asset_name(self.asset), digest, len(data))
+            return client.refresh_list(request).is_recorded
+        return False

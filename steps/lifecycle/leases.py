@@ -1,7 +1,10 @@
-"""Waits for a dbt step's lease on its outputs and inputs, and keeps the lease until the step ends.
+"""Waits for the lease of a dbt step or an export, and keeps the lease until the work ends.
 
 dbt replaces tables in place, under a permit for specific version numbers. If another job built one of the same models
 in the meantime, the step would overwrite that table and then be unable to record it. See `node/api/leases.py`.
+
+dbt can't be stopped safely, so its step requests a lost lease again. An export's lease is revocable: the export checks
+that it still has the lease before it commits, so the node can soon pass on the lease of one that was killed.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import secrets
 import threading
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Final
 
 from comity.node.client import CodedReason, NodeError, StepRequest
@@ -23,11 +27,13 @@ from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepDeferred
 from comity.steps.node_access.retrying_client import RetryingClient
 
 LEASE_WAIT_VARIABLE: Final = "COMITY_LEASE_WAIT_S"
-"""Environment variable: how many seconds a dbt step waits for overlapping jobs. The default is 21600."""
+"""Environment variable: how many seconds a dbt step or an export waits for overlapping jobs. The default is 21600."""
 DEFAULT_LEASE_WAIT_S: Final = 6 * 3_600
 """Long enough to wait for a nightly job, without letting jobs pile up forever behind one that hangs."""
 HEARTBEAT_S: Final = 10.0
 """The pause between renewals. Many of them can fail before the lease expires."""
+REVOCABLE_HEARTBEAT_S: Final = 2.0
+"""The same pause for a revocable lease, which a waiting step can take much sooner."""
 POLL_S: Final = 0.5
 """The pause between the requests of a waiting step."""
 
@@ -56,15 +62,25 @@ def hold_lease(
         credential=step.credential,
         ticket=step.ticket,
     )
+    with hold_requested_lease(client, request, notify):
+        yield
+
+
+@contextmanager
+def hold_requested_lease(
+    client: RetryingClient, request: LeaseRequest, notify: Callable[[str], None]
+) -> Generator[Callable[[], bool]]:
+    """Hold a lease as `hold_lease` does, and yield a function that renews it and returns whether it is still held."""
     wait_max_s = _resolve_wait()
     response = _request_first_status(client, request)
     if response.status == "unneeded":
-        yield
+        yield lambda: True
         return
+    renewal = replace(request, is_renewal=request.is_revocable)
     try:
         _wait_for_turn(client, request, response, wait_max_s, notify)
-        with _send_heartbeats(client, request):
-            yield
+        with _send_heartbeats(client, renewal):
+            yield lambda: client.request_lease(renewal).status == "held"
     finally:
         with suppress(NodeError):
             RetryingClient(client, 0.0).release_lease(LeaseEndRequest(request.id))
@@ -85,6 +101,9 @@ def _request_first_status(client: RetryingClient, request: LeaseRequest) -> Leas
     try:
         return client.request_lease(request)
     except DENIAL_ERRORS:
+        if request.version:
+            # No intent follows a lease on a destination.
+            raise
         # Either the node is too old to have leases, or it will reject the step's intent too, and record why.
         return LeaseResponse("unneeded")
 
@@ -121,8 +140,9 @@ def _wait_for_turn(
 
 def _describe_conflict(conflict: LeaseConflict) -> str:
     activity = "is using" if conflict.is_running else "is ahead in the queue for"
-    assets = format_truncated_list(conflict.assets)
-    return f"run {conflict.run} (step {conflict.step}), which {activity} {assets}"
+    assets = format_truncated_list(conflict.assets) if conflict.assets else "the same destination"
+    other = f"run {conflict.run} (step {conflict.step})" if conflict.run else "another export"
+    return f"{other}, which {activity} {assets}"
 
 
 @contextmanager
@@ -132,7 +152,7 @@ def _send_heartbeats(client: RetryingClient, request: LeaseRequest) -> Generator
     def renew_until_stopped() -> None:
         own_client = RetryingClient(client, 0.0)
         has_warned = False
-        while not stop.wait(HEARTBEAT_S):
+        while not stop.wait(REVOCABLE_HEARTBEAT_S if request.is_revocable else HEARTBEAT_S):
             with suppress(NodeError, ConfigError):
                 conflict = own_client.request_lease(request).conflict
                 if conflict is not None and not has_warned:

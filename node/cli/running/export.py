@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 import signal
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from comity.node.cli.running.exec import require_tables_extra
+from comity.node.cli.running.export_lists import convert_csv_advice, parse_lists
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE, get_exit_status
 from comity.node.cli.terminal.formatting import format_count, shorten_id
@@ -34,8 +34,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from comity.steps.export.command import Export, ExportOptions, ExportReport
-    from comity.steps.export.filter_lists import ListImport
+    from comity.steps.export.command import Export, ExportOptions
     from comity.steps.lifecycle.errors import StepError
 
 app = create_command_group()
@@ -56,8 +55,10 @@ _LIST_HELP: Final = (
     " Can be repeated."
 )
 _ID_COLUMN_HELP: Final = "The column that contains a list's IDs. Pass it once, or once for each --list."
-_CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)(?: = ([^`]+))?`")
-"""Matches the advice in a CSV error, which names the settings as an intent file does."""
+_LIST_CSV_HELP: Final = "Like --{}, for CSV lists. Pass it once, once for each --list, or as ASSET=VALUE."
+_ROW_SECURITY_HELP: Final = (
+    "Export the rows that the login can see, although row-level security applies to --table."
+)
 
 
 @register_command(
@@ -88,6 +89,7 @@ def export(
         bool,
         declare_flag("--unrecorded", "State that the source isn't the asset recorded in a similar location."),
     ] = False,
+    allow_row_security: Annotated[bool, declare_flag("--allow-row-security", _ROW_SECURITY_HELP)] = False,
     separator: Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")] = "",
     encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding. Detected by default.")] = "",
     header: Annotated[
@@ -100,6 +102,19 @@ def export(
         bool | None,
         declare_flag("--units/--no-units", "Whether a row of units follows a CSV source's header."),
     ] = None,
+    list_separator: Annotated[
+        list[str] | None, declare_option("CHAR", _LIST_CSV_HELP.format("separator"))
+    ] = None,
+    list_encoding: Annotated[
+        list[str] | None, declare_option("NAME", _LIST_CSV_HELP.format("encoding"))
+    ] = None,
+    list_header: Annotated[list[str] | None, declare_option("LINE", _LIST_CSV_HELP.format("header"))] = None,
+    list_decimal: Annotated[
+        list[str] | None, declare_option("CHAR", _LIST_CSV_HELP.format("decimal"))
+    ] = None,
+    list_units: Annotated[
+        list[str] | None, declare_option("true|false", _LIST_CSV_HELP.format("units"))
+    ] = None,
     purpose: Annotated[
         str, declare_option("NAME", "Purpose of the export. Defaults to the node's setting.")
     ] = "",
@@ -110,8 +125,8 @@ def export(
     """Send the permitted columns and rows of a table to a file, and record the delivery.
 
     Comity applies the export's allowlist, masks, and filters, and scans the result for PII. It then records the
-    file's hash, uploads the file, and signs the delivery. If the export is refused or interrupted, the destination
-    keeps its previous file.
+    file's hash, checks again that the file may be sent, uploads it, and signs the delivery. If the export is refused or
+    interrupted, the destination keeps its previous file.
 
     The first run of a new export sends nothing. It reports the source's columns, so that `comity policy review` can
     build the allowlist. If the source has a record, it must match that record. See docs/exporter.md.
@@ -124,14 +139,22 @@ def export(
     if credential and home is not None:
         credential = at.load_signing_context().resolve_record_id(credential, "credential")
     separator = separator.replace("\\t", "\t")
+    list_csv = {
+        "separator": list_separator or [],
+        "encoding": list_encoding or [],
+        "header": list_header or [],
+        "decimal": list_decimal or [],
+        "units": list_units or [],
+    }
     options = ExportOptions(
         asset=asset,
         source=source,
         table=table,
         destination=destination,
-        lists=_parse_lists(lists or [], id_column or []),
+        lists=parse_lists(lists or [], id_column or [], list_csv),
         source_asset=source_asset,
         is_unrecorded=unrecorded,
+        allows_hidden_rows=allow_row_security,
         csv=CsvSettings(separator=separator, encoding=encoding, decimal=decimal, header=header, units=units),
         purpose=purpose,
         wait_s=float(wait),
@@ -157,11 +180,10 @@ def _run_export(options: ExportOptions, bundle: Path | None, *, as_json: bool) -
         except StepError as exc:
             error = exc
         except KeyboardInterrupt:
-            result = "Nothing was sent." if job.report.version is None else "Delivery not confirmed."
-            progress.print_above(f"comity: Interrupted. {result}")
+            progress.print_above(f"comity: Interrupted. {job.report.describe_failure()}")
             raise
     if error is not None:
-        raise _report_failure(job.report, error, as_json=as_json)
+        raise _report_failure(job, options, error, as_json=as_json)
     _report_delivery(job, bundle, as_json=as_json)
 
 
@@ -194,21 +216,6 @@ def _interrupt_on_termination() -> Generator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _parse_lists(lists: list[str], id_columns: list[str]) -> list[ListImport]:
-    from comity.steps.export.filter_lists import ListImport
-
-    columns = id_columns * len(lists) if lists and len(id_columns) == 1 else id_columns
-    if len(columns) != len(lists):
-        raise ConfigError("Each --list needs an --id-column. Pass one for all lists, or one for each list.")
-    imports: list[ListImport] = []
-    for entry, column in zip(lists, columns, strict=True):
-        asset, _, source = entry.partition("=")
-        if not asset or not source or ":" in asset:
-            raise ConfigError("--list must have the form ASSET=SOURCE, such as lists/opt_outs=opt_outs.csv.")
-        imports.append(ListImport(asset, source, column))
-    return imports
-
-
 def _require_bundle_path(bundle: Path) -> None:
     """Fail before anything is sent if the bundle couldn't be written, or would replace anything but a bundle."""
     from comity.node.node_dir.private_files import read_file
@@ -223,30 +230,22 @@ def _require_bundle_path(bundle: Path) -> None:
         raise ConfigError(f"{bundle} exists and is not a bundle. Pass another name to --bundle.") from None
 
 
-def _report_failure(report: ExportReport, error: StepError, *, as_json: bool) -> typer.Exit:
+def _report_failure(job: Export, options: ExportOptions, error: StepError, *, as_json: bool) -> typer.Exit:
+    report = job.report
     report.outcome = error.outcome
     report.intent = report.intent or error.intent
-    message = _CSV_SETTING.sub(_format_csv_option, str(error))
+    message = convert_csv_advice(str(error), job.current_list, options.lists)
     if as_json:
         problem = {"code": next(iter(error.codes), error.outcome), "message": message, "hint": ""}
         causes = [asdict(cause) for cause in error.causes]
         needs = [asdict(need) for need in error.needs]
         print_json({**asdict(report), "causes": causes, "needs": needs, "error": problem})
     print_to_stderr(message)
-    if "input_without_lineage" in error.codes:
-        print_to_stderr("To import a filter list, add `--list ASSET=FILE --id-column NAME`.")
     if report.version is None:
-        print_to_stderr(f"Nothing was sent to {report.destination}.")
+        print_to_stderr(report.describe_failure())
     if error.outcome in ("defer", "held"):
         return typer.Exit(DEFERRED)
     return typer.Exit(NEGATIVE if error.node_error is None else get_exit_status(error.node_error))
-
-
-def _format_csv_option(setting: re.Match[str]) -> str:
-    name, value = setting.groups()
-    if value == "false":
-        return f"`--no-{name}`"
-    return f"`--{name}`" if value in (None, "true") else f"`--{name} {value}`"
 
 
 def _report_delivery(job: Export, bundle: Path | None, *, as_json: bool) -> None:

@@ -46,6 +46,7 @@ from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.requester import PermitNarrowed
 from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
+from comity.node.access_checks.list_trust import require_lists_imported
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.control_records import iter_control_records
@@ -81,6 +82,7 @@ from comity.node.intents.drafting.drafts import (
 from comity.node.intents.drafting.filter_lists import (
     add_filter_list_inputs,
     find_filter_list_reads,
+    list_step_filter_lists,
     require_step_filter_lists_current,
 )
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
@@ -104,6 +106,10 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
     list_reads = find_filter_list_reads(core, request)
     request = add_filter_list_inputs(core, request)
     if not is_step_in_audit_mode(core, request):
+        if request.imported_lists is not None:
+            lists = list_step_filter_lists(core, request)
+            obligations = _predict_obligations(core, request, defaults)
+            require_lists_imported(core, lists, request.imported_lists, obligations)
         require_step_filter_lists_current(core, request, _predict_obligations(core, request, defaults))
     requests = split_request_with_common_mode(core, request, defaults)
     if not requests:

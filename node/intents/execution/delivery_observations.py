@@ -29,16 +29,7 @@ def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequ
     Raises:
         `RequestRefusedError`: `form_invalid`, if the report doesn't match the version, its route, or an earlier report.
     """
-    route = find_route(core, version.body.intent)
-    header = version.header
-    if route is None or (header.member, header.outcome, header.realm) != (
-        core.identity.member,
-        "promoted",
-        PRODUCTION,
-    ):
-        raise _build_error(
-            "The version is not a production version that `comity export` committed on this node."
-        )
+    route = require_route(core, version)
     if request.destination != route.destination:
         raise _build_error("The version was permitted for a different destination.")
     digest = parse_hex_id(request.sha256, "sha256")
@@ -53,6 +44,20 @@ def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequ
         for coalition, record in list_records_across_coalitions(core, version)
     ]
     return DeliveryResponse(records[0].hex())
+
+
+def require_route(core: CoalitionCore, version: Version) -> ExportRoute:
+    """Return the route of a version that `comity export` can send, or refuse the request with `form_invalid`."""
+    route = find_route(core, version.body.intent)
+    header = version.header
+    if route is None or (header.member, header.outcome, header.realm) != (
+        core.identity.member,
+        "promoted",
+        PRODUCTION,
+    ):
+        message = "The version is not a production version that `comity export` committed on this node."
+        raise RequestRefusedError("form_invalid", message, 422)
+    return route
 
 
 def _matches_content(content: Content, route: ExportRoute, digest: bytes, size: int) -> bool:

@@ -7,6 +7,7 @@ import { badge } from "./words.js";
 const TITLES = {
   inspection_failed: "inspection failed",
   incomplete_list: "incomplete opt-out list",
+  older_delivery: "may be replaced by an older file",
   gap: "may be overwritten",
   stricter_rules: "outdated",
   no_record: "no record",

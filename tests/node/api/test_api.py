@@ -126,6 +126,8 @@ BRIDGE = [
     ("POST", "/v1/latest-records"),
     ("POST", "/v1/relations"),
     ("POST", "/v1/model-lineage"),
+    ("POST", "/v1/list-refreshes"),
+    ("POST", "/v1/send-checks"),
     ("POST", "/v1/deliveries"),
     ("POST", "/v1/leases"),
     ("POST", "/v1/leases/ended"),

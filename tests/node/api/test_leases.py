@@ -120,6 +120,23 @@ def test_lease_expires_two_minutes_after_its_last_heartbeat(tmp_path):
     assert find_blocker("waiter") is None
 
 
+def test_revocable_lease_is_lost_early_only_to_a_waiting_step(tmp_path):
+    clock = ManualClock(0)
+    queue = LeaseQueue(tmp_path / "leases.json", clock)
+
+    def request(run, destination):
+        if queue.renew(run) is None:
+            queue.add(
+                run, Lease("", "production", run, "", {}, {}, destination=destination, is_revocable=True)
+            )
+        return queue.grant_or_find_blocker(queue.renew(run)) is None
+
+    assert [request("killed", "a"), request("slow", "b"), request("next", "a")] == [True, True, False]
+    clock.advance(leases.REVOCABLE_AFTER_S)
+    assert request("next", "a")
+    assert (queue.renew("killed"), queue.renew("slow").is_held) == (None, True)
+
+
 def test_restarted_node_drops_a_lease_that_is_not_renewed(tmp_path):
     clock = ManualClock(0)
     path = tmp_path / "leases.json"

@@ -1,6 +1,7 @@
 """Tests the node's side of `comity export`: routes, approvals, signed deliveries, and who gets to see them."""
 
 from dataclasses import replace
+from operator import methodcaller
 
 import pytest
 import trio
@@ -14,8 +15,15 @@ from comity.node.client import (
     OutputSpec,
     StartRequest,
 )
-from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, DeliveryRequest, ExportRoute
+from comity.node.client.delivery_schemas import (
+    EXPORT_ORCHESTRATOR,
+    DeliveryRequest,
+    ExportRoute,
+    ListRefreshRequest,
+    SendCheckRequest,
+)
 from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.lease_schemas import LeaseConflict, LeaseRequest
 from comity.node.derived_state.gap_descriptions import EXPORT_AGAIN_ADVICE
 from comity.node.maintenance.pruning_plan import VALID_VERSIONS_RETAINED
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -297,6 +305,58 @@ async def test_worker_confirms_only_versions_in_its_scope(temp_dir):
                 await trio.to_thread.run_sync(NodeClient.from_worker_access(access).confirm_delivery, request)
         exporter = NodeClient.from_worker_access(await served.issue("exporter", "plain/b"))
         assert (await trio.to_thread.run_sync(exporter.confirm_delivery, request)).record
+
+
+def build_lease(version):
+    return LeaseRequest(version, f"run-{version}", "step", [], version=version)
+
+
+async def test_workers_take_turns_at_a_destination_without_learning_of_each_other(temp_dir):
+    def check(workers, versions):
+        assert workers["a"].request_lease(build_lease(versions["a"])).status == "held"
+        assert workers["b"].request_lease(build_lease(versions["b"])).conflict == LeaseConflict(
+            "", "", True, []
+        )
+        assert not workers["a"].check_sendable(SendCheckRequest(versions["a"])).has_list_changed
+        assert workers["a"].refresh_list(ListRefreshRequest("plain/a", ROWS_DIGEST, 4)).is_recorded
+        for call, request in (
+            (workers["b"].request_lease, build_lease(versions["a"])),
+            (workers["b"].check_sendable, SendCheckRequest(versions["a"])),
+            (workers["b"].refresh_list, ListRefreshRequest("plain/a", ROWS_DIGEST, 4)),
+        ):
+            with pytest.raises(NodeError) as raised:
+                call(request)
+            assert raised.value.code == "outside_of_token"
+
+    async with run_worker_host(temp_dir) as served:
+        workers = {}
+        versions = {}
+        for name in "ab":
+            body = build_step_request(f"plain/{name}", orchestrator=EXPORT_ORCHESTRATOR, route=ROUTE)
+            await materialize_output(served.node, await submit_step(served.node, body), b"rows")
+            lineage = await served.node.call_api(methodcaller("get_lineage", f"plain/{name}"), "reader")
+            versions[name] = lineage["target"]
+            workers[name] = NodeClient.from_worker_access(await served.issue(name, f"plain/{name}"))
+        await trio.to_thread.run_sync(check, workers, versions)
+
+
+def test_late_report_counts_against_a_newer_version_until_that_passes_its_next_check(study_harness):
+    north, _ = create_clinic_and_institute(study_harness)
+    older = record_export(north)
+    north.bridge.confirm_delivery(record_export(north, route=ELSEWHERE))
+    north.bridge.check_sendable(SendCheckRequest(older.version))
+    newer = record_export(north)
+    north.bridge.request_lease(build_lease(newer.version))
+
+    for _ in range(2):
+        assert north.bridge.confirm_delivery(older).may_have_replaced_newer
+    for coalition in ("home", "study"):
+        assert get_export(north, "released", coalition)["overtaken_by"] == older.version
+
+    north.bridge.check_sendable(SendCheckRequest(newer.version))
+    assert not north.bridge.confirm_delivery(newer).may_have_replaced_newer
+    assert not north.bridge.confirm_delivery(older).may_have_replaced_newer
+    assert not get_export(north, "released")["overtaken_by"]
 
 
 def list_disclosures(member, *fields):

@@ -31,6 +31,7 @@ from comity.steps.export.destinations import (
     upload_file,
 )
 from comity.steps.export.file_urls import FileUrl
+from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.storage.interfaces import FileError, FileMissingError
 from export_destinations import PREVIOUS, open_destination, set_variables
 from sftp_server import create_ssh_key
@@ -119,6 +120,23 @@ def test_wrong_hash_or_interrupt_keeps_the_previous_file(destination):
         upload(destination.url, bytes(LARGE_BYTES), interrupt)
 
     assert destination.read_all() == UNCHANGED
+    assert not destination.list_s3_uploads()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("size", [1, LARGE_BYTES])
+def test_refusal_before_the_commit_removes_the_upload(destination, size):
+    data = bytes(size)
+    progress = []
+
+    def refuse():
+        raise StepRefused("refused")
+
+    digest = hashlib.sha256(data).hexdigest()
+    with pytest.raises(StepRefused):
+        upload_file(io.BytesIO(data), digest, FileUrl.parse(destination.url), progress.append, refuse)
+
+    assert (progress[-1], destination.read_all()) == (size, UNCHANGED)
     assert not destination.list_s3_uploads()
 
 

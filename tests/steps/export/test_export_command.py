@@ -14,6 +14,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from agents import CredentialHolder
+from comity import Asset
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, ExportRoute
 from command_line import run_comity
 from export_shop import CUSTOMERS, VENDOR, build_export_policy, read_sent_rows
 from study_coalitions import (
@@ -214,7 +216,8 @@ def test_list_that_the_policy_does_not_use_stops_the_export(shop):
     Path("opt_outs.csv").write_text("person\n8\n9\n")
 
     misspelled_options = [option.replace("lists/opt_outs", "lists/optouts") for option in LIST]
-    assert shop.list_refusal_codes(*misspelled_options) == ["export_not_sendable"]
+    assert shop.list_refusal_codes(*misspelled_options) == ["input_without_lineage"]
+    assert shop.list_refusal_codes(*misspelled_options, *LIST) == ["export_not_sendable"]
 
 
 @pytest.mark.parametrize("listed", ["7", "08", "7.0"])
@@ -264,6 +267,50 @@ def test_advice_in_a_csv_error_can_be_pasted(shop):
     assert read_sent_rows()["region"][0] == "Köln"
 
 
+@pytest.mark.parametrize("has_two_lists", [False, True])
+def test_advice_in_a_lists_csv_errors_can_be_pasted(shop, has_two_lists):
+    consents = ("--list", "lists/consents=consents.csv") if has_two_lists else ()
+    shop.start(FILTERED + '\nonly_listed = { id = "lists/consents" }' * has_two_lists)
+    Path("customers.csv").write_text(CUSTOMERS.replace("north", "Köln"))
+    Path("consents.csv").write_text("person,city\n007,Köln\n8,Köln\n")
+    Path("opt_outs.csv").write_bytes("Opt-outs\n\nperson;city\n8;Köln\n9;Bonn\n".encode("cp1252"))
+    options = [*LIST, *consents]
+    for _ in ("encoding", "header"):
+        *_, advice = re.findall(r"`(--.*?)`", shop.export(*options, status=1)["error"]["message"])
+        options += shlex.split(advice)
+    shop.export(*options)
+
+    assert read_sent_rows() == {"id": ["007"], "region": ["Köln"]}
+
+
+def test_csv_options_can_be_passed_once_for_each_list(shop):
+    shop.start(FILTERED + '\nonly_listed = { id = "lists/consents" }')
+    Path("opt_outs.csv").write_text("person\tnote\nID\ttext\n8\ta\n")
+    Path("consents.csv").write_text("person:note\n007:a\n8:b\n")
+    separators = ("--list-separator", "\\t", "--list-separator", ":")
+    units = ("--list-units", "true", "--list-units", "")
+    report = shop.export(*LIST, "--list", "lists/consents=consents.csv", *separators, *units)
+
+    assert ([each["rows"] for each in report["lists"]], read_sent_rows()["id"]) == ([1, 2], ["007"])
+
+
+def test_list_that_was_imported_must_be_imported_by_every_run(shop):
+    shop.start(FILTERED)
+    assert "--list lists/opt_outs=" in shop.export(status=1)["error"]["message"]
+    Path("opt_outs.csv").write_text("person\n9\n")
+    shop.export(*LIST, to="earlier.csv")
+    assert shop.list_refusal_codes() == ["input_without_lineage"]
+    assert "--list lists/opt_outs=" in shop.export(status=1)["error"]["message"]
+
+    # A 0.8.0 worker doesn't report its lists.
+    route = ExportRoute("/customers.csv", "/vendor.csv")
+    assert shop.node.step("exports/vendor", orchestrator=EXPORT_ORCHESTRATOR, route=route).outputs
+
+    shop.record(Asset("lists/opt_outs", subject="person"), pa.table({"person": ["8", "9"]}))
+    shop.export()
+    assert read_sent_rows()["id"] == ["007"]
+
+
 def test_approval_serves_a_rerun_with_the_same_list_and_route_only(shop):
     shop.start(FILTERED, build_asset_rule("exports/vendor", DEFERRED, APPROVED))
     officer = CredentialHolder.create(shop.node, "person").issue_credential(
@@ -295,6 +342,12 @@ def test_approval_serves_a_rerun_with_the_same_list_and_route_only(shop):
         ("--to", "list.csv", "--list", "lists/opt_outs=./list.csv", "--id-column", "id"),
         ("--list", "lists/opt_outs=opt_outs.csv"),
         ("--list", "opt_outs.csv", "--id-column", "id"),
+        (*LIST, "--list", "lists/opt_outs=more.csv"),
+        ("--list-encoding", "cp1252"),
+        (*LIST, "--list-encoding", "lists/optouts=cp1252"),
+        (*LIST, "--list-encoding", "klingon"),
+        (*LIST, "--list-header", "-1"),
+        (*LIST, "--list-units", "kg"),
         ("--source-asset", "misspelled"),
         ("--from", "postgresql://reader:hunter2@db/warehouse"),
         ("--from", "mysql://reader:hunter2@db/warehouse", "--table", "customers"),

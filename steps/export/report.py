@@ -1,0 +1,45 @@
+"""Defines the report of what a run of `comity export` has done."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from comity.steps.python_api.step import Version
+
+
+@dataclass(slots=True)
+class ExportReport:
+    """What an export has done so far. `comity export --json` prints it, even after a failure.
+
+    Attributes:
+        outcome: `delivered`, `not_confirmed` if the destination may or may not have the version, or else the outcome of
+            the step or check that stopped the export.
+        source_asset: The asset whose record the source must match, if there is one.
+        lists: The new versions of the lists that have changed.
+        version: The recorded version that the destination has, or may have.
+        undelivered: The versions that were recorded, but stopped before they could replace the destination.
+        has_begun_upload: Whether any bytes may have reached the destination's server, if only as a temporary file.
+        sha256, size: The digest and size of the uploaded bytes.
+    """
+
+    asset: str
+    outcome: str = ""
+    source: str = ""
+    source_asset: str = ""
+    destination: str = ""
+    lists: list[Version] = field(default_factory=list[Version])
+    intent: str = ""
+    version: Version | None = None
+    undelivered: list[Version] = field(default_factory=list[Version])
+    has_begun_upload: bool = False
+    sha256: str = ""
+    size: int = 0
+    delivery: str = ""
+
+    def describe_failure(self) -> str:
+        """Describe the state of the destination after the export has stopped."""
+        if self.version is not None:
+            return "Delivery not confirmed."
+        if self.has_begun_upload:
+            return f"The upload was canceled before its commit, so this run didn't change {self.destination}."
+        return f"Nothing was sent to {self.destination}."
