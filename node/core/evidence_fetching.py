@@ -55,7 +55,7 @@ async def run_evidence_fetching(service: CoalitionService) -> None:
             for _ in range(len(incomplete)):
                 # A stalled peer makes every retry slow, and new decisions must not wait for all of them.
                 checked = await fetch_missing_evidence(service, checked, incomplete.append)
-                await _fetch_for_rows(service, [incomplete.popleft()], incomplete.append)
+                await _try_fetch_for_rows(service, [incomplete.popleft()], incomplete.append)
             retry_at = trio.current_time() + RETRY_EVERY_S
         checked = await fetch_missing_evidence(service, checked, incomplete.append)
 
@@ -69,10 +69,16 @@ async def fetch_missing_evidence(
     """
     while after < (last := await service.call(service.core.store.get_last_row_number)):
         rows = range(after + 1, min(last, after + BATCH_ROWS) + 1)
-        # An unexpected error in one partner's record must not stop the checks of later records.
-        await service.run_and_log_errors("this node", partial(_fetch_for_rows, service, rows, on_incomplete))
+        await _try_fetch_for_rows(service, rows, on_incomplete)
         after = rows[-1]
     return after
+
+
+async def _try_fetch_for_rows(
+    service: CoalitionService, rows: Iterable[int], on_incomplete: Callable[[int], object]
+) -> None:
+    # An unexpected error in one partner's record must not stop the checks of later records.
+    await service.run_and_log_errors("this node", partial(_fetch_for_rows, service, rows, on_incomplete))
 
 
 async def _fetch_for_rows(

@@ -91,6 +91,34 @@ def test_unexpected_error_does_not_stop_later_fetches(study: Study, monkeypatch)
     harness.lines[:] = [line for line in harness.lines if line["event"] != "peer_unbearable"]
 
 
+def test_unexpected_error_in_a_retry_does_not_stop_later_fetches(study: Study, monkeypatch) -> None:
+    harness, north, institute = study
+    failures = []
+    fetch_for_rows = evidence_fetching._fetch_for_rows
+
+    async def fail_first_retry(service, rows, on_incomplete) -> None:
+        # A first attempt covers a range of rows.
+        if not isinstance(rows, range) and not failures:
+            failures.append(True)
+            raise ValueError
+        await fetch_for_rows(service, rows, on_incomplete)
+
+    monkeypatch.setattr(evidence_fetching, "_fetch_for_rows", fail_first_retry)
+    monkeypatch.setattr(evidence_fetching, "RETRY_EVERY_S", 0.0)
+    harness.restart(north)
+    harness.wait_until_connected(north, "")
+    with monkeypatch.context() as patch:
+        patch.setattr(evidence_fetching, "FREE_BYTES_WARN", FULL_DISK_BYTES)
+        assert institute.step("pooled").outcome == "refuse"
+        wait_until_truthy(lambda: failures)
+    before = {vote.id for vote in institute.list_records("study", "vote")}
+    assert institute.step("pooled").outcome == "refuse"
+    votes = {vote.id for vote in institute.list_records("study", "vote") if vote.header.member == INSTITUTE}
+    assert votes - before
+    wait_until_truthy(lambda: votes - before <= {vote.id for vote in north.list_records("study", "vote")})
+    harness.lines[:] = [line for line in harness.lines if line["event"] != "peer_unbearable"]
+
+
 def test_evidence_is_fetched_when_member_reconnects(study: Study, monkeypatch) -> None:
     harness, north, institute = study
     attempts = []
