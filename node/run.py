@@ -44,6 +44,7 @@ from comity.node.core.peers import PeerTracker
 from comity.node.core.service import CoalitionService
 from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, WorkerThread
+from comity.node.intents.execution.list_indexes import cache_baseline_comparisons
 from comity.node.maintenance.coalition_store_repair import repair_coalition_stores
 from comity.node.maintenance.misplaced_state import move_misplaced_state
 from comity.node.node_dir.data_keys import ensure_data_secret
@@ -355,6 +356,9 @@ class _Node:
         # first step that needs the secret reports the error.
         with suppress(ConfigError):
             await self.worker.run(partial(ensure_data_secret, self.directory.home))
+        await self.worker.run(
+            partial(cache_baseline_comparisons, self.first_service.core, self.directory.home)
+        )
         self.first_service.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
         # This is the only coalition in which the node gossips with nodes that run earlier Comity releases.

@@ -106,6 +106,7 @@ from comity.node.intents.execution import (
     materializations,
     out_of_date_versions,
     partition_stops,
+    permit_values,
     reported_refusals,
     sealing_keys,
     shares,
@@ -114,8 +115,8 @@ from comity.node.intents.execution import (
 )
 from comity.node.intents.execution.input_evidence import require_reliable_inputs
 from comity.node.intents.execution.inspection_results import remember_failed_starts
+from comity.node.intents.execution.list_indexes import require_list_within_limit
 from comity.node.intents.execution.list_uses import check_suspect_inputs, track_new_versions
-from comity.node.intents.execution.permit_values import build_permit_values
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
@@ -388,6 +389,8 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
                 salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
                 require_index_uploaded(home, output.subjects, salts)
         with track_unrecorded_writes(at.core, body):
+            for output in (body, *body.also):
+                require_list_within_limit(at.core, home, output)
             response = materializations.record_materialization(
                 at.core,
                 body,
@@ -573,5 +576,19 @@ async def record_check_result(at: NodeContextParam, body: CheckRequest) -> Respo
 async def get_obligation_keys_and_lists(at: NodeContextParam, body: PermitValuesRequest) -> Response:
     """Get the keys and lists that a permit's obligations require."""
     intent = parse_hex_id(body.intent, "intent")
-    await at.authorize_request(intent)
-    return await at.call_and_respond(build_permit_values, at.core, at.dependencies.home, intent)
+    home = at.dependencies.home
+
+    def find_lists() -> list[permit_values.RequiredList]:
+        at.require_authorized(intent)
+        return permit_values.find_required_lists(at.core, home, intent)
+
+    def check_and_build(loaded: permit_values.LoadedLists) -> PermitValues:
+        at.require_authorized(intent)
+        return permit_values.build_permit_values(at.core, home, intent, loaded)
+
+    # Votes wait for the worker thread, so another thread loads the lists. The access checks come after that.
+    required = await at.service.call(find_lists)
+    loaded = (
+        await trio.to_thread.run_sync(permit_values.load_required_lists, home, required) if required else {}
+    )
+    return await at.call_and_respond(check_and_build, loaded)

@@ -27,11 +27,14 @@ from comity.node.client.subject_index_schemas import (
     IndexPartResponse,
 )
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.filter_lists import is_filter_list
 from comity.node.intents.execution import list_uses
+from comity.node.intents.execution.list_indexes import list_compared_indexes
 from comity.node.intents.execution.withdrawal_periods import list_index_salts
 from comity.node.node_dir import data_keys, subject_indexes
 from comity.node.views.indexed_versions import list_indexed_versions_page
 from comity.protocol.bodies.execution import Start
+from comity.protocol.serialization.verified import VerifiedRecord
 
 routes = create_role_routes("bridge")
 reader_routes = create_role_routes("reader")
@@ -41,7 +44,7 @@ operator_routes = create_role_routes("operator")
 @routes.post("/subject-keys", IndexKeyResponse)
 async def get_subject_index_key(at: NodeContextParam, body: IndexKeyRequest) -> Response:
     """Get the key for a version's data subject index."""
-    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, body.start))
+    await at.authorize_request((await at.service.call(_get_own_start, at.core, body.start)).body.intent)
     home = at.dependencies.home
 
     def derive_index_key() -> IndexKeyResponse:
@@ -56,8 +59,17 @@ async def get_subject_index_key(at: NodeContextParam, body: IndexKeyRequest) -> 
 @routes.post("/subject-indexes", IndexPartResponse)
 async def upload_subject_index_part(at: NodeContextParam, body: IndexPartRequest) -> Response:
     """Upload part of a version's data subject index."""
-    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, body.start))
-    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, at.dependencies.home, body)
+    start = await at.service.call(_get_own_start, at.core, body.start)
+    await at.authorize_request(start.body.intent)
+    home = at.dependencies.home
+    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, home, body)
+    if complete and await at.service.call(is_filter_list, at.core, start.body.asset):
+        # Otherwise, votes would wait for these comparisons when the list is recorded or used.
+        others = await at.service.call(
+            list_compared_indexes, at.core, home, start.body.asset, start.header.realm
+        )
+        digest = parse_hex_id(body.digest, "digest")
+        await trio.to_thread.run_sync(subject_indexes.cache_index_comparisons, home, digest, others)
     return build_json_response(IndexPartResponse(complete))
 
 
@@ -79,7 +91,7 @@ async def confirm_opt_out_list_loss(at: NodeContextParam, body: ListConfirmation
     return await at.call_and_respond(list_uses.confirm_list_loss, at.core, at.dependencies.home, body)
 
 
-def _find_intent_for_start(core: CoalitionCore, start: str) -> bytes:
+def _get_own_start(core: CoalitionCore, start: str) -> VerifiedRecord[Start]:
     start_id = parse_hex_id(start, "start")
     start_record = core.coalitions.find_core_with_record(start_id, core).record_set.get(start_id, Start)
     if start_record is None or start_record.member != core.identity.member:
@@ -89,4 +101,4 @@ def _find_intent_for_start(core: CoalitionCore, start: str) -> bytes:
             " step begins work on an output.",
             404,
         )
-    return start_record.body.intent
+    return start_record

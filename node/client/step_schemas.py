@@ -786,6 +786,8 @@ class MaterializationRequest:
     """
     build: RelationBuild | None = None
     """For a dbt model, its relation. This is stored only on this node and is not included in any record."""
+    is_staged: bool = False
+    """Whether the previous version's data is still in place, and stays there if the node refuses this request."""
 
 
 @dataclass(frozen=True, slots=True)

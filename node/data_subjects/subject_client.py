@@ -51,7 +51,9 @@ def upload_subject_index(
     digest = hashlib.sha256(index).hexdigest()
     for offset in range(0, len(index), CHUNK_BYTES):
         part = IndexPartRequest(start, digest, len(index), offset, index[offset : offset + CHUNK_BYTES])
-        client._post("/v1/subject-indexes", part, IndexPartResponse)
+        # The node already has the index of a list that hasn't changed.
+        if client._post("/v1/subject-indexes", part, IndexPartResponse).complete:
+            break
     return digest
 
 

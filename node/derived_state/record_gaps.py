@@ -163,8 +163,9 @@ def _save_facts(core: CoalitionCore, version: Version, view_sources: bytes, *, l
 
 
 def _needs_facts(core: CoalitionCore, version: Version) -> bool:
-    """Check whether a version may be a view or may have a lost write."""
-    return bool(version.body.content.bound_by) or predates_restore(core, version)
+    """Check whether a version may be a view or a filter list, or may have a lost write."""
+    may_be_list = version.body.subjects is not None and not version.body.partition
+    return may_be_list or bool(version.body.content.bound_by) or predates_restore(core, version)
 
 
 def _find_facts(core: CoalitionCore, version: Version) -> VersionFactsRow | None:

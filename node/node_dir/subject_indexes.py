@@ -5,25 +5,24 @@ Each file is named by its digest and never changes. `comity.node.data_subjects.s
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import hashlib
 import mmap
 import os
-import struct
-from collections.abc import Collection, Iterator
+import threading
+from collections.abc import Collection, Generator, Iterable, Iterator
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES, FilterListValues
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import IndexPartRequest
+from comity.node.data_subjects.index_entries import count_subjects, iter_missing_subjects, split_entries
 from comity.node.data_subjects.subject_index import (
     HASH_BYTES,
     HEADER_BYTES_MAX,
     INDEX_BYTES_MAX,
-    NORMALIZED_ENTRY_SUFFIX,
     IndexHeader,
     has_subject,
     hash_subject,
@@ -37,7 +36,17 @@ from comity.protocol.serialization.identifiers import sha256
 
 COMPARISONS_CACHED: Final = 1_024
 """How many counts and comparisons are cached. Every health check needs them, and index files never change."""
-_ENTRY: Final = struct.Struct(f"{LIST_HASH_BYTES}s{HASH_BYTES - LIST_HASH_BYTES}s")
+_LOAD_LOCK: Final = threading.Lock()
+"""Lists are loaded one at a time, so that parallel steps don't multiply the memory use or slow the worker thread."""
+
+
+class _IndexFile(NamedTuple):
+    """An index file as it is now. If the file is modified, cached results no longer match."""
+
+    path: Path
+    digest: bytes
+    size: int
+    changed_at_ns: int
 
 
 def compute_index_salt(start: str, partition: str) -> str:
@@ -125,10 +134,7 @@ def search_subject_index(
             instead a code that gives the reason.
     """
     try:
-        with (
-            home.get_subject_index_path(digest).open("rb") as file,
-            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index,
-        ):
+        with _map_file(home.get_subject_index_path(digest)) as index:
             header = parse_index_header(index[:HEADER_BYTES_MAX])
             if header is None or hashlib.sha256(index).digest() != digest:
                 return "changed"
@@ -158,58 +164,88 @@ def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
 
 
 def count_index_entries(home: NodeDirectory, digest: bytes) -> int | None:
-    """Return the number of people in an index, or `None` if the index cannot be read."""
+    """Return the number of people in an index, or `None` if the index cannot be read or was modified."""
     with contextlib.suppress(OSError, ValueError):
-        return _count_entries(home.get_subject_index_path(digest))
+        return _count_entries(_stat_index(home, digest))
     return None
 
 
 def compare_indexes(home: NodeDirectory, old: bytes, new: bytes) -> tuple[int, bytes] | None:
     """Return how many people two indexes have in common, and a digest of the entries that only `old` has.
 
-    The result is `None` if either index cannot be read, or if they were built with different keys.
+    The result is `None` if either index cannot be read or was modified, or if they were built with different keys.
     """
-    old_header = read_index_header(home, old)
-    new_header = read_index_header(home, new)
-    if old_header is not None and new_header is not None and old_header.check == new_header.check:
+    if can_compare_indexes(home, old, new):
         with contextlib.suppress(OSError, ValueError):
-            return _compare_entries(home.get_subject_index_path(old), home.get_subject_index_path(new))
+            return _compare_entries(_stat_index(home, old), _stat_index(home, new))
     return None
 
 
-@lru_cache(maxsize=COMPARISONS_CACHED)
-def _count_entries(path: Path) -> int:
-    return sum(map(len, _iter_entry_groups(path)))
+def can_compare_indexes(home: NodeDirectory, *digests: bytes) -> bool:
+    """Check whether some indexes are all intact, and were built with the same key."""
+    checks = {getattr(read_index_header(home, digest), "check", None) for digest in digests}
+    if len(checks) != 1 or None in checks:
+        return False
+    return all(count_index_entries(home, digest) is not None for digest in digests)
 
 
-@lru_cache(maxsize=COMPARISONS_CACHED)
-def _compare_entries(old: Path, new: Path) -> tuple[int, bytes]:
-    kept = 0
-    missing = hashlib.sha256()
-    for old_hashes, new_hashes in zip(_iter_entry_groups(old), _iter_entry_groups(new), strict=True):
-        remaining = set(new_hashes)
-        lost = [entry for entry in old_hashes if entry not in remaining]
-        kept += len(old_hashes) - len(lost)
-        missing.update(b"".join(lost))
-    return kept, missing.digest()
+def iter_index_difference(home: NodeDirectory, digest: bytes, other: bytes) -> Iterator[list[bytes]]:
+    """Yield groups of the hashed IDs that one index has and another lacks. Call `can_compare_indexes` first.
+
+    Raises:
+        `OSError`, `ValueError`: if an index cannot be read.
+    """
+    with (
+        _map_file(home.get_subject_index_path(digest)) as index,
+        _map_file(home.get_subject_index_path(other)) as other_index,
+    ):
+        yield from iter_missing_subjects(index, other_index)
 
 
-def _iter_entry_groups(path: Path) -> Iterator[list[bytes]]:
-    """Yield an index's hashes in 256 groups by their first byte, to limit memory use. Other spellings are omitted."""
+def cache_index_comparisons(home: NodeDirectory, digest: bytes, others: Iterable[bytes]) -> None:
+    """Count an index and compare it with others, so that the worker thread later finds the results in the cache."""
+    count_index_entries(home, digest)
+    for other in others:
+        compare_indexes(home, other, digest)
+        compare_indexes(home, digest, other)
+
+
+def _stat_index(home: NodeDirectory, digest: bytes) -> _IndexFile:
+    path = home.get_subject_index_path(digest)
+    status = path.stat()
+    return _IndexFile(path, digest, status.st_size, status.st_mtime_ns)
+
+
+@contextlib.contextmanager
+def _map_file(path: Path) -> Generator[mmap.mmap]:
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index:
-        start = index.find(b"\n") + 1
-        offsets = range(start, len(index) - HASH_BYTES + 1, HASH_BYTES)
-        for first_byte in range(256):
-            end = offsets.start + HASH_BYTES * bisect.bisect_right(offsets, first_byte, key=index.__getitem__)
-            entries = _ENTRY.iter_unpack(index[start:end])
-            yield [entry for entry, suffix in entries if suffix != NORMALIZED_ENTRY_SUFFIX]
-            start = end
+        yield index
+
+
+@lru_cache(maxsize=COMPARISONS_CACHED)
+def _count_entries(file: _IndexFile) -> int | None:
+    with _map_file(file.path) as index:
+        return count_subjects(index) if hashlib.sha256(index).digest() == file.digest else None
+
+
+@lru_cache(maxsize=COMPARISONS_CACHED)
+def _compare_entries(old: _IndexFile, new: _IndexFile) -> tuple[int, bytes]:
+    kept = _count_entries(old) or 0
+    missing = hashlib.sha256()
+    if old != new:
+        with _map_file(old.path) as old_index, _map_file(new.path) as new_index:
+            for lost in iter_missing_subjects(old_index, new_index):
+                kept -= len(lost)
+                missing.update(b"".join(lost))
+    return kept, missing.digest()
 
 
 def load_filter_list_values(
     home: NodeDirectory, digest: bytes, *, match_any_spelling: bool
 ) -> FilterListValues:
     """Load the hashed person IDs from a filter list's index file, for a step that filters rows by that list.
+
+    A long list takes too long to load on the worker thread.
 
     Args:
         match_any_spelling: Whether the step must also match IDs that are formatted differently from those in the list.
@@ -218,29 +254,25 @@ def load_filter_list_values(
         `ConfigError`: if the index is missing, modified, too long, or built with a different secret. Also raised if
             `match_any_spelling` is set but the index is too old to support it.
     """
-    data, _ = read_file(
-        home.get_subject_index_path(digest), HEADER_BYTES_MAX + 2 * LIST_ENTRIES_MAX * HASH_BYTES
-    )
-    header = parse_index_header(data[:HEADER_BYTES_MAX])
-    key = derive_data_key(home, header.salt) if header is not None else b""
-    if header is None or sha256(data) != digest or hash_subject(key, "").hex() != header.check:
-        raise ConfigError(
-            "its index was modified or was built with a different secret, so the person IDs in the list"
-            " cannot be looked up"
+    with _LOAD_LOCK:
+        data, _ = read_file(
+            home.get_subject_index_path(digest), HEADER_BYTES_MAX + 2 * LIST_ENTRIES_MAX * HASH_BYTES
         )
-    offsets = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
-    hashes = bytearray()
-    spellings = bytearray()
-    for at in offsets:
-        is_spelling = data.startswith(NORMALIZED_ENTRY_SUFFIX, at + LIST_HASH_BYTES)
-        (spellings if is_spelling else hashes).extend(data[at : at + LIST_HASH_BYTES])
+        header = parse_index_header(data[:HEADER_BYTES_MAX])
+        key = derive_data_key(home, header.salt) if header is not None else b""
+        if header is None or sha256(data) != digest or hash_subject(key, "").hex() != header.check:
+            raise ConfigError(
+                "its index was modified or was built with a different secret, so the person IDs in the list"
+                " cannot be looked up"
+            )
+        hashes, spellings = split_entries(data)
     if len(hashes) > LIST_ENTRIES_MAX * LIST_HASH_BYTES:
-        raise ConfigError(f"it has more than {LIST_ENTRIES_MAX} entries")
+        raise ConfigError(f"it has more than {LIST_ENTRIES_MAX:,} entries")
     if match_any_spelling and hashes and not header.spellings:
         raise ConfigError(
             "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
             " differently"
         )
     return FilterListValues(
-        key, bytes(hashes), header.pseudonyms, bytes(spellings), padded_widths=list(header.padded_widths)
+        key, hashes, header.pseudonyms, spellings, padded_widths=list(header.padded_widths)
     )

@@ -204,7 +204,8 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], el
             ) from exc
         first.state = "taken_away"
         return 1
-    request, *other_requests = select_request_batch(_iter_materialization_requests(versions, elapsed_ms))
+    requests = _iter_materialization_requests(versions, elapsed_ms)
+    request, *other_requests = select_request_batch(replace(each, is_staged=True) for each in requests)
     submitted = versions[: 1 + len(other_requests)]
     for version in submitted:
         version.state = "unanswered"

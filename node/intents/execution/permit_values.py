@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import cache
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 from comity.node.access_checks.authorization import AccessGrant, authorize_access
 from comity.node.access_checks.list_trust import require_no_loss
@@ -24,6 +24,7 @@ from comity.node.intents.drafting.filter_lists import (
     find_filter_list_version,
     require_withdrawal_period_support,
 )
+from comity.node.intents.execution.list_indexes import list_compared_indexes
 from comity.node.intents.execution.list_uses import track_extracts
 from comity.node.intents.execution.masked_inputs import InputMaskingAnalyzer, get_key_environment
 from comity.node.messages.escaping import quote_for_shell
@@ -47,11 +48,57 @@ from comity.protocol.serialization.verified import VerifiedRecord
 _SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
-def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
+@dataclass(frozen=True, slots=True)
+class RequiredList:
+    """The index of a filter list that a step needs, and the indexes that the checks will compare it with."""
+
+    index: bytes
+    in_any_spelling: bool
+    compared: set[bytes]
+
+
+LoadedLists: TypeAlias = Mapping[tuple[bytes, bool], FilterListValues | ConfigError]
+"""The result of loading each `RequiredList`, by its `index` and `in_any_spelling`."""
+
+
+def find_required_lists(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> list[RequiredList]:
+    """Return the filter lists to load for a step. `build_permit_values` decides whether the step gets them."""
+    core = core.coalitions.find_core_with_record(intent, core)
+    response = decisions.resolve_step_decision(core, intent)
+    required: list[RequiredList] = []
+    for name in _list_filter_names(response):
+        found = find_filter_list_version(core, intent, name)
+        if found is not None and (index := found[1].body.subjects) is not None:
+            compared = list_compared_indexes(core, home, found[1].body.asset, found[1].header.realm)
+            required.append(
+                RequiredList(index, bool(_list_outputs_with_opt_out_list(response, name)), compared)
+            )
+    return required
+
+
+def load_required_lists(home: NodeDirectory, required: Iterable[RequiredList]) -> LoadedLists:
+    """Load filter lists, and cache their comparisons. Call this outside the worker thread."""
+    loaded: dict[tuple[bytes, bool], FilterListValues | ConfigError] = {}
+    for each in required:
+        key = (each.index, each.in_any_spelling)
+        try:
+            loaded[key] = subject_indexes.load_filter_list_values(
+                home, each.index, match_any_spelling=each.in_any_spelling
+            )
+        except ConfigError as exc:
+            loaded[key] = exc
+        subject_indexes.cache_index_comparisons(home, each.index, each.compared)
+    return loaded
+
+
+def build_permit_values(
+    core: CoalitionCore, home: NodeDirectory, intent: bytes, loaded: LoadedLists
+) -> PermitValues:
     """Return the pseudonym keys and filter lists that a step needs, and the masking that its inputs already have.
 
     Keys and lists are returned only while the step's permits are valid. As an exception, work that has already started
-    can get them after a permit expires, until the intent expires.
+    can get them after a permit expires, until the intent expires. The lists in `loaded` were read before this call, so
+    nothing slow comes between the access check and the response.
 
     It is normally an error if the node lacks a required pseudonym key. The exception is a key that is needed only for
     query extracts whose source tables are already pseudonymized. Those tables must use the same kind of key: either the
@@ -74,11 +121,7 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
         for obligation in obligations
         if obligation.code == PSEUDONYM
     }
-    lists = {
-        str(obligation.parameters.get("list"))
-        for obligation in obligations
-        if obligation.code in LIST_FILTERS
-    }
+    lists = _list_filter_names(response)
     if any(
         get_grace_period_days(obligation.code, obligation.parameters) is not None
         for obligation in obligations
@@ -107,16 +150,25 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
     for kind in sorted(kinds):
         if get_key_id(kind) or not _has_pseudonyms_already(values, response, kind):
             values.keys[kind] = _get_authorized_pseudonym_key(grant, home, intent_record, kind)
-    for name in sorted(lists):
+    for name in lists:
         exports = _list_outputs_with_opt_out_list(response, name)
-        values.lists[name] = _load_filter_list_values(
-            grant, home, step, intent, name, in_any_spelling=bool(exports)
+        values.lists[name] = _get_authorized_list(
+            grant, loaded, step, intent, name, in_any_spelling=bool(exports)
         )
         if exports and (version := find_filter_list_version(core, intent, name)):
             # The permit may cite an earlier version than the latest, which is the one that a start checks.
             require_no_loss(core, home, version[1])
             track_extracts(core, home, version[1], _select_production_extracts(intent_record, exports))
     return values
+
+
+def _list_filter_names(response: StepResponse) -> list[str]:
+    names: set[str] = set()
+    for output in response.outputs:
+        names.update(
+            str(each.parameters.get("list")) for each in output.obligations if each.code in LIST_FILTERS
+        )
+    return sorted(names)
 
 
 def _select_production_extracts(intent: VerifiedRecord[Intent], assets: set[str]) -> set[str]:
@@ -244,9 +296,9 @@ def _iter_coalition_and_predecessor_ids(core: CoalitionCore) -> Iterator[bytes]:
             yield from _iter_coalition_and_predecessor_ids(coalition)
 
 
-def _load_filter_list_values(
+def _get_authorized_list(
     grant: AccessGrant[Literal["values"]],
-    home: NodeDirectory,
+    loaded: LoadedLists,
     step: InputMaskingAnalyzer,
     intent: bytes,
     name: str,
@@ -287,12 +339,18 @@ def _load_filter_list_values(
             409,
             hint,
         )
-    try:
-        listed = subject_indexes.load_filter_list_values(home, index, match_any_spelling=in_any_spelling)
-    except ConfigError as exc:
+    listed = loaded.get((index, in_any_spelling))
+    if listed is None:
         raise RequestRefusedError(
-            "list_unusable", f"The list {name} cannot be used and must be materialized again: {exc}", 409
-        ) from exc
+            "list_unusable",
+            f"The step's permit changed while the node was loading the list {name}.",
+            409,
+            "Run the step again.",
+        )
+    if isinstance(listed, ConfigError):
+        raise RequestRefusedError(
+            "list_unusable", f"The list {name} cannot be used and must be materialized again: {listed}", 409
+        ) from listed
     return (
         replace(listed, pseudonyms=step.find_filter_list_pseudonyms(coalition, version))
         if listed.has_pseudonyms

@@ -13,14 +13,16 @@ from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.record_gaps import remember_unrecorded_write
 from comity.node.derived_state.versions import list_intent_execution_records
+from comity.node.intents.execution.list_indexes import ListTooLongError, is_list_version
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Start
 
 
 @contextmanager
 def track_unrecorded_writes(core: CoalitionCore, request: MaterializationRequest) -> Generator[None]:
-    """If the block refuses a request, remember the dbt models and unhashed data that the request describes.
+    """If the block refuses a request, remember the dbt models, unhashed data, and unstaged lists that it describes.
 
-    Those are written in place. For any other data, either the step discards the new version, or readers hash it.
+    Those are written in place. For any other data, either the step discards the new version, or readers hash it. A step
+    gets a filter list from the node, so it wouldn't notice that the stored list has changed.
     """
     try:
         yield
@@ -28,13 +30,16 @@ def track_unrecorded_writes(core: CoalitionCore, request: MaterializationRequest
         # A client repeats its request after a server error.
         if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:
             for output in (request, *request.also):
-                if output.build is not None or output.bound_by == "nothing":
-                    with suppress(RequestRefusedError):
-                        _remember_if_started(core, output)
+                with suppress(RequestRefusedError):
+                    is_stored_list = not output.is_staged and is_list_version(core, output)
+                    if is_stored_list or output.build is not None or output.bound_by == "nothing":
+                        _remember_if_started(core, output, refusal)
         raise
 
 
-def _remember_if_started(core: CoalitionCore, output: MaterializationRequest) -> None:
+def _remember_if_started(
+    core: CoalitionCore, output: MaterializationRequest, refusal: RequestRefusedError
+) -> None:
     """Open the gap only for work that started under a permit and has no record, so no other asset can be blocked."""
     start_id = parse_hex_id(output.start, "start")
     coalition = core.coalitions.find_core_with_record(start_id, core)
@@ -43,7 +48,8 @@ def _remember_if_started(core: CoalitionCore, output: MaterializationRequest) ->
     if start is None or (coalition, start.body.intent) not in linked:
         return
     intent = coalition.record_set.get(start.body.intent, Intent)
-    if intent is None or intent.body.run.is_adoption:
+    # An adoption writes nothing, but a stored list that is too long can't be the list that was recorded.
+    if intent is None or (intent.body.run.is_adoption and not isinstance(refusal, ListTooLongError)):
         return
     if start.body.asset != resolve_asset_id(core, output.asset) or not start.body.covers(output.partition):
         return

@@ -29,7 +29,6 @@ import structlog
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes, is_version_out_of_date
 from comity.node.access_checks.request import CoalitionVersion
-from comity.node.client.permit_values import LIST_HASH_BYTES
 from comity.node.client.problems import parse_hex_id
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
@@ -470,8 +469,8 @@ def _find_versions_since_last_exclusion(
         new = history[position]
         change = _ListChange(old.index, new.index, code)
         if change not in progress.excludes:
-            progress.excludes[change] = _compute_newly_excluded(home, old, new, code) != set()
-            yield
+            excluded = yield from _compute_newly_excluded(home, old, new, code, is_one_enough=True)
+            progress.excludes[change] = excluded != set()
         if progress.excludes[change]:
             return set(history[position:])
     return set(history)
@@ -494,44 +493,56 @@ def _find_period_start(
     Sometimes a version can't be compared with `list_version`. Such a version is assumed to exclude someone. If the
     newest version can't be compared, nobody is treated as being allowed again.
     """
-    excluded_now = _compute_newly_excluded(home, list_version, later[-1], code)
+    excluded_now = yield from _compute_newly_excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
         return None
     for version in later:
-        yield
-        excluded = _compute_newly_excluded(home, list_version, version, code)
+        excluded = yield from _compute_newly_excluded(
+            home, list_version, version, code, among=excluded_now, is_one_enough=True
+        )
         if excluded is None:
             log.warning("lists_not_compared", asset=list_version.asset, generation=list_version.slot[3])
             return version.at
-        still_excluded = excluded if excluded_now is None else excluded & excluded_now
-        if still_excluded:
+        if excluded:
             return version.at
     return None
 
 
 def _compute_newly_excluded(
-    home: NodeDirectory, old: _ListVersion, new: _ListVersion, code: str
-) -> set[bytes] | None:
-    """Return the hashed IDs that `new` adds to a denylist or removes from an allowlist, or `None` if unknown."""
+    home: NodeDirectory,
+    old: _ListVersion,
+    new: _ListVersion,
+    code: str,
+    *,
+    among: set[bytes] | None = None,
+    is_one_enough: bool = False,
+) -> Generator[None, None, set[bytes] | None]:
+    """Return the hashed IDs that `new` adds to a denylist or removes from an allowlist, or `None` if unknown.
+
+    Args:
+        among: The only IDs to consider.
+        is_one_enough: Whether to stop as soon as the result isn't empty.
+    """
+    excluded = set[bytes]()
+    yield
     if old.index == new.index:
-        return set()
-    is_same_content = old.content is not None and old.content == new.content
+        return excluded
+    candidates, others = (new.index, old.index) if code == WITHOUT_LISTED else (old.index, new.index)
+    # Anyone who is newly excluded must be among the candidates, even if the two indexes can't be compared.
+    if subject_indexes.count_index_entries(home, candidates) == 0:
+        return excluded
+    yield
+    if not subject_indexes.can_compare_indexes(home, candidates, others):
+        return excluded if old.content is not None and old.content == new.content else None
     try:
-        new_index = subject_indexes.load_filter_list_values(home, new.index, match_any_spelling=False)
-        old_index = subject_indexes.load_filter_list_values(home, old.index, match_any_spelling=False)
-    except ConfigError:
-        return set() if is_same_content else None
-    if new_index.key == old_index.key:
-        new_hashes = _split_hashes(new_index.hashes)
-        old_hashes = _split_hashes(old_index.hashes)
-        return new_hashes - old_hashes if code == WITHOUT_LISTED else old_hashes - new_hashes
-    # Hashes computed under different keys can't be compared, but anyone who is newly excluded must be in this index.
-    candidates = new_index if code == WITHOUT_LISTED else old_index
-    return set() if not candidates.hashes or is_same_content else None
-
-
-def _split_hashes(hashes: bytes) -> set[bytes]:
-    return {hashes[at : at + LIST_HASH_BYTES] for at in range(0, len(hashes), LIST_HASH_BYTES)}
+        for group in subject_indexes.iter_index_difference(home, candidates, others):
+            excluded.update(group if among is None else among.intersection(group))
+            if excluded and is_one_enough:
+                break
+            yield
+    except (OSError, ValueError):
+        return None
+    return excluded
 
 
 def _mark_out_of_date(expired: Iterable[_FilteredOutput]) -> None:

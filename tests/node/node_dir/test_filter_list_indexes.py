@@ -8,10 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.data_subjects.subject_index import PADDED_WIDTHS_MAX, SubjectSet, build_subject_index
+from comity.node.data_subjects import index_entries
+from comity.node.data_subjects.subject_index import (
+    PADDED_WIDTHS_MAX,
+    SubjectSet,
+    build_subject_index,
+    hash_subject,
+)
 from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.subject_indexes import load_filter_list_values
+from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries, load_filter_list_values
 
 
 @pytest.fixture
@@ -51,3 +57,46 @@ def test_header_stays_within_its_limit_with_many_widths(home: NodeDirectory) -> 
     digest = store_index(home, ("0" * width for width in range(2, 1_500)), "\x01" * 512, "f" * 32)
     widths = load_filter_list_values(home, digest, match_any_spelling=True).padded_widths
     assert widths == list(range(2, 2 + PADDED_WIDTHS_MAX))
+
+
+def build_ids(numbers: Iterable[int]) -> set[str]:
+    """Return IDs of which a third also have a normalized spelling."""
+    return {f"p{number}" if number % 3 else f"P{number}" for number in numbers}
+
+
+def join_hashes(home: NodeDirectory, ids: Iterable[str]) -> bytes:
+    key = derive_data_key(home, "00")
+    return b"".join(sorted(hash_subject(key, text)[:16] for text in ids))
+
+
+@pytest.mark.parametrize("group_bytes", [100, 9_000, index_entries.GROUP_BYTES])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (build_ids(range(900)), build_ids(range(2, 905))),
+        (build_ids(range(900)), build_ids(range(450, 1_200))),
+        (build_ids(range(900)), build_ids([7])),
+        (build_ids(range(900)), set()),
+        ({"P1", "p2"}, {"p1", "P2"}),
+    ],
+    ids=["similar", "different", "truncated", "empty", "respelled"],
+)
+def test_results_equal_those_of_plain_sets(home, monkeypatch, group_bytes, old, new) -> None:
+    monkeypatch.setattr(index_entries, "GROUP_BYTES", group_bytes)
+    for first, second in ((old, new), (new, old)):
+        digest = store_index(home, first)
+        values = load_filter_list_values(home, digest, match_any_spelling=True)
+        assert values.hashes == join_hashes(home, first)
+        assert values.spellings == join_hashes(home, {text.lower() for text in first} - first)
+        assert count_index_entries(home, digest) == len(first)
+        lost = hashlib.sha256(join_hashes(home, first - second)).digest()
+        assert compare_indexes(home, digest, store_index(home, second)) == (len(first & second), lost)
+
+
+def test_cached_results_are_not_used_for_a_modified_index(home: NodeDirectory) -> None:
+    old = store_index(home, ["1"])
+    new = store_index(home, ["1", "2"])
+    assert (count_index_entries(home, new), compare_indexes(home, new, old)[0]) == (2, 1)
+    path = home.get_subject_index_path(new)
+    path.write_bytes(path.read_bytes()[:-32])
+    assert (count_index_entries(home, new), compare_indexes(home, new, old)) == (None, None)
