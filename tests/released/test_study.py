@@ -31,6 +31,7 @@ from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import list_control_records
+from comity.node.data_subjects.subject_client import fetch_list_losses
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
@@ -61,6 +62,7 @@ FIFTH = "8a8ae316"
 SIXTH = "ff3d8104"
 SEVENTH = "a5fcb494"
 EIGHTH = "50a9b657"
+NINTH = "fd322400"
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
 CENTURY = 100 * 365 * 24 * 60 * MINUTE
@@ -705,6 +707,58 @@ def test_dbt_relations_keep_their_protections_whether_or_not_the_node_is_running
         assert protections == {"email": "replaced", "phone": "withheld"}
 
 
+@pytest.mark.parametrize("study", [NINTH], indirect=True)
+def test_suspect_exports_and_recipients_survive_the_upgrade(study: Study) -> None:
+    assert json.loads(Path("study-report/statement.json").read_text())["v"] == 9
+    members = [StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "institute")]
+    with run_study_harness() as harness:
+        for member in members:
+            harness.start(member)
+        for member in members:
+            harness.wait_until_connected(member, "study")
+        institute = Pipeline(study.folder / "definitions.py", study.folder, "institute")
+        assert institute.run("survival").success
+        assert institute.names["READ"] == study.manifest["tables"]["fetched"]
+        # 0.8.0 only warned about the loss, and wrote this export with the incomplete list.
+        (loss,) = fetch_list_losses(members[0].reader())
+        assert (loss.lost, loss.exports) == (18, ["clinic.example/registry_export"])
+        check_opt_outs(study)
+        assert fetch_list_losses(members[0].reader()) == []
+        assert_outputs_unchanged(study)
+
+        study.comity("audit --coalition study --after study-report --out later-report")
+        verified = study.comity("verify later-report --after study-report --roots study-roots.toml")
+        assert (verified["continues"], verified["enforced"], verified["gap"]) == (True, True, None)
+    run_comity(
+        "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
+    )
+    assert len(study.comity("coalition list", "restored")) == 2
+
+
+@pytest.mark.parametrize("study", [NINTH], indirect=True)
+def test_deliveries_imported_lists_and_deleted_settings_survive_the_upgrade(study: Study) -> None:
+    shop = StudyMember("shop.example", study.folder / "shop")
+    assert "\nstop_on_opt_out_loss = true" in (shop.home / "node.toml").read_text()
+    header, *rows = Path("vendor.csv").read_text().splitlines()
+    customers = pd.read_csv("customers.csv")
+
+    def export(opt_outs: int, status: int) -> Any:
+        customers[["customer_id"]][:opt_outs].to_csv("opt_outs.csv", index=False)
+        files = ("--from", "customers.csv", "--to", "vendor.csv")
+        imported = ("--list", "lists/opt_outs=opt_outs.csv", "--id-column", "customer_id")
+        arguments = ("export", "exports/vendor", *files, *imported, "--home", shop.home, "--json")
+        return run_comity(*arguments, status=status).json
+
+    with run_study_harness() as harness:
+        harness.start(shop)
+        assert len(study.comity("uses exports/vendor", "shop")["deliveries"]) == 1
+        # The new list is compared with the baseline that 0.8.0 stored.
+        assert [cause["code"] for cause in export(2, status=1)["causes"]] == ["list_loss_unconfirmed"]
+        assert export(25, status=0)["outcome"] == "delivered"
+        # The remaining customers have the same pseudonyms.
+        assert Path("vendor.csv").read_text().splitlines() == [header, *rows[5:]]
+
+
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
     run_comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
@@ -723,7 +777,7 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
         await trio.to_thread.run_sync(run_user_actions)
 
 
-@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH], indirect=True)
+@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH], indirect=True)
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded_outputs = {
         command: recorded_outputs

@@ -52,6 +52,7 @@ FIFTH = "8a8ae316"
 SIXTH = "ff3d8104"
 SEVENTH = "a5fcb494"
 EIGHTH = "50a9b657"
+NINTH = "fd322400"
 
 
 @pytest.fixture(params=[FIRST])
@@ -257,6 +258,7 @@ def upgrade_edition(members: list[OrganizationProcess]) -> None:
         (SIXTH, Edition.SIXTH),
         (SEVENTH, Edition.SIXTH),
         (EIGHTH, Edition.SIXTH),
+        (NINTH, Edition.SIXTH),
     ],
     indirect=["released_source"],
 )
