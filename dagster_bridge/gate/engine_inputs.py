@@ -110,7 +110,7 @@ class EngineInput:
             contextlib.ExitStack() as stack,
             translate_store_errors(ReadRefused, f"Cannot verify {self.name}", None),
         ):
-            target = _open_manager_table(manager, input_context, stack) if has_digest else None
+            target = open_manager_table(manager, input_context, stack) if has_digest else None
             if target is not None:
                 self._verify_partitions(lambda: contextlib.nullcontext(target))
                 return True
@@ -240,7 +240,7 @@ class EngineInput:
                         raise
 
 
-def _open_manager_table(
+def open_manager_table(
     manager: Any, input_context: dg.InputContext, stack: contextlib.ExitStack
 ) -> ConnectedTable | None:
     """Open the table that a Dagster database IO manager loads, or return `None` if Comity can't hash it in place."""

@@ -147,6 +147,7 @@ class GovernedStep(StepLifecycle):
     def __post_init__(self) -> None:
         self._inputs_by_output = {output.asset: output.reads for output in self.request.outputs}
         self.input_facts.is_waived = self.unbound.reads == "allow"
+        self.input_facts.stores = ()
         self.checks = CheckReporter(
             self.client, self.reads, frozenset(self._inputs_by_output), realm=self.response.apart
         )
@@ -173,6 +174,10 @@ class GovernedStep(StepLifecycle):
         """
         if self.has_started:
             return
+        if self.has_permit and self.response.filter_lists:
+            from comity.dagster_bridge.gate.stored_lists import inspect_filter_lists
+
+            inspect_filter_lists(self, context, self.definitions, self.tables.data)
         # A step with no outputs under a permit, such as an asset check, can still have governed inputs.
         with name_unrecorded_partitions(self):
             self._verify_unloaded_inputs(context)
@@ -738,8 +743,7 @@ class GovernedStep(StepLifecycle):
         An input remains unverified in these cases:
 
         - `govern` was called with `unbound_reads="allow"`.
-        - The input declares no location, unless it is a filter list or an uploaded export, and its IO manager can
-          hash it.
+        - The input declares no location, unless it is an uploaded export, and its IO manager can hash it.
         - The location is a database table, but the digest in the input's record was computed from something else, such
           as a value in an IO manager.
 
@@ -756,9 +760,9 @@ class GovernedStep(StepLifecycle):
             self._verify_at_location(context, keys[name], location)
         undeclared = [keys[name] for name, location in locations.items() if location is None]
         if undeclared and self.unbound.reads != "allow":
-            from comity.dagster_bridge.gate.hashed_deps import verify_exports_and_lists
+            from comity.dagster_bridge.gate.hashed_deps import verify_uploaded_inputs
 
-            verify_exports_and_lists(self, context, undeclared)
+            verify_uploaded_inputs(self, context, undeclared)
         self._verify_dbt_inputs(
             context, [key for name, key in keys.items() if self.should_verify_input(name)]
         )
@@ -808,11 +812,10 @@ class GovernedStep(StepLifecycle):
                 writes = collect_write_evidence(graph, key, set(self.list_input_partitions(name)), lost)
                 recomputed = [output.partition for output in self.get_requested_outputs(name)]
                 self.input_facts.writes[name] = replace(writes, recomputed=recomputed)
-        if lost is not None:
-            from comity.dagster_bridge.gate.restored_lists import find_list_state
+        if self.response.export_inputs:
+            from comity.dagster_bridge.gate.hashed_deps import stores_tables
 
-            for name in self.restored_lists:
-                self.input_facts.lists[name] = find_list_state(self, context, name, lost, self.tables.data)
+            self.input_facts.may_send = not stores_tables(context)
 
     def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
         """Return the writes that a restore lost, or `None` if there was no restore."""

@@ -1,8 +1,7 @@
-"""Hashes the filter lists and the uploaded exports that a step lists in `deps`, through their IO managers.
+"""Hashes the uploaded exports that a step lists in `deps`, through their IO managers.
 
-An upload step returns no table, so its inputs are all that Comity can check. The node applies a filter list from its
-own index, which lacks anyone who was added to the stored list by hand. Other inputs in `deps` are hashed only at a
-declared location.
+An upload step returns no table, so its inputs are all that Comity can check. `stored_lists.py` hashes filter lists.
+Other inputs in `deps` are hashed only at a declared location.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ from comity.dagster_bridge.introspection.return_types import iter_step_producers
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey
 from comity.steps.lifecycle.errors import ReadRefused, StepError, translate_store_errors
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -48,17 +46,17 @@ _INCONCLUSIVE_ERRORS: Final = (
 """The errors that say nothing against stored data: there is none, or its IO manager needs a real input's context."""
 
 
-def verify_exports_and_lists(
+def verify_uploaded_inputs(
     step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> None:
-    """Compare the filter lists and uploaded exports among `keys` with their records, where they can be hashed.
+    """Compare the uploaded exports among `keys` with their records, where they can be hashed.
 
     Raises:
         `ReadRefused`: if an input doesn't match its record, or has a partition with data but no record.
     """
-    to_hash = {*list_uploaded_inputs(step, context, keys), *_list_filter_lists(step, context, keys)}
+    uploaded = list_uploaded_inputs(step, context, keys)
     # `dbt_inputs.py` inspects dbt models through dbt's own connection.
-    to_hash = {key for key in to_hash if DBT_ID not in get_asset_metadata(context, key)}
+    to_hash = {key for key in uploaded if DBT_ID not in get_asset_metadata(context, key)}
     if step.response.apart or not to_hash:
         return
     graph = context.job_def.asset_layer.asset_graph
@@ -66,7 +64,7 @@ def verify_exports_and_lists(
     for key in sorted(to_hash):
         name = get_step_asset_id(context, key)
         partitions = [spec.partition for spec in step.request.inputs if spec.asset == name]
-        with AssetLoader(full_graph, context.instance, partial(verify_partition, step, name)) as loader:
+        with AssetLoader(full_graph, context.instance, partial(_verify_partition, step, name)) as loader:
             is_hashed = _verify_partitions(loader, context, key, partitions)
         if not is_hashed and _is_closed_upload(step) and full_graph.get(key).is_external:
             context.log.warning(
@@ -106,7 +104,9 @@ def _verify_partitions(
     return hashed_count == len(partitions)
 
 
-def verify_partition(step: StepLifecycle, name: str, manager: dg.IOManager, context: dg.InputContext) -> bool:
+def _verify_partition(
+    step: StepLifecycle, name: str, manager: dg.IOManager, context: dg.InputContext
+) -> bool:
     """Have the node verify the partition that an IO manager stores, and return whether it compared a hash."""
     (partition,) = list_context_partitions(context)
     recorded = step.fetch_recorded_media_type(name, partition)
@@ -125,7 +125,7 @@ def verify_partition(step: StepLifecycle, name: str, manager: dg.IOManager, cont
                 return bool(recorded)
         return False
     try:
-        content, is_empty = _measure_partition(manager, context, partition)
+        content, is_empty = measure_partition(manager, context, partition)
     except Exception as exc:
         if not (recorded and _is_closed_upload(step)) or isinstance(exc, _INCONCLUSIVE_ERRORS):
             raise
@@ -142,7 +142,7 @@ def verify_partition(step: StepLifecycle, name: str, manager: dg.IOManager, cont
     return is_comparable
 
 
-def _measure_partition(
+def measure_partition(
     manager: dg.IOManager, context: dg.InputContext, partition: str
 ) -> tuple[MeasuredVersion, bool]:
     """Hash a partition in one of the project's own stores, and check whether it is empty."""
@@ -157,18 +157,6 @@ def _measure_partition(
     return content, content.bound_by != "value" and not add_table_shape(content, value, None).rows
 
 
-def _list_filter_lists(
-    step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
-) -> list[dg.AssetKey]:
-    names = {
-        str(obligation.parameters.get("list")).removeprefix(f"{AssetName.from_id(output.asset).member}/")
-        for output in step.response.outputs
-        for obligation in output.obligations
-        if obligation.code in LIST_FILTERS
-    }
-    return [key for key in keys if get_step_asset_id(context, key) in names]
-
-
 def list_uploaded_inputs(
     step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> list[dg.AssetKey]:
@@ -178,7 +166,7 @@ def list_uploaded_inputs(
     ids = step.response.export_inputs
     names = {*ids, *(AssetName.from_id(asset).path for asset in ids)}
     exports = [key for key in keys if get_step_asset_id(context, key) in names]
-    return exports if exports and not _stores_tables(context) else []
+    return exports if exports and not stores_tables(context) else []
 
 
 def _is_closed_upload(step: StepLifecycle) -> bool:
@@ -186,7 +174,7 @@ def _is_closed_upload(step: StepLifecycle) -> bool:
     return bool(outputs) and all(output.has_allowlist and not output.columns for output in outputs)
 
 
-def _stores_tables(context: StepExecutionContext) -> bool:
+def stores_tables(context: StepExecutionContext) -> bool:
     """Check whether all of a step's assets are known to be tables, to which Comity applies the step's own permit."""
     for producer in iter_step_producers(context):
         value_type = producer.infer_value_type()

@@ -20,21 +20,23 @@ from comity.dagster_bridge.gate.output_stores import (
     find_declared_location,
     measure_with_manager,
 )
+from comity.dagster_bridge.gate.stored_lists import ProjectLists
 from comity.dagster_bridge.introspection.asset_facts import get_asset_id
+from comity.dagster_bridge.introspection.declared_table import DeclaredTable
 from comity.dagster_bridge.introspection.instance import open_project_instance
 from comity.dagster_bridge.introspection.internals import read_dotenv_variables
 from comity.dagster_bridge.introspection.lake_managers import open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, clone_context_for_partition
 from comity.dagster_bridge.io_managers.governed_io_manager import CONTENT_CHECK, KEY_PROVIDER
 from comity.dagster_bridge.partners.assets import ASSET_LISTERS
-from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.node.client import PartnerAsset
 from comity.protocol.bodies.engine_media_types import is_engine_table
-from comity.protocol.serialization.name_escaping import escape_asset_name
+from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name
 from comity.steps.agent_queries.sources import PartitionLookup, load_table_from_file
 from comity.steps.engines.reading import is_table_media_type, load_and_measure_partition
 from comity.steps.engines.table import Table
+from comity.steps.lifecycle.stored_lists import ListCopy
 from comity.steps.project_stores.stored_content import UNREAD, DataLocation, measure_loaded_value
 from comity.steps.storage.disk.asset_folder import read_own_version
 from comity.steps.storage.interfaces import MeasuredVersion
@@ -97,6 +99,15 @@ class ProjectSource:
         self._loader = None
         self._first_loads = {}
         self._exit_stack.close()
+
+    def hash_list(self, asset: str, media_type: str) -> ListCopy | None:
+        """Hash a filter list where this project stores it, or return `None` if the project doesn't define it."""
+        if (key := self._keys.get(AssetName.from_id(asset).path)) is None:
+            return None
+        os.chdir(self._root)
+        with open_project_instance() as instance:
+            project = ProjectLists(self._graph, self._definitions, self._locations, instance)
+            return project.hash_list(key, asset, media_type)
 
     def read(self, request: PartitionLookup) -> object | None:
         key = self._keys.get(request.table.path if request.table.is_own else request.table.asset)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from comity.dagster_bridge.projects.declared_table import DeclaredTable
+from comity.dagster_bridge.introspection.declared_table import DeclaredTable
 from comity.node.client import PermittedOutput
 from comity.node.client.adoption_schemas import LatestRecord
 from comity.steps.enforcement.existing_data import require_no_pseudonyms

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 import dagster as dg
 
 from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, measure_with_manager
+from comity.dagster_bridge.introspection.declared_table import find_missing_duckdb_file
 from comity.dagster_bridge.introspection.lake_managers import get_lake_manager_kind, open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import (
     get_partition_paths,
     is_database_manager,
     list_context_partitions,
 )
-from comity.dagster_bridge.projects.declared_table import find_missing_duckdb_file
 from comity.node.client import PermittedOutput, StepResponse
 from comity.node.client.adoption_schemas import LatestRecord
 from comity.steps.enforcement.column_names import find_allowed_columns, fold_case

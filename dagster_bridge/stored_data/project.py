@@ -31,12 +31,12 @@ from comity.dagster_bridge.introspection.column_facts import (
     may_retain_older_rows,
 )
 from comity.dagster_bridge.introspection.dbt_tables import DbtTables
+from comity.dagster_bridge.introspection.declared_table import DeclaredTable
 from comity.dagster_bridge.introspection.descriptions import read_asset_description
 from comity.dagster_bridge.introspection.export_detection import collect_export_hints
 from comity.dagster_bridge.introspection.instance import find_finished_runs, open_project_instance
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
 from comity.dagster_bridge.io_managers.governed_io_manager import PREVIEW
-from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.dagster_bridge.projects.selection import iter_asset_selections
 from comity.dagster_bridge.stored_data.engine_partitions import EnginePartition

@@ -706,6 +706,8 @@ class ReadResponse:
     """If the digest does not match the expected version, that version's media type, which determines how to hash the
     data.
     """
+    dataset: DatasetLocation | None = None
+    """If the digest does not match the expected version, where this organization last wrote the partition, if known."""
     pseudonym_keys: list[str] = field(default_factory=list[str])
     """If the digest does not match the expected version, the IDs of that version's pseudonym keys."""
     changed_sources: list[str] = field(default_factory=list[str])

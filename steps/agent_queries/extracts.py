@@ -39,11 +39,11 @@ from comity.steps.agent_queries.extract_values import (
 )
 from comity.steps.agent_queries.nested_columns import NestedColumnCheck
 from comity.steps.agent_queries.nested_names import NestedNames
-from comity.steps.agent_queries.restored_lists import compare_restored_lists
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
 from comity.steps.enforcement.column_names import find_matching_columns, fold_case, match_known_names
 from comity.steps.enforcement.nested_fields import InspectedOutput
 from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -119,13 +119,14 @@ def write_extract(
     permit: PermittedStep,
     tables: Sequence[ExtractTableSpec],
     sources: Sequence[DataSource],
+    facts: InputFacts,
 ) -> None:
     """Write the permitted part of each table to the extract's files, which never contain any withheld data.
 
     Raises:
         `ComityError`: if the step may not start, a version can't be read, or the permit can't be applied to it.
     """
-    lifecycle = StepLifecycle(client, permit.form, permit.answer)
+    lifecycle = StepLifecycle(client, permit.form, permit.answer, input_facts=facts)
     with lifecycle.report_errors():
         _write_permitted_tables(extract, lifecycle, permit, tables, sources)
 
@@ -137,7 +138,6 @@ def _write_permitted_tables(
     tables: Sequence[ExtractTableSpec],
     sources: Sequence[DataSource],
 ) -> None:
-    compare_restored_lists(lifecycle, sources)
     input_kinds = lifecycle.classify_inputs(unread="hash_on_read")
     lifecycle.start(permit.answer.outputs, input_kinds=input_kinds, has_read=True)
     outputs = {
@@ -402,6 +402,8 @@ def begin_result_write(
     (output,) = permit.answer.outputs
     # The extract already contains the data, so this step needs no decryption key for its inputs.
     lifecycle = StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[]))
+    # The lists were compared when the extract was built or reused.
+    lifecycle.input_facts.stores = ()
     store = Files(results)
     slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
     lifecycle.sealable_assets.add(output.asset)

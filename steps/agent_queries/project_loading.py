@@ -16,15 +16,16 @@ from typing import Final, cast
 
 import msgspec
 
-from comity.node.client import NodeClient
+from comity.node.client import NodeClient, ReadResponse
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.runner_pipe import JobProcess, RunnerSettings
 from comity.protocol.errors import ComityError
 from comity.steps.agent_queries import project_process
 from comity.steps.agent_queries.project_access import plan_project_access
-from comity.steps.agent_queries.project_process import Fetch, Load, Read, Release, Reply
+from comity.steps.agent_queries.project_process import Fetch, HashList, Load, Read, Release, Reply
 from comity.steps.agent_queries.project_rows import StreamedTable
 from comity.steps.agent_queries.sources import PartitionLookup
+from comity.steps.lifecycle.stored_lists import ListCopy
 
 LOAD_TIMEOUT_S: Final = 180.0
 """The time allowed for importing a project, which is what Dagster allows a code server."""
@@ -107,10 +108,7 @@ class LazyProject:
 
     def read(self, request: PartitionLookup) -> object | None:
         """Return a partition's rows. A large table can be read only until the next call of `read` or `release`."""
-        if self._process is None and not self._load_error:
-            self._load()
-        if self._load_error:
-            raise ProjectProcessError(f"Cannot load {self._file}: {self._load_error}")
+        self._require_loaded()
         has_keys = request.key_of is not None
         is_admitted = False
         read = Read(request.table, request.partition, request.way, request.index_levels, has_keys)
@@ -133,6 +131,17 @@ class LazyProject:
             raise ProjectProcessError(f"{self._file} returned rows that the node has not verified.")
         table = StreamedTable(b"", open_chunks=lambda: self._iter_chunks(read), rows=max(0, reply.rows))
         return table if reply.is_large else table.read_all()
+
+    def iter_list_copies(self, asset: str, record: ReadResponse) -> Iterator[ListCopy | None]:
+        self._require_loaded()
+        reply = self._call(HashList(asset, record.media_type), READ_TIMEOUT_S)
+        yield msgspec.convert(reply.list_copy, ListCopy | None)
+
+    def _require_loaded(self) -> None:
+        if self._process is None and not self._load_error:
+            self._load()
+        if self._load_error:
+            raise ProjectProcessError(f"Cannot load {self._file}: {self._load_error}")
 
     def release(self) -> None:
         """Close the project's Dagster instance and resources, which stay open between partition reads."""

@@ -42,6 +42,13 @@ class Read(msgspec.Struct, tag=True):
     has_keys: bool
 
 
+class HashList(msgspec.Struct, tag=True):
+    """A request to hash a filter list, given its ID and the media type in its record."""
+
+    asset: str
+    media_type: str
+
+
 class Fetch(msgspec.Struct, tag=True):
     """A request for the next bytes of an Arrow IPC stream of the rows. A new `stream` starts at the first row."""
 
@@ -61,6 +68,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
         needs_partner_assets: asks for the list from which `partner_assets` builds its definitions.
         modules: the files of the modules that loading the project imported.
         rows: the partition's row count, or `None` if it wasn't found.
+        list_copy: the fields of a `ListCopy`, or `None` if the list wasn't found.
     """
 
     content: tuple[str, int] | None = None
@@ -71,6 +79,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     rows: int | None = None
     is_large: bool = False
     data: bytes = b""
+    list_copy: Any = None
 
 
 class _ProjectServer:
@@ -86,7 +95,7 @@ class _ProjectServer:
 
     def serve(self) -> None:
         while line := self._messages.readline():
-            message = msgspec.json.decode(line, type=Load | Read | Fetch | Release)
+            message = msgspec.json.decode(line, type=Load | Read | HashList | Fetch | Release)
             known_modules = set(sys.modules) if isinstance(message, Load) else None
             try:
                 reply = self._handle(message)
@@ -108,7 +117,7 @@ class _ProjectServer:
         self._send(question)
         return msgspec.json.decode(self._messages.readline(), type=answer_type)
 
-    def _handle(self, message: Load | Read | Fetch | Release) -> Reply:
+    def _handle(self, message: Load | Read | HashList | Fetch | Release) -> Reply:
         if isinstance(message, Load):
             confine_project(message.access, message.runner_pid)
             self._project = pkgutil.resolve_name(_PROJECT_LOADER)(
@@ -128,6 +137,8 @@ class _ProjectServer:
         if isinstance(message, Release):
             self._project.release()
             return Reply()
+        if isinstance(message, HashList):
+            return Reply(list_copy=self._project.hash_list(message.asset, message.media_type))
         lookup = sources.PartitionLookup(
             message.table,
             message.partition,

@@ -34,6 +34,8 @@ from comity.node.client import (
     NotPermittedError,
     ReadRequest,
     ReadResponse,
+    StepRequest,
+    StepResponse,
 )
 from comity.node.client.result_preview_schemas import ResultPreviewJob
 from comity.node.client.runner_pipe import (
@@ -57,10 +59,13 @@ from comity.steps.agent_queries.extracts import DataUnreadableError, Extract, Se
 from comity.steps.agent_queries.nested_columns import NestedColumnCheck
 from comity.steps.agent_queries.nested_names import NestedNames
 from comity.steps.agent_queries.project_loading import LazyProject
-from comity.steps.agent_queries.sources import DataSource, PartitionLookup, create_sources
+from comity.steps.agent_queries.sources import DataSource, ListSource, PartitionLookup, create_sources
+from comity.steps.agent_queries.stored_lists import compare_filter_lists
 from comity.steps.agent_queries.table_schema import infer_column_types
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.lifecycle.errors import StepError
+from comity.steps.lifecycle.input_evidence import InputFacts
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import UnwritableError
 
@@ -325,10 +330,13 @@ class Runner:
         cache_key = self._compute_extract_cache_key(job)
         extract = None
         cached = self._extracts.get(intent)
-        if cached and cached[0] == cache_key and cached[1].has_current_columns(self._client, job):
+        facts = self._compare_filter_lists(job.extract.form, job.extract.answer)
+        # The node hears of a stale list, and refuses the query, only when an extract is built.
+        is_reusable = cached is not None and cached[0] == cache_key and not facts.build_list_reports()
+        if cached and is_reusable and cached[1].has_current_columns(self._client, job):
             extract = self._extracts.pop(intent)[1]
         self._evict_extract(intent)
-        self._extracts[intent] = cache_key, (extract := extract or self._build_extract(job))
+        self._extracts[intent] = cache_key, (extract := extract or self._build_extract(job, facts))
         for old in list(self._extracts)[:-EXTRACTS_MAX]:
             self._evict_extract(old)
         return extract
@@ -350,16 +358,31 @@ class Runner:
         if intent in self._extracts:
             shutil.rmtree(self._extracts.pop(intent)[1].folder, ignore_errors=True)
 
-    def _build_extract(self, job: QueryJob) -> Extract:
+    def _build_extract(self, job: QueryJob, facts: InputFacts) -> Extract:
         extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")), self._in_memory)
         try:
             if job.tables:
                 with self._open_sources() as sources:
-                    extracts.write_extract(extract, self._client, job.extract, job.tables, sources)
+                    extracts.write_extract(extract, self._client, job.extract, job.tables, sources, facts)
         except BaseException:
             shutil.rmtree(extract.folder, ignore_errors=True)
             raise
         return extract
+
+    def _compare_filter_lists(
+        self, request: StepRequest, response: StepResponse, first: str = ""
+    ) -> InputFacts:
+        """Look for the lists that a step relies on in all data sources, and return what its start must report."""
+        lifecycle = StepLifecycle(self._client, request, response, input_facts=InputFacts(stores=()))
+        if response.filter_lists:
+            with self._open_sources():
+                compare_filter_lists(lifecycle, self._create_sources(first))
+        return lifecycle.input_facts
+
+    def _create_sources(self, first: str) -> list[ListSource | DatabaseSource]:
+        paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
+        files = create_sources([path for path in paths if not path.endswith(".py")])
+        return [*files, self._databases, *self._projects]
 
     @contextmanager
     def _open_sources(self, first: str = "") -> Generator[list[DataSource]]:
@@ -367,9 +390,7 @@ class Runner:
 
         Dagster projects come last, because they take seconds to load.
         """
-        paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
-        files = create_sources([path for path in paths if not path.endswith(".py")])
-        sources = [*files, self._databases, *self._projects]
+        sources = self._create_sources(first)
         ordered_sources: list[DataSource] = []
         ordered_sources += [_MoveToFrontSource(source, ordered_sources) for source in sources]
         try:

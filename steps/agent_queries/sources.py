@@ -24,8 +24,11 @@ from comity.protocol.serialization.name_escaping import AssetName, split_asset_n
 from comity.steps.engines import table as engine_table
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.connections import ConnectedTable
-from comity.steps.engines.reading import load_and_measure_partition
+from comity.steps.engines.contents import measure_for_verification
+from comity.steps.engines.reading import is_table_media_type, load_and_measure_partition
 from comity.steps.lifecycle.reading import KeyLookup
+from comity.steps.lifecycle.stored_lists import ListCopy, describe_hashed_copy, describe_labeled_copy
+from comity.steps.project_stores.stored_content import FILE_MEDIA_TYPE
 from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.storage.disk.asset_folder import (
     ISOLATED_FOLDER,
@@ -36,6 +39,7 @@ from comity.steps.storage.disk.asset_folder import (
     read_materialization_record,
     read_own_version,
     read_salt,
+    read_sidecar,
     read_version_into_memory,
 )
 from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile
@@ -130,7 +134,13 @@ class DataSource(Protocol):
         ...
 
 
-def create_sources(paths: Sequence[str]) -> list[DataSource]:
+class ListSource(DataSource, Protocol):
+    def iter_list_copies(self, asset: str, record: ReadResponse) -> Iterator[ListCopy | None]:
+        """Hash the data in this source that is known to be a filter list, given the list's ID and its record."""
+        ...
+
+
+def create_sources(paths: Sequence[str]) -> list[ListSource]:
     """Create a data source for each path, treating files as DuckDB databases and other paths as directories."""
     return [_DuckDBSource(path) if path.is_file() else _FolderSource(path) for path in map(Path, paths)]
 
@@ -217,6 +227,30 @@ class _FolderSource:
                     None if request.table.is_own else ReadLimits(PARTNER_BYTES_MAX, response.rows),
                 )
         return None
+
+    def iter_list_copies(self, asset: str, record: ReadResponse) -> Iterator[ListCopy | None]:
+        recorded_path = record.dataset.name if record.dataset else ""
+        parts = AssetName.from_id(asset).unescaped_parts
+        asset_folder = AssetFolder(self._root, shared=False)
+        names = {
+            Path(recorded_path).name,
+            *(asset_folder.resolve_path(parts, "", each).name for each in FORMATS.values()),
+        }
+        for path in self._iter_files_named(names):
+            if (file := read_own_version(path)) is None:
+                continue
+            copy = describe_labeled_copy(asset, file.digest, file.size, read_sidecar(path) or b"")
+            # A file without a sidecar may be the list's source, unless the list was recorded at such a path.
+            if copy is None and recorded_path.endswith(f"/{path.relative_to(self._root).as_posix()}"):
+                content = MeasuredVersion(file.digest, file.size, FILE_MEDIA_TYPE)
+                copy = describe_hashed_copy(content, record.media_type)
+            yield copy
+
+    def _iter_files_named(self, names: set[str]) -> Iterator[Path]:
+        """Search the directory by file name, which is fast enough for every query, and skip previews."""
+        for folder, folders, files in os.walk(self._root):
+            folders[:] = [name for name in folders if not name.startswith(".")]
+            yield from (Path(folder, name) for name in names.intersection(files))
 
     def iter_candidate_paths(
         self, asset: str, path: Sequence[str], partition: str, way: str = ""
@@ -317,6 +351,33 @@ class _DuckDBSource:
                     if request.matches_record(content):
                         return rows
         return None
+
+    def iter_list_copies(self, asset: str, record: ReadResponse) -> Iterator[ListCopy | None]:
+        path = AssetName.from_id(asset).unescaped_parts
+        if stored := DuckDBStorage(self._path).load_current_table(AssetPartition(path, "")):
+            yield describe_labeled_copy(
+                asset, stored.digest.digest, stored.digest.size, stored.version.sidecar
+            )
+            return
+        dataset = record.dataset
+        if not is_table_media_type(record.media_type) or (
+            dataset and not dataset.namespace.startswith("duckdb")
+        ):
+            return
+        with open_duckdb(self._path, writes=False) as connection:
+            names = {(schema, table) for schema, table, _ in connection.execute(_COLUMNS_SQL).fetchall()}
+            # Another table with the list's name may be its source.
+            if dataset is not None:
+                names = {
+                    name for name in names if dataset.name.lower().endswith(".".join(("", *name)).lower())
+                }
+            else:
+                names = {name for name in names if name[1].lower() == path[-1].lower()}
+            if len(names) == 1:
+                (name,) = names
+                target = ConnectedTable(DuckDBEngine(connection), name, engine_table.Table(name, connection))
+                content = measure_for_verification(target, {}, record.media_type)
+                yield describe_hashed_copy(content, record.media_type)
 
     def _iter_candidate_tables(self, request: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
         """Yield the tables and views in the DuckDB file that may contain the requested asset.

@@ -7,12 +7,17 @@ its database.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
+from comity.node.sql_tracing.dbt_dialects import LOCAL_ADAPTERS
+from comity.steps.dbt.adapters import create_dbt_engine
 from comity.steps.dbt.model import DbtModel
-from comity.steps.engines.contents import measure_rows
+from comity.steps.engines.connections import ConnectedTable
+from comity.steps.engines.contents import measure_for_verification, measure_rows
 from comity.steps.engines.engine_base import Engine, EngineFailedError
-from comity.steps.storage.interfaces import MeasuredVersion
+from comity.steps.engines.reading import is_table_media_type
+from comity.steps.engines.table import Table
+from comity.steps.storage.interfaces import FileError, MeasuredVersion
 from comity.steps.tables.formats import UnhashableError
 
 ROWS_MAX: Final = 1_000_000
@@ -34,6 +39,19 @@ def hash_model_table(model: DbtModel) -> MeasuredVersion | None:
         model.read_committed_state(),
     ):
         return measure_relation(model.engine, model.name, should_hash=True, can_load=model.is_local)
+    return None
+
+
+def hash_source_table(adapter: Any, source: Any, media_type: str) -> MeasuredVersion | None:
+    """Hash a source in DuckDB or PostgreSQL as its writer did, or return `None` if it can't be hashed in that way."""
+    if adapter.type() not in LOCAL_ADAPTERS or not is_table_media_type(media_type):
+        return None
+    name = (source.database, source.schema, source.identifier)
+    engine = create_dbt_engine(adapter)
+    with suppress(FileError, UnhashableError):
+        return measure_for_verification(
+            ConnectedTable(engine, name, Table(name, engine.connection)), {}, media_type
+        )
     return None
 
 

@@ -10,6 +10,7 @@ from comity.node.client.export_detection import get_dbt_folder, get_dbt_schema, 
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.file_writes import warn_about_dbt_writes
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.hook_effects import report_hook_effects, watch_hooks
@@ -25,6 +26,12 @@ from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.lifecycle.errors import StepRefused, WriteRefused, translate_store_errors
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.lifecycle.stored_lists import (
+    ListCopy,
+    RecordedList,
+    describe_hashed_copy,
+    iter_store_copies,
+)
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
@@ -52,6 +59,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
         for name, output in outputs.items():
             _check_model(task, step, name, output)
         _collect_input_facts(task, step, models)
+        _compare_filter_lists(task, step)
         step.start(
             list(outputs.values()),
             input_kinds=step.classify_inputs(unread="unhashed"),
@@ -128,6 +136,21 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
             lost_writes=list(map(PartitionName, sorted(sources[name] & with_lost_writes))),
             hash_mismatches=list(map(PartitionName, sorted(sources[name] & mismatched))),
         )
+
+
+def _compare_filter_lists(task: DbtTask, step: StepLifecycle) -> None:
+    """Compare each list that is a dbt source, and any copy in the default store, with its record."""
+
+    def find_copies(source: str, recorded: RecordedList) -> list[ListCopy | None]:
+        media_type = recorded.record.media_type
+        in_warehouse = describe_hashed_copy(task.hash_source(source, media_type), media_type)
+        return [in_warehouse, *iter_store_copies(recorded.asset, None)]
+
+    for asset in step.own_filter_lists:
+        name = AssetName.from_id(asset).path
+        if (source := task.project.ids.get(name, "")) in task.manifest.sources:
+            recorded = RecordedList(step.client, step.response, asset)
+            step.input_facts.lists[name] = recorded.compare(partial(find_copies, source, recorded))
 
 
 def _report_verified_read(step: StepLifecycle, asset: str, content: MeasuredVersion) -> None:

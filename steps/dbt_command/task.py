@@ -15,7 +15,7 @@ from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
-from comity.steps.dbt.relation_content import hash_model_table
+from comity.steps.dbt.relation_content import hash_model_table, hash_source_table
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt_command.model_variables import read_model_variables
 from comity.steps.dbt_command.project import DbtProject
@@ -71,6 +71,11 @@ class DbtTask:
         """Hash a model's existing table, or return `None` if it can't be read. Don't call this while a node runs."""
         with self.adapter.connection_named("comity"):
             return hash_model_table(DbtModel(self.adapter, self.manifest.nodes[model], {}))
+
+    def hash_source(self, source: str, media_type: str) -> MeasuredVersion | None:
+        """Hash a source's table in the same way as a record of this media type, or return `None` if that fails."""
+        with self.adapter.connection_named("comity"):
+            return hash_source_table(self.adapter, self.manifest.sources[source], media_type)
 
     @property
     def reads_all_rows(self) -> bool:

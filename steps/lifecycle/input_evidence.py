@@ -7,24 +7,20 @@ calls `StepLifecycle.start`, and adds whatever else it knows to `InputFacts`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, StepRequest, StepResponse
-from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, PartitionName, WriteEvidence
-from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name
+from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, ListReport, WriteEvidence
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
 from comity.steps.storage.interfaces import UNBOUND
 
 if TYPE_CHECKING:
     from comity.steps.storage.store import Store
 
-ListState: TypeAlias = Literal["matches", "lost", "differs", "doubtful", "unknown"]
-"""How a stored filter list compares with its record from before a restore.
-
-The node remembers a `lost` write for all steps. `differs` stops only this step, because the data that it found may not
-be the list itself. `doubtful` and `unknown` cause a warning, but an `unknown` list is first looked up in the stores.
-"""
+ListState: TypeAlias = Literal["matches", "differs", "pending", "unknown"]
+"""What a runner has found out about a filter list. Only `differs` and `pending` are reported to the node."""
 
 
 @dataclass(slots=True)
@@ -34,32 +30,31 @@ class InputFacts:
     Attributes:
         is_waived: Whether the user accepts unhashed inputs whose records have gaps.
         writes: The views and lost writes that affect each input.
-        lists: What the runner has found out about the lists in `StepLifecycle.restored_lists`.
-        stores: The stores that may contain those lists, if the step has any.
+        lists: What the runner has found out about the step's filter lists.
+        stores: The stores in which to look for the other lists, or `None` for the default store.
+        may_send: Whether the step may do more than store tables that Comity checks, such as upload an export.
     """
 
     is_waived: bool = False
     writes: dict[str, WriteEvidence] = field(default_factory=dict[str, WriteEvidence])
     lists: dict[str, ListState] = field(default_factory=dict[str, ListState])
-    stores: Sequence[Store] = ()
+    stores: Sequence[Store] | None = None
+    may_send: bool = False
 
     def build_evidence(self, inputs: Iterable[str], kinds: Mapping[str, EvidenceKind]) -> list[InputEvidence]:
-        """Return the evidence for `inputs` and `lists`, or raise `ValueError` if `kinds` omits an input."""
-        evidence = dict[str, InputEvidence]()
+        """Return the evidence for `inputs`, or raise `ValueError` if `kinds` omits an input."""
+        evidence = list[InputEvidence]()
         for name in inputs:
             if name not in kinds:
                 raise ValueError(f"The step's runner didn't state whether it hashes the input {name}.")
             writes = self.writes.get(name, WriteEvidence())
-            evidence[escape_asset_name(name)] = InputEvidence(name, kinds[name], self.is_waived, writes)
-        for name, state in self.lists.items():
-            entry = evidence.get(name, InputEvidence(name, "hashed" if state == "matches" else "unhashed"))
-            writes = WriteEvidence(
-                entry.writes.view_sources,
-                lost_writes=[PartitionName(name)] if state == "lost" else [],
-                hash_mismatches=[PartitionName(name)] if state == "differs" else [],
-            )
-            evidence[name] = replace(entry, writes=writes)
-        return list(evidence.values())
+            evidence.append(InputEvidence(name, kinds[name], self.is_waived, writes))
+        return evidence
+
+    def build_list_reports(self) -> list[ListReport]:
+        return [
+            ListReport(name, state) for name, state in self.lists.items() if state in ("differs", "pending")
+        ]
 
 
 def check_evidence_for_older_node(

@@ -45,6 +45,7 @@ from comity.steps.lifecycle.errors import (
     StepRefused,
     translate_node_error,
 )
+from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, WAIT_SLICE_S
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -69,6 +70,7 @@ def start_outputs(
     exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
     evidence: Sequence[InputEvidence],
+    facts: InputFacts | None = None,
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
     """Have the node record that work on some outputs is starting.
 
@@ -83,6 +85,7 @@ def start_outputs(
         exchange_copy_assets: The assets whose copies for partners are made only by Comity, from the asset's store.
         sealing: A pair of the assets whose stores support sealing, and the keyring that decrypts those assets' keys.
         evidence: The evidence for the step's inputs, which the node checks before the first start under an intent.
+        facts: What the step found out about its filter lists and uploads, which the node checks at the same time.
 
     Returns:
         The node's latest response, and the started outputs keyed by asset and partition.
@@ -114,6 +117,8 @@ def start_outputs(
             for (first, *others), keyring in zip(batches, keyrings, strict=True)
         )
         start = replace(start, inputs=[] if position else list(evidence), following=following)
+        if facts is not None and not position:
+            start = replace(start, lists=facts.build_list_reports(), may_send=facts.may_send)
         try:
             if intent_of_values != response.intent:
                 values = _fetch_keys_and_lists(client, request, response, outputs)

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -445,7 +446,7 @@ class StepLifecycle:
                     " updated code."
                 )
                 raise StepRefused(text, [exc.cause], self.response) from exc
-        self._find_restored_lists()
+        self._compare_stored_lists()
         governed = filter(self.should_verify_input, sorted({entry.asset for entry in self.request.inputs}))
         evidence = self.input_facts.build_evidence(governed, input_kinds)
         if not self.response.checks_evidence:
@@ -462,6 +463,7 @@ class StepLifecycle:
             exchange_copy_assets=self.exchange_copy_assets,
             sealing=(self.sealable_assets, self.keyring),
             evidence=evidence,
+            facts=self.input_facts,
         )
         self._started_at = time.monotonic()
         self._loaded_files = LoadedFileMonitor() if self.code is not None else None
@@ -472,17 +474,20 @@ class StepLifecycle:
         return {spec.asset: "hashed" if spec.asset in verified else unread for spec in self.request.inputs}
 
     @property
-    def restored_lists(self) -> list[str]:
-        """The names of the filter lists that the step relies on, and whose records predate a restore of the node."""
-        return [AssetName.from_id(asset).path for asset in self.response.restored_lists]
+    def own_filter_lists(self) -> list[str]:
+        """The IDs of this organization's filter lists that the step relies on."""
+        lists = self.response.filter_lists
+        members = {AssetName.from_id(output.asset).member for output in self.response.outputs if lists}
+        return [asset for asset in lists if AssetName.from_id(asset).member in members]
 
-    def _find_restored_lists(self) -> None:
+    def _compare_stored_lists(self) -> None:
         facts = self.input_facts
-        for name in self.restored_lists:
-            if facts.lists.get(name, "unknown") == "unknown":
-                from comity.steps.lifecycle.restored_lists import find_list_in_stores
+        for asset in self.own_filter_lists:
+            if (name := AssetName.from_id(asset).path) not in facts.lists and facts.stores != ():
+                from comity.steps.lifecycle.stored_lists import RecordedList, iter_store_copies
 
-                facts.lists[name] = find_list_in_stores(self.client, self.response, name, facts.stores)
+                recorded = RecordedList(self.client, self.response, asset)
+                facts.lists[name] = recorded.compare(partial(iter_store_copies, asset, facts.stores))
 
     def get_started_output(self, output: PermittedOutput) -> StartedOutput:
         """Return the started state of an output, or raise `StepRefused` if its start was never recorded."""

@@ -46,7 +46,6 @@ from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, ORCHESTRATOR, SITE_RESPONSE_MEDIA_TYPE
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.steps.agent_queries import extracts
-from comity.steps.agent_queries.restored_lists import compare_restored_lists
 from comity.steps.agent_queries.runner import Runner, main
 from comity.steps.enforcement.column_names import fold_case, match_known_names
 from comity.steps.lifecycle import permit_requests
@@ -333,11 +332,8 @@ class SiteRunner(Runner):
                 lifecycle, lifecycle.require_permitted_output(asset, ""), applied_obligations
             )
         if lifecycle.has_permit:
-            if lifecycle.restored_lists:
-                with self._open_sources(
-                    str(Path(data.form.file).parent) if data.form.file else ""
-                ) as sources:
-                    compare_restored_lists(lifecycle, sources)
+            folder = str(Path(data.form.file).parent) if data.form.file else ""
+            lifecycle.input_facts = self._compare_filter_lists(step, response, folder)
             input_kinds = lifecycle.classify_inputs(unread="hash_on_read")
             lifecycle.start(lifecycle.require_all_outputs_permitted(), input_kinds=input_kinds, has_read=True)
         return lifecycle

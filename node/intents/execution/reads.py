@@ -34,6 +34,7 @@ from comity.node.core.heads import find_latest_heads, list_effective_heads
 from comity.node.derived_state.assets import list_unrecorded_coalitions, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps
+from comity.node.derived_state.relations import find_dataset_location
 from comity.node.derived_state.shares import get_transfer_media_type
 from comity.node.derived_state.step_responses import build_partition_output
 from comity.node.derived_state.versions import (
@@ -246,7 +247,8 @@ def _compare_with_record(
     if is_changed:
         changed = _explain_mismatch(core, request, version, sidecar_version)
         keys = list(version.body.pseudonym_keys)
-        return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
+        dataset = find_dataset_location(core, version.header.realm, asset, request.partition)
+        return replace(changed, media_type=content.media_type, dataset=dataset, pseudonym_keys=keys)
     has_counted_rows = content.bound_by != "nothing" and (bool(content.columns) or not request.fetched)
     is_from_own_store = request.fetched and version.body.shared is not None
     permitted = find_permitted_partition(version.body, core.record_set.get) if is_from_own_store else None

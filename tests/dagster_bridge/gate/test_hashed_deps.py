@@ -90,9 +90,11 @@ def test_export_is_refused_until_a_manual_change_to_its_list_is_adopted(tmp_path
         assert project.run().success
         project.edit("optouts", pd.DataFrame({"id": [1, 2]}))
         _, metadata = get_step_failure(project.run("export"), "export")
-        assert metadata["comity/causes"][0]["code"] == "content_changed"
+        assert metadata["comity/causes"][0]["code"] == "input_without_lineage"
 
         assert project.adopt("optouts") == {"optouts": "adopted"}
+        # The matching list counts as a verified input.
+        project.options["unbound_reads"] = "refuse"
         assert project.run("export").success
         assert list(project.load("export")["id"]) == [3]
 
@@ -104,19 +106,17 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
         project.add("export", pd.DataFrame({"id": [1, 2], "refused": [True, False]}))
         for name in ("upload", "internal"):
             project.add(name, None, "nowhere", deps=["export"])
+        project.add("table", pd.DataFrame({"rows": [2]}), deps=["export"])
         entry = 'outgoing\nkeep = ["id", "refused"]\n'
         closed = 'closed = ["outgoing"]\n'
         project.set_policy({"export": entry, "upload": "outgoing"}, top_level_settings=closed)
         assert project.run().success
 
         project.set_policy({"export": entry + setting, "upload": "outgoing"}, top_level_settings=closed)
-        result = project.run("upload", "internal")
-        _, metadata = get_step_failure(result, "upload")
-        assert metadata["comity/causes"][0]["code"] == "input_without_lineage"
-        assert result.is_node_success("internal")
-        with dg.DagsterInstance.get() as instance:
-            logs = instance.all_logs(result.run_id)
-        assert any(log.step_key == "internal" and "out of date" in log.message for log in logs)
+        result = project.run("upload", "internal", "table")
+        for name in ("upload", "internal"):
+            assert get_step_failure(result, name)[1]["comity/causes"][0]["code"] == "input_without_lineage"
+        assert result.is_node_success("table")
         assert project.inspect_statuses("export") == {"export": "violates"}
 
         assert project.run("export", "upload").success
@@ -124,9 +124,9 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
 
         project.assets["optouts"].value = pd.DataFrame({"id": [1, 2]})
         assert project.run("optouts").success
-        with dg.DagsterInstance.get() as instance:
-            logs = instance.all_logs(project.run("upload").run_id)
-        assert any("list optouts has changed" in log.message for log in logs) == ("optouts" in setting)
+        for name in ("upload", "internal"):
+            assert project.run(name).success == ("optouts" not in setting)
+        assert project.run("table").success
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")

@@ -1,4 +1,4 @@
-"""Tests that Dagster steps don't filter with, or upload data filtered with, a list that a restore has reverted."""
+"""Tests that Dagster steps don't filter with, or upload data filtered with, a list whose record predates a restore."""
 
 import dagster as dg
 import pandas as pd
@@ -46,41 +46,20 @@ def get_cause(result, step="export"):
     return get_step_failure(result, step)[1]["comity/causes"][0]["code"]
 
 
-def is_warned(result):
-    assert result.success
-    with dg.DagsterInstance.get() as instance:
-        entries = instance.all_logs(result.run_id)
-    return any(entry.level >= 30 and "optouts" in entry.user_message for entry in entries)
-
-
-def wipe_events(name):
-    with dg.DagsterInstance.get() as instance:
-        instance.wipe_assets([dg.AssetKey(name)])
-
-
-def expect_stop_until_rematerialized(project):
-    # The node itself refuses the second run.
-    for _ in range(2):
-        assert get_cause(project.run("export")) == OUTDATED
+@pytest.mark.parametrize(("store", "ids"), [("files", [1, 2]), ("pickle", [1])])
+def test_export_is_refused_until_the_list_is_written_again(project, store, ids):
+    lose_opt_out(project, store, ids)
+    assert get_cause(project.run("export")) == OUTDATED
     assert project.run("optouts").success
-    assert not is_warned(project.run("export"))
-    assert list(project.load("export")["id"]) == [3]
+    assert project.run("export").success
+    assert set(project.load("export")["id"]) == {1, 2, 3} - set(ids)
 
 
-@pytest.mark.parametrize("store", ["pickle", "files", "duckdb", "pandas"])
-def test_stored_data_reveals_the_lost_write(project, store):
-    lose_opt_out(project, store)
-    wipe_events("optouts")
-    expect_stop_until_rematerialized(project)
-
-
-def test_event_log_reveals_the_lost_write_of_another_project(project):
+def test_list_of_another_project_is_not_waived(project):
     lose_opt_out(project)
-    optouts = project.assets.pop("optouts")
+    del project.assets["optouts"]
     project.options["unbound_reads"] = "allow"
     assert get_cause(project.run("export")) == OUTDATED
-    project.assets["optouts"] = optouts
-    expect_stop_until_rematerialized(project)
 
 
 def test_lost_write_stops_a_partition_in_two_coalitions(project):
@@ -90,45 +69,20 @@ def test_lost_write_stops_a_partition_in_two_coalitions(project):
     assert get_cause(project.run("export", partition="a")) == OUTDATED
 
 
-def test_external_list_is_fixed_by_adopting_it(project):
+@pytest.mark.parametrize("ids", [[1], [1, 2]])
+def test_external_list_is_fixed_by_adopting_it(project, ids):
     path = project.add_external("optouts", build_table(1), metadata=SUBJECT)
-    assert project.adopt("optouts") == {"optouts": "adopted"}
-    backup = back_up_node(project.node)
-    build_table(1, 2).to_csv(path, index=False)
-    assert project.adopt("optouts") == {"optouts": "adopted"}
-    confirm_restore(project, backup)
-    assert get_cause(project.run("export")) == OUTDATED
-    assert project.adopt("optouts") == {"optouts": "adopted"}
-    assert project.run("export").success
-    assert list(project.load("export")["id"]) == [3]
-
-
-@pytest.mark.parametrize("store", ["pickle", "files"])
-def test_restore_that_lost_nothing_neither_blocks_nor_warns(project, store):
-    project.add("optouts", build_table(1), store, metadata=SUBJECT)
-    assert project.run("optouts").success
-    confirm_restore(project, back_up_node(project.node))
-    assert not is_warned(project.run("export"))
-
-
-def test_lost_write_of_the_same_list_only_warns(project):
-    lose_opt_out(project, ids=[1])
-    for _ in range(2):
-        assert is_warned(project.run("export"))
-
-
-def test_unverifiable_list_warns_until_it_is_adopted_again(project):
-    project.add_external("optouts", build_table(1), metadata=SUBJECT)
     project.add_external("people", build_table(1), metadata=SUBJECT)
     assert project.adopt("optouts,people") == {"optouts": "adopted", "people": "adopted"}
-    confirm_restore(project, back_up_node(project.node))
-    optouts = project.assets.pop("optouts")
-    assert is_warned(project.run("export"))
-    project.assets["optouts"] = optouts
+    backup = back_up_node(project.node)
+    build_table(*ids).to_csv(path, index=False)
+    project.adopt("optouts")
+    confirm_restore(project, backup)
+    assert get_cause(project.run("export")) == OUTDATED
     assert project.adopt("optouts,people") == {"optouts": "adopted"}
     assert project.adopt("optouts,people") == {}
-    del project.assets["optouts"]
-    assert not is_warned(project.run("export"))
+    assert project.run("export").success
+    assert set(project.load("export")["id"]) == {1, 2, 3} - set(ids)
 
 
 def test_upload_of_an_export_from_before_the_lost_write_is_stopped(project):

@@ -119,6 +119,26 @@ def warehouse():
 
 
 @pytest.mark.slow
+def test_query_is_refused_after_the_table_of_its_list_has_changed():
+    rule = """
+    @id("agents") @mode("restrict") @reason("values") @obliges("without_listed(column=id, list=optouts)")
+    forbid(principal, action == Action::"materialize", resource in DataClass::"internal")
+    when { resource.name like "*/_extracts/*" };
+    """
+    with run_postgresql("UTC") as url, run_study_harness() as harness:
+        warehouse = Warehouse(harness, url)
+        harness.change_policy("own", [warehouse.node], POLICY, rule)
+        warehouse.run("create schema raw; create table raw.optouts as select 7 as id")
+        warehouse.write("members", "select generate_series(1, 3) as id")
+        output = comity.Asset("optouts", subject="id", table=comity.Table("optouts", warehouse.connect))
+        with comity.step(outputs=[output], home=warehouse.node.home, purpose="study") as step:
+            step.write("optouts", comity.Query("select 1 as id"))
+        assert warehouse.agent.query_rows("FROM members ORDER BY id") == [(2,), (3,)]
+        warehouse.run("insert into optouts values (2)")
+        assert warehouse.agent.call_tool("query", sql="FROM members")["code"] == "input_without_lineage"
+
+
+@pytest.mark.slow
 def test_values_arrive_exactly_from_table_with_awkward_name(warehouse):
     warehouse.write(
         "exact",

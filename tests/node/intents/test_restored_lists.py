@@ -1,7 +1,5 @@
 """Tests how scripts, commands, and agents treat a filter list whose record predates a restore."""
 
-import shutil
-
 import pandas as pd
 import pytest
 
@@ -55,11 +53,9 @@ def lose_opt_out(harness, node, **options):
     restore(harness, node, backup)
 
 
-@pytest.mark.parametrize("store", [None, "other", "other.duckdb"])
-def test_script_is_stopped_until_the_list_is_written_again(harness, node, tmp_path, caplog, store):
-    options = {"store": store and tmp_path / store}
+def test_script_is_stopped_until_the_list_is_written_again(harness, node, tmp_path, caplog):
+    options = {"store": tmp_path / "other"}
     lose_opt_out(harness, node, **options)
-    # The node remembers the lost write for a step that can't find the list.
     for step_store in (options["store"], tmp_path / "empty"):
         with pytest.raises(comity.StepError) as raised:
             write(node, "filtered", 1, 2, 3, store=step_store, unbound_reads="allow")
@@ -70,20 +66,16 @@ def test_script_is_stopped_until_the_list_is_written_again(harness, node, tmp_pa
     assert "restore" not in caplog.text
 
 
-def test_unchanged_list_warns_only_a_script_that_cannot_verify_it(harness, node, tmp_path, caplog):
-    write(node, OPTOUTS, 9)
-    shutil.copytree(tmp_path / "data", tmp_path / "old")
+def test_unchanged_list_is_refused_too(harness, node):
     write(node, OPTOUTS, 1)
     restore(harness, node, back_up_node(node))
+    with pytest.raises(comity.StepError, match="restored from a backup"):
+        write(node, "filtered", 1, 2)
+    write(node, OPTOUTS, 1)
     assert write(node, "filtered", 1, 2) == 1
-    assert "comity adopt optouts" not in caplog.text
-    for store in ("empty", "old"):
-        caplog.clear()
-        assert write(node, "filtered", 1, 2, store=tmp_path / store) == 1
-        assert "comity adopt optouts" in caplog.text
 
 
-def test_exec_finds_the_list_in_the_default_store(harness, node, tmp_path, monkeypatch):
+def test_exec_is_stopped(harness, node, tmp_path, monkeypatch):
     workspace = ExecWorkspace(tmp_path / "work", node.home)
     intent = workspace.intent.read_text().replace("survival_study", "study")
     head, _, rest = intent.partition("[inputs.patients]")
@@ -97,7 +89,7 @@ def test_exec_finds_the_list_in_the_default_store(harness, node, tmp_path, monke
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_agent_compares_the_list_in_its_data_sources(harness, node, monkeypatch, is_lost):
+def test_agent_is_stopped_until_the_list_is_written_again(harness, node, monkeypatch, is_lost):
     write(node, "people", 1, 2, 3)
     agent = CredentialHolder.create(node, "agent").issue_credential("--asset", "*/**", "--purpose", "study")
     write(node, OPTOUTS, 1)
@@ -108,6 +100,6 @@ def test_agent_compares_the_list_in_its_data_sources(harness, node, monkeypatch,
         patch.delenv("COMITY_STORE")
         restore(harness, node, backup)
         result = agent.call_tool("query", sql="select id from people")
-    assert len(result.get("rows", [])) == (0 if is_lost else 2), result
+    assert result.get("code") == OUTDATED, result
     write(node, OPTOUTS, 1, 2)
     assert agent.query_rows("select id from people") == [(3,)]

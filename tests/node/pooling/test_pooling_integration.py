@@ -110,6 +110,20 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
         assert (f"{NORTH} has declined" in output, "not_wanted" in output) == (True, False)
 
 
+def test_site_does_not_answer_while_its_stored_list_differs_from_the_record(tmp_path):
+    filtered = 'health\nwithout_listed = { patient_id = "withdrawals" }'
+    home_policy = build_policy_toml({"*/visits": filtered, "*/withdrawals": "internal"})
+    with run_study_harness() as harness:
+        institute, north, _ = create_pooling_study(harness, build_pooling_policy("visits"), home_policy)
+        build_visits_table(east=60).to_csv(file := tmp_path / "visits.csv", index=False)
+        withdraw(north, tmp_path, 10)
+        offer_table(north, institute, "visits", file)
+        pd.DataFrame({"patient_id": ["zq-east-59"]}).to_parquet(tmp_path / "withdrawals.parquet")
+        institute.comity("pool", PATIENTS, status=EXIT_DEFERRED)
+        withdraw(north, tmp_path, 20)
+        assert count_patients(institute) == (40, 40)
+
+
 def test_sealed_asset_can_be_offered_and_aggregates_stay_encrypted(tmp_path):
     with run_study_harness() as harness:
         home_policy = 'sealed = ["health"]\n' + build_policy_toml(

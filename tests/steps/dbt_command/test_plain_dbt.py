@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 import dagster as dg
+import duckdb
 import pandas as pd
 import pytest
 from structlog.testing import capture_logs
@@ -354,6 +355,29 @@ def test_model_is_not_filtered_with_a_list_that_a_restore_reverted(shop):
     refused = shop.dbt("--json", "run", "-s", "mailing").expect(1)
     assert refused.report["models"]["mailing"]["causes"] == ["input_without_lineage"]
     write_list(1, 2)
+    shop.dbt("run", "-s", "mailing").expect(0, mailing="success")
+    assert shop.query("select id from mailing") == [(3,)]
+
+
+def test_model_is_not_filtered_with_a_list_whose_source_table_has_changed(shop):
+    table = comity.Table("main.optouts", lambda: duckdb.connect(shop.folder / "shop.duckdb"))
+
+    def write_list(ids):
+        with open_step(shop.node, outputs=[comity.Asset("crm/optouts", subject="id", table=table)]) as step:
+            step.write("crm/optouts", comity.Query(f"select unnest({ids}) as id"))
+
+    filtered = 'internal\nwithout_listed = { id = "crm/optouts" }'
+    shop.start(policy=build_policy_toml({"*/mailing": filtered, "*/**": "internal"}))
+    shop.write(mailing="select unnest([1, 2, 3]) as id")
+    (shop.folder / "models/crm.yml").write_text(
+        "sources: [{name: crm, schema: main, tables: [{name: optouts}]}]"
+    )
+    write_list([1])
+    shop.dbt("run", "-s", "mailing").expect(0, mailing="success")
+    shop.query("insert into optouts values (2)")
+    refused = shop.dbt("--json", "run", "-s", "mailing").expect(1)
+    assert refused.report["models"]["mailing"]["causes"] == ["input_without_lineage"]
+    write_list([1, 2])
     shop.dbt("run", "-s", "mailing").expect(0, mailing="success")
     assert shop.query("select id from mailing") == [(3,)]
 

@@ -1,4 +1,4 @@
-"""Opens a Dagster asset's `comity.Table` outside of a run, for `comity adopt`, `comity inspect`, and agents."""
+"""Opens a Dagster asset's `comity.Table` outside of its own step, for filter lists, adoptions, and agents."""
 
 from __future__ import annotations
 

@@ -1,0 +1,71 @@
+"""Uses a run's execution plan and event log to find out whether the run has yet to write a filter list."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.steps.lifecycle.stored_lists import RecordedList
+
+_ENDED_WITHOUT_FAILURE: Final = {dg.DagsterEventType.STEP_SUCCESS, dg.DagsterEventType.STEP_SKIPPED}
+
+
+def is_list_pending(context: StepExecutionContext, key: dg.AssetKey, recorded: RecordedList) -> bool:
+    """Check whether this run was meant to write a list, but hadn't done so when the current step got its permit."""
+    writer = _find_writing_step(context, key)
+    if writer is None:
+        return False
+    own = _get_root_name(context.step.key)
+    # A list that is built after this step, such as the people whom an upload has reached, can't be written first.
+    if own in _collect_upstream(context, _get_root_name(writer)):
+        return False
+    if not _has_finished(context, writer, key):
+        return True
+    # Unless Dagster ran the list's step first, the list may have been recorded after the permit.
+    return _get_root_name(writer) not in _collect_upstream(context, own) and recorded.is_superseded()
+
+
+def _find_writing_step(context: StepExecutionContext, key: dg.AssetKey) -> str | None:
+    """Return the key of the step that materializes an asset in this run, if there is one."""
+    layer = context.job_def.asset_layer
+    if key not in layer.selected_asset_keys or not layer.get(key).is_materializable:
+        return None
+    # A step's process may have a plan that executes only that step, so ask the run which steps it executes.
+    executed = context.dagster_run.step_keys_to_execute
+    for step in context.execution_plan.steps:
+        if any(output.properties.asset_key == key for output in step.step_outputs):
+            return step.key if executed is None or step.key in executed else None
+    return None
+
+
+def _has_finished(context: StepExecutionContext, writer: str, key: dg.AssetKey) -> bool:
+    """Check whether a step has materialized an asset, or has skipped it without failing."""
+    instance = context.instance
+    ended = instance.get_records_for_run(context.run_id, of_type=_ENDED_WITHOUT_FAILURE).records
+    if any(event.event_log_entry.step_key == writer for event in ended):
+        return True
+    # A step with several outputs may still be running, or may have failed later.
+    written = instance.get_records_for_run(context.run_id, of_type=dg.DagsterEventType.ASSET_MATERIALIZATION)
+    return any(event.asset_key == key for event in written.records)
+
+
+def _collect_upstream(context: StepExecutionContext, name: str) -> set[str]:
+    """Return the name of an op or graph, and the names of all those that it depends on."""
+    parents = defaultdict[str, set[str]](set)
+    for step, dependencies in context.execution_plan.get_all_step_deps().items():
+        parents[_get_root_name(step)].update(map(_get_root_name, dependencies))
+    found = {name}
+    unvisited = [name]
+    while unvisited:
+        new = parents[unvisited.pop()] - found
+        found |= new
+        unvisited += new
+    return found
+
+
+def _get_root_name(step_key: str) -> str:
+    """Return the name of a step's outermost graph, because all of a graph's ops share one permit."""
+    return step_key.partition(".")[0].partition("[")[0]
