@@ -81,7 +81,7 @@ class Delivery:
             report.undelivered.append(version)
             report.version = None
             if isinstance(exc, NodeError):
-                raise self._translate_error(exc) from exc
+                raise translate_node_error(StepRefused, "The delivery was stopped", exc) from exc
             raise
         report.outcome = "delivered"
 
@@ -131,6 +131,3 @@ class Delivery:
                 "This run's upload was so late that it may have replaced a newer file from another run, so the"
                 " destination may now contain people who have opted out."
             )
-
-    def _translate_error(self, error: NodeError) -> StepError:
-        return translate_node_error(StepRefused, f"Cannot send {self._version.asset}", error)

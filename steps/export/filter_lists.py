@@ -57,6 +57,7 @@ class ListImport:
             with hold_requested_lease(client, request, log.warning) as is_lease_held:
 
                 def require_turn() -> None:
+                    client.enable_retries(log.warning)
                     if not is_lease_held():
                         text = (
                             f"Cannot import {self.asset}: This run was suspended or couldn't reach the node, and lost"

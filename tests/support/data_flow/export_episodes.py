@@ -64,7 +64,7 @@ EXPORT_EXERCISES = {
         *(f"export to {suffix}" for suffix in SUFFIXES),
         *(
             f"export refused for {why}"
-            for why in ("no allowlist", "an edited source", "audit mode", "sealing")
+            for why in ("no allowlist", "an edited source", "audit mode", "sealing", "a missing --list")
         ),
         *("export with a list", "export with a bundle", "staged file", "killed export", "destination shown"),
     ],

@@ -149,6 +149,11 @@ class ExportOperations(ListOperations):
             self._use_list(run.listed, 0)
             self.confirm_list()
             return self._export(name, source, run)
+        if run.listed is None and "was last imported with --list" in result.errors:
+            # The operator adds the option that the message asks for.
+            self.oracle.expect(not changed, "a failed export sends a file", name, result)
+            self.counts["export refused for a missing --list"] += 1
+            return self._export(name, source, replace(run, listed=self.oracle.withdrawn))
         if result.status:
             self._check_failure(name, result, run, is_sent=destination in changed)
             return False
