@@ -371,8 +371,8 @@ def measure_loss(
     # Versions from before the filter was published each have their own key, so only their sizes can be compared.
     kept, digest = comparison or (entries, f"{entries} entries".encode())
     lost = baseline.entries - kept
-    # One person may withdraw an opt-out from a short list, unless that person was its only entry.
-    if lost == 1 and kept and max_loss_percent:
+    # One person who opts back in is a large share of a short list, but no sign that it is incomplete.
+    if lost == 1 and max_loss_percent:
         return None
     return (lost, digest) if lost * 100 > baseline.entries * max_loss_percent else None
 

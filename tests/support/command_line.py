@@ -97,3 +97,10 @@ def find_usage_error(line: str) -> str:
     except _USAGE_ERROR as exc:
         return f"{line}: {exc}"
     return ""
+
+
+def confirm_list_losses(home) -> None:
+    """Confirm every removal from an opt-out list, as the operator of the node in the directory `home`."""
+    command = ("policy", "confirm-list", "--home", home)
+    for loss in run_comity(*command, "--json", status=None).json["unconfirmed"]:
+        run_comity(*command, loss["asset"], loss["change"], status=0)

@@ -29,7 +29,7 @@ from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.node_dir.data_keys import derive_data_key, load_shared_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import PIPE, ComityProcess
-from command_line import run_comity
+from command_line import confirm_list_losses, run_comity
 from dagster_runs import get_step_failure
 from in_process_nodes import build_clean_environment, create_coalition, run_connected_nodes
 from masking_samples import build_expected_rows, build_input_table, build_masking_policy, normalize_rows
@@ -133,6 +133,7 @@ async def test_every_store_writes_same_masked_values(temp_dir: Path) -> None:
         )
         # Another purpose has other pseudonyms, and the next version follows the list.
         withdraw(home, temp_dir)
+        confirm_list_losses(home.path)
         assert materialize_value(home, stores["a"], "released/a", build_input_table(), "care").success
         rows = read_parquet_rows(temp_dir / "released/a.parquet")
         assert [row[1] for row in rows] == ["1970", "1984", "1990"]

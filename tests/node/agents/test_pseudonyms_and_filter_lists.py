@@ -25,6 +25,7 @@ from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.formats import UnwritableError
+from command_line import confirm_list_losses
 from masking_samples import compute_pseudonym
 from shifted_clock import ShiftedClock
 from study_coalitions import StudyMember, build_policy_toml, run_study_harness
@@ -125,6 +126,7 @@ def clinic_and_agent() -> Iterator[tuple[StudyMember, CredentialHolder]]:
 @pytest.fixture
 def clinic(clinic_and_agent: tuple[StudyMember, CredentialHolder]) -> StudyMember:
     withdraw(clinic_and_agent[0], 12)
+    confirm_list_losses(clinic_and_agent[0].home)
     return clinic_and_agent[0]
 
 

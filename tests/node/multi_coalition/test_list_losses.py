@@ -165,7 +165,7 @@ def test_threshold_counts_the_entries_that_are_missing(study_harness: StudyHarne
     clinic = create_clinic(study_harness)
     for before, after, expected in (
         (range(1), (), [(1, 1)]),
-        (range(1), range(1, 2), [(1, 1)]),
+        (range(1), range(1, 2), []),
         (range(2), range(1), []),
         (range(3), range(1), [(2, 3)]),
         (range(20), range(18), []),

@@ -15,7 +15,7 @@ from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.serialization.identifiers import sha256
-from command_line import run_comity
+from command_line import confirm_list_losses, run_comity
 from in_process_nodes import BackdatedStartClock
 from study_coalitions import (
     INSTITUTE,
@@ -146,6 +146,7 @@ def test_only_list_changes_that_exclude_someone_outdate_versions(
     versions = []
     for people in lists[:-1]:
         record_version(north, "people", people=people)
+        confirm_list_losses(north.home)
         versions.append(record_version(north, "released"))
     internal_version = record_version(north, "internal")
     record_version(north, "people", people=lists[-1])
@@ -213,6 +214,7 @@ def test_restored_node_outdates_versions_missing_from_its_backup(study_harness: 
     record_version(north, "people", people="a")
     file = back_up_node(north)
     record_version(north, "people", people="")
+    confirm_list_losses(north.home)
     lost = record_version(north, "released")
     wait_until_truthy(institute.bridge.list_partner_assets)
     record_version(institute, "pooled", RELEASED)
