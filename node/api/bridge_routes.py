@@ -587,8 +587,7 @@ async def get_obligation_keys_and_lists(at: NodeContextParam, body: PermitValues
         return permit_values.build_permit_values(at.core, home, intent, loaded)
 
     # Votes wait for the worker thread, so another thread loads the lists. The access checks come after that.
-    required = await at.service.call(find_lists)
-    loaded = (
-        await trio.to_thread.run_sync(permit_values.load_required_lists, home, required) if required else {}
-    )
+    loaded: permit_values.LoadedLists = {}
+    if required := await at.service.call(find_lists):
+        loaded = await trio.to_thread.run_sync(permit_values.load_required_lists, home, required)
     return await at.call_and_respond(check_and_build, loaded)
