@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from comity.steps.storage.files.store import Files
     from comity.steps.storage.interfaces import WrittenFile
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__ = [
     "Asset",
