@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,7 @@ from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table, is_written_externally
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
+from comity.steps.engines.engine_base import PARTIAL_LIST
 from comity.steps.lifecycle.errors import (
     ReadRefused,
     build_input_missing_error,
@@ -72,6 +73,24 @@ class EngineInput:
         hashed before an IO manager loads all of its rows.
         """
         return self.is_declared or DBT_ID in get_asset_metadata(self.context, self.key)
+
+    def require_whole_table(self, load_through: tuple[Any, dg.InputContext] | None = None) -> None:
+        """If the step writes a filter list, refuse an input table of which the database may hide a part.
+
+        This applies to the table of the IO manager in `load_through`, or else to the table that the asset declares.
+        """
+        response = self.lifecycle.response
+        if not response.writes_filter_list:
+            return
+        with (
+            contextlib.ExitStack() as stack,
+            translate_store_errors(ReadRefused, f"Cannot read {self.name}", response),
+        ):
+            target = _open_manager_table(*load_through, stack) if load_through else None
+            if target is None and self.is_declared:
+                target = stack.enter_context(self.tables.open_table(self.context, self.key))
+            if target is not None:
+                replace(target, hidden_rows_refusal=PARTIAL_LIST).require_no_hidden_rows()
 
     def verify(self, partitions: Iterable[str]) -> None:
         """Verify an input table that a step depends on but doesn't load.

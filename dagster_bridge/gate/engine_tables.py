@@ -291,10 +291,7 @@ class EngineTables:
             self.open_table(context, key) as target,
         ):
             engine = target.engine
-            with (
-                engine.translate_errors(f"Cannot read {target}", hide_values=True),
-                engine.open_transaction(writes=False),
-            ):
+            with target.open_snapshot(hide_values=True):
                 name = engine.find_table(target.name)
                 if name is None:
                     return

@@ -65,6 +65,7 @@ from comity.dagster_bridge.introspection.step_facts import (
     get_asset_metadata,
     get_input_asset_key,
     get_step_asset_id,
+    iter_op_input_keys,
     list_output_partitions,
 )
 from comity.node.client import CodedReason
@@ -166,6 +167,7 @@ class ProjectStores:
         name = get_step_asset_id(context.step_context, key)
         verifies = step.unbound.reads != "allow" and step.should_verify_input(name)
         engine_input = EngineInput(step, step.tables, context.step_context, key)
+        engine_input.require_whole_table((manager, context))
         if (
             verifies
             and engine_input.is_likely_engine_table()
@@ -269,6 +271,8 @@ class ProjectStores:
         if step is None or key is None:
             warn_subjects_not_indexed(context, output.output_name)
             return output
+        for input_key in iter_op_input_keys(context) if step.response.writes_filter_list else ():
+            EngineInput(step, step.tables, context, input_key).require_whole_table()
         if engine_outputs.is_engine_output(step, context, key, output.value):
             return output
         manager = _get_storing_manager(context, key, output)

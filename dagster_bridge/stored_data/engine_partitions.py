@@ -83,7 +83,7 @@ class EnginePartition(StoredPartition):
     def _query_non_empty_columns(self, select: Callable[[EngineRows], Sequence[str]]) -> list[str]:
         with (
             self.table.open_partition(self.partition) as (target, _),
-            target.engine.open_read_transaction(f"Cannot read {target}", hide_values=True),
+            target.open_snapshot(hide_values=True),
         ):
             rows = EngineRows(target.engine, target.sql, "older")
             return rows.list_non_empty_columns(list(select(rows)))

@@ -380,6 +380,8 @@ class PermittedOutput:
     """If `columns` is not empty, the hex keys of the column names and patterns that have a class in the inputs or the
     policy. Null if they are unknown.
     """
+    is_filter_list: bool = field(default=False, compare=False)
+    """Whether a policy filters rows with this asset, so that the tables it comes from must be read in full."""
 
     @property
     def has_allowlist(self) -> bool:
@@ -534,6 +536,10 @@ class StepResponse:
     """Always empty, because a step is refused if it relies on a filter list whose record predates a restore."""
     filter_lists: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
+
+    @property
+    def writes_filter_list(self) -> bool:
+        return any(output.is_filter_list for output in self.outputs)
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:

@@ -84,12 +84,17 @@ def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obl
 
 def is_filter_list(core: CoalitionCore, asset: str) -> bool:
     """Check whether a policy in any of the node's coalitions filters rows with an asset, which is given by its ID."""
+    return asset in list_policy_filter_lists(core)
+
+
+def list_policy_filter_lists(core: CoalitionCore) -> set[str]:
+    """Return the IDs of the assets with which a policy in any of the node's coalitions filters rows."""
+    lists = set[str]()
     for coalition in core.coalitions:
         for bundle in coalition.policies:
             demands = chain.from_iterable(_index_list_rules_by_pattern(encode(bundle.policy)).values())
-            if asset in get_filter_list_ids(core, (obligation for obligation, _ in demands)):
-                return True
-    return False
+            lists |= get_filter_list_ids(core, (obligation for obligation, _ in demands))
+    return lists
 
 
 @lru_cache(maxsize=16)

@@ -28,7 +28,7 @@ from comity.steps.enforcement.column_names import (
 from comity.steps.engines.connections import ConnectedTable, connect_engine
 from comity.steps.engines.contents import measure_partition_as
 from comity.steps.engines.engine_base import Engine, EngineFailedError
-from comity.steps.engines.postgresql_snapshots import connect_read_only, fetch_table_identity
+from comity.steps.engines.postgresql_snapshots import connect_read_only
 from comity.steps.engines.table import Table, TableName
 from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
 from comity.steps.storage.interfaces import FileError, FileMissingError
@@ -149,9 +149,7 @@ class DatabaseSource:
             target = ConnectedTable(engine, name, Table(name, engine.connection))
             try:
                 with ExitStack() as snapshot:
-                    snapshot.enter_context(
-                        engine.open_read_transaction(f"Cannot read {target}", hide_values=True)
-                    )
+                    snapshot.enter_context(target.open_snapshot(hide_values=True))
                     # A commit would make the server compute all unread rows of an abandoned cursor.
                     snapshot.callback(engine.connection.rollback)
                     reader = self._open_verified_reader(target, request, version)
@@ -170,7 +168,6 @@ class DatabaseSource:
     ) -> Any:
         engine = target.engine
         engine.run(_DETECT_DISCONNECT_SQL)
-        identity = fetch_table_identity(target)
         for partition_filter in target.list_partition_filters(request.partition, self._partition_column):
             if self._is_canceled():
                 raise FileError("The call was canceled.")
@@ -181,22 +178,23 @@ class DatabaseSource:
             if request.matches_record(measure_partition_as(target, partition_filter, version.media_type)):
                 self._partition_column = next(iter(partition_filter), "")
                 reader = engine.open_row_reader(_select_needed_columns(engine, rows, request))
-                batches = self._iter_batches(target, identity, reader)
+                batches = self._iter_batches(target, reader)
                 return pa.RecordBatchReader.from_batches(reader.schema, batches)
         raise FileError(
             f"The rows of {target} differ from the record{_PARTITION_HINT if request.partition else ''}"
         )
 
-    def _iter_batches(self, target: ConnectedTable, identity: int, reader: Any) -> Iterator[Any]:
+    def _iter_batches(self, target: ConnectedTable, reader: Any) -> Iterator[Any]:
         with suppress(EngineFailedError), target.engine.translate_errors(""):
             for batch in reader:
-                if self._is_canceled() or fetch_table_identity(target) != identity:
+                if self._is_canceled():
                     break
+                target.engine.require_valid_snapshot()
                 yield batch
             else:
-                if fetch_table_identity(target) == identity:
-                    self.release()
-                    return
+                target.engine.require_valid_snapshot()
+                self.release()
+                return
         raise build_unwritable_error(
             "data_unreadable",
             "The database stopped sending the table's rows, or replaced the table. Try again.",

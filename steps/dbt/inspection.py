@@ -157,6 +157,7 @@ class _TableInspector:
             model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),
             model.read_committed_state(),
         ):
+            model.engine.start_snapshot(model.name)
             if request.permitted is not None:
                 return self._check_table(model, request.permitted, should_measure=request.action == "measure")
             if request.action == "hash":

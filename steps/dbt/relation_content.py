@@ -38,6 +38,7 @@ def hash_model_table(model: DbtModel) -> MeasuredVersion | None:
         model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),
         model.read_committed_state(),
     ):
+        model.engine.start_snapshot(model.name)
         return measure_relation(model.engine, model.name, should_hash=True, can_load=model.is_local)
     return None
 

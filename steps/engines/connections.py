@@ -18,7 +18,13 @@ from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import add_indefinite_article, split_asset_name
 from comity.steps.enforcement.column_names import match_known_names
 from comity.steps.engines import adapters
-from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError, TypeFamily
+from comity.steps.engines.engine_base import (
+    Engine,
+    EngineFailedError,
+    EngineUnavailableError,
+    HiddenRowsRefusal,
+    TypeFamily,
+)
 from comity.steps.engines.table import ASSET_NAME_PLACEHOLDER, Table, TableName
 from comity.steps.tables.formats import build_unwritable_error
 
@@ -65,6 +71,8 @@ class ConnectedTable:
     name: TableName
     table: Table
     log: logging.Logger = field(default_factory=lambda: logging.getLogger("comity"))
+    hidden_rows_refusal: HiddenRowsRefusal | None = None
+    """How `open_snapshot` refuses the table if the database may hide some of it, or `None` if that is acceptable."""
 
     def warn(self, *messages: str) -> None:
         for message in messages:
@@ -83,12 +91,30 @@ class ConnectedTable:
             name = self.engine.find_table(self.name)
             return self.engine.get_dataset(name) if name is not None else None
 
+    @contextmanager
+    def open_snapshot(self, *, hide_values: bool = False) -> Generator[None]:
+        """Run the block in a read-only transaction in which to read the table's rows. The table may not exist."""
+        engine = self.engine
+        with engine.open_read_transaction(f"Cannot read {self}", hide_values=hide_values):
+            engine.start_snapshot(self.sql)
+            self._forbid_hidden_rows()
+            yield
+
+    def require_no_hidden_rows(self) -> None:
+        """Apply `hidden_rows_refusal` without reading any rows."""
+        with self.engine.open_read_transaction(f"Cannot read {self}", hide_values=True):
+            self._forbid_hidden_rows()
+
+    def _forbid_hidden_rows(self) -> None:
+        if self.hidden_rows_refusal is not None and self.engine.find_table(self.name) is not None:
+            self.engine.forbid_hidden_rows(self.sql, self.hidden_rows_refusal)
+
     def has_partition_rows(self, partition_filter: PartitionFilter) -> bool:
         """Check whether the table is known to contain any row that matches a partition's filter.
 
         Return `False` if the filter is empty.
         """
-        with self.engine.open_read_transaction(f"Cannot read {self}"):
+        with self.open_snapshot():
             if not partition_filter or self.engine.find_table(self.name) is None:
                 return False
             return self.engine.has_rows(self.build_partition_subquery(partition_filter))

@@ -239,7 +239,7 @@ def measure_for_verification(
     """
     if not media_type:
         return UNBOUND
-    with target.engine.open_read_transaction(f"Cannot read {target}"):
+    with target.open_snapshot():
         return measure_partition_as(target, partition_filter, media_type)
 
 

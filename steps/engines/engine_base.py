@@ -19,6 +19,7 @@ from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ComityError
 from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import FileError
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 TypeFamily: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "nested", "other"]
 """A family of SQL types. `fraction` values may be NaN, `time` includes dates, and `nested` types contain named fields
@@ -89,6 +90,25 @@ class ComputedColumn:
 
     expression: str
     join: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HiddenRowsRefusal:
+    """The cause code and the advice for refusing a table whose rows or values the database may hide."""
+
+    code: str
+    advice: str
+
+    def build_error(self, policy: str) -> UnwritableError:
+        problem = f"The database may hide some of the data from this login, because {policy}."
+        return build_unwritable_error(self.code, problem, self.advice)
+
+
+PARTIAL_LIST: Final = HiddenRowsRefusal(
+    "list_unusable",
+    "A filter list must be read in full. Use a login that is exempt from the policy (BYPASSRLS in PostgreSQL), or a"
+    " table that has no policy.",
+)
 
 
 class Engine(ABC):
@@ -208,6 +228,21 @@ class Engine(ABC):
             with suppress(Exception):
                 self.run("rollback")
             raise
+
+    def start_snapshot(self, table: str) -> None:  # noqa: B027  # most engines' snapshots need no lock
+        """Wait for any reload of a table, which may not exist. Call this first in a read-only transaction."""
+
+    def require_valid_snapshot(self) -> None:  # noqa: B027
+        """Raise `EngineUnavailableError` if the rows read so far may be wrong, because a table was replaced.
+
+        A read-only transaction also checks this when it ends.
+        """
+
+    def forbid_hidden_rows(self, rows: str, refusal: HiddenRowsRefusal) -> None:  # noqa: B027
+        """Raise `refusal`'s error if the database's own policies apply when this login reads `rows`.
+
+        The engine may find a policy only while it reads the rows, so do that in the same transaction.
+        """
 
     def format_error(self, error: Exception, *, hide_values: bool) -> str:
         """Format a driver's error for a message. With `hide_values`, omit the error's text, which may quote a value."""

@@ -29,7 +29,7 @@ from comity.steps.enforcement.obligations import (
 )
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import EngineRows, measure_rows, require_digest_setting_allowed
-from comity.steps.engines.engine_base import Engine
+from comity.steps.engines.engine_base import PARTIAL_LIST, Engine
 from comity.steps.engines.exports import build_skipped_scan_warnings, has_text_to_scan
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.query_parsing import to_read_only_subquery
@@ -172,6 +172,8 @@ def _report_columns_and_refine_permit(
     with engine.translate_errors("The database rejected the query"):
         # No rows are read yet, so it is safe to show the engine's error about the statement.
         engine.get_column_types(rows)
+        if permit.is_filter_list:
+            engine.forbid_hidden_rows(rows, PARTIAL_LIST)
     if report_columns is not None:
         with engine.translate_errors(failure_message, hide_values=True):
             report_columns(engine, rows)

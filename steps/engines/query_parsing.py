@@ -68,21 +68,27 @@ def find_referenced_tables(target: ConnectedTable, sql: str) -> set[TableName]:
     A warning is logged if the SQL can't be parsed.
     """
     engine = target.engine
-    nodes = _list_syntax_nodes(engine, sql)
-    if not nodes:
+    referenced = list_table_names(engine, sql)
+    if referenced is None:
         target.warn(
             f"Cannot parse the query for {target}, so the tables that it reads are not checked against its"
             " declared inputs."
         )
-    tables = [table for kind, table in nodes if kind == "Table" and table.name]
-    referenced = {_resolve_identifiers(engine, table.parts) for table in tables if not _is_cte(engine, table)}
     full_names: set[TableName | None] = set()
     with engine.open_read_transaction("Cannot look up the tables that the query reads"):
-        for name in (name for name in referenced if len(name) <= PARTS_MAX):
+        for name in referenced or ():
             # An adapter rejects a name that could refer to a temporary table.
             with suppress(UnwritableError, EngineFailedError):
                 full_names.add(engine.find_table(name))
     return set(filter(None, full_names))
+
+
+def list_table_names(engine: Engine, sql: str) -> set[TableName] | None:
+    """Return the possibly unqualified names of the tables that a query references, or `None` if it can't be parsed."""
+    if not (nodes := _list_syntax_nodes(engine, sql)):
+        return None
+    tables = [table for kind, table in nodes if kind == "Table" and table.name and not _is_cte(engine, table)]
+    return {_resolve_identifiers(engine, table.parts) for table in tables if len(table.parts) <= PARTS_MAX}
 
 
 def _resolve_identifiers(engine: Engine, identifiers: list[Any]) -> TableName:

@@ -29,7 +29,7 @@ def load_and_measure_partition(
     and determines the hashing method.
     """
     engine = target.engine
-    with engine.open_read_transaction(f"Cannot read {target}"):
+    with target.open_snapshot():
         if engine.find_table(target.name) is None:
             raise FileMissingError(f"Cannot find {target}.")
         content = measure_partition_as(target, partition_filter, media_type) if media_type else UNBOUND
@@ -41,7 +41,7 @@ def load_comparison_sample(target: ConnectedTable) -> object:
     from comity.steps.tables.column_values import ENGINE_ROWS
 
     engine = target.engine
-    with engine.open_read_transaction(f"Cannot read {target}", hide_values=True):
+    with target.open_snapshot(hide_values=True):
         if engine.find_table(target.name) is None:
             return None
         if engine.count_rows(target.sql) <= ENGINE_ROWS:

@@ -34,7 +34,7 @@ from comity.steps.engines.contents import (
     measure_rows,
     require_digest_setting_allowed,
 )
-from comity.steps.engines.engine_base import HAS_ROW_SECURITY, IS_VIEW, Engine
+from comity.steps.engines.engine_base import HAS_ROW_SECURITY, IS_VIEW, PARTIAL_LIST, Engine
 from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
@@ -228,7 +228,7 @@ def require_existing_columns_permitted(
 
     Raises the same errors as `inspect_table_before_step`.
     """
-    with target.engine.open_read_transaction(f"Cannot read {target}", hide_values=True):
+    with target.open_snapshot(hide_values=True):
         if (name := target.engine.find_table(target.name)) is not None:
             _check_table_and_children(target, name, permitted, {}, others)
 
@@ -327,7 +327,9 @@ def _open_inspection_transaction(
         raise build_unwritable_error(
             NOT_ENFORCEABLE, problem, "Return a DataFrame instead.", asset=permitted.asset
         )
-    return engine.open_read_transaction(f"Cannot read {target}", hide_values=is_withholding_data(permitted))
+    if permitted.is_filter_list:
+        target = replace(target, hidden_rows_refusal=PARTIAL_LIST)
+    return target.open_snapshot(hide_values=is_withholding_data(permitted))
 
 
 def _query_dlt_load_id(engine: Engine, rows: str, aggregate: str) -> str:

@@ -1,17 +1,17 @@
-"""Reads a table in PostgreSQL, DuckDB, or Snowflake as the source of an export, in one read-only transaction."""
+"""Reads a table in PostgreSQL, DuckDB, or Snowflake as the source of an export, or as its filter list."""
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
 from comity.node.client import CodedReason
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import measure_partition_as
-from comity.steps.engines.postgresql_snapshots import fetch_table_identity
+from comity.steps.engines.engine_base import PARTIAL_LIST, HiddenRowsRefusal
 from comity.steps.engines.reading import is_table_media_type
 from comity.steps.engines.step_written_tables import is_view
 from comity.steps.engines.table import Table
@@ -27,6 +27,10 @@ from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import convert_to_arrow, pa
 
+_PARTIAL_SOURCE: Final = HiddenRowsRefusal(
+    "export_not_sendable", "If you intend to export only what this login can see, add `--allow-row-security`."
+)
+
 
 class DatabaseSource(Source):
     """A table or view. If it has a record, every row must belong to a recorded partition.
@@ -41,9 +45,8 @@ class DatabaseSource(Source):
     ) -> None:
         self._table = Table(table, "unused")
         self._url = location
-        self._is_list = is_list
-        self._allows_hidden_rows = allows_hidden_rows
-        self._identity = 0
+        source_refusal = None if allows_hidden_rows else _PARTIAL_SOURCE
+        self._hidden_rows_refusal = PARTIAL_LIST if is_list else source_refusal
         self._duckdb_path = get_duckdb_path(location)
         self._stack = ExitStack()
         self._is_view = False
@@ -55,13 +58,15 @@ class DatabaseSource(Source):
     @contextmanager
     def _connect(self) -> Generator[ConnectedTable]:
         with open_engine(self._url) as engine:
-            yield ConnectedTable(engine, self._table.split_name(engine.resolve_unquoted_name), self._table)
+            name = self._table.split_name(engine.resolve_unquoted_name)
+            yield ConnectedTable(engine, name, self._table, hidden_rows_refusal=self._hidden_rows_refusal)
 
     def identify(self) -> SourceIdentity:
         with self._connect() as target:
             if (dataset := target.get_dataset()) is None:
                 raise FileMissingError(f"Cannot find {target}. Check --table, and the login's privileges.")
             self._is_view = is_view(target)
+            target.require_no_hidden_rows()
         self._dataset_name = dataset.name
         return SourceIdentity(f"{dataset.namespace}, table {dataset.name}", [dataset])
 
@@ -82,13 +87,10 @@ class DatabaseSource(Source):
     def _target(self) -> ConnectedTable:
         """The table, in a transaction that starts only now, so that nothing is locked during a wait for a permit."""
         target = self._stack.enter_context(self._connect())
-        engine = target.engine
-        with self._translate_errors(target):
-            self._stack.enter_context(engine.open_transaction(writes=False))
-            if engine.dialect == "postgresql":
-                # A commit would make the server compute all unread rows of an abandoned cursor.
-                self._stack.callback(engine.connection.rollback)
-                self._identity = fetch_table_identity(target)
+        self._stack.enter_context(target.open_snapshot(hide_values=True))
+        if target.engine.dialect == "postgresql":
+            # A commit would make the server compute all unread rows of an abandoned cursor.
+            self._stack.callback(target.engine.connection.rollback)
         return target
 
     def _translate_errors(self, target: ConnectedTable) -> AbstractContextManager[None]:
@@ -145,17 +147,13 @@ class DatabaseSource(Source):
         if is_partitioned and target.engine.has_rows(target.build_other_rows_subquery(filters, target.sql)):
             raise _build_changed_error(f"{target} has rows that belong to no recorded partition")
 
-    def _require_same_table(self) -> None:
-        if self._identity and fetch_table_identity(self._target) != self._identity:
-            raise _build_changed_error(f"{self._target} was replaced while it was being read")
-
     def _iter_batches(self, reader: Any) -> Iterator[Any]:
         target = self._target
         with self._translate_errors(target):
             for batch in reader:
-                self._require_same_table()
+                target.engine.require_valid_snapshot()
                 yield batch
-            self._require_same_table()
+            target.engine.require_valid_snapshot()
             if target.engine.has_snapshots:
                 return
             self._require_only_recorded_rows()

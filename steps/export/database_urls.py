@@ -84,4 +84,6 @@ def _connect_to_snowflake(driver: Any, url: str) -> AbstractContextManager[Any]:
         options.setdefault("password", password)
     for name, value in parse_qsl(parts.query):
         options[name] = {"true": True, "false": False}.get(value.lower(), value)
+    # An account or a user can have a setting that silently cuts off every result.
+    options["session_parameters"] = {"ROWS_PER_RESULTSET": 0}
     return closing(driver.connect(**options))

@@ -18,7 +18,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter, open_table
 from comity.steps.engines.contents import measure_for_verification
-from comity.steps.engines.engine_base import ClientTypes
+from comity.steps.engines.engine_base import PARTIAL_LIST, ClientTypes
 from comity.steps.engines.exports import defer_column_reports
 from comity.steps.engines.publishing import PublishResult, publish_query, require_publishable
 from comity.steps.engines.python_types import convert_engine_tables
@@ -76,17 +76,21 @@ class EngineTableLocation(AssetLocation):
             if is_verified and not media_type and not lifecycle.has_started and self._is_view():
                 # The node knows the view's sources from its record.
                 lifecycle.input_facts.writes[self.name] = WriteEvidence({self.name: []})
-            if not (loads or media_type):
+            refusal = PARTIAL_LIST if lifecycle.response.writes_filter_list else None
+            if not (loads or media_type or refusal):
                 return UNBOUND, UNREAD
             if loads and partition and not self._partition_filter:
                 text = (
                     f"No partition column is configured for {self._table}. Specify it in `partition_column`."
                 )
                 raise build_unwritable_error("partitions_not_mapped", text)
-            with open_table(self._table, self.asset.name) as target:
+            with open_table(self._table, self.asset.name) as connected:
+                target = replace(connected, hidden_rows_refusal=refusal)
                 if loads:
                     self._client_types = target.engine.client_types
                     return load_and_measure_partition(target, self._partition_filter, media_type)
+                if refusal:
+                    target.require_no_hidden_rows()
                 return measure_for_verification(target, self._partition_filter, media_type), UNREAD
 
         return ProjectStoreInput(self.name, measure_partition, partners=self.is_partner_asset)

@@ -26,6 +26,7 @@ from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
 from comity.steps.enforcement.existing_data import check_provable_obligations, require_restrictions_kept
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.engines.engine_base import PARTIAL_LIST
 from comity.steps.evidence.measurement import measure_context
 from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, format_reasons, request_decision
@@ -255,6 +256,8 @@ class _Adoption:
             try:
                 content = self._measure_rows(lifecycle, selected, output)
             except UnwritableError as exc:
+                if exc.cause.code == PARTIAL_LIST.code:
+                    raise
                 # Omit the error's own advice, which is for a step that writes the table.
                 fix = (
                     "Correct the data or the policy."

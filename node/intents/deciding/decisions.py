@@ -56,6 +56,7 @@ from comity.node.derived_state import step_responses
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import is_isolated_environment
 from comity.node.derived_state.exports import is_export, list_closed_input_assets
+from comity.node.derived_state.filter_lists import list_policy_filter_lists
 from comity.node.derived_state.record_gaps import list_assets_with_gap
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
 from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
@@ -274,8 +275,12 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
     has_used_audit_mode = any(
         any(iter_control_records(coalition.store, "audit_mode")) for coalition in responses[0].core.coalitions
     )
+    lists = list_policy_filter_lists(responses[0].core)
     return replace(
         combined,
+        outputs=[
+            replace(each, is_filter_list=True) if each.asset in lists else each for each in combined.outputs
+        ],
         sealed=sorted(outputs),
         sealed_inputs=sorted(inputs),
         salted=sorted(find_outputs_to_salt(step)),

@@ -25,8 +25,14 @@ from comity.steps.engines.engine_base import (
     ComputedColumn,
     Engine,
     EngineFailedError,
+    HiddenRowsRefusal,
     TypeFamily,
     generate_temp_name,
+)
+from comity.steps.engines.postgresql_snapshots import (
+    BEGIN_SNAPSHOT_SQL,
+    require_no_replaced_tables,
+    start_locked_snapshot,
 )
 from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import build_table_dataset_name
@@ -36,6 +42,8 @@ _NAME_BYTES_MAX: Final = 63
 """The server truncates longer names, so two different names could refer to the same table."""
 _VERSION_MIN: Final = 120_000
 """PostgreSQL 12 supports every statement in this module. Redshift reports itself as version 8."""
+_IN_TRANSACTION: Final = 2
+"""The status of a connection whose transaction is open and hasn't failed."""
 _DIGITS_MAX: Final = 76
 """The precision of Arrow's largest decimal type."""
 _ARROW_TYPES: Final = {
@@ -227,6 +235,7 @@ class PostgreSQLEngine(Engine):
         super().__init__(connection)
         self._type_families = dict(_TYPE_FAMILIES)
         self._type_names: dict[int, str] = {}
+        self._hidden_rows_refusal: HiddenRowsRefusal | None = None
         self._column_cache: dict[str, dict[str, str]] | None = None
         """The cached column types of each table or query, or `None` outside this adapter's transactions.
 
@@ -276,7 +285,15 @@ class PostgreSQLEngine(Engine):
         The statement is never prepared, because a prepared statement would remain in the user's session.
         """
         with self._open_cursor() as cursor:
-            cursor.execute(sql, **({"prepare": False} if hasattr(cursor, "pgresult") else {}))
+            try:
+                cursor.execute(sql, **({"prepare": False} if hasattr(cursor, "pgresult") else {}))
+            except Exception as exc:
+                diagnostics: Any = getattr(exc, "diag", None)
+                is_row_security = getattr(diagnostics, "source_function", "") == "check_enable_rls"
+                if is_row_security and self._hidden_rows_refusal is not None:
+                    policy = f"row-level security applies ({diagnostics.message_primary})"
+                    raise self._hidden_rows_refusal.build_error(policy) from None
+                raise
             return cursor.description, cursor.fetchall() if cursor.description else []
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
@@ -295,17 +312,32 @@ class PostgreSQLEngine(Engine):
         self._column_cache = {}
         try:
             # Writers use `read committed`, so that they see the rows of any writer whose lock they waited for.
-            self.run(f"set transaction isolation level {'read committed' if writes else 'repeatable read'}")
+            self.run("set transaction isolation level read committed" if writes else BEGIN_SNAPSHOT_SQL)
             yield
+            if not writes and connection.info.transaction_status == _IN_TRANSACTION:
+                self.require_valid_snapshot()
             self.drop_temporaries()
             connection.commit()
         finally:
             self._column_cache = None
+            self._hidden_rows_refusal = None
             self.temporaries.clear()
             # If the connection was lost, the server has already rolled back.
             with suppress(Exception):
                 connection.rollback()
                 connection.autocommit = previous_autocommit
+
+    def start_snapshot(self, table: str) -> None:
+        start_locked_snapshot(self, table)
+
+    def require_valid_snapshot(self) -> None:
+        require_no_replaced_tables(self)
+
+    def forbid_hidden_rows(self, rows: str, refusal: HiddenRowsRefusal) -> None:
+        # With this setting, the server rejects any statement that a policy would affect, even in a view or function.
+        self._apply_local_settings({"row_security": "off"})
+        self._hidden_rows_refusal = refusal
+        self.run(f"select from {rows} comity_rows limit 0")
 
     def create_temp_table(self, query: str) -> str:
         if self._column_cache is None:

@@ -30,9 +30,11 @@ from comity.steps.engines.engine_base import (
     ComputedColumn,
     EngineFailedError,
     EngineUnavailableError,
+    HiddenRowsRefusal,
     TypeFamily,
     generate_temp_name,
 )
+from comity.steps.engines.query_parsing import list_table_names
 from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import build_table_dataset_name
 
@@ -79,6 +81,8 @@ PostgreSQL uses the same SQLSTATE during startup, where a retry helps.
 _HIDING_POLICY: Final = re.compile(r"\b(row access|masking|projection|aggregation) policy\b")
 """Matches the kinds of Snowflake policy that can hide a table's rows or values from a query."""
 _QUOTED_TEXT: Final = re.compile(r"""("[^"]*"|'(?:[^'\\]|\\.)*')""", re.DOTALL)
+_VIEW_HEADER: Final = re.compile(r"\s*create\b[a-z\s]*?\sview\s.*?\bas\b", re.DOTALL | re.IGNORECASE)
+"""Matches the part of a view's definition before its query, once quoted text is blanked out."""
 _FAKESNOW_LACKS_GET_DDL: Final = "catalog error: scalar function with name get_ddl does not exist"
 """The error from DuckDB, on which fakesnow runs. fakesnow has no policies, and Snowflake never returns this text."""
 
@@ -130,8 +134,26 @@ class SnowflakeEngine(GenericDbApiEngine):
 
     def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
         kind = self.get_column_types(rows)[column]
-        batches = self.iter_row_batches(self._build_distinct_values_query(rows, column, kind))
-        return (_to_arrow_array([value for _, value in batch], kind) for batch in batches)
+        batches = self._iter_all_rows(["v"], f"({self._build_distinct_values_query(rows, column, kind)})")
+        return (_to_arrow_array([value for (value,) in batch], kind) for batch in batches)
+
+    def _iter_all_rows(self, cells: Sequence[str], rows: str) -> Iterator[list[tuple[Any, ...]]]:
+        """Yield the values of `cells` in batches, and fail if Snowflake cuts off the result.
+
+        The same statement counts the rows, because the table may change between two statements.
+        """
+        received = 0
+        total = 0
+        sql = f"select {', '.join(cells)}, count(*) over () from {rows} comity_rows"
+        for batch in self.iter_row_batches(sql):
+            received += len(batch)
+            total = batch[0][-1]
+            yield [row[:-1] for row in batch]
+        if received != total:
+            raise EngineFailedError(
+                f"Snowflake returned only {received:,} of {total:,} rows. Set the parameter ROWS_PER_RESULTSET to 0"
+                " for this user or session."
+            )
 
     def apply_python_function(
         self, rows: str, column: str, function: ColumnFunction, result: str
@@ -223,7 +245,7 @@ class SnowflakeEngine(GenericDbApiEngine):
         schema = with_type_markers(
             pa.schema(fields).empty_table(), {name: ["JSON"] for name in nested}
         ).schema
-        batches = self.iter_row_batches(f"select {', '.join(cells)} from {rows} comity_rows")
+        batches = self._iter_all_rows(cells, rows)
         converted = (_convert_rows(batch, schema) for batch in batches)
         return pa.RecordBatchReader.from_batches(schema, chain.from_iterable(converted))
 
@@ -287,28 +309,62 @@ class SnowflakeEngine(GenericDbApiEngine):
         regular_table_filter = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
         if not self._query_information_schema("1", "tables", name, regular_table_filter):
             return f"{IS_VIEW} or another kind of non-standard table"
-        policy = _HIDING_POLICY.search(self._fetch_policy_text(name))
+        policy = _HIDING_POLICY.search(self._fetch_policy_text(name, self._fetch_definition(name)))
         return f"{HAS_ROW_SECURITY} or column-level security (a Snowflake {policy[0]})" if policy else ""
 
-    def _fetch_policy_text(self, name: TableName) -> str:
+    def forbid_hidden_rows(self, rows: str, refusal: HiddenRowsRefusal) -> None:
+        """Refuse any policy on the tables that `rows` reads, because Comity can't tell whether it exempts the role."""
+        seen = set[TableName]()
+        queries: list[tuple[TableName, str]] = [((), f"select * from {rows} comity_rows")]
+        while queries:
+            schema, sql = queries.pop()
+            if (names := list_table_names(self, sql)) is None:
+                raise refusal.build_error(
+                    "Comity cannot parse a query or view to look up its tables' policies"
+                )
+            # A view's unqualified names refer to its own schema.
+            for name in {self._qualify_table_name(schema[: 3 - len(name)] + name) for name in names} - seen:
+                seen.add(name)
+                if not self._is_visible(name):
+                    continue
+                definition = self._fetch_definition(name)
+                if policy := _HIDING_POLICY.search(self._fetch_policy_text(name, definition)):
+                    raise refusal.build_error(f"{self.quote_table_name(name)} has a Snowflake {policy[0]}")
+                if query := _extract_view_query(definition):
+                    queries.append((name[:2], query))
+
+    def _is_visible(self, name: TableName) -> bool:
+        """Check whether the role can see a table. It may have a view without the table, or the database, behind it."""
+        try:
+            return self.find_table(name) is not None
+        except Exception as exc:
+            if self.is_transient(exc) or "does not exist" not in str(exc):
+                raise
+            return False
+
+    def _fetch_definition(self, name: TableName) -> str:
+        table = self.quote_literal(super().quote_table_name(name))
+        try:
+            return str(self.fetch_first_column(f"select get_ddl('TABLE', {table})")[0])
+        except Exception as exc:
+            if _FAKESNOW_LACKS_GET_DDL in str(exc).lower():
+                return ""
+            raise
+
+    def _fetch_policy_text(self, name: TableName, definition: str) -> str:
         """Return lowercase text that mentions each kind of policy on a table, such as `masking policy`.
 
         `GET_DDL` reveals a policy to any role that can see the table, whereas `POLICY_REFERENCES` omits policies or
         fails, depending on the role's privileges. The latter is therefore used only for policies that tags attach.
         """
         table = self.quote_literal(super().quote_table_name(name))
-        try:
-            (ddl,) = self.fetch_first_column(f"select get_ddl('TABLE', {table})")
-        except Exception as exc:
-            if _FAKESNOW_LACKS_GET_DDL in str(exc).lower():
-                return ""
-            raise
-        keywords = _QUOTED_TEXT.sub("?", ddl).lower()
+        keywords = _QUOTED_TEXT.sub("?", definition).lower()
         if _HIDING_POLICY.search(keywords) or not re.search(r"\bwith tag\b", keywords):
             return keywords
+        domain = "VIEW" if _extract_view_query(definition) else "TABLE"
         kinds = self.fetch_first_column(
             f"select policy_kind from table({self.quote_identifier(name[0])}.information_schema.policy_references("
-            f"ref_entity_name => {table}, ref_entity_domain => 'TABLE'))"
+            f"ref_entity_name => {table}, ref_entity_domain => '{domain}'))"
         )
         return ", ".join(kinds).lower().replace("_", " ")
 
@@ -348,6 +404,12 @@ class SnowflakeEngine(GenericDbApiEngine):
             self.run(
                 f"use schema {self.quote_table_name(session_schema if all(session_schema) else full_name[:2])}"
             )
+
+
+def _extract_view_query(definition: str) -> str:
+    """Return the query in a view's `CREATE` statement, or an empty string if the statement creates a table."""
+    header = _VIEW_HEADER.match(_QUOTED_TEXT.sub(lambda quoted: "?" * len(quoted[0]), definition))
+    return definition[header.end() :] if header else ""
 
 
 def _get_type_name(column: Any) -> str:

@@ -197,6 +197,31 @@ def test_table_with_snowflake_policy_is_not_replaced(monkeypatch, definition, ta
     assert warehouse.rows("t") == [(1 if expected else 2,)]
 
 
+@pytest.mark.parametrize(
+    ("view", "table", "is_refused"),
+    [
+        ("as select id from base", "(ID INT)", False),
+        ("as select id from base", "(ID INT) WITH ROW ACCESS POLICY P ON (ID)", True),
+        (
+            "COMMENT='as is' as with c as (select * from base) select * from c",
+            "(ID INT MASKING POLICY P)",
+            True,
+        ),
+        ("WITH ROW ACCESS POLICY P ON (ID) as select 1 as id", "(ID INT)", True),
+        ("as select id from invisible", "(ID INT MASKING POLICY P)", False),
+        ("as select from from", "(ID INT)", True),
+    ],
+)
+def test_list_is_refused_if_its_view_or_a_table_behind_it_has_a_policy(monkeypatch, view, table, is_refused):
+    warehouse = create_warehouse("snowflake")
+    warehouse.run("create table {s}.base as select 1 as id", "create view {s}.v as select * from {s}.base")
+    definitions = {"V": f"create or replace secure view V(ID) {view};", "BASE": f"create TABLE BASE {table};"}
+    monkeypatch.setattr(SnowflakeEngine, "_fetch_definition", lambda _, name: definitions[name[-1]])
+    permit = replace(UNRESTRICTED_PERMIT, is_filter_list=True)
+    with pytest.raises(UnwritableError, match="must be read in full") if is_refused else nullcontext():
+        publish_test_query(warehouse, "t", "select * from {s}.v", permit)
+
+
 @pytest.mark.parametrize("function", ["get_ddl", "policy_references"])
 def test_write_fails_if_policy_lookup_fails(monkeypatch, function):
     from snowflake.connector import ProgrammingError

@@ -12,6 +12,7 @@ from comity.steps.engines.adapters import generic_dbapi
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.adapters.snowflake import SnowflakeEngine
 from comity.steps.engines.connections import connect_engine, open_table
+from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.python_types import convert_engine_tables
 from comity.steps.engines.reading import load_comparison_sample
 from comity.steps.tables import column_values
@@ -179,7 +180,7 @@ def test_type_that_the_session_decides_is_taken_from_a_value(engine, monkeypatch
 def test_timestamps_in_snowflakes_format_keep_their_zone(engine, monkeypatch, kind):
     """The results are stubs, because fakesnow has no other zone than UTC and ignores formats."""
     texts = [f"{NANOSECONDS}+05:30", "1969-12-31 23:59:59.000000000Z"]
-    results = [[(1, 0, datetime.fromisoformat(texts[0]))], [(text,) for text in texts]]
+    results = [[(1, 0, datetime.fromisoformat(texts[0]))], [(text, 2) for text in texts]]
     monkeypatch.setattr(engine, "get_column_types", lambda _: {"X": kind})
     monkeypatch.setattr(engine, "iter_row_batches", lambda _: [results.pop(0)])
 
@@ -197,3 +198,13 @@ def test_decfloat_is_text_that_pandas_gets_as_numbers(engine, monkeypatch):
 
     assert table["x"].to_pylist() == ["9" * 38]
     assert convert_to_frame(table)["x"].tolist() == [Decimal("9" * 38)]
+
+
+def test_result_that_snowflake_cuts_off_is_refused(engine, monkeypatch):
+    create_column(engine, "bigint", 1, 2, 3)
+    fetch = SnowflakeEngine.iter_row_batches
+    monkeypatch.setattr(SnowflakeEngine, "iter_row_batches", lambda self, sql: fetch(self, f"{sql} limit 2"))
+
+    for batches in (engine.open_row_reader("t"), engine.iter_distinct_values("t", "X")):
+        with pytest.raises(EngineFailedError, match="2 of 3 rows"):
+            list(batches)
