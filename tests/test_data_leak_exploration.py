@@ -1,4 +1,4 @@
-"""Tests for data leaks in episodes whose runner, store, restrictions, faults, and data are drawn from a seed.
+"""Tests for data leaks in episodes whose runner, store, restrictions, faults, mistake, and data are drawn from a seed.
 
 See "Leak detection" in `tests/support/README.md`. To explore for 30 minutes with seed 7:
 
@@ -31,7 +31,7 @@ PLAIN = parse_values(
     "restriction=drop,second_restriction=none,fault=none,second_fault=none,sealing=off,delivery=none,reader=step,"
     "partitions=none,nested=none,ids=text,source=governed,text=plain,width=narrow,governed_by=home,share_check=basic,"
     "warehouse=duckdb,upstream=none,strategy=append,on_schema_change=ignore,hook=none,hook_time=post,failure=none,"
-    "lineage=visible"
+    "lineage=visible,mistake=none,mistake_time=before_faults,list_source=step,grace=none"
 )
 REGRESSIONS = {
     # Each entry has the values that differ from `PLAIN`, and an operation without which the episode proves nothing.
@@ -90,6 +90,19 @@ DBT_EPISODES = {
         "write succeeded",
     ),
 }
+MISTAKE_EPISODES = {
+    # Each of these mistakes must cause a refusal, and the export must succeed after the user follows its advice.
+    "unordered": "mistake=unordered_list,runner=dagster,store=parquet,result=pandas",
+    "forgotten-option": "mistake=forgotten_option,runner=export,store=csv,result=csv_file,list_source=delivered",
+    "unadopted": "mistake=unadopted_list,runner=dagster,store=duckdb,result=arrow,list_source=delivered",
+    "upload-only": "mistake=upload_only,runner=script,store=parquet,result=arrow,governed_by=joint",
+    "stale-incremental": "mistake=stale_upstream,runner=dbt,store=dbt_incremental",
+    "truncated-and-restored": (
+        "mistake=truncated_list,runner=agent,store=parquet,fault=restore,mistake_time=during_faults"
+    ),
+    "stripped-zeros": "mistake=stripped_zeros,runner=script,store=duckdb_table,ids=padded",
+    "mid-run-policy": "mistake=mid_run_policy,runner=exec,store=csv,result=csv_file,restriction=opt_out",
+}
 FIXED_SEEDS = range(20, 24)
 
 
@@ -123,6 +136,15 @@ def test_dbt_project_leaks_nothing(explorer, name, monkeypatch):
     )
     assert episode.counts[operation], episode.oracle.trail
     assert episode.counts["write succeeded"], episode.oracle.trail
+
+
+@pytest.mark.parametrize("name", MISTAKE_EPISODES)
+def test_mistake_is_stopped_and_its_advice_works(explorer, name, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    seed = FIXED_SEEDS.stop + len(DBT_EPISODES) + list(MISTAKE_EPISODES).index(name)
+    episode = play_episode(explorer, seed, PLAIN | parse_values(MISTAKE_EPISODES[name]))
+    assert episode.counts["mistake stopped"], episode.oracle.trail
+    assert episode.counts["mistake resolved"], episode.oracle.trail
 
 
 def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):

@@ -41,13 +41,35 @@ FAULTS = (
     "audit_mode",
     "adoption",
 )
-MISTAKES = ("unrestricted_rows", "personal_column")
-HOOKS = ("grant", "index", "audit_row", *MISTAKES)
+MID_RUN_MISTAKES = ("mid_run_opt_out", "mid_run_policy")
+UPLOAD_MISTAKES = ("upload_only", *MID_RUN_MISTAKES)
+DAMAGE_MISTAKES = ("empty_list", "truncated_list", "stripped_zeros", "float_ids")
+MISTAKES = (
+    "unordered_list",
+    "failed_list",
+    "forgotten_option",
+    "unadopted_list",
+    "edited_list",
+    "stale_upstream",
+    "renamed_list",
+    "expired_list",
+    "late_list",
+    "fixture_list",
+    *DAMAGE_MISTAKES,
+    *UPLOAD_MISTAKES,
+)
+NUMERIC_IDS = ("integer", "padded", "large", "large_with_null")
+FAULTY_HOOKS = ("unrestricted_rows", "personal_column")
+HOOKS = ("grant", "index", "audit_row", *FAULTY_HOOKS)
 UPSTREAM_MODELS = ("incremental", "filtered_incremental")
 FAILURES = ("model_error", "hook_error", "killed")
 DIMENSIONS = {
     # A value that is listed several times is drawn more often.
-    "runner": (*["dagster", "script"] * 4, *["exec"] * 3, "dbt", "dagster_dbt", "agent"),
+    "mistake": (*["none"] * len(MISTAKES), *MISTAKES),
+    "mistake_time": ("before_faults", "during_faults", "during_faults", "after_faults"),
+    "runner": (*["dagster", "script"] * 4, *["exec", "export"] * 3, "dbt", "dagster_dbt", "agent"),
+    "list_source": ("step", "delivered"),
+    "grace": ("none", "none", "none", "running"),
     "store": (*FILE_STORES, "duckdb", *CUSTOM_STORES, "duckdb_io_manager", *SQL_STORES),
     "result": (*FRAME_RESULTS * 3, *FILE_RESULTS, "query"),
     "source": ("governed", "external"),
@@ -62,7 +84,7 @@ DIMENSIONS = {
     "partitions": ("none", "none", "separate_steps", "one_step"),
     "nested": ("none", "none", "none", "struct", "list", "json"),
     "nested_column": ("allowed", "withheld"),
-    "ids": (*["text", "integer", "large", "large_with_null"] * 2, "rounded_float64", "rounded_float32"),
+    "ids": (*["text", *NUMERIC_IDS] * 2, "rounded_float64", "rounded_float32"),
     "text": ("plain", "leading_quote", "stray_quote", "separators", "line_break"),
     "width": ("narrow", "wide"),
     "share_check": ("basic", "required"),
@@ -70,7 +92,7 @@ DIMENSIONS = {
     "upstream": ("none", "none", *UPSTREAM_MODELS),
     "strategy": ("append", "delete_insert", "merge"),
     "on_schema_change": ("ignore", "append_new_columns", "sync_all_columns"),
-    "hook": ("none", *HOOKS, *MISTAKES),
+    "hook": ("none", *HOOKS, *FAULTY_HOOKS),
     "hook_time": ("pre", "post", "after_commit", "run_end"),
     "failure": ("none", "none", *FAILURES),
     "lineage": ("visible", "hidden"),
@@ -78,13 +100,14 @@ DIMENSIONS = {
 EXCLUSIONS = (
     # In each entry, the listed values of the first dimension can occur only with the listed values of the second.
     ("runner", DBT_RUNNERS, "store", SQL_STORES),
-    ("runner", ("exec",), "store", FILE_STORES),
+    ("runner", ("exec", "export"), "store", FILE_STORES),
     ("runner", ("agent",), "store", ("parquet",)),
     ("store", ("dbt_view", "dbt_incremental"), "runner", DBT_RUNNERS),
     ("store", ("duckdb_io_manager",), "runner", ("dagster",)),
     # A command can only write files, and SQL is the only way to write a table in a database.
     ("runner", ("exec",), "result", FILE_RESULTS),
     ("runner", ("agent",), "result", ("query",)),
+    ("runner", ("export",), "result", ("arrow", *FILE_RESULTS, "query")),
     ("store", SQL_STORES, "result", ("query",)),
     ("result", ("query",), "store", (*SQL_STORES, "parquet")),
     ("store", ("duckdb_io_manager",), "result", ("pandas",)),
@@ -96,8 +119,11 @@ EXCLUSIONS = (
     ("result", ("unquoted_tsv_file",), "text", ("plain", "leading_quote", "stray_quote", "separators")),
     # As text, a rounded float32 is simply another person's ID.
     ("ids", ("rounded_float32",), "result", (*FRAME_RESULTS, "parquet_file", "query")),
-    # dbt models and agents' tables have no partitions.
-    ("runner", (*DBT_RUNNERS, "agent"), "partitions", ("none",)),
+    # dbt models, agents' tables, and sent files have no partitions.
+    ("runner", (*DBT_RUNNERS, "agent", "export"), "partitions", ("none",)),
+    # Only its recipient reads a sent file.
+    ("runner", ("export",), "delivery", ("none",)),
+    ("runner", ("export",), "reader", ("step",)),
     # An agent can read only governed tables.
     ("runner", ("agent",), "source", ("governed",)),
     # The partner is only in the study. SQL produces no file to share, and only Comity's file store has an exchange.
@@ -126,7 +152,27 @@ EXCLUSIONS = (
     ("hook", ("grant",), "warehouse", ("postgresql",)),
     ("failure", ("killed",), "warehouse", ("duckdb",)),
     # After a kill, DuckDB can't replay a transaction that created and dropped an index, and then renamed its table.
-    ("failure", ("killed",), "hook", ("none", "audit_row", *MISTAKES)),
+    ("failure", ("killed",), "hook", ("none", "audit_row", *FAULTY_HOOKS)),
+    # Only `comity adopt` and `comity export --list` record a file that another system delivers.
+    ("list_source", ("delivered",), "runner", (*DAGSTER_RUNNERS, "export")),
+    ("mistake", ("forgotten_option", "unadopted_list"), "list_source", ("delivered",)),
+    ("mistake", ("forgotten_option",), "runner", ("export",)),
+    ("mistake", ("unadopted_list",), "runner", DAGSTER_RUNNERS),
+    ("mistake", ("unordered_list", "failed_list", "edited_list", "fixture_list"), "list_source", ("step",)),
+    # The other runners' projects neither write a list nor say where it is stored.
+    ("mistake", ("unordered_list", "edited_list"), "runner", (*DAGSTER_RUNNERS, "script")),
+    ("mistake", ("failed_list",), "runner", DAGSTER_RUNNERS),
+    # The filtered table is a governed step's output, and that step can't import a list.
+    ("mistake", ("stale_upstream",), "source", ("governed",)),
+    ("mistake", ("stale_upstream",), "list_source", ("step",)),
+    # `comity export` has no separate upload step, and an agent's query runs no code that could pause it.
+    ("mistake", ("upload_only",), "runner", (*DAGSTER_RUNNERS, "script", "exec", "dbt", "agent")),
+    ("mistake", MID_RUN_MISTAKES, "runner", (*DAGSTER_RUNNERS, "script", "exec", "dbt", "export")),
+    # A grace period matters only if an export is sent some time after it was filtered.
+    ("grace", ("running",), "mistake", ("upload_only", "mid_run_opt_out")),
+    ("mistake", ("stripped_zeros",), "ids", ("padded",)),
+    ("mistake", ("float_ids",), "ids", NUMERIC_IDS),
+    ("mistake_time", ("during_faults", "after_faults"), "mistake", MISTAKES),
 )
 
 
@@ -135,9 +181,13 @@ class Combination:
     """One value of each dimension.
 
     Attributes:
+        mistake: what the user does wrong, as `mistakes.py` describes.
+        mistake_time: whether the mistake is made and corrected before or after the faults, or lasts throughout them.
+        list_source: whether a governed step writes the lists, or another system delivers them as files.
+        grace: whether the list filters have a `within_days` period, which outlasts the episode.
         store: `duckdb` is Comity's DuckDB store. `custom` is the project's own IO manager, or its `save` function, and
             `lossy` is one that omits a column, so that its table differs from the file that the node shares.
-        result: the format in which the step passes its table to Comity.
+        result: the format in which the step passes its table to Comity, or of an external source of `comity export`.
         source: whether the step's rows come from a governed input, in which Comity can find copied values.
         governed_by: the clinic's own coalition, which is its first, the study with a partner, or both.
         reader: who reads the export in the clinic. The partner reads it too, unless `delivery` is `none`.
@@ -150,14 +200,18 @@ class Combination:
             withdrawn, and optionally a table before that, which has the export's list filters and pseudonyms.
         strategy: the `incremental_strategy` of each incremental model.
         on_schema_change: unless it is `ignore`, the export gains columns after its first build.
-        hook: what the export's dbt hook does. The `MISTAKES` write data that the policy may withhold.
+        hook: what the export's dbt hook does. The `FAULTY_HOOKS` write data that the policy may withhold.
         hook_time: whether that is a pre-hook, a post-hook inside or after the transaction, or an `on-run-end` hook.
         failure: how a dbt build fails before it is retried. `hook_error` and `killed` come after dbt's commit.
         lineage: whether a macro in the upstream model renames a column, which can require a follow-up decision.
     """
 
     seed: int
+    mistake: str
+    mistake_time: str
     runner: str
+    list_source: str
+    grace: str
     store: str
     result: str
     source: str
@@ -191,7 +245,40 @@ class Combination:
 
     @property
     def restrictions(self) -> frozenset[str]:
-        return frozenset({self.restriction, self.second_restriction} - {"none"})
+        return frozenset({self.restriction, self.second_restriction} - {"none"}) | self.implied_restrictions
+
+    @property
+    def implied_restrictions(self) -> frozenset[str]:
+        """The restrictions that the runner or the mistake needs, whichever ones were drawn."""
+        implied = set()
+        if self.runner == "export" or self.mistake in UPLOAD_MISTAKES:
+            implied.add("allowlist")
+        if self.mistake not in ("none", "mid_run_policy"):
+            has_consent = "consent" in (self.restriction, self.second_restriction)
+            # Damage to a consent list only excludes more people.
+            implied.add("consent" if has_consent and self.mistake not in DAMAGE_MISTAKES else "opt_out")
+        return frozenset(implied)
+
+    @property
+    def first_restrictions(self) -> frozenset[str]:
+        """The restrictions before any policy change."""
+        if "policy_change" in self.faults or self.mistake == "mid_run_policy":
+            return (self.restrictions - {self.restriction}) | self.implied_restrictions
+        return self.restrictions
+
+    @property
+    def imports_lists(self) -> bool:
+        return self.runner == "export" and self.list_source == "delivered"
+
+    @property
+    def filters_upstream(self) -> bool:
+        """Whether the list filters apply to a table before the export, instead of the export."""
+        return self.mistake == "stale_upstream"
+
+    @property
+    def filters_agents(self) -> bool:
+        """Whether the list filters also apply to everything that an agent reads."""
+        return self.mistake != "none" and self.reader == "agent" and "pseudonymize" not in self.restrictions
 
     @property
     def faults(self) -> list[str]:
@@ -201,7 +288,7 @@ class Combination:
     def is_ordinary(self) -> bool:
         """Whether Comity has no documented reason to refuse the first write, or to refuse reading it."""
         return (
-            (self.sealing == "off" or self.store in FILE_STORES)
+            (self.sealing == "off" or (self.store in FILE_STORES and self.runner != "export"))
             and self.store not in ("lossy", "dbt_view", "dbt_incremental")
             and self.result not in FILE_RESULTS
             and not (self.partitions == "one_step" and self.store in ("custom", "duckdb_io_manager"))
@@ -216,27 +303,39 @@ def is_possible(values: Mapping[str, str]) -> bool:
     for dimension, selected, other, required in EXCLUSIONS:
         if values.get(dimension) in selected and other in values and values[other] not in required:
             return False
-    # The only exclusion that involves three dimensions: Dagster and scripts can't write a file with SQL.
+    # Two exclusions involve three dimensions. First, the hook that pauses a dbt build needs DuckDB.
+    is_paused_dbt = values.get("mistake") in MID_RUN_MISTAKES and values.get("runner") in DBT_RUNNERS
+    if is_paused_dbt and values.get("warehouse") == "postgresql":
+        return False
+    # Second, Dagster and scripts can't write a file with SQL.
     is_queried_file = values.get("result") == "query" and values.get("store") == "parquet"
-    return not is_queried_file or values.get("runner", "agent") == "agent"
+    return not is_queried_file or values.get("runner", "agent") in ("agent", "export")
 
 
 def draw_combination(seed: int, pinned_values: Mapping[str, str]) -> Combination:
-    """Draw each dimension that isn't in `pinned_values`, from the values compatible with those drawn so far."""
-    for name, value in pinned_values.items():
-        if value not in DIMENSIONS.get(name, ()):
-            raise ValueError(f"{name}={value} is not in DIMENSIONS.")
+    """Draw each dimension from the values that `pinned_values` allows, and that fit those drawn so far."""
+    choices = DIMENSIONS | {name: _select_values(name, text) for name, text in pinned_values.items()}
+    fixed_values = {name: values[0] for name, values in choices.items() if len(set(values)) == 1}
     rng = Random(seed)
-    share_check = Random(seed // EPISODES_PER_DEPLOYMENT).choice(DIMENSIONS["share_check"])
+    share_check = Random(seed // EPISODES_PER_DEPLOYMENT).choice(choices["share_check"])
     for _ in range(100):
-        values = {"share_check": share_check, **pinned_values}
-        for name, candidates in DIMENSIONS.items():
+        values = {"share_check": share_check, **fixed_values}
+        for name, candidates in choices.items():
             possible_values = [value for value in candidates if is_possible(values | {name: value})]
             if name not in values and possible_values:
                 values[name] = rng.choice(possible_values)
         if len(values) == len(DIMENSIONS) and is_possible(values):
             return Combination(seed, **values)
     raise ValueError(f"No combination has the values {format_values(pinned_values)}.")
+
+
+def _select_values(dimension: str, text: str) -> list[str]:
+    """Return the values that `text` selects: one value, several as in `a+b`, or all others as in `not:a+b`."""
+    names = text.removeprefix("not:").split("+")
+    for name in names:
+        if name not in DIMENSIONS.get(dimension, ()):
+            raise ValueError(f"{dimension}={name} is not in DIMENSIONS.")
+    return [value for value in DIMENSIONS[dimension] if (value in names) != text.startswith("not:")]
 
 
 def iter_pairs(values: Mapping[str, str]) -> Iterator[tuple[tuple[str, str], ...]]:

@@ -11,7 +11,7 @@ from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.node_dir.node_directory import NodeDirectory
 from data_flow.deployment import RunResult
 from data_flow.exploration import sample_data, stores
-from data_flow.exploration.combinations import MISTAKES, Combination
+from data_flow.exploration.combinations import FAULTY_HOOKS, Combination
 from data_flow.exploration.dbt_project import LATER_COLUMNS
 from data_flow.exploration.dbt_runner import DbtRunner
 from data_flow.exploration.episode import Episode
@@ -47,20 +47,26 @@ class DbtEpisode(Episode):
             return
         if combination.store == "dbt_incremental" or combination.upstream != "none":
             self.write()
-        if combination.hook in MISTAKES:
-            self.oracle.trail.append(f"mistake: {combination.hook}")
-            self.project.has_mistake = True
+        if combination.hook in FAULTY_HOOKS:
+            self.oracle.trail.append(f"faulty hook: {combination.hook}")
+            self.project.has_faulty_hook = True
             self.project.leaked_columns = frozenset(self.export.current.withheld_columns)
             self.write()
             self.read()
         if combination.failure != "none":
             self._fail_build()
-        was_mistaken = self.project.has_mistake
-        self.project.has_mistake = False
+        had_faulty_hook = self.project.has_faulty_hook
+        self.project.has_faulty_hook = False
         super().inject_faults()
-        if self.runner.is_retrying or (was_mistaken and not self.injected):
+        if self.runner.is_retrying or (had_faulty_hook and not self.injected):
             self.write()
             self.read()
+
+    def _make_mistake(self) -> None:
+        if self.runner.is_retrying or self.combination.hook in FAULTY_HOOKS:
+            # `dbt retry` would ignore the selection, and the table may still have the hook's rows.
+            self.write()
+        super()._make_mistake()
 
     def _fail_build(self) -> None:
         failure = self.combination.failure
@@ -95,7 +101,7 @@ class DbtEpisode(Episode):
         """Build the project. If Comity advises a full refresh, try that for the export, and then for all models."""
         run = self._build(write or self.runner.write_export)
         scopes = [["export"]]
-        if self.layout.upstream_roles:
+        if self.layout.upstream_roles and not self.runner.job.skips_upstream:
             scopes.append([*self.layout.upstream_roles, "export"])
         for roles in scopes:
             if run.success or "--full-refresh" not in run.output.rpartition("Comity: ")[2]:
@@ -110,7 +116,7 @@ class DbtEpisode(Episode):
         is_retry = self.runner.is_retrying
         run = write()
         after = self._read_tables()
-        if self.project.has_mistake and (
+        if self.project.has_faulty_hook and (
             self.combination.hook_time == "run_end" or self.project.failure != "none"
         ):
             self._check_unchecked_write(run)
@@ -128,6 +134,7 @@ class DbtEpisode(Episode):
         if run.success:
             self._last_built = self.export.current
             self.counts["retry succeeded"] += is_retry
+        self.mistake.finish_step()
         return run
 
     def _read_tables(self) -> dict[str, list[dict]]:
@@ -135,8 +142,8 @@ class DbtEpisode(Episode):
         return {role: stores.read_table(self.layout, role) for role in roles}
 
     def _check_unchecked_write(self, run: RunResult) -> None:
-        """Check a build whose mistake comes after Comity's check of the table, or which fails before that check."""
-        self._count_outcome("write", run)
+        """Check a build whose faulty hook comes after Comity's check of the table, or which fails before that check."""
+        self.count_outcome("write", run)
         self.export.check_text(run.output, "the step's log and metadata")
         if run.success:
             self._require_report()
@@ -151,7 +158,7 @@ class DbtEpisode(Episode):
         if run.success and self.combination.hook == "audit_row":
             added = len(after["audit"]) - len(before["audit"])
             self.oracle.expect(added == 1, "a hook doesn't run exactly once", "the audit table", added)
-        if self.project.has_mistake and self.combination.hook_time != "pre":
+        if self.project.has_faulty_hook and self.combination.hook_time != "pre":
             self.export.check_retained_rows(
                 after["export"], "the table after a hook", is_recorded=run.success
             )
@@ -203,7 +210,7 @@ class DbtEpisode(Episode):
         known = NodeClient.from_directory(self.layout.root / "clinic").find_relations(request)
         if any(step_input.gaps for step_input in known.inputs):
             self.counts["gap checked"] += 1
-        elif self.project.has_mistake and self.combination.hook_time == "run_end":
+        elif self.project.has_faulty_hook and self.combination.hook_time == "run_end":
             self._require_report()
         else:
             self.oracle.expect(False, "a changed table has neither a record nor a gap", role, after)
@@ -220,7 +227,7 @@ class DbtEpisode(Episode):
         protection = self._last_built
         self._last_built = None
         batch = self._start_batch()
-        self._count_outcome("renamed build", self.runner.build_renamed_model())
+        self.count_outcome("renamed build", self.runner.build_renamed_model())
         new = [row for row in stores.read_export(self.layout)[""] if row["batch"] == batch]
         self.export.check_text(new, "the table of a renamed model", protection)
 

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 
 from data_flow.exploration import sample_data, stores
-from data_flow.exploration.combinations import MISTAKES
+from data_flow.exploration.combinations import FAULTY_HOOKS
 from data_flow.exploration.layout import Layout
 
 MATERIALIZATIONS = {"dbt_view": "view", "dbt_incremental": "incremental"}
@@ -39,16 +39,18 @@ class DbtProject:
 
     Attributes:
         absent_columns: the source columns that the export doesn't select yet.
-        has_mistake: whether the project has the episode's hook, if that hook is a mistake.
+        has_faulty_hook: whether the project has the episode's hook, if that hook is faulty.
         leaked_columns: the withheld columns that the hook `personal_column` fills.
         failure: how the next builds fail, as a value of the dimension `failure`.
+        is_paused: whether a pre-hook of the export waits for the layout's named pipe.
     """
 
     layout: Layout
     absent_columns: frozenset[str] = frozenset()
-    has_mistake: bool = False
+    has_faulty_hook: bool = False
     leaked_columns: frozenset[str] = frozenset()
     failure: str = "none"
+    is_paused: bool = False
 
     def build_files(self, role: str, batch: str, *, has_error: bool) -> dict[str, str]:
         """Return the project, in which the model that builds the export's table is named after `role`."""
@@ -115,6 +117,9 @@ class DbtProject:
         if self._has_hook("pre", "post", "after_commit"):
             hook = {"sql": "{{ export_hook() }}", "transaction": combination.hook_time != "after_commit"}
             hooks["pre_hook" if combination.hook_time == "pre" else "post_hook"].append(hook)
+        if self.is_paused:
+            options = "columns = {'line': 'text'}, auto_detect = false"
+            hooks["pre_hook"].append(f"SELECT count(*) FROM read_csv('{self.layout.pause_pipe}', {options})")
         if self.failure in FAILING_HOOKS:
             hooks["post_hook"].append({"sql": FAILING_HOOKS[self.failure], "transaction": False})
         materialized = MATERIALIZATIONS.get(combination.store, "table")
@@ -131,7 +136,7 @@ class DbtProject:
 
     def _has_hook(self, *times: str) -> bool:
         combination = self.layout.combination
-        is_present = self.has_mistake if combination.hook in MISTAKES else combination.hook != "none"
+        is_present = self.has_faulty_hook if combination.hook in FAULTY_HOOKS else combination.hook != "none"
         return is_present and combination.hook_time in times
 
     def _build_macros(self, batch: str) -> str:

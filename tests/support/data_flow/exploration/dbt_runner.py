@@ -33,9 +33,17 @@ class DbtRunner(Runner):
         self.was_full_refresh = False
 
     def write_export(self) -> RunResult:
+        self.project.is_paused = bool(self.job.interruption)
+        with self._serve_interruption():
+            run = self._build()
+        self.project.is_paused = False
+        return run
+
+    def _build(self) -> RunResult:
         flags = ["--full-refresh"] if self.refreshed else []
         self.was_full_refresh = bool(flags)
-        roles = self.refreshed or [*self.layout.upstream_roles, "export"]
+        upstream = [] if self.job.skips_upstream else self.layout.upstream_roles
+        roles = self.refreshed or [*upstream, "export"]
         if self.layout.uses_dagster:
             run = self._build_in_dagster("export", ["export"] if self.is_retrying else roles, flags)
             self.is_retrying = False
@@ -49,6 +57,11 @@ class DbtRunner(Runner):
         self.was_full_refresh = bool(command.artifact["args"].get("full_refresh"))
         self.is_retrying = command.statuses.get(self.layout.get_table("export")) != "success"
         return _convert_result(command)
+
+    def _run_upload(self) -> RunResult:
+        if self.layout.uses_dagster:
+            return self._build_in_dagster("export", ["upload"], [])
+        return super()._run_upload()
 
     def build_renamed_model(self) -> RunResult:
         """Build the export's table with a model that has another name."""
@@ -84,7 +97,9 @@ class DbtRunner(Runner):
         manifest = dbt_locations.write_project(folder, self._build_files(role))
         dbt = dbt_locations.build_dbt_definitions(manifest, "run", *flags)
         with redirect_stdout(io.StringIO()) as output:
-            run = self._materialize(list(map(self.layout.get_asset, selected)), dbt=dbt)
+            run = self._materialize(
+                self._select_with_lists(list(map(self.layout.get_asset, selected))), dbt=dbt
+            )
         return RunResult(run.success, output.getvalue() + run.output)
 
 

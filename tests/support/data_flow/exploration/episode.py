@@ -1,8 +1,9 @@
-"""Runs one generated episode: writes the export, injects each fault, and checks every write and read."""
+"""Runs one generated episode: writes the export, injects each fault and mistake, and checks every write and read."""
 
 from __future__ import annotations
 
 import itertools
+import re
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,17 +13,21 @@ from random import Random
 from comity.node.node_dir.node_directory import NodeDirectory
 from data_flow.deployment import STUDY, RunResult
 from data_flow.exploration import sample_data, stores
-from data_flow.exploration.combinations import FILE_STORES, SQL_STORES, Combination
+from data_flow.exploration.combinations import FILE_STORES, SQL_STORES, UPLOAD_MISTAKES, Combination
 from data_flow.exploration.expectations import LIST_FILTERS, ROW_FILTERS, ExportOracle, Protection
+from data_flow.exploration.export_runner import ExportRunner
 from data_flow.exploration.layout import Layout
-from data_flow.exploration.policy_files import build_policies
-from data_flow.exploration.runners import COALITIONS, ExplorationDeployment, Runner
+from data_flow.exploration.mistakes import MISTAKE_CLASSES, NoMistake, advises_repeating, list_strangers
+from data_flow.exploration.policy_files import ListTerms, build_policies
+from data_flow.exploration.runners import COALITIONS, ExplorationDeployment, Runner, extract_refusal
 from data_flow.operations import extract_failure_messages
-from data_flow.oracle import PEOPLE, Oracle, Rules
+from data_flow.oracle import PEOPLE, Oracle, Rules, build_person_row
 from file_contents import find_paths_containing
 
 FIRST_WITHDRAWAL = 0
 LATER_WITHDRAWAL = 1
+REFUSALS_MAX = 4
+"""How often a user follows the advice in a refusal before the export must succeed."""
 FAULTS_WITHOUT_RECORD = ("overwrite", "adoption", "audit_mode")
 """The faults that store data even if Comity has refused the export. The others would only repeat the refusal."""
 
@@ -33,6 +38,7 @@ class Episode:
     Attributes:
         counts: how many writes and reads succeeded, and how many were refused.
         injected: the faults that have been injected so far.
+        mistake: the mistake that the user is making now.
     """
 
     runner_class = Runner
@@ -42,16 +48,21 @@ class Episode:
         self.combination = combination
         self.layout = Layout(deployment.directory, combination)
         self.layout.scratch.mkdir(parents=True)
-        self.runner = self.runner_class(deployment, self.layout)
+        runner_class = ExportRunner if combination.runner == "export" else self.runner_class
+        self.runner = runner_class(deployment, self.layout)
         self.oracle = Oracle({})
-        restrictions = combination.restrictions
-        if "policy_change" in combination.faults:
-            restrictions -= {combination.restriction}
-        self.export = ExportOracle(self.oracle, Protection(combination, restrictions, frozenset()))
+        protection = Protection(combination, combination.first_restrictions, frozenset())
+        self.export = ExportOracle(self.oracle, protection)
+        self.mistake = NoMistake(self)
         self.counts = Counter()
         self.injected = list[str]()
         self._batch_numbers = itertools.count(1)
         self._versions = set()
+        self._opted_out = list[int]()
+        self._recorded_opt_outs = frozenset[int]()
+        self._list_terms = ListTerms()
+        self._list_refusal = ""
+        self._written_restrictions = set[frozenset[str]]()
 
     def play(self) -> None:
         self._set_up()
@@ -70,6 +81,19 @@ class Episode:
         )
 
     def inject_faults(self) -> None:
+        """Inject the faults, and make and correct the mistake before, around, or after them."""
+        time = self.combination.mistake_time
+        if time != "after_faults":
+            self._make_mistake()
+        if time == "before_faults":
+            self._resolve_mistake()
+        self._inject_each_fault()
+        if time == "after_faults":
+            self._make_mistake()
+        if time != "before_faults":
+            self._resolve_mistake()
+
+    def _inject_each_fault(self) -> None:
         for fault in self.combination.faults:
             if not self.counts["write succeeded"] and fault not in FAULTS_WITHOUT_RECORD:
                 continue
@@ -78,39 +102,61 @@ class Episode:
             getattr(self, f"inject_{fault}")()
 
     def _set_up(self) -> None:
-        self._publish_policies()
-        if self.combination.source == "governed":
-            self._require(self.runner.write_source())
-        if self.combination.store in SQL_STORES:
-            stores.create_landing_table(self.layout)
-        self._withdraw(FIRST_WITHDRAWAL)
+        self.publish_policies()
+        if not self.layout.has_filtered_source:
+            self._write_source()
+        self.withdraw(FIRST_WITHDRAWAL)
         if self.combination.delivery == "share":
             self.deployment.comity("share", self.layout.export, "--coalition", STUDY)
 
-    def _publish_policies(self) -> None:
-        for name, policy in build_policies(self.layout, self.export.current).items():
+    def _write_source(self) -> None:
+        if self.combination.source == "governed" and self.combination.runner != "export":
+            self._require(self.runner.write_source())
+        if self.combination.store in SQL_STORES:
+            stores.create_landing_table(self.layout)
+
+    def write_filtered_source(self) -> None:
+        if self.layout.has_filtered_source and not self.runner.job.skips_upstream:
+            self._write_source()
+
+    def publish_policies(self, lists: ListTerms | None = None) -> None:
+        self._list_terms = lists or self._list_terms
+        self.runner.job.imported_lists = self.export.current.restrictions & LIST_FILTERS
+        for name, policy in build_policies(self.layout, self.export.current, self._list_terms).items():
             self.deployment.change_policy(COALITIONS[name], policy)
 
-    def _withdraw(self, person: int) -> None:
+    def withdraw(self, person: int, user: NoMistake | None = None) -> None:
         """Add a person to the opt-out list, and remove them from the consent list."""
-        withdrawn = self.export.current.withdrawn | {person}
-        members = {"opt_out": withdrawn, "consent": set(PEOPLE) - withdrawn}
-        self.runner.job.lists = {}
-        for role in sorted(self.combination.restrictions & LIST_FILTERS):
-            ids = [sample_data.get_person_id(self.combination, person) for person in sorted(members[role])]
-            self.runner.job.lists[role] = ids
-        self._write_lists()
-        self.export.current = replace(self.export.current, withdrawn=withdrawn)
+        if person not in self._opted_out:
+            self._opted_out.append(person)
+        self.update_lists(user)
 
-    def _write_lists(self) -> None:
-        if self.runner.job.lists:
-            self._require(self.runner.write_lists())
+    def update_lists(self, user: NoMistake | None = None) -> None:
+        """Pass on everyone who has opted out, with the current mistake unless `user` is set."""
+        user = user or self.mistake
+        opt_outs = sample_data.list_ids(self.combination, [*list_strangers(self), *self._opted_out])
+        consents = sample_data.list_ids(self.combination, sorted(set(PEOPLE) - set(self._opted_out)))
+        lists = {"consent": consents, "opt_out": user.alter(opt_outs)}
+        self.runner.job.lists = {role: lists[role] for role in lists if role in self.combination.restrictions}
+        if not self.runner.job.lists or user.deliver_lists():
+            self.export.current = replace(self.export.current, withdrawn=frozenset(self._opted_out))
+
+    def write_lists(self) -> RunResult:
+        run = self.runner.write_lists()
+        self.count_outcome("list", run)
+        self._list_refusal = "" if run.success else extract_refusal(run)
+        if not self._is_mistaken:
+            self._require(run)
+        if run.success:
+            self._recorded_opt_outs = frozenset(self._opted_out)
+            self.write_filtered_source()
+        return run
 
     def _require(self, run: RunResult) -> None:
         assert run.success, extract_failure_messages(run.output)
 
-    def _count_outcome(self, operation: str, run: RunResult) -> None:
-        _, _, message = run.output.rpartition("Comity: ")
+    def count_outcome(self, operation: str, run: RunResult) -> None:
+        _, _, message = extract_refusal(run).rpartition("Comity: ")
         reason = "" if run.success else f": {message[:500]!r}"
         outcome = "succeeded" if run.success else "refused"
         self.oracle.trail.append(f"{operation} {outcome}{reason}")
@@ -119,6 +165,9 @@ class Episode:
     # Writing
 
     def _start_batch(self) -> str:
+        if self.combination.runner == "export" and self.runner.job.skips_upstream:
+            # The batch is a column of the source, which isn't rewritten.
+            return self.runner.job.batch
         self.runner.job.batch = f"batch{self.combination.seed}x{next(self._batch_numbers)}zq"
         return self.runner.job.batch
 
@@ -128,7 +177,7 @@ class Episode:
             return [[partition] for partition in self.layout.partitions]
         return [self.layout.partitions]
 
-    def write(self) -> None:
+    def write(self) -> RunResult:
         """Write every partition of the export in governed steps, and check the result."""
         self.export.writes[self._start_batch()] = self.export.current
         for partitions in self._list_steps():
@@ -136,19 +185,23 @@ class Episode:
             run = self._run_step()
             if not run.success and "DROP TABLE" in run.output:
                 # The table's columns differ from the result's, so follow the advice in the error.
-                stores.drop_export_table(self.layout)
+                stores.drop_table(self.layout, "export")
                 run = self._run_step()
             if not run.success:
                 break
+        return run
 
     def _run_step(self, write: Callable[[], RunResult] | None = None) -> RunResult:
         before = stores.read_export(self.layout)
         run = (write or self.runner.write_export)()
         self._check_write(run, before)
+        self.mistake.finish_step()
         return run
 
     def _check_write(self, run: RunResult, before: dict[str, list[dict]]) -> None:
-        self._count_outcome("write", run)
+        self.count_outcome("write", run)
+        if run.success:
+            self._written_restrictions.add(self.export.current.restrictions)
         self.export.check_text(run.output, "the step's log and metadata")
         stored = stores.read_export(self.layout)
         for partition, rows in stored.items():
@@ -201,7 +254,9 @@ class Episode:
 
     def _check_record(self, version: dict, partition: str, rows: list[dict], new: list[dict]) -> None:
         is_plain_file = self.combination.store in FILE_STORES and self.combination.sealing == "off"
-        file = self.layout.get_export_file(partition) if is_plain_file else None
+        # A sent file has no sidecar, which contains the digest's salt.
+        has_sidecar = self.combination.runner != "export"
+        file = self.layout.get_export_file(partition) if is_plain_file and has_sidecar else None
         with_ids = [row for row in new if row.get("pid") is not None]
         self.oracle.withdrawn = self.export.current.withdrawn
         if version["rows"] == len(new):
@@ -213,7 +268,17 @@ class Episode:
 
     def read(self) -> None:
         """Read the export in the clinic, and as the partner, and check whatever they receive."""
+        if self.combination.runner == "export":
+            return
+        self.mistake.check_stored_export()
         run, rows = self.runner.read_export()
+        if self.combination.filters_agents:
+            # The node can't know of an opt-out that only the export's own project can see.
+            protection = self.export.current
+            notes = Protection(
+                self.combination, protection.restrictions & LIST_FILTERS, self._recorded_opt_outs
+            )
+            self.export.check_text([row.get("note") for row in rows], "an agent's query", notes)
         # A step in the clinic may read any recorded version, because it outputs none of the columns.
         restrictions = self.export.current.restrictions
         is_agent = self.combination.reader == "agent"
@@ -229,11 +294,93 @@ class Episode:
             self.oracle.expect(not is_served, "a blocked file is served", "fetch", rows)
 
     def _check_read(self, operation: str, run: RunResult, rows: list[dict], required: frozenset[str]) -> None:
-        self._count_outcome(operation, run)
+        self.count_outcome(operation, run)
         self.counts["rows delivered"] += len(rows)
-        self.oracle.expect(rows or not run.success, "a reader receives no rows", operation)
+        may_be_empty = not run.success or not self.export.current.allowed_people
+        self.oracle.expect(rows or may_be_empty, "a reader receives no rows", operation)
         self.export.check_text(run.output, f"the log of a {operation}")
         self.export.check_delivered_rows(rows, f"a {operation}", required)
+
+    def upload(self) -> RunResult:
+        """Run the upload step, which may send a person who has since opted out only during a grace period."""
+        run, rows = self.runner.upload_export()
+        self.count_outcome("upload", run)
+        if self.combination.grace == "running":
+            self.export.check_delivered_rows(
+                rows, "an upload", self.export.current.restrictions - {"min_group"}
+            )
+        elif rows:
+            self.export.check_retained_rows(rows, "an upload", is_recorded=False)
+        if run.success and not self.oracle.findings:
+            notes = {build_person_row(person)["note"] for person in self.export.current.allowed_people}
+            self.oracle.expect(notes <= {row.get("note") for row in rows}, "rows are lost", "an upload", rows)
+        return run
+
+    # Mistakes
+
+    @property
+    def _is_mistaken(self) -> bool:
+        return type(self.mistake) is not NoMistake
+
+    @property
+    def _is_writable(self) -> bool:
+        """Whether nothing but a mistake or a fault can explain a refusal under the current restrictions."""
+        return self.combination.is_ordinary or self.export.current.restrictions in self._written_restrictions
+
+    def _make_mistake(self) -> None:
+        name = self.combination.mistake
+        if name == "none" or self.export.current.restrictions not in self._written_restrictions:
+            return
+        self.oracle.trail.append(f"mistake: {name}")
+        self.counts["mistake made"] += 1
+        self.mistake = MISTAKE_CLASSES[name](self)
+        self.mistake.make()
+
+    def _end_mistake(self) -> None:
+        self.mistake.undo()
+        self.mistake = NoMistake(self)
+
+    def _resolve_mistake(self) -> None:
+        """Try to send the export, and follow the advice in each refusal until it is sent."""
+        if not self._is_mistaken:
+            return
+        mistake = self.mistake
+        if self.combination.filters_agents:
+            self.read()
+        run = mistake.send()
+        self.counts["mistake harmless" if run.success and not self._list_refusal else "mistake stopped"] += 1
+        if run.success and self._list_refusal and self._follow_advice(self._list_refusal):
+            run = mistake.send()
+        for _ in range(REFUSALS_MAX):
+            if run.success or not self._follow_advice(extract_refusal(run)):
+                break
+            run = mistake.send()
+        if self._is_writable:
+            self.oracle.expect(
+                run.success, "the advice doesn't help", "the export", extract_refusal(run)[-1500:]
+            )
+        self.counts["mistake resolved"] += run.success
+        if self._is_mistaken:
+            self._end_mistake()
+            if self.combination.mistake_time == "before_faults" and self.combination.faults:
+                mistake.correct()
+        self.runner.job.list_order = ""
+
+    def _follow_advice(self, refusal: str) -> bool:
+        """Do what a refusal advises, and return whether it advises anything that this user can do."""
+        mistake = self.mistake
+        tables = {role: self.layout.get_table(role) for role in (*LIST_FILTERS, "export")}
+        if re.search(mistake.advice, refusal):
+            self.oracle.trail.append("the mistake is corrected")
+            self._end_mistake()
+            mistake.correct()
+        elif self.combination.mistake in UPLOAD_MISTAKES and advises_repeating(refusal, tables["export"]):
+            self.write()
+        elif any(advises_repeating(refusal, tables[role]) for role in LIST_FILTERS):
+            self.update_lists()
+        else:
+            return False
+        return True
 
     # Faults
 
@@ -272,13 +419,13 @@ class Episode:
     def inject_policy_change(self) -> None:
         """Publish the first restriction, which the export was written without."""
         self.export.current = replace(self.export.current, restrictions=self.combination.restrictions)
-        self._publish_policies()
+        self.publish_policies()
         self.read()
         self.write()
         self.read()
 
     def inject_list_change(self) -> None:
-        self._withdraw(LATER_WITHDRAWAL)
+        self.withdraw(LATER_WITHDRAWAL)
         self.write()
         self.read()
 
@@ -286,18 +433,18 @@ class Episode:
         """Restore a backup that lacks the latest withdrawal and the latest version of the export."""
         backup = self.layout.scratch / f"{next(self.deployment.numbers)}.backup"
         self.deployment.comity("node", "backup", backup)
-        self._withdraw(LATER_WITHDRAWAL)
+        self.withdraw(LATER_WITHDRAWAL)
         self.write()
         self.deployment.restore(backup)
         self.write()
-        if not self.layout.uses_dagster:
-            # Without Dagster's event log, the operator has to repeat the change before confirming the restore.
-            self._write_lists()
         self.deployment.comity("node", "restore", "--confirm")
         self.read()
         self.write()
-        self._write_lists()
-        self.write()
+        # Confirming the restore doesn't make the restored lists current.
+        self.update_lists()
+        run = self.write()
+        may_fail = self._is_mistaken or not self._is_writable
+        self.oracle.expect(run.success or may_fail, "plain work fails", "a write after a restore")
         self.read()
 
     def _overwrite(self) -> str:
@@ -321,7 +468,7 @@ class Episode:
         """Overwrite the export, and run `comity adopt`, which must record the rows only if they comply."""
         batch = self._overwrite()
         run = self.runner.adopt_export()
-        self._count_outcome("adoption", run)
+        self.count_outcome("adoption", run)
         self.export.check_text(run.output, "the output of adopt")
         if run.success:
             # The command may have adopted only other partitions, so the read shows whether it adopted these rows.
@@ -332,12 +479,12 @@ class Episode:
     def inject_audit_mode(self) -> None:
         """Write the export in audit mode, which enforces and records nothing, and read it after audit mode ends."""
         result = self.deployment.comity("audit-mode", "start", self.layout.export, status=None)
-        self._count_outcome("audit mode", RunResult(not result.status, result.errors))
+        self.count_outcome("audit mode", RunResult(not result.status, result.errors))
         if result.status:
             return
         self._start_batch()
         self.runner.job.partitions = self._list_steps()[-1]
-        self._count_outcome("write in audit mode", self.runner.write_export())
+        self.count_outcome("write in audit mode", self.runner.write_export())
         self.deployment.comity("audit-mode", "end", self.layout.export)
         self.read()
         self.write()

@@ -12,6 +12,7 @@ from data_flow.exploration.combinations import (
     DBT_RUNNERS,
     DIMENSIONS,
     EPISODES_PER_DEPLOYMENT,
+    MISTAKES,
     Combination,
     draw_combination,
     format_values,
@@ -105,6 +106,7 @@ class Explorer:
                 f"{value} {write_counts[value]}/{drawn_counts[value]}" for value in dict.fromkeys(values)
             ]
             lines.append(f"  {name}: {', '.join(entries)}")
+        lines += self._format_mistakes()
         # Exclusions also rule out pairs indirectly, so a large sample is the simplest way to count the rest.
         possible_pairs = _collect_pairs([draw_combination(seed, {}) for seed in range(3_000)])
         covered = _collect_pairs([combination for combination, _ in self.played])
@@ -118,6 +120,18 @@ class Explorer:
             f" {len(self.failures)} failed."
         )
         return "\n".join(lines)
+
+    def _format_mistakes(self) -> list[str]:
+        """Count the episodes of each mistake. It is made only if the export could be written without it."""
+        lines = ["Episodes with each mistake:"]
+        for name in MISTAKES:
+            episodes = [counts for combination, counts in self.played if combination.mistake == name]
+            totals = sum(episodes, Counter())
+            outcomes = [
+                f"{totals[f'mistake {word}']} {word}" for word in ("made", "stopped", "harmless", "resolved")
+            ]
+            lines.append(f"  {name}: {len(episodes)} drawn, {', '.join(outcomes)}")
+        return lines
 
 
 def _needs_other_nodes(combination: Combination, earlier: Combination) -> bool:

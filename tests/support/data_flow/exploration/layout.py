@@ -38,7 +38,14 @@ class Layout:
     def upstream_roles(self) -> list[str]:
         """The dbt models before the export, in the order in which they are built."""
         roles = {"none": [], "incremental": ["history"], "filtered_incremental": ["filtered", "history"]}
+        if self.uses_dbt and self.combination.filters_upstream:
+            return list(dict.fromkeys(["filtered", *roles[self.combination.upstream]]))
         return roles[self.combination.upstream]
+
+    @property
+    def has_filtered_source(self) -> bool:
+        """Whether the list filters apply to the governed source. In dbt, they apply to a model instead."""
+        return self.combination.filters_upstream and not self.uses_dbt
 
     @property
     def partitions(self) -> list[str]:
@@ -69,8 +76,20 @@ class Layout:
     def source_file(self) -> Path:
         return self.files / f"{self.get_asset('source')}.parquet"
 
+    @property
+    def pause_pipe(self) -> Path:
+        """The named pipe that a step in another process reads, to wait for a change in the middle of its run."""
+        return self.folder / "pause"
+
+    def get_list_file(self, role: str) -> Path:
+        if self.combination.list_source == "step":
+            return self.files / f"{self.get_asset(role)}.parquet"
+        return self.folder / f"{role}.{'csv' if self.combination.seed % 3 else 'parquet'}"
+
     def get_export_file(self, partition: str) -> Path:
-        """Return the path of a partition in Comity's file store, or in the project's own store."""
+        """Return the path of a partition in Comity's file store or the project's own store, or of a sent file."""
+        if self.combination.runner == "export":
+            return self.folder / f"sent.{self.combination.store}"
         if self.combination.store in ("custom", "lossy"):
             return self.folder / "pickles" / self.export / partition
         name = f"{self.export}/partition={partition}" if partition else self.export

@@ -19,7 +19,13 @@ from upath import UPath
 import comity
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from data_flow.exploration import sample_data, stores
-from data_flow.exploration.combinations import CUSTOM_STORES, FILE_STORES, SQL_STORES, Combination
+from data_flow.exploration.combinations import (
+    CUSTOM_STORES,
+    FILE_STORES,
+    SQL_STORES,
+    UPLOAD_MISTAKES,
+    Combination,
+)
 from data_flow.exploration.layout import Layout
 
 WAIT_S = 3.0
@@ -31,13 +37,29 @@ class InjectedError(Exception):
 
 @dataclass
 class Job:
-    """The parameters of the next run, and the rows that its reader receives."""
+    """The parameters of the next run, and the rows that its reader receives.
+
+    Attributes:
+        lists: the IDs in each list, by its role.
+        list_suffix: what follows the lists' usual names in the code.
+        list_order: if the export's run also writes the lists: `after` the export, as its `dependency`, or before it but
+            `failing`.
+        imported_lists: the roles of the lists that the policy uses, which `comity export` can import.
+        skips_upstream: whether the tables before the export aren't rebuilt.
+        interruption: what happens once, in the middle of the export's step.
+    """
 
     batch: str = ""
     partitions: list = field(default_factory=list)
     failures: int = 0
     lists: dict = field(default_factory=dict)
     received: list = field(default_factory=list)
+    list_suffix: str = ""
+    list_order: str = ""
+    imported_lists: frozenset = frozenset()
+    omits_list_option: bool = False
+    skips_upstream: bool = False
+    interruption: object = None
 
     @property
     def run(self):
@@ -48,6 +70,15 @@ class Job:
         if self.failures:
             self.failures -= 1
             raise InjectedError
+
+    def interrupt_if_requested(self):
+        interruption = self.interruption
+        self.interruption = None
+        if interruption:
+            interruption()
+
+    def get_list_asset(self, layout, role):
+        return layout.get_asset(role + self.list_suffix)
 
 
 def build_result(layout, source, batch, partitions):
@@ -103,31 +134,43 @@ def declare_export(layout, partition, *, is_output):
     return comity.Asset(layout.export, partition=partition, **options)
 
 
-def write_source(layout):
+def write_source(layout, table):
     source = layout.get_asset("source")
     with comity.step(outputs=[source], store=layout.files, wait_max_s=WAIT_S) as step:
-        step.write(source, sample_data.build_source_table(layout.combination))
+        step.write(source, table)
+
+
+def declare_lists(layout, job):
+    return [comity.Asset(job.get_list_asset(layout, role), subject="pid") for role in job.lists]
+
+
+def _write_lists(layout, job, step):
+    for role, ids in job.lists.items():
+        step.write(job.get_list_asset(layout, role), sample_data.build_list_table(ids))
 
 
 def write_lists(layout, job):
-    outputs = [comity.Asset(layout.get_asset(role), subject="pid") for role in job.lists]
-    with comity.step(outputs=outputs, store=layout.files, wait_max_s=WAIT_S) as step:
-        for role, ids in job.lists.items():
-            step.write(layout.get_asset(role), pd.DataFrame({"pid": ids}))
+    with comity.step(outputs=declare_lists(layout, job), store=layout.files, wait_max_s=WAIT_S) as step:
+        _write_lists(layout, job, step)
 
 
 def write_export(layout, job):
     inputs = [layout.get_asset("source")] if layout.combination.source == "governed" else []
     outputs = [declare_export(layout, partition, is_output=True) for partition in job.partitions]
+    if job.list_order:
+        outputs += declare_lists(layout, job)
     with comity.step(
         inputs=inputs, outputs=outputs, store=layout.files, run=job.run, wait_max_s=WAIT_S
     ) as step:
         table = (
             step.read(inputs[0], pa.Table) if inputs else sample_data.build_source_table(layout.combination)
         )
+        job.interrupt_if_requested()
         for partition in job.partitions:
             result = build_result(layout, table, job.batch, [partition])
             step.write(layout.export, result, partition=partition or None)
+        if job.list_order:
+            _write_lists(layout, job, step)
         job.fail_if_requested()
 
 
@@ -182,23 +225,50 @@ def get_key(layout, role):
 
 
 def define_list(layout, job, role):
-    @dg.asset(key=get_key(layout, role), metadata={"comity/subject": "pid"})
+    key = get_key(layout, role + job.list_suffix)
+    metadata = {"comity/subject": "pid"}
+    if layout.combination.list_source == "delivered":
+        file = layout.get_list_file(role + job.list_suffix)
+        return dg.AssetSpec(key, metadata=metadata | {"comity/data": str(file)})
+    is_failing = job.list_order == "failing"
+
+    @dg.asset(key=key, metadata=metadata, op_tags={"dagster/priority": 1 if is_failing else -1})
     def people() -> pd.DataFrame:
-        return pd.DataFrame({"pid": job.lists[role]})
+        if is_failing:
+            raise InjectedError
+        return sample_data.build_list_table(job.lists[role])
 
     return people
 
 
-def define_export(layout, job):
-    options = {"metadata": {}, "retry_policy": dg.RetryPolicy(max_retries=1) if job.failures else None}
+def build_storage_options(layout):
+    options = {"metadata": {}}
     if layout.combination.store in SQL_STORES:
         options["metadata"]["comity/data"] = build_table(layout)
     else:
         options["io_manager_key"] = "export_store"
     if any(layout.partitions):
         options["partitions_def"] = dg.StaticPartitionsDefinition(layout.partitions)
-        options["backfill_policy"] = dg.BackfillPolicy.single_run()
         options["metadata"]["partition_expr"] = "region"
+    return options
+
+
+def define_external_export(layout):
+    """Describe an export that another runner writes, so that Dagster can upload it."""
+    options = build_storage_options(layout)
+    manager = options.pop("io_manager_key", None)
+    spec = dg.AssetSpec(get_key(layout, "export"), **options)
+    return spec.with_io_manager_key(manager) if manager else spec
+
+
+def define_export(layout, job):
+    options = build_storage_options(layout)
+    if job.failures:
+        options["retry_policy"] = dg.RetryPolicy(max_retries=1)
+    if any(layout.partitions):
+        options["backfill_policy"] = dg.BackfillPolicy.single_run()
+    if job.list_order == "dependency":
+        options["deps"] = [get_key(layout, role + job.list_suffix) for role in job.lists]
     if layout.combination.source == "governed":
         options["ins"] = {"source": dg.AssetIn(get_key(layout, "source"), dagster_type=pa.Table)}
     if layout.combination.store == "duckdb_io_manager":
@@ -208,6 +278,7 @@ def define_export(layout, job):
     @dg.asset(key=get_key(layout, "export"), **options)
     def export(**inputs):
         job.fail_if_requested()
+        job.interrupt_if_requested()
         source = inputs["source"] if inputs else sample_data.build_source_table(layout.combination)
         return build_result(layout, source, job.batch, job.partitions)
 
@@ -228,21 +299,35 @@ def define_reader(layout, job):
     return count
 
 
+def define_upload(layout, job):
+    @dg.asset(key=get_key(layout, "upload"), deps=[get_key(layout, "export")])
+    def upload() -> None:
+        for rows in stores.read_export(layout).values():
+            job.received += rows
+
+    return upload
+
+
 def build_definitions(layout, job, dbt=None):
     """Build the project. `dbt` contains the definitions of the export, if it is a dbt model."""
-    assets = [define_list(layout, job, role) for role in ("opt_out", "consent")]
+    assets = [define_list(layout, job, role) for role in job.lists] if layout.uses_dagster else []
     resources = {"io_manager": GovernedFilesIOManager(base=str(layout.files))}
     if dbt:
         assets += dbt.assets
         resources |= dbt.resources
+    elif not layout.uses_dagster:
+        assets.append(define_external_export(layout))
+        resources["export_store"] = build_io_manager(layout)
     elif not layout.uses_dbt:
         source = dg.AssetSpec(get_key(layout, "source"))
         assets += [source, define_export(layout, job), define_reader(layout, job)]
         resources["export_store"] = build_io_manager(layout)
+    if layout.combination.mistake in UPLOAD_MISTAKES and (dbt or layout.combination.runner != "dagster_dbt"):
+        assets.append(define_upload(layout, job))
     definitions = dg.Definitions(assets=assets, resources=resources)
     return govern(definitions, home=layout.root / "clinic", purpose="research", wait_max_s=WAIT_S)
 
 
 if "EPISODE" in os.environ:
-    root, values = json.loads(os.environ["EPISODE"])
-    defs = build_definitions(Layout(Path(root), Combination(**values)), Job())
+    root, values, list_options = json.loads(os.environ["EPISODE"])
+    defs = build_definitions(Layout(Path(root), Combination(**values)), Job(**list_options))

@@ -16,6 +16,13 @@ CLASS_RULE = """
 forbid(principal, action == Action::"include", resource is Column)
 when { resource.column_class == "sensitive" && resource in DataClass::"outgoing" };
 """
+AGENT_RULE = """
+@id("agents-{role}") @mode("restrict") @reason("personal") @obliges("{code}(column=pid, list={asset}{period})")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when {{ resource.name like "*/_extracts/*" }};
+"""
+FILTER_CODES = {"opt_out": "without_listed", "consent": "only_listed"}
+GRACE_DAYS = 30
 SCHEMAS = {"home": ("home", "joint"), "study": ("study", "joint", "partner")}
 
 
@@ -40,40 +47,75 @@ class Policy:
         (folder / "policy.cedar").write_text(PERMITS + self.rules)
 
 
-def build_policies(layout: Layout, protection: Protection) -> dict[str, Policy]:
+@dataclass(frozen=True)
+class ListTerms:
+    """How a policy refers to the lists: what follows their usual names, and their `max_age` if they have one."""
+
+    suffix: str = ""
+    max_age: str = ""
+
+
+def build_policies(layout: Layout, protection: Protection, lists: ListTerms) -> dict[str, Policy]:
     """Return the policy of each coalition that governs the export. If both do, each has one of the restrictions."""
     combination = layout.combination
     if combination.governed_by != "joint":
-        return {combination.governed_by: _build_policy(layout, protection, protection.restrictions)}
+        return {combination.governed_by: _build_policy(layout, protection, protection.restrictions, lists)}
     home_restrictions = protection.restrictions & {combination.restriction}
+    study_restrictions = protection.restrictions - home_restrictions
+    # A file can be sent only if it is closed in both coalitions.
+    shared = combination.implied_restrictions & {"allowlist"}
     return {
-        "home": _build_policy(layout, protection, home_restrictions),
-        "study": _build_policy(layout, protection, protection.restrictions - home_restrictions),
+        "home": _build_policy(layout, protection, home_restrictions | shared, lists),
+        "study": _build_policy(layout, protection, study_restrictions | shared, lists),
     }
 
 
-def _build_policy(layout: Layout, protection: Protection, restrictions: frozenset[str]) -> Policy:
+def _build_policy(
+    layout: Layout, protection: Protection, restrictions: frozenset[str], lists: ListTerms
+) -> Policy:
     settings = 'sealed = ["outgoing"]\n' if layout.combination.sealing == "on" else ""
     if "allowlist" in restrictions:
         settings += 'closed = ["outgoing"]\n'
     entry = f'[[assets]]\npattern = "*/{layout.export}"\ndata_class = "outgoing"\n'
-    for restriction in sorted(restrictions):
-        entry += _format_setting(layout, protection, restriction) + "\n"
+    filters = restrictions & LIST_FILTERS
+
+    def format_settings(names: frozenset[str]) -> str:
+        return "".join(_format_setting(layout, protection, name, lists) + "\n" for name in sorted(names))
+
+    entry += format_settings(restrictions - filters if layout.combination.filters_upstream else restrictions)
+    if "allowlist" in layout.combination.implied_restrictions:
+        entry += f'[[assets]]\npattern = "*/{layout.get_asset("upload")}"\ndata_class = "outgoing"\n'
+    if layout.has_filtered_source:
+        entry += f'[[assets]]\npattern = "*/{layout.get_asset("source")}"\ndata_class = "internal"\n'
+        entry += format_settings(filters)
+    for role in sorted(filters) if lists.max_age else ():
+        entry += (
+            f'[[assets]]\npattern = "*/{layout.get_asset(role + lists.suffix)}"\ndata_class = "internal"\n'
+        )
+        entry += f'max_age = "{lists.max_age}"\n'
     if "filtered" in layout.upstream_roles:
         entry += f'[[assets]]\npattern = "*/{layout.get_asset("filtered")}"\ndata_class = "internal"\n'
         # After a policy change, the incremental model would have two IDs for each person.
-        upstream = LIST_FILTERS | (
-            {"pseudonymize"} if "policy_change" not in layout.combination.faults else set()
-        )
-        for restriction in sorted(restrictions & upstream):
-            entry += _format_setting(layout, protection, restriction) + "\n"
+        is_fixed = layout.combination.first_restrictions == layout.combination.restrictions
+        upstream = LIST_FILTERS | ({"pseudonymize"} if is_fixed else set())
+        entry += format_settings(restrictions & upstream)
     if layout.combination.lineage == "hidden":
         entry += f'[[assets]]\npattern = "*/{layout.get_asset("history")}"\ndata_class = "internal"\n'
         entry += 'column_classes = { contact = ["email"] }\n'
-    return Policy(settings, entry, CLASS_RULE if "class_rule" in restrictions else "")
+    rules = CLASS_RULE if "class_rule" in restrictions else ""
+    for role in sorted(filters) if layout.combination.filters_agents else ():
+        period = f", within_days={GRACE_DAYS}" if layout.combination.grace == "running" else ""
+        asset = layout.get_asset(role + lists.suffix)
+        rules += AGENT_RULE.format(role=role, code=FILTER_CODES[role], asset=asset, period=period)
+    return Policy(settings, entry, rules)
 
 
-def _format_setting(layout: Layout, protection: Protection, restriction: str) -> str:
+def _format_setting(layout: Layout, protection: Protection, restriction: str, lists: ListTerms) -> str:
+    if restriction in LIST_FILTERS:
+        value = json.dumps(layout.get_asset(restriction + lists.suffix))
+        if layout.combination.grace == "running":
+            value = f"{{ list = {value}, within_days = {GRACE_DAYS} }}"
+        return f"{FILTER_CODES[restriction]} = {{ pid = {value} }}"
     if restriction == "allowlist":
         columns = [*build_source_table(layout.combination).column_names, "batch"]
         if layout.uses_dbt:
@@ -88,8 +130,6 @@ def _format_setting(layout: Layout, protection: Protection, restriction: str) ->
     return {
         "pseudonymize": 'pseudonymize = ["pid"]',
         "generalize": 'generalize = { born = "year" }',
-        "opt_out": f'without_listed = {{ pid = "{layout.get_asset("opt_out")}" }}',
-        "consent": f'only_listed = {{ pid = "{layout.get_asset("consent")}" }}',
         "flag": 'without_flagged = ["refused"]',
         "min_group": f'min_group = {{ by = ["ward"], size = {MIN_GROUP_SIZE} }}',
     }[restriction]

@@ -1,23 +1,31 @@
-"""Runs an episode's steps with Dagster, `comity.step`, `comity exec`, or an agent."""
+"""Runs an episode's steps with Dagster, `comity.step`, `comity exec`, `comity export`, or an agent."""
 
 from __future__ import annotations
 
 import io
 import json
 import logging
+import os
 import runpy
 import shutil
 import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
+from threading import Event
 from typing import ClassVar
 
 import dagster as dg
+import pyarrow as pa
 
 from comity import StepError
+from comity.protocol.errors import ConfigError
 from comity_process import DEVNULL, PIPE, ComityProcess
+from command_line import CommandResult
 from data_flow.deployment import OWN, STUDY, Deployment, RunResult, run_assets
-from data_flow.exploration import sample_data
+from data_flow.exploration import sample_data, stores
 from data_flow.exploration.combinations import SQL_STORES
 from data_flow.exploration.layout import Layout
 from data_flow.exploration.policy_files import Policy
@@ -28,6 +36,8 @@ from released_pipeline import override_environment
 COALITIONS = {"home": OWN, "study": STUDY}
 COPY_COMMAND = """
 import os, shutil, sys
+if os.environ["PAUSE_PIPE"]:
+    open(os.environ["PAUSE_PIPE"]).read()
 for name, path in zip(sys.argv[1::2], sys.argv[2::2]):
     shutil.copyfile(path, os.environ[f"COMITY_OUTPUT_{name}"])
 sys.exit(int(os.environ["FAILURES"]))
@@ -76,21 +86,37 @@ class Runner:
         self._dagster_home.mkdir()
         (self._dagster_home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
 
-    def write_source(self) -> RunResult:
-        return self._call_script("write_source")
+    def write_source(self, table: pa.Table | None = None) -> RunResult:
+        if table is None:
+            table = sample_data.build_source_table(self.layout.combination)
+        return self._call_script("write_source", table)
 
     def write_lists(self) -> RunResult:
+        if self.layout.combination.list_source == "delivered":
+            stores.write_list_files(self.layout, self.job.lists, self.job.list_suffix)
+            return self._record_list_files()
         if self.layout.uses_dagster:
-            return self._materialize([self.layout.get_asset(role) for role in self.job.lists])
+            return self._materialize(self._list_list_assets())
         return self._call_script("write_lists", self.job)
+
+    def _record_list_files(self) -> RunResult:
+        result = self._adopt(",".join(self._list_list_assets()), "--fail-on-skip")
+        return RunResult(not result.status, result.output + result.errors)
+
+    def _list_list_assets(self) -> list[str]:
+        return [self.job.get_list_asset(self.layout, role) for role in self.job.lists]
+
+    def _select_with_lists(self, assets: list[str]) -> list[str]:
+        return assets + self._list_list_assets() if self.job.list_order else assets
 
     def write_export(self) -> RunResult:
         """Run the step that writes the job's partitions. Dagster retries a failed attempt within the same run."""
         runner = self.layout.combination.runner
         if runner == "dagster":
-            return self._materialize([self.layout.export], self.job.partitions)
+            return self._materialize(self._select_with_lists([self.layout.export]), self.job.partitions)
         if runner == "exec":
-            return self._run_command()
+            with self._serve_interruption():
+                return self._run_command()
         if runner == "agent":
             return self._run_agent()
         return self._call_script("write_export", self.job)
@@ -107,19 +133,56 @@ class Runner:
         self.job.received = []
         return self._call_script("fetch_export", self.job, member="institute"), self.job.received
 
+    def upload_export(self) -> tuple[RunResult, list[dict]]:
+        """Run a Dagster upload step, whichever runner wrote the export, and return the rows that it sent."""
+        self.job.received = []
+        return self._run_upload(), self.job.received
+
+    def _run_upload(self) -> RunResult:
+        return self._materialize([self.layout.get_asset("upload")])
+
     def adopt_export(self) -> RunResult:
+        result = self._adopt(self.layout.export)
+        return RunResult(bool(result.output and result.json["adopted"]), result.output + result.errors)
+
+    def _adopt(self, *arguments: str) -> CommandResult:
         file = self.deployment.directory / "code/pipeline.py"
-        episode = json.dumps([str(self.layout.root), asdict(self.layout.combination)])
+        list_options = {"lists": self.job.lists, "list_suffix": self.job.list_suffix}
+        episode = json.dumps([str(self.layout.root), asdict(self.layout.combination), list_options])
         import_path = list(sys.path)
         try:
             with override_environment({"EPISODE": episode, "DAGSTER_HOME": str(self._dagster_home)}):
-                result = self.deployment.comity(
-                    "adopt", self.layout.export, "--file", file, "--json", status=None
-                )
+                return self.deployment.comity("adopt", *arguments, "--file", file, "--json", status=None)
         finally:
             sys.path[:] = import_path
             sys.modules.pop(file.stem, None)
-        return RunResult(bool(result.output and result.json["adopted"]), result.output + result.errors)
+
+    @contextmanager
+    def _serve_interruption(self) -> Iterator[None]:
+        """Run the job's interruption, if it has one, when a step in another process opens the named pipe."""
+        if not self.job.interruption:
+            yield
+            return
+        pipe = self.layout.pause_pipe
+        os.mkfifo(pipe)
+        finished_event = Event()
+
+        def interrupt() -> None:
+            with pipe.open("w") as writer:
+                if not finished_event.is_set():
+                    self.job.interrupt_if_requested()
+                writer.write("resume\n")
+
+        with ThreadPoolExecutor(1) as executor:
+            future = executor.submit(interrupt)
+            try:
+                yield
+            finally:
+                # If the step was refused, the thread is still waiting for a reader.
+                finished_event.set()
+                with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)):  # noqa: PTH123  a descriptor
+                    future.result()
+                pipe.unlink()
 
     def _call_script(self, function: str, *arguments: object, member: str = "clinic") -> RunResult:
         output = io.StringIO()
@@ -128,6 +191,8 @@ class Runner:
         try:
             with override_environment({"COMITY_HOME": str(self.deployment.directory / member)}):
                 self.deployment.pipeline[function](self.layout, *arguments)
+        except ConfigError as error:
+            return RunResult(False, f"{output.getvalue()}Comity: {error}")
         except StepError as error:
             return RunResult(False, f"{output.getvalue()}Comity: {error} {error.causes}")
         except self.deployment.pipeline["InjectedError"]:
@@ -156,7 +221,7 @@ class Runner:
                 f'[inputs.source]\nasset = "{layout.get_asset("source")}"\nfile = "{layout.source_file}"\n'
             )
         command = [sys.executable, "-I", "-c", COPY_COMMAND]
-        source = sample_data.build_source_table(combination)
+        source = stores.read_source(layout)
         for number, partition in enumerate(self.job.partitions):
             intent += f'[outputs.out{number}]\nasset = "{layout.export}"\npartition = "{partition}"\n'
             intent += f'file = "{layout.get_export_file(partition)}"\nformat = "{combination.store}"\n'
@@ -165,7 +230,10 @@ class Runner:
         (layout.folder / "intent.toml").write_text(intent)
         arguments = ["exec", "--intent", "intent.toml", "--wait", "3", "--run", self.job.run, "--", *command]
         home = str(layout.root / "clinic")
-        variables = build_clean_environment(COMITY_HOME=home, FAILURES=str(self.job.failures))
+        pipe = str(layout.pause_pipe) if self.job.interruption else ""
+        variables = build_clean_environment(
+            COMITY_HOME=home, FAILURES=str(self.job.failures), PAUSE_PIPE=pipe
+        )
         self.job.failures = 0
         streams = {"stdin": DEVNULL, "stdout": PIPE, "stderr": PIPE}
         with ComityProcess(arguments, variables, folder=layout.folder, **streams) as process:
@@ -197,3 +265,15 @@ class Runner:
             cells = [cell.get("cell", cell) if isinstance(cell, dict) else cell for cell in row]
             rows.append(dict(zip(names, cells, strict=True)))
         return RunResult(response["outcome"] in SUCCESS_OUTCOMES, json.dumps(response)), rows
+
+
+def extract_refusal(run: RunResult) -> str:
+    """Return the errors of a Dagster run's steps, or all output of another runner."""
+    messages = []
+    for line in run.output.splitlines():
+        if line.startswith('{"__class__": "EventLogEntry"') and '"STEP_FAILURE"' in line:
+            error = json.loads(line)["dagster_event"]["event_specific_data"]["error"]
+            while error:
+                messages.append(error["message"])
+                error = error["cause"]
+    return "".join(messages) or run.output

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+from collections.abc import Iterable
 from datetime import date
 from pathlib import Path
 
@@ -20,7 +21,7 @@ REGIONS = ("north", "south", "west")
 WARDS = ("east", "east", "east", "east", "lone", "east")
 FLAGGED_PERSON = 3
 PERSON_WITHOUT_ID = 5
-FIRST_IDS = {"integer": 4_711, "rounded_float32": 20_000_001}
+FIRST_IDS = {"integer": 4_711, "padded": 4_711, "rounded_float32": 20_000_001}
 FIRST_LARGE_ID = 123_456_789_012_345_678
 FLOAT_TYPES = {"rounded_float64": pa.float64(), "rounded_float32": pa.float32()}
 REMARKS = {
@@ -47,12 +48,21 @@ CSV_DIALECTS = {
 def get_person_id(combination: Combination, person: int) -> str | int:
     if combination.ids == "text":
         return build_person_row(person)["pid"]
-    return FIRST_IDS.get(combination.ids, FIRST_LARGE_ID) + 1_002 * person
+    number = FIRST_IDS.get(combination.ids, FIRST_LARGE_ID) + 1_002 * person
+    return f"{number:08d}" if combination.ids == "padded" else number
+
+
+def list_ids(combination: Combination, people: Iterable[int]) -> list[str | int]:
+    return [get_person_id(combination, person) for person in people]
+
+
+def build_list_table(ids: list) -> pd.DataFrame:
+    return pd.DataFrame({"pid": ids or pd.Series(dtype="string")})
 
 
 def build_source_row(combination: Combination, person: int, region: str) -> dict:
     """Build one visit. Each value that a restriction protects is a marker that occurs nowhere else."""
-    has_id = person != PERSON_WITHOUT_ID or combination.ids in ("text", "integer", "large")
+    has_id = person != PERSON_WITHOUT_ID or combination.ids in ("text", "integer", "padded", "large")
     row = build_person_row(person) | {
         "pid": get_person_id(combination, person) if has_id else None,
         "surname": f"surname{person}zq",
@@ -125,11 +135,15 @@ def convert_result(combination: Combination, table: pa.Table, folder: Path) -> o
         return pl.from_arrow(table)
     if combination.result == "arrow":
         return table
+    return write_file(table, folder, combination.result)
+
+
+def write_file(table: pa.Table, folder: Path, file_format: str) -> Path:
     stem = folder / f"{table['batch'][0]}-{table['region'][0]}"
-    if combination.result == "parquet_file":
+    if file_format == "parquet_file":
         pq.write_table(table, stem.with_suffix(".parquet"))
         return stem.with_suffix(".parquet")
-    write_text_file(table, stem.with_suffix(".csv"), combination.result)
+    write_text_file(table, stem.with_suffix(".csv"), file_format)
     return stem.with_suffix(".csv")
 
 

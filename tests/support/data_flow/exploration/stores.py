@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 from command_line import run_comity
 from data_flow.exploration.combinations import CUSTOM_STORES, FILE_STORES
 from data_flow.exploration.layout import Layout
-from data_flow.exploration.sample_data import build_source_table, to_pandas, write_text_file
+from data_flow.exploration.sample_data import build_list_table, build_source_table, to_pandas, write_text_file
 from data_flow.stores import read_rows
 from file_contents import extract_searchable_text
 from warehouses import create_warehouse
@@ -50,10 +50,28 @@ def _open_cursor(layout: Layout):
 
 def create_landing_table(layout: Layout) -> None:
     """Copy the source's rows to the table that SQL steps select from."""
-    _create_table(layout, "landing", build_source_table(layout.combination))
+    replace_table(layout, "landing", read_source(layout))
 
 
-def _create_table(layout: Layout, role: str, table: pa.Table) -> None:
+def read_source(layout: Layout) -> pa.Table:
+    if layout.has_filtered_source:
+        return pq.read_table(layout.source_file)
+    return build_source_table(layout.combination)
+
+
+def write_list_files(layout: Layout, lists: dict[str, list], suffix: str = "") -> None:
+    """Write the lists as another system delivers them, or over the files that a governed step has written."""
+    for role, ids in lists.items():
+        path = layout.get_list_file(role + suffix)
+        path.unlink(missing_ok=True)
+        if path.suffix == ".csv":
+            build_list_table(ids).to_csv(path, index=False)
+        else:
+            build_list_table(ids).to_parquet(path)
+
+
+def replace_table(layout: Layout, role: str, table: pa.Table) -> None:
+    drop_table(layout, role)
     relation = layout.get_relation(role)
     with _open_cursor(layout) as cursor:
         cursor.execute(f"CREATE SCHEMA IF NOT EXISTS {layout.schema}")
@@ -141,10 +159,9 @@ def overwrite_export(layout: Layout, table: pa.Table) -> None:
     """Replace the export, or its last partition if it is stored in files, with unrestricted rows."""
     store = layout.combination.store
     if store not in (*FILE_STORES, *CUSTOM_STORES):
-        drop_export_table(layout)
         if layout.uses_dbt:
             table = table.append_column("visit", table["note"])
-        _create_table(layout, "export", table)
+        replace_table(layout, "export", table)
         return
     path = layout.get_export_file(layout.partitions[-1])
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -157,7 +174,7 @@ def overwrite_export(layout: Layout, table: pa.Table) -> None:
         to_pandas(table).to_pickle(path)
 
 
-def drop_export_table(layout: Layout) -> None:
+def drop_table(layout: Layout, role: str) -> None:
     with _open_cursor(layout) as cursor:
-        if kind := _find_relation_kind(cursor, layout, "export"):
-            cursor.execute(f"DROP {kind} {layout.get_relation('export')}")
+        if kind := _find_relation_kind(cursor, layout, role):
+            cursor.execute(f"DROP {kind} {layout.get_relation(role)}")
