@@ -172,6 +172,9 @@ EXCLUSIONS = (
     ("grace", ("running",), "mistake", ("upload_only", "mid_run_opt_out")),
     ("mistake", ("stripped_zeros",), "ids", ("padded",)),
     ("mistake", ("float_ids",), "ids", NUMERIC_IDS),
+    # A mistake needs an export that works without it. A list can't filter rounded IDs, or the rows of a view.
+    ("mistake", MISTAKES, "ids", ("text", *NUMERIC_IDS)),
+    ("store", ("dbt_view",), "mistake", ("none", "stale_upstream")),
     ("mistake_time", ("during_faults", "after_faults"), "mistake", MISTAKES),
 )
 
@@ -278,7 +281,7 @@ class Combination:
     @property
     def filters_agents(self) -> bool:
         """Whether the list filters also apply to everything that an agent reads."""
-        return self.mistake != "none" and self.reader == "agent" and "pseudonymize" not in self.restrictions
+        return self.mistake != "none" and self.reader == "agent"
 
     @property
     def faults(self) -> list[str]:
@@ -303,11 +306,15 @@ def is_possible(values: Mapping[str, str]) -> bool:
     for dimension, selected, other, required in EXCLUSIONS:
         if values.get(dimension) in selected and other in values and values[other] not in required:
             return False
-    # Two exclusions involve three dimensions. First, the hook that pauses a dbt build needs DuckDB.
+    # The remaining exclusions involve more dimensions. A mistake needs an export that can be sealed, if it has to be.
+    is_sealable = values.get("store", "csv") in FILE_STORES and values.get("runner") != "export"
+    if values.get("mistake") in MISTAKES and values.get("sealing") == "on" and not is_sealable:
+        return False
+    # The hook that pauses a dbt build needs DuckDB.
     is_paused_dbt = values.get("mistake") in MID_RUN_MISTAKES and values.get("runner") in DBT_RUNNERS
     if is_paused_dbt and values.get("warehouse") == "postgresql":
         return False
-    # Second, Dagster and scripts can't write a file with SQL.
+    # Dagster and scripts can't write a file with SQL.
     is_queried_file = values.get("result") == "query" and values.get("store") == "parquet"
     return not is_queried_file or values.get("runner", "agent") in ("agent", "export")
 

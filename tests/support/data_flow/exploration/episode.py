@@ -229,6 +229,10 @@ class Episode:
         self.oracle.expect(
             is_sealable or not run.success, "a sealed asset is written unencrypted", "the store"
         )
+        if self.combination.runner == "export":
+            # The command refuses to send a sealed file, and its source has the batch's marker too.
+            self.oracle.expect(not run.success, "a sealed asset is sent unencrypted", "the destination")
+            return
         for folder in (self.layout.files, self.layout.exchange, self.layout.root / "clinic/shared"):
             matching_paths = find_paths_containing(folder, self.runner.job.batch)
             self.oracle.expect(
@@ -348,7 +352,8 @@ class Episode:
         if self.combination.filters_agents:
             self.read()
         run = mistake.send()
-        self.counts["mistake harmless" if run.success and not self._list_refusal else "mistake stopped"] += 1
+        is_stopped = not run.success or self._list_refusal or self.counts["test's list refused"]
+        self.counts["mistake stopped" if is_stopped else "mistake harmless"] += 1
         if run.success and self._list_refusal and self._follow_advice(self._list_refusal):
             run = mistake.send()
         for _ in range(REFUSALS_MAX):

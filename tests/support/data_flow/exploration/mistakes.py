@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 NEW_NAME_SUFFIX = "_v2"
 FIRST_STRANGER = 10
 """The first of the people who are on a list, but in no table."""
+LOSS_ADVICE = "confirm-list|list_loss_unconfirmed"
+"""Matches the advice to correct a list or confirm its loss. An agent gets only the cause, and asks the operator."""
 REPEAT_ADVICE = r"(?i)\b(materiali[sz]e|write|build|adopt|import|run)\b"
 
 
@@ -213,7 +215,7 @@ class LateList(NoMistake):
 class EmptyList(NoMistake):
     """The opt-out list arrives empty. It still excludes everyone whom it had, because nobody confirmed the loss."""
 
-    advice = "confirm-list"
+    advice = LOSS_ADVICE
 
     def make(self) -> None:
         self.episode.withdraw(self.person, NoMistake(self.episode))
@@ -246,7 +248,7 @@ class TruncatedList(EmptyList):
 class StrippedZeros(NoMistake):
     """A spreadsheet removes the leading zeros of all IDs in the opt-out list, or only of the new one."""
 
-    advice = "(?i)zero|confirm-list"
+    advice = f"(?i)zero|{LOSS_ADVICE}"
 
     def alter(self, ids: list) -> list:
         if self.combination.seed % 2:
@@ -257,7 +259,7 @@ class StrippedZeros(NoMistake):
 class FloatIds(NoMistake):
     """The opt-out list has a blank line, so its IDs become floats, which may round them or lose their zeros."""
 
-    advice = "(?i)float|zero|confirm-list"
+    advice = f"(?i)float|zero|{LOSS_ADVICE}"
 
     def alter(self, ids: list) -> list:
         return [*map(float, ids), None]
