@@ -160,7 +160,8 @@ EXCLUSIONS = (
     ("mistake", ("unadopted_list",), "runner", DAGSTER_RUNNERS),
     ("mistake", ("unordered_list", "failed_list", "edited_list", "fixture_list"), "list_source", ("step",)),
     # The other runners' projects neither write a list nor say where it is stored.
-    ("mistake", ("unordered_list", "edited_list"), "runner", (*DAGSTER_RUNNERS, "script")),
+    ("mistake", ("unordered_list",), "runner", (*DAGSTER_RUNNERS, "script")),
+    ("mistake", ("edited_list",), "runner", (*DAGSTER_RUNNERS, "script", "agent")),
     ("mistake", ("failed_list",), "runner", DAGSTER_RUNNERS),
     # The filtered table is a governed step's output, and that step can't import a list.
     ("mistake", ("stale_upstream",), "source", ("governed",)),

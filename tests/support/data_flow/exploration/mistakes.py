@@ -91,7 +91,7 @@ class UnorderedList(NoMistake):
     The person is excluded once they are in the lists' source, because each run records them.
     """
 
-    advice = r"(?i)\bdeps\b|depend|same (run|step|block)|this (run|step)"
+    advice = "`deps`|separate step"
     order = "after"
 
     def make(self) -> None:
@@ -114,7 +114,6 @@ class UnorderedList(NoMistake):
 class FailedList(UnorderedList):
     """The lists' step fails before the export's step starts, and no dependency stops the run."""
 
-    advice = f"{UnorderedList.advice}|{REPEAT_ADVICE.removeprefix('(?i)')}"
     order = "failing"
 
 
@@ -173,7 +172,7 @@ class StaleUpstream(NoMistake):
 class RenamedList(NoMistake):
     """The lists are renamed in the code, but not in the policy. The person is excluded once a renamed list has them."""
 
-    advice = r"(?i)policy|max_age"
+    advice = "policy|max_age|--list"
 
     def make(self) -> None:
         self.job.list_suffix = NEW_NAME_SUFFIX
