@@ -21,15 +21,15 @@ from comity.node.access_checks.request import (
     list_step_permits,
 )
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.step_schemas import StartRequest
+from comity.node.client.step_schemas import StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import find_applied_lists
-from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.step_lists import StepLists
-from comity.node.derived_state.versions import Version, is_sent_by_export
+from comity.node.derived_state.versions import Version, is_sent_by_export, list_latest_versions
 from comity.node.node_dir.node_directory import NodeDirectory
 
 
@@ -123,6 +123,19 @@ def require_step_may_proceed(
                 message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
                 refused_if_retained.setdefault(table, {})[source] = message
     return refused_if_retained
+
+
+def require_exports_sendable(
+    core: CoalitionCore, home: NodeDirectory, request: StepRequest, realm: str
+) -> None:
+    """Check the exports that a step without governed outputs reads, because it may upload them and has no start."""
+    if request.checks and not request.outputs:
+        return
+    for entry in request.inputs:
+        asset = resolve_asset_id(core, entry.asset)
+        if is_export(core, asset) and not core.read_audit_mode().covers(asset):
+            for coalition, version in list_latest_versions(core, asset, entry.partition, realm)[:1]:
+                require_sendable(coalition, home, version)
 
 
 def _require_access(core: CoalitionCore, versions: Sequence[CoalitionVersion]) -> None:

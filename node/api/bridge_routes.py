@@ -17,7 +17,7 @@ import structlog
 import trio
 from starlette.responses import Response
 
-from comity.node.access_checks.sending import check_step_start
+from comity.node.access_checks.sending import check_step_start, require_exports_sendable
 from comity.node.api import step_requests as api_steps
 from comity.node.api.context import (
     NodeContextParam,
@@ -210,6 +210,9 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         response = await _evaluate_in_audit_mode(at, body)
     else:
         response = await api_steps.submit_and_wait(at.service, config, body, at.workload_name)
+        if response.outcome == "ungoverned" and body.inputs:
+            realm = await at.service.call(predict_environment, at.core, body.credential, body.ticket)
+            await at.service.call(require_exports_sendable, at.core, at.dependencies.home, body, realm)
         warnings += await at.service.call(list_expiry_warnings, at.core, response.intent, at.worker)
     if at.retry_age_s is None:
         warnings = at.project_rules.filter_new_warnings(body, warnings)

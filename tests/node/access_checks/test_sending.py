@@ -1,0 +1,216 @@
+"""Tests that rows aren't uploaded, exported, or queried once their list excludes someone new, or can't be trusted."""
+
+import pandas as pd
+import pytest
+
+import comity
+from agents import CredentialHolder, create_query_member
+from shifted_clock import ShiftedClock
+from study_coalitions import (
+    back_up_node,
+    build_policy_toml,
+    restore_node,
+    run_study_harness,
+    wait_until_truthy,
+)
+from warehouse_clinic import open_step
+
+pytestmark = pytest.mark.slow_file
+
+STALE = ["input_without_lineage"]
+EXPORT = 'outgoing\nkeep = ["id", "plan"]'
+OPT_OUTS = 'without_listed = { id = "people" }'
+PEOPLE = comity.Asset("people", subject="id")
+UPLOADS = {
+    "closed": ["upload"],
+    "external_effect": [comity.Asset("mailing", external_effect=True)],
+    "no_outputs": [],
+}
+
+
+class SentError(Exception):
+    """Ends an upload step that has no table to write."""
+
+
+class Shop:
+    """A node whose list `people` filters `table`, and the exports `feed` and `refiltered`, but not `plain`."""
+
+    def __init__(self, harness, folder):
+        self.harness = harness
+        self.folder = folder
+        self.node = create_query_member(harness, agents_data=(str(folder),))
+
+    def build_policy(self, setting=OPT_OUTS, list_entry="", feed=EXPORT):
+        entries = {
+            "*/feed": f"{feed}\n{setting}",
+            "*/refiltered": f"{EXPORT}\n{setting}",
+            "*/plain": EXPORT,
+            "*/upload": "outgoing\nkeep = []",
+            "*/table": f"internal\n{setting}",
+            "*/people": f"internal\n{list_entry}",
+            "*/**": "internal",
+        }
+        return build_policy_toml(entries)
+
+    def start(self, *settings, listed=(1,)):
+        self.harness.create_coalition("home", [self.node], self.build_policy(*settings))
+        self.write_list(*listed)
+
+    def write_list(self, *ids):
+        with open_step(self.node, outputs=[PEOPLE]) as step:
+            step.write("people", pd.DataFrame({"id": list(ids)}))
+
+    def write(self, asset, source=None):
+        """Write people 1 to 4, or the rows of `source`, and return the IDs that are stored."""
+        with open_step(self.node, inputs=[source] if source else [], outputs=[asset]) as step:
+            step.write(
+                asset, step.read(source) if source else pd.DataFrame({"id": [1, 2, 3, 4], "plan": "a"})
+            )
+        return list(pd.read_parquet(self.folder / f"{asset}.parquet")["id"])
+
+    def upload(self, asset, kind="closed"):
+        """Return the IDs that an upload step gets, or the causes of its refusal."""
+        sent = []
+
+        try:
+            with open_step(self.node, inputs=[asset], outputs=UPLOADS[kind]) as step:
+                sent += list(step.read(asset)["id"])
+                raise SentError
+        except SentError:
+            return sent
+        except comity.StepError as error:
+            assert not sent
+            return error.codes
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+    with run_study_harness() as harness:
+        yield Shop(harness, tmp_path / "data")
+
+
+def list_codes(function, *arguments):
+    with pytest.raises(comity.StepError) as raised:
+        function(*arguments)
+    return raised.value.codes
+
+
+@pytest.mark.parametrize(
+    "kind", [pytest.param("closed", marks=pytest.mark.quick), "external_effect", "no_outputs"]
+)
+def test_upload_is_refused_until_the_export_has_the_new_opt_out(shop, kind):
+    shop.start()
+    shop.write("feed")
+    shop.write_list(1)
+    assert shop.upload("feed", kind) == [2, 3, 4]
+    shop.write_list(1, 2)
+    assert shop.upload("feed", kind) == STALE
+    shop.write("feed")
+    assert shop.upload("feed", kind) == [3, 4]
+
+
+@pytest.mark.parametrize(
+    ("code", "harmless", "excluding"), [("without_listed", (1,), (1, 3)), ("only_listed", (1, 2, 3), (1, 3))]
+)
+def test_only_a_change_that_excludes_someone_refuses_an_upload(shop, code, harmless, excluding):
+    shop.start(f'{code} = {{ id = "people" }}', listed=(1, 2))
+    rows = shop.write("feed")
+    shop.write_list(*harmless)
+    assert shop.upload("feed") == rows
+    shop.write_list(*excluding)
+    assert shop.upload("feed") == STALE
+
+
+def test_upload_continues_only_while_the_withdrawal_period_runs(shop, monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    shop.start('without_listed = { id = { list = "people", within_days = 2 } }')
+    shop.write("feed")
+    shop.write_list(1, 2)
+    clock.day = 1
+    assert shop.upload("feed") == [2, 3, 4]
+    clock.day = 3
+    wait_until_truthy(lambda: "out_of_date" in shop.upload("feed"))
+
+
+def test_removing_the_withdrawal_period_refuses_the_upload(shop):
+    shop.start('without_listed = { id = { list = "people", within_days = 2 } }')
+    shop.write("feed")
+    shop.write_list(1, 2)
+    shop.harness.change_policy("home", [shop.node], shop.build_policy())
+    assert shop.upload("feed") == STALE
+
+
+@pytest.mark.parametrize("kind", UPLOADS)
+def test_upload_is_refused_after_the_policy_withholds_a_column(shop, kind):
+    shop.start()
+    shop.write("feed")
+    shop.harness.change_policy("home", [shop.node], shop.build_policy(feed='outgoing\nkeep = ["id"]'))
+    assert shop.upload("feed", kind) == STALE
+
+
+def test_export_that_inherits_an_outdated_filter_is_refused(shop):
+    shop.start()
+    shop.write("table")
+    shop.write("middle", "table")
+    assert shop.write("plain", "middle") == [2, 3, 4]
+    shop.write_list(1, 2)
+    assert shop.upload("plain") == STALE
+    assert list_codes(shop.write, "plain", "middle") == STALE
+    # An internal table sends nothing, and an export that applies the list itself removes the person.
+    assert shop.write("middle", "table") == [2, 3, 4]
+    assert shop.write("refiltered", "middle") == [3, 4]
+    assert shop.upload("refiltered") == [3, 4]
+    shop.write("table")
+    shop.write("middle", "table")
+    assert shop.write("plain", "middle") == [3, 4]
+
+
+def test_agent_gets_no_outdated_rows_from_a_cached_extract(shop):
+    shop.start()
+    shop.write("table")
+    shop.write("middle", "table")
+    agent = CredentialHolder.create(shop.node, "agent").issue_credential(
+        "--asset", "*/**", "--purpose", "study"
+    )
+    assert agent.query_rows("select id from middle order by id") == [(2,), (3,), (4,)]
+    shop.write_list(1, 2)
+    assert not agent.call_tool("query", sql="select id from middle order by id").get("rows")
+    assert agent.query_rows('select id from "table" order by id') == [(3,), (4,)]
+
+
+def test_upload_relies_on_the_list_of_its_export(shop):
+    shop.start(listed=(1, 2, 3))
+    shop.write("feed")
+    shop.write_list(1)
+    assert shop.upload("feed") == ["list_loss_unconfirmed"]
+    shop.write_list(1, 2, 3)
+    assert shop.upload("feed") == [4]
+    restore_node(shop.harness, shop.node, back_up_node(shop.node))
+    shop.node.comity("node", "restore", "--confirm")
+    assert shop.upload("feed") == STALE
+    shop.write_list(1, 2, 3)
+    assert shop.upload("feed") == [4]
+
+
+def test_list_that_is_older_than_its_maximum_age_stops_exports_and_uploads(shop, monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    shop.start(OPT_OUTS, 'max_age = "26h"')
+    clock.day = 1
+    shop.write("feed")
+    clock.day = 2
+    assert list_codes(shop.write, "feed") == STALE
+    assert shop.upload("feed") == STALE
+    shop.write_list(1)
+    assert shop.upload("feed") == [2, 3, 4]
+
+
+def test_list_can_be_rebuilt_from_the_export_that_it_filters(shop):
+    shop.start()
+    shop.write("feed")
+    shop.write_list(1, 2)
+    restore_node(shop.harness, shop.node, back_up_node(shop.node))
+    shop.node.comity("node", "restore", "--confirm")
+    with open_step(shop.node, inputs=["feed"], outputs=[PEOPLE]) as step:
+        step.write("people", pd.DataFrame({"id": [1, *step.read("feed")["id"][:2]]}))
+    assert shop.write("feed") == [4]

@@ -1,0 +1,83 @@
+"""Tests that a dbt export isn't built from rows that an incremental model or a snapshot kept after an opt-out."""
+
+import pandas as pd
+import pytest
+
+import comity
+from dbt_shop import Shop, select
+from study_coalitions import build_policy_toml, run_study_harness
+from warehouse_clinic import open_step
+
+pytestmark = pytest.mark.slow
+
+EXPORT = 'outgoing\nkeep = ["id", "region"]'
+OPT_OUTS = 'without_listed = { id = "people" }'
+SNAPSHOT = """{% snapshot history %}
+{{ config(unique_key="id", strategy="check", check_cols="all", target_schema="main") }}
+select * from {{ ref('filtered') }}
+{% endsnapshot %}"""
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+    with run_study_harness() as harness:
+        shop = Shop(harness)
+        entries = {
+            "*/feed": EXPORT,
+            "*/refiltered": f"{EXPORT}\n{OPT_OUTS}",
+            "*/filtered": f"internal\n{OPT_OUTS}",
+            "*/**": "internal",
+        }
+        shop.start(policy=build_policy_toml(entries))
+        shop.write(
+            filtered="{{ config(materialized='table') }} select id, region from {{ ref('customers') }}"
+        )
+        write_list(shop, 9)
+        yield shop
+
+
+def write_list(shop, *ids):
+    with open_step(shop.node, outputs=[comity.Asset("people", subject="id")]) as step:
+        step.write("people", pd.DataFrame({"id": list(ids)}))
+
+
+def test_export_of_an_incremental_model_needs_a_full_refresh_or_its_own_filter(shop):
+    shop.write(
+        history=select("filtered", materialized="incremental", unique_key="id"),
+        feed=select("history", materialized="table"),
+        refiltered=select("history", materialized="table"),
+    )
+    shop.dbt("build").expect(feed="success")
+    write_list(shop, 9)
+    shop.dbt("build").expect(feed="success")
+    write_list(shop, 9, 1)
+
+    build = shop.dbt("build").expect(1, history="success", feed="error", refiltered="success")
+    assert "--full-refresh" in build.messages["feed"]
+    assert shop.query("select id from refiltered") == [(2,)]
+    assert "input_without_lineage" in shop.dbt("build", "--select", "feed").expect(1).output
+
+    shop.dbt("build", "--full-refresh").expect(feed="success")
+    assert shop.query("select id from feed") == [(2,)]
+    shop.dbt("build").expect(feed="success")
+
+
+def test_incremental_export_is_refused_under_dagster(shop):
+    shop.write(feed=select("filtered", materialized="incremental", unique_key="id"))
+    assert shop.materialize("build").success
+    write_list(shop, 9, 1)
+    assert not shop.materialize("build").success
+    assert shop.materialize("build", "--full-refresh").success
+    assert shop.query("select id from feed") == [(2,)]
+
+
+def test_export_of_a_snapshot_is_never_advised_to_refresh_it(shop):
+    shop.write("snapshots", history=SNAPSHOT)
+    shop.write(feed=select("history", materialized="table"))
+    shop.dbt("build").expect(feed="success")
+    write_list(shop, 9, 1)
+    build = shop.dbt("build").expect(1, history="success", feed="error")
+    assert "without_listed" in build.messages["feed"]
+    assert "full-refresh" not in build.output
+    print(build.messages["feed"])
