@@ -9,12 +9,16 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from functools import cache, partial
+from itertools import chain
 
+from comity.attestation.state_machines.invalidation import iter_previous_versions
+from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import AppliedList
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.filter_lists import find_latest_list_records, find_withdrawal_period_days
 from comity.node.derived_state.relations import find_dbt_model
+from comity.node.derived_state.versions import Version
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries
 from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -32,7 +36,7 @@ class ListChanges:
         self._find_model = cache(partial(find_dbt_model, core, realm=realm))
 
     def find_outdated(self, lists: Iterable[AppliedList]) -> AppliedList | None:
-        """Return a list that now excludes someone new, unless a withdrawal period applies to it."""
+        """Return a list that now excludes someone new, unless a withdrawal period is still running."""
         outdated = [applied for applied in lists if self._is_outdated(applied)]
         return min(outdated, key=self._rank, default=None)
 
@@ -78,23 +82,35 @@ class ListChanges:
         return not is_snapshot, not applied.retained_by, applied
 
     def _check_outdated(self, applied: AppliedList) -> bool:
-        return self._excludes_someone_new(applied) and not self._has_period(applied)
-
-    def _excludes_someone_new(self, applied: AppliedList) -> bool:
         records = find_latest_list_records(self._core, applied.asset, self._realm)
         # A list without a record is a partner's.
-        if not records or records[0][1].body.subjects == applied.index:
+        if not records or not self._excludes_someone_new(applied, records[0][1]):
             return False
-        latest = records[0][1].body.subjects
-        if latest is None:
+
+        # The current rules set the withdrawal period, or else the table's permit does.
+        periods = find_withdrawal_period_days(self._core, applied.table, applied.asset, applied.code)
+        days = min(each or 0 for each in periods) if periods else applied.period_days
+        if not days:
             return True
+
+        # The period is over if the list already excluded someone new when a period of this length began.
+        coalition, latest = records[0]
+        period_start = self._core.clock.now() - days * DAY_S
+        for version in chain([latest], iter_previous_versions(coalition.record_set, latest)):
+            if version.body.subjects == applied.index:
+                return False
+            if version.header.at <= period_start:
+                return self._excludes_someone_new(applied, version)
+        return False
+
+    def _excludes_someone_new(self, applied: AppliedList, version: Version) -> bool:
+        index = version.body.subjects
+        if index is None:
+            return True
+        if index == applied.index:
+            return False
         # Whoever is newly excluded is in this index and not in the other. If the two can't be compared, anyone may be.
-        candidates = latest if applied.code == WITHOUT_LISTED else applied.index
-        comparison = compare_indexes(self._home, applied.index, latest) if applied.index else None
+        candidates = index if applied.code == WITHOUT_LISTED else applied.index
+        comparison = compare_indexes(self._home, applied.index, index) if applied.index else None
         common = comparison[0] if comparison is not None else 0
         return not candidates or count_index_entries(self._home, candidates) != common
-
-    def _has_period(self, applied: AppliedList) -> bool:
-        """Check whether the current rules, or else the table's permit, set a withdrawal period of at least a day."""
-        periods = find_withdrawal_period_days(self._core, applied.table, applied.asset, applied.code)
-        return all(periods or [applied.period_days])

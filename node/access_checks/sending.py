@@ -2,7 +2,7 @@
 
 Sending can't be undone, so the node answers from its state at that moment. It refuses if the rules have become
 stricter, if a list that the rows rely on can't be trusted, or if a list has excluded someone new since the rows were
-filtered. A withdrawal period suspends the last condition, and marks the rows as out of date when it ends.
+filtered. The last condition doesn't apply while a withdrawal period is running.
 
 Spec: docs/spec/execution.md section 12.3.
 """

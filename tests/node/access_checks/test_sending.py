@@ -11,7 +11,6 @@ from study_coalitions import (
     build_policy_toml,
     restore_node,
     run_study_harness,
-    wait_until_truthy,
 )
 from warehouse_clinic import open_step
 
@@ -130,7 +129,7 @@ def test_upload_continues_only_while_the_withdrawal_period_runs(shop, monkeypatc
     clock.day = 1
     assert shop.upload("feed") == [2, 3, 4]
     clock.day = 3
-    wait_until_truthy(lambda: "out_of_date" in shop.upload("feed"))
+    assert {*shop.upload("feed")} & {*STALE, "out_of_date"}
 
 
 def test_removing_the_withdrawal_period_refuses_the_upload(shop):

@@ -55,11 +55,11 @@ def test_export_of_an_incremental_model_needs_a_full_refresh_or_its_own_filter(s
 
     build = shop.dbt("build").expect(1, history="success", feed="error", refiltered="success")
     assert "--full-refresh" in build.messages["feed"]
-    assert shop.query("select id from refiltered") == [(2,)]
+    assert shop.query("select id from refiltered") == [(2,), (3,)]
     assert "input_without_lineage" in shop.dbt("build", "--select", "feed").expect(1).output
 
     shop.dbt("build", "--full-refresh").expect(feed="success")
-    assert shop.query("select id from feed") == [(2,)]
+    assert shop.query("select id from feed") == [(2,), (3,)]
     shop.dbt("build").expect(feed="success")
 
 
@@ -69,7 +69,7 @@ def test_incremental_export_is_refused_under_dagster(shop):
     write_list(shop, 9, 1)
     assert not shop.materialize("build").success
     assert shop.materialize("build", "--full-refresh").success
-    assert shop.query("select id from feed") == [(2,)]
+    assert shop.query("select id from feed") == [(2,), (3,)]
 
 
 def test_export_of_a_snapshot_is_never_advised_to_refresh_it(shop):
@@ -80,4 +80,3 @@ def test_export_of_a_snapshot_is_never_advised_to_refresh_it(shop):
     build = shop.dbt("build").expect(1, history="success", feed="error")
     assert "without_listed" in build.messages["feed"]
     assert "full-refresh" not in build.output
-    print(build.messages["feed"])
