@@ -28,6 +28,7 @@ from comity.node.derived_state.filter_lists import find_latest_list_records, get
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.list_settings import format_age
 from comity.node.derived_state.record_gaps import find_record_gaps, predates_restore
+from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.versions import Version, get_producing_run
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
@@ -113,10 +114,10 @@ def require_lists_imported(
 
 def refresh_list(core: CoalitionCore, home: NodeDirectory, asset_id: str, digest: bytes, size: int) -> bool:
     """Check whether an import would only repeat a list's latest record, and if so, count it as a refresh."""
-    records = find_latest_list_records(core, asset_id, PRODUCTION)
-    if not records:
+    latest = ReplacedVersion.find(core, asset_id, "", PRODUCTION)
+    if latest is None or latest.objections or latest.list_unrecorded_coalitions():
         return False
-    coalition, version = records[0]
+    coalition, version = latest.records[0]
     content = version.body.content
     if (content.digest, content.size) != (digest, size) or _find_record_error(coalition, version):
         return False

@@ -21,6 +21,7 @@ from comity.attestation.evaluation.lineage import VerifiedInput
 from comity.attestation.state_machines.releases import sign_version_release_decline
 from comity.attestation.state_machines.voucher_signing import build_vouched_state
 from comity.node.access_checks.request import list_step_permits
+from comity.node.access_checks.sending import require_sendable
 from comity.node.api import key_routes, share_routes
 from comity.node.client import MaterializationRequest, NodeError, OutputSpec, ReadRequest, StartRequest
 from comity.node.client.command_schemas import VerificationRequest
@@ -448,6 +449,14 @@ class AccessCheckClinic:
             service.request_from_member, NORTH, encode_frame(VoucherRequestFrame(statement, (self.crossed,)))
         )
         return bool(response) and isinstance(decode_response(response), RecordsFrame)
+
+    def delivery(self):
+        def send(core):
+            version = core.record_set.get(bytes.fromhex(self.versions.plain))
+            require_sendable(core, NodeDirectory(self.north.home), version, is_second_run=True)
+            return True
+
+        return self.call_with_core(NORTH, "alliance", send)
 
     def rollback(self):
         reader = self.north.reader("home")

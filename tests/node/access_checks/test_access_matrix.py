@@ -38,37 +38,37 @@ pytestmark = pytest.mark.xdist_group("cells")
 
 # `+`: the other side receives it. The last three columns are `copy`, `partner_key` and `fetch` for a result.
 CELLS = """
-                                     read check copy own_key partner_key fetch values look extract voucher rollback start finish result_copy result_key result_fetch
-all_are_met                          +    +     +    +       +           +     +      +    +       +       +        +     +      +           +          +
-check_not_invalidated                -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-check_no_failed_asset_checks         -    +     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-check_not_out_of_date                -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-check_current_rules_not_stricter     +    +     -    +       -           -     +      -    -       +       -        +     +      -           -          -
-check_applied_filter_lists_current   +    +     -    +       -           -     -      -    -       -       +        +     +      -           -          -
-check_sealed_if_required             +    +     -    +       +           +     +      +    +       +       +        +     +      -           +          +
-check_result_not_declined            +    +     +    +       +           +     +      +    +       +       +        +     +      -           -          -
-check_result_is_current              +    +     +    +       +           +     +      -    -       +       +        +     +      -           +          +
-check_result_was_copied              +    +     +    +       +           +     +      +    +       +       +        +     +      +           -          -
-check_result_is_approved             +    +     +    +       +           +     +      +    +       +       +        +     +      -           +          +
-check_release_covers_version         +    +     -    +       -           -     +      -    -       +       +        +     +      -           -          -
-check_asset_is_approved              +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
-check_owner_consent                  +    +     -    +       -           -     +      +    +       +       +        +     +      -           -          -
-check_cross_coalition_consent        +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
-check_receiver_is_member             +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
-check_asset_is_shared                +    +     +    +       +           -     +      +    +       +       +        +     +      +           +          -
-check_node_may_sign                  +    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-check_permit_certificate             +    +     +    +       -           -     +      +    +       +       +        +     +      +           -          -
-check_permit_epoch_is_current        +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
-check_permit_still_has_quorum        +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
-check_owner_policies_unchanged       +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
-check_no_adverse_records             +    +     +    -       -           -     -      +    -       +       +        -     -      +           -          -
-check_restore_is_confirmed           +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
-check_share_confirmed_after_restore  +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
-check_permit_not_expired             +    +     +    -       -           -     +      +    -       +       +        -     +      +           -          -
-check_work_may_continue              +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
-check_coalitions_available           -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-check_lineage_is_valid               -    -     -    -       -           -     +      -    -       -       -        +     +      -           -          -
-check_no_coalition_skipped           +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
+                                     read check copy own_key partner_key fetch values look extract delivery voucher rollback start finish result_copy result_key result_fetch
+all_are_met                          +    +     +    +       +           +     +      +    +       +        +       +        +     +      +           +          +
+check_not_invalidated                -    -     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
+check_no_failed_asset_checks         -    +     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
+check_not_out_of_date                -    -     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
+check_current_rules_not_stricter     +    +     -    +       -           -     +      -    -       -        +       -        +     +      -           -          -
+check_applied_filter_lists_current   +    +     -    +       -           -     -      -    -       -        -       +        +     +      -           -          -
+check_sealed_if_required             +    +     -    +       +           +     +      +    +       +        +       +        +     +      -           +          +
+check_result_not_declined            +    +     +    +       +           +     +      +    +       +        +       +        +     +      -           -          -
+check_result_is_current              +    +     +    +       +           +     +      -    -       +        +       +        +     +      -           +          +
+check_result_was_copied              +    +     +    +       +           +     +      +    +       +        +       +        +     +      +           -          -
+check_result_is_approved             +    +     +    +       +           +     +      +    +       +        +       +        +     +      -           +          +
+check_release_covers_version         +    +     -    +       -           -     +      -    -       +        +       +        +     +      -           -          -
+check_asset_is_approved              +    +     -    +       -           -     +      +    +       +        +       +        +     +      +           +          +
+check_owner_consent                  +    +     -    +       -           -     +      +    +       +        +       +        +     +      -           -          -
+check_cross_coalition_consent        +    +     -    +       -           -     +      +    +       +        +       +        +     +      +           +          +
+check_receiver_is_member             +    +     -    +       -           -     +      +    -       +        +       +        +     +      -           -          -
+check_asset_is_shared                +    +     +    +       +           -     +      +    +       +        +       +        +     +      +           +          -
+check_node_may_sign                  +    -     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
+check_permit_certificate             +    +     +    +       -           -     +      +    +       +        +       +        +     +      +           -          -
+check_permit_epoch_is_current        +    +     +    -       -           -     -      -    -       +        +       +        -     +      -           -          -
+check_permit_still_has_quorum        +    +     +    -       -           -     -      +    -       +        +       +        -     +      +           -          -
+check_owner_policies_unchanged       +    +     +    -       -           -     -      -    -       +        +       +        -     +      -           -          -
+check_no_adverse_records             +    +     +    -       -           -     -      +    -       +        +       +        -     -      +           -          -
+check_restore_is_confirmed           +    +     -    -       -           -     -      -    -       -        -       +        -     +      -           -          -
+check_share_confirmed_after_restore  +    +     -    -       -           -     -      -    -       -        -       +        -     +      -           -          -
+check_permit_not_expired             +    +     +    -       -           -     +      +    -       +        +       +        -     +      +           -          -
+check_work_may_continue              +    +     +    -       -           -     -      +    -       +        +       +        -     +      +           -          -
+check_coalitions_available           -    -     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
+check_lineage_is_valid               -    -     -    -       -           -     +      -    -       -        -       -        +     +      -           -          -
+check_no_coalition_skipped           +    +     -    +       -           -     +      +    -       -        +       +        +     +      -           -          -
 """  # noqa: E501
 COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
 EXPECTED = {scenario: dict(zip(COLUMNS, cells, strict=True)) for scenario, *cells in LINES}
