@@ -3,6 +3,7 @@
 A step uses a list's latest record. It is refused if there is evidence that the record lacks someone's decision:
 
 - The list may have been written after its record, for example in audit mode, or the record predates a restore.
+- A test wrote the list.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list is older than its `max_age`.
@@ -23,6 +24,7 @@ from comity.node.client.delivery_schemas import LIST_IMPORT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.filter_lists import find_latest_list_records, get_filter_list_ids
 from comity.node.derived_state.list_limits import find_list_limits
@@ -155,6 +157,10 @@ def _find_record_error(core: CoalitionCore, version: Version) -> RequestRefusedE
         message = (
             f"The node was restored from a backup, so its version of the list {name} may be out of date."
         )
+        return RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
+    # A test can write an asset before any rule uses it as a list.
+    if load_intent_state(core, version.body.intent).is_test:
+        message = f"The latest version of the list {name} was written by a test, or on an ephemeral Dagster instance."
         return RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
     for gap in find_record_gaps(core, version, only_blocking=True):
         message = f"The list {name} may have changed without being recorded: {gap.message}"

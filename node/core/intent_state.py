@@ -47,6 +47,7 @@ class IntentState:
         list_reads: by output and filter list, whether the step's own code reads the list, if that is known.
         is_send_refused: whether the export's version failed its latest check before sending.
         overtaken_by: the hex ID of an older version whose upload may have replaced the export's file.
+        is_test: whether the step seemed to be a test.
     """
 
     ticket: bytes = b""
@@ -62,6 +63,7 @@ class IntentState:
     list_reads: dict[str, dict[str, bool]] = field(default_factory=dict[str, dict[str, bool]])
     is_send_refused: bool = False
     overtaken_by: str = ""
+    is_test: bool = False
 
     def encode(self) -> bytes:
         """Encode the state as bytes. If only `ticket` is set, the result is just the ticket's ID."""

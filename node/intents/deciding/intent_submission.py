@@ -129,6 +129,7 @@ def submit_or_resume_intent(
             route=request.route,
             filter_lists=list_step_filter_lists(core, request) if request.route is not None else [],
             list_reads=list_reads,
+            is_test=bool(request.test_sign),
         ).encode(),
         updated=core.clock.now(),
     )

@@ -304,6 +304,7 @@ def check_restore_is_confirmed(clinic):
     clinic.wait_for_peers()
     yield
     clinic.north.comity("node", "restore", "--confirm")
+    clinic.write_withdrawal_list()
 
 
 # The permit

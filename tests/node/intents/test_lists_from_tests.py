@@ -102,6 +102,17 @@ def test_consent_list_is_protected_too(shop, monkeypatch):
         shop.record(OPT_OUTS, FIXTURE)
 
 
+def test_fixture_from_before_the_filter_is_not_used_as_the_list(shop, monkeypatch):
+    shop.start(VENDOR)
+    with monkeypatch.context() as patch:
+        patch.delenv(ALLOW_TEST_LISTS_VARIABLE)
+        shop.record(OPT_OUTS, FIXTURE)
+    shop.change_policy(f'{VENDOR}\nwithout_listed = {{ id = "opt_outs" }}')
+    assert shop.list_refusal_codes() == ["input_without_lineage"]
+    shop.record(OPT_OUTS, pd.DataFrame({"id": ["8", "9"]}))
+    assert list_sent_ids(shop) == ["007"]
+
+
 def test_export_under_pytest_does_not_import_a_list(listed_shop):
     FIXTURE.to_csv("fixture.csv", index=False)
     options = ("--list", "opt_outs=fixture.csv", "--id-column", "id")
