@@ -3,7 +3,7 @@
 A step uses a list's latest record. It is refused if there is evidence that the record lacks someone's decision:
 
 - The list may have been written after its record, for example in audit mode, or the record predates a restore.
-- A test wrote the list.
+- A test wrote the list, or the last attempt to update it failed.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list is older than its `max_age`.
@@ -31,10 +31,12 @@ from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.list_settings import format_age
 from comity.node.derived_state.record_gaps import find_record_gaps, predates_restore
 from comity.node.derived_state.replaced_versions import ReplacedVersion
+from comity.node.derived_state.unfinished_starts import has_failed_rewrite
 from comity.node.derived_state.versions import Version, get_producing_run
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.subject_indexes import read_index_header
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -64,6 +66,7 @@ def require_trusted_lists(
                 raise _build_report_error(coalition, version, states[asset])
             if error := _find_record_error(coalition, version):
                 raise error
+            _require_no_failed_update(coalition, version)
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
 
@@ -120,8 +123,13 @@ def refresh_list(core: CoalitionCore, home: NodeDirectory, asset_id: str, digest
     if latest is None or latest.objections or latest.list_unrecorded_coalitions():
         return False
     coalition, version = latest.records[0]
-    content = version.body.content
-    if (content.digest, content.size) != (digest, size) or _find_record_error(coalition, version):
+    if (version.body.content.digest, version.body.content.size) != (digest, size):
+        return False
+    if _find_record_error(coalition, version) or has_failed_rewrite(coalition, version):
+        return False
+    # A missing index, or one from an earlier release, is built again.
+    header = read_index_header(home, version.body.subjects) if version.body.subjects else None
+    if header is None or header.padded_widths is None:
         return False
     if find_list_limits(core, asset_id).max_age_s is not None:
         history = replace(
@@ -179,6 +187,13 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
         message = f"The stored list {name} differs from its record, so the record may be out of date."
         hint = _advise_refresh(core, version)
     return RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _require_no_failed_update(core: CoalitionCore, version: Version) -> None:
+    if has_failed_rewrite(core, version):
+        name = format_local_asset_name(core, version.body.asset)
+        message = f"The last attempt to update the list {name} failed, so its record may be out of date."
+        raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
 
 
 def require_recent(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:

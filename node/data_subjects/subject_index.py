@@ -75,8 +75,10 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     nonce: str = ""
     """A random value in the index of a salted version. Without it, two versions of a list could have the same digest.
     """
-    padded_widths: tuple[int, ...] = ()
-    """The distinct lengths of the all-digit IDs and normalized spellings with a leading zero, in ascending order."""
+    padded_widths: tuple[int, ...] | None = None
+    """The distinct lengths of the all-digit IDs and normalized spellings with a leading zero, in ascending order. It is
+    `None` in an index from before 0.9.0.
+    """
 
 
 def canonicalize_subject(value: object) -> str | None:

@@ -23,8 +23,7 @@ LATER_INTENTS_MAX: Final = 16
 def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
     """Check whether a step that may have overwritten a version has started, and has recorded no result."""
     body = version.body
-    own_intent = core.record_set.get(version.body.intent, Intent)
-    since = own_intent.header.at if own_intent is not None else version.header.at
+    since = _get_intent_time(core, version)
     slot = (version.header.realm, body.asset, body.partition, body.generation)
     ignored = {body.intent, except_intent}
     if any(iter_unfinished_starts(core, slot, since, ignored)):
@@ -40,12 +39,35 @@ def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: b
     return any(core.store.get_row_number(start.id) > own_position for start in rivals)
 
 
+def has_failed_rewrite(core: CoalitionCore, version: Version) -> bool:
+    """Check whether a step has started to replace a version, and has reported that it failed."""
+    body = version.body
+    slot = (version.header.realm, body.asset, body.partition, body.generation)
+    since = _get_intent_time(core, version)
+    for start in iter_unfinished_starts(core, slot, since, [body.intent], with_discarded=True):
+        permit = core.record_set.get(start.body.permit, Permit)
+        if permit is not None and list_permit_stops(core, permit):
+            return True
+    return False
+
+
+def _get_intent_time(core: CoalitionCore, version: Version) -> int:
+    intent = core.record_set.get(version.body.intent, Intent)
+    return intent.header.at if intent is not None else version.header.at
+
+
 def iter_unfinished_starts(
-    core: CoalitionCore, slot: tuple[str, str, str, int], since: int, except_intents: Iterable[bytes] = ()
+    core: CoalitionCore,
+    slot: tuple[str, str, str, int],
+    since: int,
+    except_intents: Iterable[bytes] = (),
+    *,
+    with_discarded: bool = False,
 ) -> Iterator[VerifiedRecord[Start]]:
     """Yield the start records without a result that would replace a version, under intents from the time `since`.
 
     `slot` is the version's environment, asset, partition, and generation, which is 0 if there is no version yet.
+    With `with_discarded`, a result that was discarded counts as no result.
     """
     realm, asset, partition, generation = slot
     candidates = core.store.find_intent_ids(
@@ -69,7 +91,9 @@ def iter_unfinished_starts(
                 continue
             if isinstance(record.body, Start):
                 started += [cast("VerifiedRecord[Start]", record)] if record.body.covers(partition) else []
-            elif record.body.partition == partition:
+            elif record.body.partition == partition and (
+                record.header.outcome == "promoted" or not with_discarded
+            ):
                 finished.add(record.body.start)
         unfinished = [start for start in started if start.id not in finished]
         # A report of a skipped model doesn't say which attempt it is about.

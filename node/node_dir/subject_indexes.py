@@ -34,6 +34,8 @@ from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folde
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 
+ASSUMED_PADDED_WIDTHS: Final = range(2, 21)
+"""The lengths that zero-padded IDs may have in an index that doesn't record them. 20 digits hold any 64-bit integer."""
 COMPARISONS_CACHED: Final = 1_024
 """How many counts and comparisons are cached. Every health check needs them, and index files never change."""
 _LOAD_LOCK: Final = threading.Lock()
@@ -273,6 +275,5 @@ def load_filter_list_values(
             "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
             " differently"
         )
-    return FilterListValues(
-        key, hashes, header.pseudonyms, spellings, padded_widths=list(header.padded_widths)
-    )
+    widths = ASSUMED_PADDED_WIDTHS if header.padded_widths is None else header.padded_widths
+    return FilterListValues(key, hashes, header.pseudonyms, spellings, padded_widths=list(widths))

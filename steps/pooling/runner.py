@@ -56,7 +56,6 @@ from comity.steps.pooling.column_conversion import read_offered_file
 from comity.steps.pooling.compiler import compile_pooled_query
 from comity.steps.pooling.disclosure_checks import downgrade_to_fifth_edition, draft_response
 from comity.steps.pooling.layers import GROUPS_KIND, PERSONS_KIND
-from comity.steps.pooling.leading_zeros import require_matching_leading_zeros
 from comity.steps.pooling.offer_warnings import describe_risks
 from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import DataCut, SiteTable, hash_arrow_table
@@ -417,7 +416,6 @@ class SiteRunner(Runner):
             permitted_rows = collect_table(
                 extracts.apply_permit_to_table(permitted_rows, with_position, applied_obligations)
             )
-            require_matching_leading_zeros(source, permitted)
         positions = permitted_rows[_POSITION_COLUMN].combine_chunks()
         permitted_rows = permitted_rows.drop_columns([_POSITION_COLUMN])
         history = self._open_history(data)

@@ -44,7 +44,7 @@ check_not_invalidated                -    -     -    -       -           -     -
 check_no_failed_asset_checks         -    +     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
 check_not_out_of_date                -    -     -    -       -           -     -      -    -       -        -       -        -     -      -           -          -
 check_current_rules_not_stricter     +    +     -    +       -           -     +      -    -       -        +       -        +     +      -           -          -
-check_applied_filter_lists_current   +    +     -    +       -           -     -      -    -       -        -       +        +     +      -           -          -
+check_applied_filter_lists_current   +    +     -    +       -           -     -      -    -       -        -       +        -     +      -           -          -
 check_sealed_if_required             +    +     -    +       +           +     +      +    +       +        +       +        +     +      -           +          +
 check_result_not_declined            +    +     +    +       +           +     +      +    +       +        +       +        +     +      -           -          -
 check_result_is_current              +    +     +    +       +           +     +      -    -       +        +       +        +     +      -           +          +

@@ -192,6 +192,17 @@ def test_upload_relies_on_the_list_of_its_export(shop):
     assert shop.upload("feed") == [4]
 
 
+def test_failed_update_of_a_list_stops_exports_and_uploads(shop):
+    shop.start()
+    shop.write("feed")
+    # The new opt-out is a float that may have been rounded.
+    assert list_codes(shop.write_list, 1, 1e17)
+    assert list_codes(shop.write, "feed") == STALE
+    assert shop.upload("feed") == STALE
+    shop.write_list(1)
+    assert shop.upload("feed") == [2, 3, 4]
+
+
 def test_list_that_is_older_than_its_maximum_age_stops_exports_and_uploads(shop, monkeypatch):
     clock = ShiftedClock(monkeypatch)
     shop.start(OPT_OUTS, 'max_age = "26h"')

@@ -12,7 +12,7 @@ import comity
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import OutputSpec
 from comity.node.client.suspected_tests import ALLOW_TEST_LISTS_VARIABLE, detect_test_sign
-from export_shop import VENDOR, open_export_shop, read_sent_rows
+from export_shop import VENDOR, build_export_policy, open_export_shop, read_sent_rows
 from in_process_nodes import build_clean_environment
 from script_clinic import read_all_files
 
@@ -107,7 +107,8 @@ def test_fixture_from_before_the_filter_is_not_used_as_the_list(shop, monkeypatc
     with monkeypatch.context() as patch:
         patch.delenv(ALLOW_TEST_LISTS_VARIABLE)
         shop.record(OPT_OUTS, FIXTURE)
-    shop.change_policy(f'{VENDOR}\nwithout_listed = {{ id = "opt_outs" }}')
+    policy = build_export_policy(f'{VENDOR}\nwithout_listed = {{ id = "opt_outs" }}')
+    shop.harness.change_policy("home", [shop.node], policy)
     assert shop.list_refusal_codes() == ["input_without_lineage"]
     shop.record(OPT_OUTS, pd.DataFrame({"id": ["8", "9"]}))
     assert list_sent_ids(shop) == ["007"]

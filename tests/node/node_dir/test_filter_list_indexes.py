@@ -50,7 +50,14 @@ def test_step_receives_the_widths_of_padded_ids(
 ) -> None:
     digest = store_index(home, ids)
     assert load_filter_list_values(home, digest, match_any_spelling=True).padded_widths == widths
-    assert (b"padded_widths" in home.get_subject_index_path(digest).read_bytes()) == bool(widths)
+
+
+def test_index_without_widths_is_assumed_to_have_padded_ids(home: NodeDirectory) -> None:
+    index = home.get_subject_index_path(store_index(home, ["001001"])).read_bytes()
+    index = index.replace(b',"padded_widths":[6]', b"")
+    digest = hashlib.sha256(index).digest()
+    home.get_subject_index_path(digest).write_bytes(index)
+    assert 6 in load_filter_list_values(home, digest, match_any_spelling=True).padded_widths
 
 
 def test_header_stays_within_its_limit_with_many_widths(home: NodeDirectory) -> None:
