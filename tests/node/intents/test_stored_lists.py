@@ -113,6 +113,23 @@ def test_exec_finds_the_list_in_the_default_store(start_node, tmp_path, monkeypa
     assert not workspace.released.exists()
 
 
+def test_command_that_writes_no_table_counts_as_an_upload(start_node, tmp_path):
+    export = 'outgoing\nkeep = ["id"]\nwithout_listed = { id = "optouts" }'
+    node = start_node(policy=build_policy_toml({"*/patients": export, "*/**": "internal"}))
+    workspace = ExecWorkspace(tmp_path / "work", node.home)
+    intent = workspace.intent.read_text().replace("survival_study", "study")
+    write(node, OPTOUTS, 1)
+    write(node, comity.Asset("patients", file=workspace.patients), 1, 2, 3)
+    write(node, OPTOUTS, 1, 2)
+    workspace.intent.write_text(
+        intent.replace('format = "csv"', 'format = "file"\nmedia_type = "text/plain"')
+    )
+    result = workspace.run("--json")
+    assert OUTDATED in result.output + result.errors, result
+    workspace.intent.write_text(f'{intent}columns = ["id"]\n')
+    assert workspace.run().status == 0
+
+
 def test_edited_list_stops_a_cached_query_even_if_another_source_matches(start_node, tmp_path):
     node = start_node("old", "live", "raw")
     agent = create_agent(node)

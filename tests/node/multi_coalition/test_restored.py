@@ -61,6 +61,12 @@ def get_confirm_command(request: Callable[[], object]) -> str:
     return raised.value.hint.rpartition(": ")[2]
 
 
+def expect_stale_list(request: Callable[[], object]) -> None:
+    with pytest.raises(NodeError, match="withdrawals") as raised:
+        request()
+    assert raised.value.code == "input_without_lineage"
+
+
 def list_restore_warnings(member: StudyMember) -> list[dict]:
     findings = run_comity("node", "doctor", "--home", member.home, "--json", status=None).json["checks"]
     return [
@@ -72,7 +78,7 @@ def list_warned_subjects(member: StudyMember) -> set[str]:
     return {finding["about"] for finding in list_restore_warnings(member)}
 
 
-def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
+def test_restored_filter_list_blocks_steps_until_rematerialized(
     study_harness: StudyHarness,
 ) -> None:
     north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
@@ -84,15 +90,14 @@ def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
     assert "home is using the rules from epoch" in restore_result["undone"][1]
     assert "Earlier code reviews" in restore_result["undone"][1]
     assert f"{NORTH}/withdrawals" in list_warned_subjects(north)
-    get_confirm_command(lambda: north.step(outputs))
-    get_confirm_command(lambda: north.step("summary", "released"))
+    expect_stale_list(lambda: north.step(outputs))
     assert north.bridge.explain(north.build_step_request(outputs)).outcome == "defer"
     launch = LaunchRequest(
         "dagster", "held", "job", DIGEST, [LaunchStepSpec("released", outputs)], purpose="study"
     )
     assert north.bridge.submit_launch(launch).steps[0].outcome == "defer"
     copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
-    assert (copy.allowed, copy.causes[0].code) == (False, "restore_unconfirmed")
+    assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
     north.materialize("beds")
 
     north.materialize("withdrawals")
@@ -101,9 +106,10 @@ def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
 
     restore_node(study_harness, north, back_up_node(north))
     study_harness.restart(north)
-    command = get_confirm_command(lambda: north.step(outputs))
-    confirmation = run_comity(*shlex.split(command)[1:], "--json", status=0).json
+    confirmation = north.comity("node", "restore", "--confirm")
     assert (confirmation["confirmed"], confirmation["lists"]) == (True, [f"{NORTH}/withdrawals"])
+    expect_stale_list(lambda: north.step(outputs))
+    north.materialize("withdrawals")
     assert north.step(outputs).outcome == "restrict"
     assert not north.comity("node", "restore", "--confirm")["confirmed"]
     assert not list_warned_subjects(north)
@@ -114,8 +120,8 @@ def test_restored_filter_list_blocks_steps_until_rematerialized_or_confirmed(
 
     permitted = north.step(outputs)
     (north.home / "restored.json").write_text("[")
-    get_confirm_command(lambda: fetch_permit_values(north.bridge, permitted.intent))
-    get_confirm_command(lambda: north.step(outputs))
+    expect_stale_list(lambda: fetch_permit_values(north.bridge, permitted.intent))
+    expect_stale_list(lambda: north.step(outputs))
 
 
 def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(study_harness: StudyHarness) -> None:
