@@ -239,11 +239,13 @@ def update_list_history(
     for version in _list_versions_after(core, home, asset, checked):
         history = msgspec.structs.replace(history, checked=version.generation)
         new = build_baseline(home, version)
-        if new is None or any(old.index == new.index for old in history.baselines):
+        if new is None:
             continue
         # A version with a loss is never a baseline. Otherwise, correcting a retyped list would be a loss too.
         if loss := _compare_with_baselines(core, home, history, version):
             history = _add_incomplete_version(history, new.index, loss)
+            continue
+        if any(old.index == new.index for old in history.baselines):
             continue
         used = [old for old in history.baselines if old.exports]
         larger = [old for old in history.baselines if not old.exports and old.entries > new.entries]

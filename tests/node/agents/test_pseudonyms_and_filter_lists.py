@@ -100,6 +100,7 @@ def capture_warnings(*arguments: Any) -> str:
 
 def withdraw(member: StudyMember, *ids: int) -> None:
     materialize(member, "withdrawals", {"id": pa.array(ids, pa.int64())}, subject="id")
+    confirm_list_losses(member.home)
 
 
 def get_error_message(agent: CredentialHolder, sql: str, asset: str = "") -> str:
@@ -126,7 +127,6 @@ def clinic_and_agent() -> Iterator[tuple[StudyMember, CredentialHolder]]:
 @pytest.fixture
 def clinic(clinic_and_agent: tuple[StudyMember, CredentialHolder]) -> StudyMember:
     withdraw(clinic_and_agent[0], 12)
-    confirm_list_losses(clinic_and_agent[0].home)
     return clinic_and_agent[0]
 
 
@@ -221,6 +221,7 @@ def test_agent_cannot_probe_list_with_other_leading_zeros(
     clinic: StudyMember, agent: CredentialHolder
 ) -> None:
     materialize(clinic, "withdrawals", {"id": ["012"]}, subject="id")
+    confirm_list_losses(clinic.home)
     assert "at least 1 of" in capture_refusal(clinic, "listed/patients", PATIENTS)
 
     materialize(clinic, "read/patients", PATIENTS)

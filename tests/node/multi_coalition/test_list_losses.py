@@ -399,11 +399,15 @@ def test_suspect_export_is_tracked_per_partition(study_harness: StudyHarness) ->
     assert [key for key in "abcd" if is_read_refused(clinic, f"released@{key}")] == ["c", "d"]
 
 
-def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(study_harness: StudyHarness) -> None:
+@pytest.mark.parametrize("remaining", [0, 10])
+def test_step_with_an_earlier_permit_cannot_use_the_replaced_version(
+    study_harness: StudyHarness, remaining: int
+) -> None:
     clinic = create_clinic(study_harness)
-    write_list(clinic, range(20))
+    write_list(clinic, range(10))
     export(clinic)
-    write_list(clinic, ())
+    write_list(clinic, range(20))
+    write_list(clinic, range(remaining))
     waiting = Step(clinic, "second")
     write_list(clinic, range(21))
     # This replaces the only baseline that is older than the incomplete version.
