@@ -8,6 +8,7 @@ again.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -29,10 +30,10 @@ from comity.steps.enforcement.obligations import (
 )
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import EngineRows, measure_rows, require_digest_setting_allowed
-from comity.steps.engines.engine_base import PARTIAL_LIST, Engine
+from comity.steps.engines.engine_base import PARTIAL_LIST, Engine, EngineFailedError
 from comity.steps.engines.exports import build_skipped_scan_warnings, has_text_to_scan
 from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.engines.query_parsing import to_read_only_subquery
+from comity.steps.engines.query_parsing import list_table_names, to_read_only_subquery
 from comity.steps.engines.restricting import RestrictedQuery, build_withheld_report, restrict_query
 from comity.steps.engines.table import Query, TableName
 from comity.steps.storage.interfaces import MeasuredVersion
@@ -100,6 +101,7 @@ def publish_query(
         f"A database error occurred, so {target} is unchanged (unless the connection was lost during the"
         " commit)"
     )
+    _wait_for_remote_reloads(engine, query)
     with engine.translate_errors(failure_message), engine.open_transaction(writes=True):
         engine.lock_table(target.name)
         name = _require_replaceable_table(target, permit, partitions)
@@ -152,6 +154,22 @@ def publish_query(
         *restricted_query.build_enum_warnings(str(target)),
     )
     return PublishResult(contents, build_withheld_report(restricted_query.withheld, removed, permit))
+
+
+def _wait_for_remote_reloads(engine: Engine, query: Query) -> None:
+    """Wait until no other PostgreSQL server is reloading a foreign table that a query reads.
+
+    A write takes a new snapshot after each lock, but only for local tables. The write itself reports any error.
+    """
+    if engine.dialect != "postgresql":
+        return
+    with suppress(EngineFailedError):
+        with engine.open_read_transaction("Cannot list the foreign tables"):
+            if not engine.has_rows("pg_foreign_table"):
+                return
+        for name in list_table_names(engine, query.sql) or ():
+            with engine.open_read_transaction("Cannot read the query's tables"):
+                engine.start_snapshot(engine.quote_table_name(name))
 
 
 def _report_columns_and_refine_permit(

@@ -124,8 +124,9 @@ def test_reader_that_waits_for_a_reload_gets_all_rows(database, kind, privilege)
     assert database.read_during(reload, database.load) == IDS
 
 
-def test_every_kind_of_reader_waits_for_a_reload(database):
-    database.run("create view t as table base; grant select (id) on t to {s}")
+@pytest.mark.parametrize("kind", ["view", "foreign table"])
+def test_every_kind_of_reader_waits_for_a_reload(database, kind):
+    database.run(f"{RELOADS[kind][0]}; grant select (id) on t to {{s}}")
     database.reader = replace(database.reader, connection=lambda: closing(psycopg.connect(database.url)))
     recorded = database.inspect()
 

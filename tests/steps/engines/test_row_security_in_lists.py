@@ -9,6 +9,7 @@ import pytest
 
 import comity
 from comity.steps.lifecycle.errors import StepRefused
+from export_shop import open_export_shop, read_sent_rows
 from stored_projects import open_project
 from warehouse_clinic import open_step
 from warehouses import create_warehouse
@@ -84,3 +85,28 @@ def test_list_with_hidden_rows_is_not_adopted(database, project):
     assert "BYPASSRLS" in reason
     show_all_rows()
     assert list(project.adopt("opt_outs").values()) == ["adopted"]
+
+
+def test_export_needs_an_option_for_its_source_and_has_none_for_a_list(database):
+    reader, show_all_rows = database
+    with reader.connection() as connection:
+        url = f"postgresql://{reader.schema}@/postgres?host={connection.info.host}"
+    reader.run(
+        "create table {s}.customers as select generate_series(1, 4) as id; create table {s}.few (id int)"
+    )
+    reader.run("insert into {s}.few values (9)")
+
+    def build_options(source, opt_outs):
+        lists = ("--list", f"lists/opt_outs={reader.schema}.{opt_outs}", "--id-column", "id")
+        return ("--table", f"{reader.schema}.{source}", *lists)
+
+    with open_export_shop() as shop:
+        shop.start('outgoing\nkeep = ["id"]\nwithout_listed = { id = "lists/opt_outs" }')
+        options = (*build_options("customers", "crm"), "--allow-row-security")
+        assert shop.list_refusal_codes(*options, source=url) == ["list_unusable"]
+        assert shop.list_refusal_codes(*build_options("crm", "few"), source=url) == ["export_not_sendable"]
+        shop.export(*build_options("crm", "few"), "--allow-row-security", source=url)
+        assert read_sent_rows() == {"id": ["1"]}
+        show_all_rows()
+        shop.export(*build_options("customers", "crm"), source=url)
+        assert read_sent_rows() == {"id": ["4"]}
