@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -249,8 +250,8 @@ def update_list_history(
             continue
         used = [old for old in history.baselines if old.exports]
         larger = [old for old in history.baselines if not old.exports and old.entries > new.entries]
-        largest = sorted(larger, key=lambda old: old.entries)[-1:]
-        baselines = sorted([*used, *largest, new], key=lambda baseline: baseline.generation)
+        larger.sort(key=attrgetter("entries"))
+        baselines = sorted([*used, *larger[-1:], new], key=attrgetter("generation"))
         history = msgspec.structs.replace(history, baselines=tuple(baselines))
     return history
 
