@@ -108,7 +108,7 @@ class StepLists:
             inputs = self._list_table_inputs(output)
             if output.is_upload:
                 uploaded += inputs
-            elif self._may_upload_exports:
+            elif self._may_upload_exports and not output.is_sent:
                 uploaded += [pair for pair in inputs if is_export(self._core, pair[1].body.asset)]
         return uploaded
 

@@ -192,7 +192,8 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
     request = build_step_request(request, input_locations, output_locations)
     request, code = attach_step_source(attach_authorization(request, credential, ticket, node), code, caller)
     stores = _list_stores(store, [*input_locations, *output_locations])
-    facts = InputFacts(is_waived=unbound_reads == "allow", stores=stores)
+    # Nothing declares what a script does with the exports that it reads.
+    facts = InputFacts(is_waived=unbound_reads == "allow", stores=stores, may_send=True)
     return run_governed_block(request, code, node, wait_max_s, input_locations, output_locations, facts)
 
 

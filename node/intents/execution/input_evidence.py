@@ -27,6 +27,7 @@ from comity.node.derived_state.record_gaps import (
     list_view_sources,
     remember_lost_writes,
 )
+from comity.node.derived_state.results import explain_changed_filter_list
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.stricter_rules import explain_stricter_rules, lacks_current_obligations
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
@@ -104,7 +105,7 @@ def _is_hashed(entry: InputEvidence, version: Version) -> bool:
 def _describe_outdated_exports(
     core: CoalitionCore, permits: Sequence[CoalitionPermit], inputs: Iterable[str]
 ) -> list[str]:
-    """Return a warning for each export that predates one of its row filters. A step that sends one is refused."""
+    """Warn about each export that predates a row filter or a list's change. `sending.py` refuses to send one."""
     exports = {asset for asset in inputs if is_export(core, asset)}
     if not exports:
         return []
@@ -119,6 +120,11 @@ def _describe_outdated_exports(
                 label = format_version_label(core, version)
                 reason = explain_stricter_rules(recorded_in, record)
                 warnings[asset] = f"The export {label} is out of date: {reason}. Materialize {label} again."
+            elif asset not in warnings and (
+                change := explain_changed_filter_list(recorded_in, record, set(), set())
+            ):
+                label = format_version_label(core, version)
+                warnings[asset] = f"The export {label} may contain people who have since opted out: {change}."
     return list(warnings.values())
 
 

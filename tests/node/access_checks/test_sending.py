@@ -23,6 +23,7 @@ PEOPLE = comity.Asset("people", subject="id")
 UPLOADS = {
     "closed": ["upload"],
     "external_effect": [comity.Asset("mailing", external_effect=True)],
+    "internal": ["receipt"],
     "no_outputs": [],
 }
 
@@ -96,7 +97,7 @@ def list_codes(function, *arguments):
 
 
 @pytest.mark.parametrize(
-    "kind", [pytest.param("closed", marks=pytest.mark.quick), "external_effect", "no_outputs"]
+    "kind", [pytest.param("closed", marks=pytest.mark.quick), "external_effect", "internal", "no_outputs"]
 )
 def test_upload_is_refused_until_the_export_has_the_new_opt_out(shop, kind):
     shop.start()
