@@ -7,13 +7,19 @@ from typing import Final
 
 import dagster as dg
 
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.node.client import StepResponse
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.stored_lists import RecordedList
 
 _ENDED_WITHOUT_FAILURE: Final = {dg.DagsterEventType.STEP_SUCCESS, dg.DagsterEventType.STEP_SKIPPED}
 
 
-def is_list_pending(context: StepExecutionContext, key: dg.AssetKey, recorded: RecordedList) -> bool:
+def is_list_pending(
+    context: StepExecutionContext, response: StepResponse, key: dg.AssetKey, recorded: RecordedList
+) -> bool:
     """Check whether this run was meant to write a list, but hadn't done so when the current step got its permit."""
     writer = _find_writing_step(context, key)
     if writer is None:
@@ -21,11 +27,30 @@ def is_list_pending(context: StepExecutionContext, key: dg.AssetKey, recorded: R
     own = _get_root_name(context.step.key)
     # A list that is built after this step, such as the people whom an upload has reached, can't be written first.
     if own in _collect_upstream(context, _get_root_name(writer)):
-        return False
+        return _could_filter_later(context, response, key)
     if not _has_finished(context, writer, key):
         return True
     # Unless Dagster ran the list's step first, the list may have been recorded after the permit.
     return _get_root_name(writer) not in _collect_upstream(context, own) and recorded.is_superseded()
+
+
+def _could_filter_later(context: StepExecutionContext, response: StepResponse, key: dg.AssetKey) -> bool:
+    """Check whether a list that follows this step filters an output that it isn't derived from.
+
+    If that output depended on the list, Dagster would split the step, as it does for dbt models.
+    """
+    if context.assets_def is None or not context.assets_def.can_subset:
+        return False
+    graph = context.job_def.asset_layer.asset_graph
+    graph = getattr(graph, "source_asset_graph", graph)
+    ancestors = {get_asset_id_from_graph(graph, each) for each in graph.get_ancestor_asset_keys(key)}
+    name = get_asset_id_from_graph(graph, key)
+    for output in response.outputs:
+        asset = AssetName.from_id(output.asset)
+        lists = (each.parameters.get("list") for each in output.obligations if each.code in LIST_FILTERS)
+        if asset.path not in ancestors and not {name, f"{asset.member}/{name}"}.isdisjoint(lists):
+            return True
+    return False
 
 
 def _find_writing_step(context: StepExecutionContext, key: dg.AssetKey) -> str | None:

@@ -53,7 +53,7 @@ def inspect_filter_lists(
             continue
         recorded = RecordedList(step.client, step.response, asset)
         slot = AssetPartitionKey(name.path, "")
-        if is_list_pending(context, key, recorded):
+        if is_list_pending(context, step.response, key, recorded):
             step.input_facts.lists[name.path] = "pending"
         elif slot not in step.reads:
             find_copies = partial(_find_copies, context.log, project, key, recorded)
