@@ -86,7 +86,7 @@ class EngineInput:
             contextlib.ExitStack() as stack,
             translate_store_errors(ReadRefused, f"Cannot read {self.name}", response),
         ):
-            target = _open_manager_table(*load_through, stack) if load_through else None
+            target = open_manager_table(*load_through, stack) if load_through else None
             if target is None and self.is_declared:
                 target = stack.enter_context(self.tables.open_table(self.context, self.key))
             if target is not None:

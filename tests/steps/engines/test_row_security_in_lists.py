@@ -75,6 +75,21 @@ def test_dagster_list_is_refused_if_a_dependency_hides_rows(database, project):
     assert project.run("opt_outs").success
 
 
+def test_dagster_list_can_load_a_table_through_a_database_io_manager(project):
+    def build_list():
+        @dg.asset(metadata=SUBJECT)
+        def opt_outs(crm: pd.DataFrame) -> pd.DataFrame:
+            return crm
+
+        return opt_outs
+
+    project.add("crm", pd.DataFrame({"id": [1, 2, 3]}), store="pandas")
+    project.extra.append(build_list)
+
+    assert project.run().success
+    assert project.node.get_latest_version("opt_outs")["rows"] == 3
+
+
 def test_list_with_hidden_rows_is_not_adopted(database, project):
     reader, show_all_rows = database
     metadata = {"comity/data": reader.table("crm"), **SUBJECT}
