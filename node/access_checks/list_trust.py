@@ -181,11 +181,15 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
     if state == "pending":
         message = f"This run also writes the list {name}, but hadn't recorded it when this step began."
         hint = (
-            f"Make the filtered asset depend on {name} by adding the list to its `deps`, and start a new run."
+            f"If the step for {name} failed, fix it. Otherwise, add {name} to the filtered asset's `deps`, or in dbt"
+            " to the model's sources. Then start a new run."
         )
     else:
         message = f"The stored list {name} differs from its record, so the record may be out of date."
         hint = _advise_refresh(core, version)
+        # Writing the list again would lose the entries that someone added by hand.
+        if not get_producing_run(core, version.body).is_adoption:
+            hint += f" To use the stored list instead, run `comity adopt {quote_for_shell(name)}`."
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 
 

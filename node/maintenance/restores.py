@@ -90,7 +90,7 @@ class RestoreReport:
     Some items are on hold, which means that they can't be used until the operator confirms the restore.
 
     Attributes:
-        lists: The filter lists that are on hold.
+        lists: The filter lists that are on hold until they are recorded again, even after the confirmation.
         credentials: The credentials that are on hold.
         taken_back: The credentials whose signed revocation or suspension was lost in the restore. Only this node still
             treats them as revoked or suspended.
@@ -119,7 +119,7 @@ def record_restore(home: NodeDirectory, backup: int, set_back: tuple[str, ...] =
 
 
 def confirm_restore(home: NodeDirectory) -> bool:
-    """Confirm the last restore, so that the filter lists and credentials from before it are valid again.
+    """Confirm the last restore, so that the credentials from before it are valid again.
 
     Return whether there was an unconfirmed restore.
 
@@ -166,9 +166,10 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
     ]
     affected.sort(key=lambda credential: (credential.subject, credential.coalition))
     taken_back = [credential for credential in affected if credential.state != "waits"]
+    names = {name for _, record_set in present for name in _iter_filter_list_ids(record_set, config.member)}
+    lists = _find_lists_on_hold([coalition for coalition, _ in record_sets], config, restores[-1], names)
     if last is None:
-        return RestoreReport(taken_back=taken_back)
-    lists = {name for _, record_set in present for name in _iter_filter_list_ids(record_set, config.member)}
+        return RestoreReport(lists, taken_back=taken_back)
     rules = [
         (
             f"{coalition.file.name} is using the rules from epoch {record_set.epoch.number}"
@@ -179,7 +180,7 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
         if len(record_set.epoch.members) == 1 and record_set.epoch.body.started <= last.at
     ]
     return RestoreReport(
-        _find_lists_on_hold([coalition for coalition, _ in record_sets], config, last, lists),
+        lists,
         [credential for credential in affected if credential.state == "waits"],
         taken_back,
         [
@@ -309,11 +310,8 @@ def check_restore(context: DoctorContext) -> Iterator[DoctorFinding]:
     if pending.undone:
         yield build_warning_finding("restore", " ".join(pending.undone), command)
     for name in map(unescape_asset_names, pending.lists):
-        text = (
-            "This list may be out of date after the restore. Steps that use it will wait until you"
-            " materialize it again or confirm the restore."
-        )
-        yield build_warning_finding("restore", text, command, about=name)
+        text = "This list may be out of date after the restore, so steps that rely on it are refused."
+        yield build_warning_finding("restore", f"{text} Materialize, adopt, or import it again.", about=name)
     for credential in (*pending.credentials, *pending.taken_back):
         label = f"credential {credential.credential[:16]} in {credential.coalition}"
         if credential.state == "waits":

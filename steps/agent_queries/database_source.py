@@ -84,9 +84,6 @@ class DatabaseSource:
             raise FileMissingError(_NO_URL_MESSAGE)
         if not self.logins.urls or not request.table.is_own:
             return None
-        if not request.table.columns:
-            # The node doesn't describe a filter list that is compared after a restore.
-            version = DatabaseVersion(request.fetch_recorded_media_type())
         if version is None or not (
             is_postgresql_table(version.media_type) or version.media_type.startswith(TABLE_CONTENT_MEDIA_TYPE)
         ):

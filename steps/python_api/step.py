@@ -462,8 +462,10 @@ class Step:
 
     def _verify_engine_inputs(self) -> None:
         """Verify inputs that are database or Spark tables up front, because the block reads them with its own SQL."""
+        # Even an ungoverned source of a filter list is opened, to check that the login sees all of its rows.
+        writes_list = self._lifecycle.response.writes_filter_list
         for location in self._inputs:
-            if location.asset.table is not None and self._needs_verification(location):
+            if location.asset.table is not None and (writes_list or self._needs_verification(location)):
                 with _translate_errors(ReadRefused, f"Cannot verify {location.name}", self._lifecycle):
                     self._read_input_version(location)
 

@@ -228,21 +228,19 @@ def _confirm_restore(signing: SigningContext, *, as_json: bool) -> None:
     restore_state = build_restore_report(signing.home)
     if not as_json:
         _print_paused_items(Console(), signing, restore_state)
-        if (restore_state.lists or restore_state.credentials) and sys.stdin.isatty():
-            require_confirmation(
-                "Are all of these lists up to date, and should all of these credentials be reactivated?"
-            )
+        if restore_state.credentials and sys.stdin.isatty():
+            require_confirmation("Should all of these credentials be reactivated?")
         if restore_state.shares and sys.stdin.isatty():
             require_confirmation("Allow these partners to fetch these assets again?")
     is_newly_confirmed = confirm_restore(signing.home)
     line = "Nothing in this node directory is waiting for confirmation."
-    if is_newly_confirmed and (restore_state.lists or restore_state.credentials):
-        line = "Confirmed. The lists and credentials that were on hold are active again."
-    elif is_newly_confirmed:
-        line = "Confirmed. No lists or credentials were on hold."
     if is_newly_confirmed:
+        line = "Confirmed."
+        line += " The credentials that were on hold are active again." if restore_state.credentials else ""
         line += " The listed shares have resumed." if restore_state.shares else ""
         line += " Partners can receive copies and keys under the current rules."
+    if restore_state.lists:
+        line += " The listed row filter lists stay on hold until you record them again."
     value = {"home": str(signing.home.path), "confirmed": is_newly_confirmed} | asdict(restore_state)
     show_lines(value, as_json, line)
 
@@ -254,8 +252,8 @@ def _print_paused_items(out: Console, signing: SigningContext, restore_state: Re
         out.print(message)
     if restore_state.lists:
         out.print(
-            "These row filter lists may be out of date. Each is on hold until you rematerialize or confirm"
-            " it:"
+            "These row filter lists may be out of date. Each is on hold until you materialize, adopt, or"
+            " import it again:"
         )
     for asset in restore_state.lists:
         out.print(f"  {unescape_asset_names(asset)}")

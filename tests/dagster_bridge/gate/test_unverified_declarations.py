@@ -136,7 +136,7 @@ async def test_existing_rows_in_store_do_not_satisfy_latest_filter_list(
         assert (await run(build_withdrawals_asset(9))).success
         # Without a number of rows, not even the first version is known to have only new ones.
         assert (await run(*parts)).success == is_counted
-        assert (await run(build_withdrawals_asset(2))).success
+        assert (await run(build_withdrawals_asset(9, 2))).success
         assert "keeps rows from earlier runs" in get_step_failure(await run(*parts), "listed_history")[0]
         assert "may contain rows from earlier runs" in await run_command(home, "lineage", "show", "history")
 

@@ -1,10 +1,12 @@
 """Tests that rows aren't uploaded, exported, or queried once their list excludes someone new, or can't be trusted."""
 
+import dagster as dg
 import pandas as pd
 import pytest
 
 import comity
 from agents import CredentialHolder, create_query_member
+from comity.dagster_bridge import GovernedFilesIOManager, govern
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     back_up_node,
@@ -12,7 +14,7 @@ from study_coalitions import (
     restore_node,
     run_study_harness,
 )
-from warehouse_clinic import open_step
+from warehouse_clinic import CODE, open_step
 
 pytestmark = pytest.mark.slow_file
 
@@ -225,3 +227,33 @@ def test_list_can_be_rebuilt_from_the_export_that_it_filters(shop):
     with open_step(shop.node, inputs=["feed"], outputs=[PEOPLE]) as step:
         step.write("people", pd.DataFrame({"id": [1, *step.read("feed")["id"][:2]]}))
     assert shop.write("feed") == [4]
+
+
+@pytest.mark.parametrize("manager", ["own", "comity"])
+def test_plain_op_gets_no_outdated_export(shop, manager):
+    shop.start()
+    sent = []
+
+    @dg.asset
+    def feed() -> pd.DataFrame:
+        return pd.DataFrame({"id": [1, 2, 3], "plan": "a"})
+
+    @dg.op
+    def send(rows):
+        sent.extend(rows["id"])
+
+    @dg.job
+    def upload():
+        send(feed.to_source_asset())
+
+    if manager == "own":
+        io_manager = dg.FilesystemIOManager(base_dir=str(shop.folder))
+    else:
+        io_manager = GovernedFilesIOManager(base=str(shop.folder), home=str(shop.node.home))
+    definitions = dg.Definitions([feed], jobs=[upload], resources={"io_manager": io_manager})
+    governed = govern(definitions, home=shop.node.home, code_root=CODE, purpose="study")
+    assert governed.resolve_implicit_global_asset_job_def().execute_in_process().success
+    assert governed.resolve_job_def("upload").execute_in_process().success
+    shop.write_list(1, 2)
+    assert not governed.resolve_job_def("upload").execute_in_process(raise_on_error=False).success
+    assert sent == [2, 3]

@@ -43,7 +43,7 @@ def project(tmp_path):
         yield opened
 
 
-@pytest.mark.parametrize("way", ["read", "query"])
+@pytest.mark.parametrize("way", ["read", "query", "own_sql"])
 def test_step_refuses_hidden_rows_only_for_a_list(database, project, tmp_path, way):
     reader, show_all_rows = database
     crm = comity.Asset("crm", table=reader.table("crm"))
@@ -51,8 +51,11 @@ def test_step_refuses_hidden_rows_only_for_a_list(database, project, tmp_path, w
     def write(name):
         location = {"table": reader.table(name)} if way == "query" else {"file": tmp_path / f"{name}.parquet"}
         output = comity.Asset(name, subject="id", **location)
-        with open_step(project.node, inputs=[crm] if way == "read" else [], outputs=[output]) as step:
-            step.write(name, step.read("crm") if way == "read" else reader.query("table {s}.crm"))
+        with open_step(project.node, inputs=[] if way == "query" else [crm], outputs=[output]) as step:
+            if way == "own_sql":
+                step.write(name, pd.DataFrame(reader.run("select id from {s}.crm"), columns=["id"]))
+            else:
+                step.write(name, step.read("crm") if way == "read" else reader.query("table {s}.crm"))
         return project.node.get_latest_version(name)["rows"]
 
     assert write("people") == 1
