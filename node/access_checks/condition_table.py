@@ -147,6 +147,7 @@ CONDITION_TABLE: Final = (
             "read", "own_key",
         ),
         **_exempt_uses("The data is not sent outside the organization.", "check", "extract", "rollback"),
+        "delivery": "`sending.py` checks the lists more strictly, and exempts a list that the step itself rebuilds.",
     }),
     ConditionRow(version_conditions.check_restore_is_confirmed, Remedy.OPERATOR, {
         **_NOT_SENT, "look": "`check_result_is_current` treats every result from before a restore as outdated.",

@@ -9,9 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from functools import cache, partial
-from itertools import chain
 
-from comity.attestation.state_machines.invalidation import iter_previous_versions
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import AppliedList
@@ -21,6 +19,7 @@ from comity.node.derived_state.relations import find_dbt_model
 from comity.node.derived_state.versions import Version
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
 
@@ -33,42 +32,63 @@ class ListChanges:
         self._home = home
         self._realm = realm
         self._is_outdated = cache(self._check_outdated)
+        self._find_version_before = cache(self._search_version_before)
         self._find_model = cache(partial(find_dbt_model, core, realm=realm))
 
     def find_outdated(self, lists: Iterable[AppliedList]) -> AppliedList | None:
         """Return a list that now excludes someone new, unless a withdrawal period is still running."""
-        outdated = [applied for applied in lists if self._is_outdated(applied)]
-        return min(outdated, key=self._rank, default=None)
+        return next(filter(self._is_outdated, sorted(lists, key=self._rank)), None)
+
+    def excludes_someone_new(self, applied: AppliedList, version: Version) -> bool:
+        """Check whether a version of a list may exclude someone whom the applied version didn't."""
+        index = version.body.subjects
+        if index is None:
+            return True
+        if index == applied.index:
+            return False
+        # Whoever is newly excluded is in this index and not in the other. If the two can't be compared, anyone may be.
+        candidates = index if applied.code == WITHOUT_LISTED else applied.index
+        comparison = compare_indexes(self._home, applied.index, index) if applied.index else None
+        common = comparison[0] if comparison is not None else 0
+        return not candidates or count_index_entries(self._home, candidates) != common
 
     def describe(self, table: str, applied: AppliedList) -> str:
         name = self._format_name(get_extract_source(table) or table)
+        rows = f"{self._format_name(applied.table)} was"
         if applied.retained_by:
             rows = f"the rows that {self._format_name(applied.retained_by)} retains from earlier runs were"
-        else:
-            rows = f"{self._format_name(applied.table)} was"
-        return (
-            f"{name} may contain people whom the list {self._format_name(applied.asset)} now excludes, because {rows}"
-            " filtered with an earlier version of that list."
+        how = (
+            "written without that filter"
+            if applied.is_missing
+            else "filtered with an earlier version of that list"
         )
+        list_name = self._format_name(applied.asset)
+        return f"{name} may contain people whom the list {list_name} now excludes, because {rows} {how}."
 
     def advise(self, table: str, applied: AppliedList) -> str:
         """Return the advice for a table that doesn't apply an outdated list itself."""
         name = self._format_name(get_extract_source(table) or table)
-        setting = f"{applied.code} = {{ ID_COLUMN = {json.dumps(self._format_name(applied.asset))} }}"
-        add_filter = f"`{setting}` to the policy entry of {name}"
+        list_name = json.dumps(self._format_name(applied.asset), ensure_ascii=False)
+        columns = [
+            column if column.isidentifier() and column.isascii() else json.dumps(column)
+            for column in applied.columns
+        ]
+        pairs = ", ".join(f"{column} = {list_name}" for column in columns or ["ID_COLUMN"])
+        setting = f"`{applied.code} = {{ {pairs} }}`"
+        add_filter = f"{setting} to the policy entry of {name}"
         if not applied.retained_by:
             source = self._format_name(applied.table)
             return f"Materialize {source} and its downstream assets again, or add {add_filter}."
         source = self._format_name(applied.retained_by)
         model = self._find_model(applied.retained_by)
+        if not model:
+            return f"Empty {source} and materialize it again, or add {add_filter}."
         # A snapshot's history can't be rebuilt, and a model that retains rows can't apply a list.
-        if table == applied.retained_by and model.startswith("snapshot."):
-            return f"Make {name} internal, and export a table that selects from it and has the setting `{setting}`."
         if model.startswith("snapshot."):
+            if table == applied.retained_by:
+                return f"Make {name} internal, and export a table that selects from it and has the setting {setting}."
             return f"Add {add_filter}."
-        rebuild = (
-            f"Rebuild {source} with `--full-refresh`" if model else f"Empty {source} and materialize it again"
-        )
+        rebuild = f"Rebuild {source} with `--full-refresh`"
         return f"{rebuild}." if table == applied.retained_by else f"{rebuild}, or add {add_filter}."
 
     def _format_name(self, asset: str) -> str:
@@ -83,34 +103,32 @@ class ListChanges:
 
     def _check_outdated(self, applied: AppliedList) -> bool:
         records = find_latest_list_records(self._core, applied.asset, self._realm)
-        # A list without a record is a partner's.
-        if not records or not self._excludes_someone_new(applied, records[0][1]):
+        # Apart from a filter that was just added, a list without a record is a partner's.
+        if not records:
+            return applied.is_missing
+        if records[0][1].body.subjects == applied.index:
             return False
 
         # The current rules set the withdrawal period, or else the table's permit does.
         periods = find_withdrawal_period_days(self._core, applied.table, applied.asset, applied.code)
         days = min(each or 0 for each in periods) if periods else applied.period_days
-        if not days:
-            return True
 
-        # The period is over if the list already excluded someone new when a period of this length began.
-        coalition, latest = records[0]
-        period_start = self._core.clock.now() - days * DAY_S
-        for version in chain([latest], iter_previous_versions(coalition.record_set, latest)):
-            if version.body.subjects == applied.index:
+        # The period is over if the list already excluded someone new that many days ago. If the applied version is
+        # unknown, the scan in `withdrawal_periods.py` ends the period instead.
+        if days and not applied.is_missing:
+            earlier = self._find_version_before(applied.asset, days) if applied.generation else None
+            if earlier is None or earlier.body.generation <= applied.generation:
                 return False
-            if version.header.at <= period_start:
-                return self._excludes_someone_new(applied, version)
-        return False
+            if not self.excludes_someone_new(applied, earlier):
+                return False
+        return self.excludes_someone_new(applied, records[0][1])
 
-    def _excludes_someone_new(self, applied: AppliedList, version: Version) -> bool:
-        index = version.body.subjects
-        if index is None:
-            return True
-        if index == applied.index:
-            return False
-        # Whoever is newly excluded is in this index and not in the other. If the two can't be compared, anyone may be.
-        candidates = index if applied.code == WITHOUT_LISTED else applied.index
-        comparison = compare_indexes(self._home, applied.index, index) if applied.index else None
-        common = comparison[0] if comparison is not None else 0
-        return not candidates or count_index_entries(self._home, candidates) != common
+    def _search_version_before(self, asset: str, days: int) -> Version | None:
+        """Return the version of a list that was the latest the given number of days ago."""
+        coalition, latest = find_latest_list_records(self._core, asset, self._realm)[0]
+        limit = self._core.clock.now() - days * DAY_S
+        version: Version | None = latest
+        while version is not None and version.header.at > limit:
+            previous = version.body.previous
+            version = coalition.record_set.get(previous, MaterializationRecord) if previous else None
+        return version

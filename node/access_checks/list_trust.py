@@ -3,7 +3,7 @@
 A step uses a list's latest record. It is refused if there is evidence that the record lacks someone's decision:
 
 - The list may have been written after its record, for example in audit mode, or the record predates a restore.
-- A test wrote the list, or the last attempt to update it failed.
+- A test wrote the list, or its last update failed or was rolled back.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list is older than its `max_age`.
@@ -117,26 +117,28 @@ def require_lists_imported(
         raise forgotten[min(applied)]
 
 
-def refresh_list(core: CoalitionCore, home: NodeDirectory, asset_id: str, digest: bytes, size: int) -> bool:
-    """Check whether an import would only repeat a list's latest record, and if so, count it as a refresh."""
+def refresh_list(
+    core: CoalitionCore, home: NodeDirectory, asset_id: str, digest: bytes, size: int
+) -> Version | None:
+    """Return a list's latest record if an import would only repeat it, and count that as a refresh."""
     latest = ReplacedVersion.find(core, asset_id, "", PRODUCTION)
     if latest is None or latest.objections or latest.list_unrecorded_coalitions():
-        return False
+        return None
     coalition, version = latest.records[0]
     if (version.body.content.digest, version.body.content.size) != (digest, size):
-        return False
+        return None
     if _find_record_error(coalition, version) or has_failed_rewrite(coalition, version):
-        return False
+        return None
     # A missing index, or one from an earlier release, is built again.
     header = read_index_header(home, version.body.subjects) if version.body.subjects else None
     if header is None or header.padded_widths is None:
-        return False
+        return None
     if find_list_limits(core, asset_id).max_age_s is not None:
         history = replace(
             _read_history(home, asset_id), refreshed_at={version.body.generation: core.clock.now()}
         )
         write_list_histories(home, read_list_histories(home) | {asset_id: history})
-    return True
+    return version
 
 
 def _read_history(home: NodeDirectory, asset: str) -> ListHistory:
@@ -155,7 +157,7 @@ def _advise_refresh(core: CoalitionCore, version: Version) -> str:
     if run.orchestrator == LIST_IMPORT_ORCHESTRATOR:
         return f"Import it again, by running `comity export` with `--list {quote_for_shell(name)}=SOURCE`."
     if run.is_adoption:
-        return f"Run `comity adopt {quote_for_shell(name)}`."
+        return f"Run `comity adopt {quote_for_shell(name)}`, or materialize the list if one of your steps writes it."
     return f"Materialize {name} again."
 
 
@@ -164,6 +166,12 @@ def _find_record_error(core: CoalitionCore, version: Version) -> RequestRefusedE
     if predates_restore(core, version):
         message = (
             f"The node was restored from a backup, so its version of the list {name} may be out of date."
+        )
+        return RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
+    # A rollback restores a version that lacks the newest entries.
+    if ReplacedVersion.find_rolled_back(core, version.body.asset, "", version.header.realm) is not None:
+        message = (
+            f"The newest version of the list {name} was invalidated, and the earlier one may be out of date."
         )
         return RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
     # A test can write an asset before any rule uses it as a list.

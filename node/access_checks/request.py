@@ -20,6 +20,7 @@ from comity.node.derived_state.results import (
     is_subject_to_version_approval,
     merge_release_blockers,
 )
+from comity.node.derived_state.versions import CoalitionVersion as CoalitionVersion  # noqa: PLC0414
 from comity.node.derived_state.versions import list_adverse_findings, list_records_across_coalitions
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -29,8 +30,6 @@ AccessKind: TypeAlias = Literal[
     "look", "extract", "delivery", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
 U_co = TypeVar("U_co", bound=AccessKind, covariant=True)
-CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
-"""An asset version's record, paired with the core of the coalition that it belongs to."""
 
 
 class CoalitionPermit(NamedTuple):

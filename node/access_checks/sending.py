@@ -10,6 +10,7 @@ Spec: docs/spec/execution.md section 12.3.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.list_changes import ListChanges
@@ -24,7 +25,7 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import find_applied_lists
+from comity.node.derived_state.applied_lists import ListTracer
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.gap_descriptions import format_version_label
@@ -38,31 +39,46 @@ class ListChangedError(RequestRefusedError):
 
 
 def require_sendable(
-    core: CoalitionCore, home: NodeDirectory, version: Version, *, is_second_run: bool = False
+    core: CoalitionCore,
+    home: NodeDirectory,
+    version: Version,
+    *,
+    is_second_run: bool = False,
+    imported: Sequence[Version] = (),
 ) -> None:
     """Refuse to send a recorded version as it is.
 
     Args:
         is_second_run: Whether the version was written because of a `ListChangedError`. Entries that its own lists have
             gained since then wait for the next delivery, so that a busy list can't block a feed forever.
+        imported: The versions of the lists that the sender has read itself. Another run may have replaced one with an
+            older copy before the permit.
 
     Raises:
         `RequestRefusedError`: `input_without_lineage`, or a refusal from `require_trusted_lists` or an access check.
     """
-    applied = find_applied_lists(core, version)
-    require_trusted_lists(core, home, {each.asset for each in applied}, version.header.realm)
-    changes = ListChanges(core, home, version.header.realm)
     table = version.body.asset
+    if is_sent_by_export(core, version.body) and not is_export(core, table):
+        raise _build_former_export_error(core, table)
+    applied = ListTracer(core).trace(core, version)
+    require_trusted_lists(core, home, {each.asset for each in applied}, version.header.realm)
+    _require_access(core, [(core, version)])
+
+    # Filtering again doesn't help if the rows were already outdated in the inputs.
+    changes = ListChanges(core, home, version.header.realm)
     own = {each for each in applied if each.table == table and not each.retained_by}
     if outdated := changes.find_outdated(applied - own):
         raise RequestRefusedError(
             STALE_LIST, changes.describe(table, outdated), 409, changes.advise(table, outdated)
         )
-    if not is_second_run and (outdated := changes.find_outdated(own)):
-        raise ListChangedError(
-            STALE_LIST, changes.describe(table, outdated), 409, _advise_rewrite(core, version)
-        )
-    _require_access(core, [(core, version)])
+
+    outdated = None if is_second_run else changes.find_outdated(own)
+    for each, read in product(own, imported):
+        if read.body.asset == each.asset and changes.excludes_someone_new(each, read):
+            outdated = each
+    if outdated:
+        error_type = RequestRefusedError if is_second_run else ListChangedError
+        raise error_type(STALE_LIST, changes.describe(table, outdated), 409, _advise_rewrite(core, version))
 
 
 def check_step_start(
@@ -102,13 +118,16 @@ def require_step_may_proceed(
     require_trusted_lists(core, home, step.list_relied_lists(), realm, reports)
 
     # An export that the step passes on must meet the current rules.
-    sent = step.list_sent_inputs()
-    _require_access(core, [pair for pair in sent if is_export(core, pair[1].body.asset)])
+    for table in step.list_former_exports():
+        raise _build_former_export_error(core, table)
+    _require_access(core, [pair for pair in step.list_sent_inputs() if is_export(core, pair[1].body.asset)])
+    if not step.has_lists:
+        return {}
 
     changes = ListChanges(core, home, realm)
-    for coalition, version in step.list_uploaded_inputs():
+    for coalition, version in step.uploaded_inputs:
         table = version.body.asset
-        if outdated := changes.find_outdated(find_applied_lists(coalition, version)):
+        if outdated := changes.find_outdated(step.find_uploaded_lists((coalition, version))):
             is_own = outdated.table == table and not outdated.retained_by
             hint = _advise_rewrite(coalition, version) if is_own else changes.advise(table, outdated)
             raise RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
@@ -151,6 +170,15 @@ def _require_access(core: CoalitionCore, versions: Sequence[CoalitionVersion]) -
         raise RequestRefusedError(
             code, message, unmet.status, unmet.hint or _advise_rewrite(coalition, version)
         )
+
+
+def _build_former_export_error(core: CoalitionCore, table: str) -> RequestRefusedError:
+    message = (
+        f"{format_local_asset_name(core, table)} can't be sent, because the current policy doesn't export it."
+    )
+    return RequestRefusedError(
+        STALE_LIST, message, 409, "If it should be sent, give its entry a closed data class again."
+    )
 
 
 def _advise_rewrite(core: CoalitionCore, version: Version) -> str:

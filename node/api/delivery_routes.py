@@ -40,8 +40,9 @@ async def refresh_list(at: NodeContextParam, body: ListRefreshRequest) -> Respon
         at.require_authorized(AssetAccess([body.asset], PRODUCTION))
         asset = resolve_asset_id(at.core, body.asset)
         at.core.coalitions.require_coalitions_available([asset])
+        version = list_trust.refresh_list(at.core, at.dependencies.home, asset, digest, body.size)
         return ListRefreshResponse(
-            list_trust.refresh_list(at.core, at.dependencies.home, asset, digest, body.size)
+            is_recorded=version is not None, record=version.id.hex() if version else ""
         )
 
     return await at.call_and_respond(refresh)
@@ -54,9 +55,12 @@ async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Respon
     def check() -> SendCheckResponse:
         core, version = find_authorized_version(at, body.version)
         require_route(core, version)
+        imported = [_find_version(at, record)[1] for record in body.imported_lists]
         try:
             delivery_order.require_no_newer_delivery(core, version)
-            require_sendable(core, at.dependencies.home, version, is_second_run=body.is_second_run)
+            require_sendable(
+                core, at.dependencies.home, version, is_second_run=body.is_second_run, imported=imported
+            )
         except RequestRefusedError as exc:
             delivery_order.note_send_check(core, version, is_refused=True)
             if isinstance(exc, ListChangedError):
@@ -85,9 +89,13 @@ async def confirm_delivery(at: NodeContextParam, body: DeliveryRequest) -> Respo
 
 def find_authorized_version(at: RequestContext, hex_id: str) -> tuple[CoalitionCore, Version]:
     """Return a version and its coalition, or refuse a caller that may not act under the version's intent."""
-    version_id = parse_hex_id(hex_id, "version")
-    core = at.core.coalitions.find_core_with_record(version_id, at.core)
-    version = get_version_record(core, version_id)
+    core, version = _find_version(at, hex_id)
     # Checking the intent also keeps a trusted workload's versions exclusive to that workload.
     at.require_authorized(version.body.intent)
     return core, version
+
+
+def _find_version(at: RequestContext, hex_id: str) -> tuple[CoalitionCore, Version]:
+    version_id = parse_hex_id(hex_id, "version")
+    core = at.core.coalitions.find_core_with_record(version_id, at.core)
+    return core, get_version_record(core, version_id)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 EXPORT_ORCHESTRATOR: Final = "comity-export"
@@ -40,6 +40,8 @@ class ListRefreshResponse:
 
     is_recorded: bool
     """Whether that record has the same content and is still valid, so that the list needn't be imported."""
+    record: str = ""
+    """The ID of that record, if `is_recorded` is true."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,8 @@ class SendCheckRequest:
     """The ID of the materialization record."""
     is_second_run: bool = False
     """Whether the export already ran again because a list changed. Later entries then wait for the next delivery."""
+    imported_lists: list[str] = field(default_factory=list[str])
+    """The IDs of the records of the lists that this run has imported, or found unchanged."""
 
 
 @dataclass(frozen=True, slots=True)

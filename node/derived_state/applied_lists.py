@@ -7,24 +7,37 @@ runs, those of its previous version.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import find_retained_rows_source, iter_cross_coalition_inputs
 from comity.node.derived_state.assets import resolve_asset_id
-from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.derived_state.filter_lists import find_current_list_obligations, list_lists_in_use
+from comity.node.derived_state.stricter_rules import list_added_obligations
+from comity.node.derived_state.versions import (
+    CoalitionVersion,
+    Version,
+    is_adopted,
+    list_records_across_coalitions,
+)
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, get_grace_period_days
+from comity.protocol.decision_inputs.value_obligations import (
+    LIST_FILTERS,
+    get_grace_period_days,
+    resolve_obligation_columns,
+)
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 CACHED_VERSIONS_MAX: Final = 100_000
 """The number of versions whose results are cached. An incremental model's lineage grows with every build."""
-
-CoalitionVersion: TypeAlias = tuple[CoalitionCore, Version]
+RETAINED_LISTS_MAX: Final = 128
+"""How many of the oldest list versions are tracked for a table's retained rows. Later ones count as unknown."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -34,119 +47,185 @@ class AppliedList:
     Attributes:
         asset: The list's ID.
         code: The obligation's code, which says whether the listed people were removed or kept.
-        index: The digest of the list version's index. It is empty if the node no longer has that version's record.
+        generation, index: The list version's number and the digest of its index, or 0 and empty if they are unknown.
         table: The ID of the asset that applied the list.
+        columns: The lowercase names of the filtered columns. It is empty if a class selected them.
         period_days: The withdrawal period in that asset's permit, or 0 if it had none.
         retained_by: The ID of the asset that has retained the rows from an earlier run, if there is one.
+        is_missing: Whether the current rules require this filter, but the rows were written without it.
     """
 
     asset: str
     code: str
-    index: bytes
-    table: str
+    generation: int = 0
+    index: bytes = b""
+    table: str = ""
+    columns: tuple[str, ...] = ()
     period_days: int = 0
     retained_by: str = ""
+    is_missing: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Sources:
-    """Where a version's rows came from. `unknown` stands in for the sources whose records the node lacks."""
+    """Where a version's rows came from. `unknown` has the filters that are missing, or whose records the node lacks."""
 
-    own: set[AppliedList]
-    inputs: list[CoalitionVersion]
-    retained: list[CoalitionVersion]
-    unknown: set[AppliedList]
-
-
-_CACHE: Final = WeakKeyDictionary[object, dict[bytes, frozenset[AppliedList]]]()
+    own: set[AppliedList] = field(default_factory=set[AppliedList])
+    inputs: list[CoalitionVersion] = field(default_factory=list[CoalitionVersion])
+    retained: list[CoalitionVersion] = field(default_factory=list[CoalitionVersion])
+    unknown: set[AppliedList] = field(default_factory=set[AppliedList])
 
 
-def find_applied_lists(core: CoalitionCore, version: Version) -> frozenset[AppliedList]:
-    """Return this organization's list versions that a version's rows were last filtered with."""
-    cache = _CACHE.setdefault(core.coalitions, {})
-    if len(cache) > CACHED_VERSIONS_MAX:
-        cache.clear()
-    # Iterate, because a table that is derived from its own earlier versions has a lineage too deep for recursion.
-    pending = [(core, version)]
-    visited: dict[bytes, _Sources] = {}
-    while pending:
-        coalition, current = pending[-1]
-        if current.id in cache:
-            pending.pop()
-        elif current.id in visited:
-            cache[current.id] = _combine_sources(current, visited[current.id], cache)
-        else:
-            sources = _find_sources(coalition, current)
-            visited[current.id] = sources
-            pending += [*sources.inputs, *sources.retained]
-    return cache[version.id]
+_CACHE: Final = WeakKeyDictionary[object, tuple[set[bytes], dict[bytes, frozenset[AppliedList]]]]()
+"""For each node, the epochs under which the results were computed, and the result for each version."""
+
+
+class ListTracer:
+    """Traces versions during one call on the worker thread. A list that no current rule uses is left out."""
+
+    def __init__(self, core: CoalitionCore) -> None:
+        self.lists_in_use = list_lists_in_use(core)
+        self._may_be_filtered: dict[str, bool] = {}
+        epochs = {coalition.record_set.epoch.id for coalition in core.coalitions}
+        if core.coalitions not in _CACHE or _CACHE[core.coalitions][0] != epochs:
+            _CACHE[core.coalitions] = epochs, {}
+        self._cache = _CACHE[core.coalitions][1]
+        # Versions are cached after their ancestors, so the ones that later builds need are evicted last.
+        for version_id in list(islice(self._cache, max(len(self._cache) - CACHED_VERSIONS_MAX, 0))):
+            del self._cache[version_id]
+
+    def trace(self, core: CoalitionCore, version: Version) -> set[AppliedList]:
+        """Return this organization's list versions that a version's rows were last filtered with."""
+        if not self.lists_in_use:
+            return set()
+        # Iterate, because a table that is derived from its own earlier versions has a lineage too deep for recursion.
+        pending = [(core, version)]
+        visited: dict[bytes, _Sources] = {}
+        while pending:
+            coalition, current = pending[-1]
+            if current.id in self._cache:
+                pending.pop()
+            elif current.id in visited:
+                self._cache[current.id] = _combine_sources(current, visited.pop(current.id), self._cache)
+            else:
+                sources = self._find_sources(coalition, current)
+                visited[current.id] = sources
+                pending += [*sources.inputs, *sources.retained]
+        return {each for each in self._cache[version.id] if each.asset in self.lists_in_use}
+
+    def _find_sources(self, core: CoalitionCore, version: Version) -> _Sources:
+        sources = _Sources()
+        slot = (version.body.asset, version.body.partition)
+        for coalition, record in list_records_across_coalitions(core, version):
+            own_inputs = coalition.record_set.get_all(record.body.inputs, MaterializationRecord)
+            inputs = [(coalition, each) for each in own_inputs]
+            is_complete = len(inputs) == len(record.body.inputs)
+            for _, crossed in iter_cross_coalition_inputs(coalition, record):
+                inputs += coalition.coalitions.find_versions_in_slot(crossed)[:1]
+            # A list among the inputs only filters the table, or orders the steps.
+            for pair in inputs:
+                if pair[1].body.asset in self.lists_in_use:
+                    continue
+                # An adoption replaces its input, whereas a step that reads its own output retains those rows.
+                is_itself = (pair[1].body.asset, pair[1].body.partition) == slot
+                is_retained = is_itself and not is_adopted(coalition, record.body)
+                (sources.retained if is_retained else sources.inputs).append(pair)
+            if record.member == core.identity.member:
+                self._add_own_lists(sources, coalition, record, inputs, is_complete=is_complete)
+        return sources
+
+    def _add_own_lists(
+        self,
+        sources: _Sources,
+        core: CoalitionCore,
+        version: Version,
+        inputs: Sequence[CoalitionVersion],
+        *,
+        is_complete: bool,
+    ) -> None:
+        """Add what one of this organization's own records says, or leaves unknown, about the lists of its rows."""
+        table = version.body.asset
+        if table not in self._may_be_filtered:
+            self._may_be_filtered[table] = bool(find_current_list_obligations(core, table))
+        if self._may_be_filtered[table]:
+            missing = find_own_lists(core, table, list_added_obligations(core, version), ())
+            sources.unknown.update(replace(each, is_missing=True) for each in missing)
+
+        # A record's restrictions include those of all its ancestors.
+        restrictions = version.header.governance.restrictions if version.header.governance else ()
+        unknown = find_own_lists(core, table, restrictions, ())
+        if not unknown:
+            return
+        permitted = find_permitted_partition(version.body, core.record_set.get)
+        if permitted is not None:
+            sources.own.update(find_own_lists(core, table, permitted.claim.obligations, inputs))
+        if permitted is None or not is_complete:
+            sources.unknown.update(unknown)
+
+        if (previous_id := find_retained_rows_source(core, version)) is not None:
+            previous = core.record_set.get(previous_id, MaterializationRecord)
+            if previous is None:
+                sources.unknown.update(replace(each, retained_by=table) for each in unknown)
+            else:
+                sources.retained.append((core, previous))
 
 
 def find_own_lists(
     core: CoalitionCore, table: str, obligations: Iterable[Obligation], inputs: Sequence[CoalitionVersion]
 ) -> set[AppliedList]:
     """Return the lists that a table's own obligations apply, in the versions that are among its inputs."""
-    indexes = {version.body.asset: version.body.subjects for _, version in inputs}
-    lists: set[AppliedList] = set()
+    versions = {version.body.asset: version.body for _, version in inputs}
+    columns: dict[AppliedList, set[str]] = {}
     for obligation in obligations:
-        if obligation.code in LIST_FILTERS:
-            asset = resolve_asset_id(core, str(obligation.parameters.get("list")))
-            days = get_grace_period_days(obligation.code, obligation.parameters) or 0
-            lists.add(AppliedList(asset, obligation.code, indexes.get(asset) or b"", table, days))
-    return lists
-
-
-def drop_reapplied(inherited: Iterable[AppliedList], own: Iterable[AppliedList]) -> set[AppliedList]:
-    """Return the inherited lists that a table doesn't apply again."""
-    reapplied = {(each.asset, each.code) for each in own}
-    return {each for each in inherited if (each.asset, each.code) not in reapplied}
-
-
-def _find_sources(core: CoalitionCore, version: Version) -> _Sources:
-    sources = _Sources(set(), [], [], set())
-    table = version.body.asset
-    for coalition, record in list_records_across_coalitions(core, version):
-        # A record's restrictions include those of all its ancestors, so most lineages end here.
-        restrictions = record.header.governance.restrictions if record.header.governance else ()
-        if not any(obligation.code in LIST_FILTERS for obligation in restrictions):
+        if obligation.code not in LIST_FILTERS:
             continue
-        inputs = [
-            (coalition, each)
-            for each in coalition.record_set.get_all(record.body.inputs, MaterializationRecord)
-        ]
-        is_complete = len(inputs) == len(record.body.inputs)
-        for _, slot in iter_cross_coalition_inputs(coalition, record):
-            inputs += coalition.coalitions.find_versions_in_slot(slot)[:1]
-        sources.inputs.extend(inputs)
-        if record.member != core.identity.member:
-            continue
+        asset = resolve_asset_id(core, str(obligation.parameters.get("list")))
+        days = get_grace_period_days(obligation.code, obligation.parameters) or 0
+        applied = AppliedList(asset, obligation.code, table=table, period_days=days)
+        if version := versions.get(asset):
+            applied = replace(applied, generation=version.generation, index=version.subjects or b"")
+        names = resolve_obligation_columns(obligation.parameters)
+        columns.setdefault(applied, set()).update(name.casefold() for name in names)
+    return {replace(applied, columns=tuple(sorted(names))) for applied, names in columns.items()}
 
-        permitted = find_permitted_partition(record.body, coalition.record_set.get)
-        if permitted is not None:
-            sources.own.update(find_own_lists(core, table, permitted.claim.obligations, inputs))
-        unknown = find_own_lists(core, table, restrictions, ())
-        if permitted is None or not is_complete:
-            sources.unknown.update(unknown)
 
-        if (previous_id := find_retained_rows_source(coalition, record)) is not None:
-            previous = coalition.record_set.get(previous_id, MaterializationRecord)
-            if previous is None:
-                sources.unknown.update(replace(each, retained_by=table) for each in unknown)
-            else:
-                sources.retained.append((coalition, previous))
-    return sources
+def drop_reapplied(
+    inherited: Iterable[AppliedList], own: Iterable[AppliedList], columns: Collection[str]
+) -> set[AppliedList]:
+    """Return the inherited lists that a table with the given columns doesn't apply again.
+
+    A single ID column may have been renamed. Of several, the table has to filter each one that it still has.
+    """
+    filtered: dict[tuple[str, str], set[str]] = {}
+    for each in own:
+        filtered.setdefault((each.asset, each.code), set()).update(each.columns)
+    remaining: set[AppliedList] = set()
+    for each in inherited:
+        own_columns = filtered.get((each.asset, each.code))
+        if own_columns is None:
+            remaining.add(each)
+        elif own_columns and len(each.columns) > 1:
+            names = {unescape_column_name(name).casefold() for name in columns}
+            if names.intersection(each.columns) - own_columns:
+                remaining.add(each)
+    return remaining
 
 
 def _combine_sources(
     version: Version, sources: _Sources, known: Mapping[bytes, frozenset[AppliedList]]
 ) -> frozenset[AppliedList]:
-    inherited = set(sources.unknown)
-    # A list contributes no rows to the table that it filters.
-    lists = {each.asset for each in sources.own}
+    inherited = {each for each in sources.unknown if not each.is_missing}
     for _, source in sources.inputs:
-        if source.body.asset not in lists:
-            inherited |= known.get(source.id, frozenset())
+        inherited |= known.get(source.id, frozenset())
+
+    retained: set[AppliedList] = set()
     for _, previous in sources.retained:
         for each in known.get(previous.id, ()):
-            inherited.add(each if each.retained_by else replace(each, retained_by=version.body.asset))
-    return frozenset(sources.own | drop_reapplied(inherited, sources.own))
+            retained.add(each if each.retained_by else replace(each, retained_by=version.body.asset))
+    if len(retained) > RETAINED_LISTS_MAX:
+        by_age = sorted(retained, key=lambda each: each.generation)
+        later = (replace(each, generation=0, index=b"") for each in by_age[RETAINED_LISTS_MAX:])
+        retained = {*by_age[:RETAINED_LISTS_MAX], *later}
+
+    remaining = drop_reapplied(inherited | retained, sources.own, version.body.content.columns)
+    return frozenset(sources.own | remaining | {each for each in sources.unknown if each.is_missing})

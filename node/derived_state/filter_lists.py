@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, product
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
 from comity.attestation.policy.count_lint import list_rule_obligations
@@ -14,9 +14,10 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.list_settings import parse_list_names
 from comity.node.derived_state.versions import find_latest_version_records
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.bodies.governance import Policy
+from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, get_grace_period_days
@@ -58,15 +59,20 @@ def find_latest_list_records(
 
 def find_withdrawal_period_days(core: CoalitionCore, table: str, list_id: str, code: str) -> list[int | None]:
     """Return the `within_days` of each current rule that can filter a table with a list. It is `None` if unset."""
+    return [
+        get_grace_period_days(code, obligation.parameters)
+        for obligation in find_current_list_obligations(core, table)
+        if obligation.code == code and list_id in get_filter_list_ids(core, [obligation])
+    ]
+
+
+def find_current_list_obligations(core: CoalitionCore, asset: str) -> list[Obligation]:
+    """Return the filter list obligations that the policies of the node's active coalitions can place on an asset."""
     obligations: list[Obligation] = []
     for coalition in core.coalitions.list_active_cores():
         for policy in coalition.policies:
-            obligations += find_filter_list_obligations(policy, table)
-    return [
-        get_grace_period_days(code, obligation.parameters)
-        for obligation in obligations
-        if obligation.code == code and list_id in get_filter_list_ids(core, [obligation])
-    ]
+            obligations += find_filter_list_obligations(policy, asset)
+    return obligations
 
 
 def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
@@ -95,6 +101,18 @@ def list_policy_filter_lists(core: CoalitionCore) -> set[str]:
             demands = chain.from_iterable(_index_list_rules_by_pattern(encode(bundle.policy)).values())
             lists |= get_filter_list_ids(core, (obligation for obligation, _ in demands))
     return lists
+
+
+def list_lists_in_use(core: CoalitionCore) -> set[str]:
+    """Return the IDs of the lists with which a current policy, or an owner's rules, filter rows."""
+    texts: set[str] = set()
+    for coalition in core.coalitions:
+        texts.update(bundle.policy.rules for bundle in coalition.policies)
+        texts.update(record.body.rules for record in coalition.record_set.list_by_type(OwnerPolicy))
+    names: set[str] = set()
+    for text, code in product(texts, LIST_FILTERS):
+        names |= parse_list_names(text, code)
+    return {resolve_asset_id(core, name) for name in names}
 
 
 @lru_cache(maxsize=16)

@@ -4,26 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cache, cached_property
 
 from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import (
-    AppliedList,
-    CoalitionVersion,
-    drop_reapplied,
-    find_applied_lists,
-    find_own_lists,
-)
-from comity.node.derived_state.exports import is_export
-from comity.node.derived_state.filter_lists import (
-    collect_applied_restrictions,
-    get_filter_list_ids,
-    is_filter_list,
-)
+from comity.node.derived_state.applied_lists import AppliedList, ListTracer, drop_reapplied, find_own_lists
+from comity.node.derived_state.exports import is_export, list_closed_input_assets
+from comity.node.derived_state.filter_lists import list_lists_in_use
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.versions import list_latest_versions
+from comity.node.derived_state.versions import CoalitionVersion, list_latest_versions
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 
@@ -34,30 +25,25 @@ class _Output:
 
     Attributes:
         parents: The step's other outputs that this one is derived from.
-        is_upload: Whether the output is an export that allows no columns, so that its step can only send its inputs.
-        is_sent: Whether the output is an export or a query's extract, or has an external effect.
+        columns: The columns that the intent declares, which for an export are those in its allowlist.
+        sends_inputs: Whether the step's own code sends the inputs, before any filter applies to the output.
+        sends_rows: Whether the output's own rows are sent, because it is an export or a query's extract.
     """
 
     inputs: dict[bytes, CoalitionVersion] = field(default_factory=dict[bytes, CoalitionVersion])
     parents: set[str] = field(default_factory=set[str])
     partitions: set[str] = field(default_factory=set[str])
+    columns: set[str] = field(default_factory=set[str])
     lists: set[AppliedList] = field(default_factory=set[AppliedList])
-    is_upload: bool = False
-    is_sent: bool = False
+    sends_inputs: bool = False
+    sends_rows: bool = False
 
 
-def list_possible_lists(permits: Sequence[PermittedIntent], inputs: Sequence[CoalitionVersion]) -> list[str]:
+def list_possible_lists(permits: Sequence[PermittedIntent]) -> list[str]:
     """Return the IDs of this organization's lists that a step relies on if it may upload its inputs."""
-    if not permits:
+    if not permits or not list_lists_in_use(permits[0][0]):
         return []
-    core = permits[0][0]
-    obligations = collect_applied_restrictions(core, (version for _, version in inputs))
-    for _, _, permit in permits:
-        for claim in permit.body.claims:
-            obligations += claim.obligations
-    if not get_filter_list_ids(core, obligations):
-        return []
-    return sorted(StepLists(core, permits, may_send=True).list_relied_lists())
+    return sorted(StepLists(permits[0][0], permits, may_send=True).list_relied_lists())
 
 
 class StepLists:
@@ -65,12 +51,13 @@ class StepLists:
 
     def __init__(self, core: CoalitionCore, permits: Sequence[PermittedIntent], *, may_send: bool) -> None:
         self._core = core
+        self._tracer = ListTracer(core)
         self._outputs: dict[str, _Output] = {}
-        self._inherited: dict[str, set[AppliedList]] = {}
+        self._trace_latest = cache(self._trace_latest_versions)
         self._realm = permits[0][1].header.realm
+        run = permits[0][1].body.run
         # An adoption sends nothing, and its only inputs are its lists and the versions that it replaces.
-        self._is_adoption = permits[0][1].body.run.is_adoption
-        self._may_send = may_send and not self._is_adoption
+        self._may_send = may_send and not run.is_adoption
         for coalition, intent, permit in permits:
             for permitted in list_permitted_groups(intent.body, permit.body.claims):
                 group = permitted.group
@@ -79,86 +66,109 @@ class StepLists:
                 output.inputs.update((pair[1].id, pair) for pair in inputs)
                 output.parents.update(intent.body.classes[index].asset for index in group.parents)
                 output.partitions.update(item.partition for item in group.items)
+                output.columns.update(group.columns)
                 output.lists |= find_own_lists(core, group.asset, permitted.claim.obligations, inputs)
-                if self._is_adoption:
+                if run.is_adoption:
                     continue
+                # An export that allows no columns is an upload. `comity export` sends only its filtered output.
+                is_upload = group.listed and not group.columns
+                has_own_effect = group.external_effect and run.orchestrator != EXPORT_ORCHESTRATOR
+                output.sends_inputs |= is_upload or has_own_effect
                 is_extract = get_extract_source(group.asset) or group.media_type == OFFER_EXTRACT_MEDIA_TYPE
-                output.is_upload |= group.listed and not group.columns
-                output.is_sent |= bool(is_extract or group.external_effect or is_export(core, group.asset))
+                is_sent = bool(is_extract or group.external_effect or is_export(core, group.asset))
+                output.sends_rows |= is_sent and not is_upload
+
+    @property
+    def has_lists(self) -> bool:
+        return bool(self._tracer.lists_in_use)
 
     def list_relied_lists(self) -> set[str]:
         """Return the IDs of the lists that filter the step's outputs, or that filtered the rows that it sends."""
+        if not self.has_lists:
+            return set()
         lists: set[AppliedList] = set()
         for output in self._outputs.values():
             lists |= output.lists
         for table in self.list_sent_outputs():
             lists |= self.find_inherited_lists(table)
-        for coalition, version in self.list_uploaded_inputs():
-            lists |= find_applied_lists(coalition, version)
+        for pair in self.uploaded_inputs:
+            lists |= self.find_uploaded_lists(pair)
         return {each.asset for each in lists} - self._outputs.keys()
 
     def list_sent_outputs(self) -> list[str]:
         """Return the IDs of the outputs whose own rows are sent."""
-        return [table for table, output in self._outputs.items() if output.is_sent and not output.is_upload]
+        return [table for table, output in self._outputs.items() if output.sends_rows]
 
-    def list_uploaded_inputs(self) -> list[CoalitionVersion]:
-        """Return the inputs that the step may send as they are."""
+    @cached_property
+    def uploaded_inputs(self) -> list[CoalitionVersion]:
+        """The inputs that the step may send as they are."""
         uploaded: list[CoalitionVersion] = []
         for output in self._outputs.values():
             inputs = self._list_table_inputs(output)
-            if output.is_upload:
+            if output.sends_inputs:
                 uploaded += inputs
-            elif self._may_upload_exports and not output.is_sent:
+            elif self._may_send and not output.sends_rows:
                 uploaded += [pair for pair in inputs if is_export(self._core, pair[1].body.asset)]
         return uploaded
 
+    def list_former_exports(self) -> list[str]:
+        """Return the IDs of the uploaded inputs that were written as closed exports, but are no longer exports."""
+        member = self._core.identity.member
+        closed = list_closed_input_assets(pair for pair in self.uploaded_inputs if pair[1].member == member)
+        return [asset for asset in closed if not is_export(self._core, asset)]
+
     def list_sent_inputs(self) -> list[CoalitionVersion]:
         """Return the inputs that the step may send, as they are or through an output that isn't a query's extract."""
-        sent = self.list_uploaded_inputs()
+        sent = list(self.uploaded_inputs)
         for table in self.list_sent_outputs():
             if not get_extract_source(table):
                 sent += self._list_table_inputs(self._outputs[table])
         return sent
 
+    def find_uploaded_lists(self, pair: CoalitionVersion) -> set[AppliedList]:
+        """Return the lists of an uploaded input that have to be current."""
+        lists = self._tracer.trace(*pair)
+        if any(output.sends_inputs for output in self._outputs.values()):
+            return lists
+        # The step that rebuilds a list may read an export that the list has filtered, and must not wait for itself.
+        return {each for each in lists if each.asset not in self._outputs}
+
     def find_inherited_lists(self, table: str) -> set[AppliedList]:
         """Return the lists of the recorded rows that reach an output without being filtered again in this step."""
         lists: set[AppliedList] = set()
         for source, reapplied in self._trace_parents(table):
-            for coalition, version in self._list_table_inputs(
-                self._outputs[source], with_own_partitions=True
-            ):
-                lists |= drop_reapplied(find_applied_lists(coalition, version), reapplied)
+            for pair in self._list_table_inputs(self._outputs[source], with_own_partitions=True):
+                lists |= drop_reapplied(self._tracer.trace(*pair), reapplied, self._outputs[table].columns)
         return lists
 
     def find_retainable_lists(self, table: str) -> dict[str, set[AppliedList]]:
         """Return the lists that an output would also inherit if it, or another output upstream, retained its rows."""
         by_source: dict[str, set[AppliedList]] = {}
         for source, reapplied in self._trace_parents(table):
-            for partition in self._outputs[source].partitions:
-                for coalition, version in list_latest_versions(self._core, source, partition, self._realm)[
-                    :1
-                ]:
-                    if version.header.realm != self._realm:
-                        continue
-                    lists = drop_reapplied(find_applied_lists(coalition, version), reapplied)
-                    by_source.setdefault(source, set()).update(
-                        replace(each, retained_by=source) for each in lists
-                    )
+            lists = drop_reapplied(self._trace_latest(source), reapplied, self._outputs[table].columns)
+            by_source.setdefault(source, set()).update(lists)
         return by_source
 
-    @cached_property
-    def _may_upload_exports(self) -> bool:
-        # The step that rebuilds a list may read an export that the list has filtered, and must not wait for itself.
-        return self._may_send and not any(is_filter_list(self._core, table) for table in self._outputs)
+    def _trace_latest_versions(self, table: str) -> set[AppliedList]:
+        """Return the lists of the versions that an output replaces, as if it retained their rows."""
+        lists: set[AppliedList] = set()
+        for partition in self._outputs[table].partitions:
+            for coalition, version in list_latest_versions(self._core, table, partition, self._realm)[:1]:
+                if version.header.realm == self._realm:
+                    lists |= self._tracer.trace(coalition, version)
+        return {replace(each, retained_by=table) for each in lists}
 
     def _list_table_inputs(
         self, output: _Output, *, with_own_partitions: bool = False
     ) -> list[CoalitionVersion]:
-        """Return an output's inputs, apart from its lists and, by default, the step's own earlier partitions."""
-        skipped = {each.asset for each in output.lists}
-        if not with_own_partitions:
-            skipped.update(self._outputs)
-        return [pair for pair in output.inputs.values() if pair[1].body.asset not in skipped]
+        """Return an output's inputs, apart from filter lists and, by default, the step's own earlier partitions."""
+        inputs: list[CoalitionVersion] = []
+        for pair in output.inputs.values():
+            asset = pair[1].body.asset
+            is_list = asset in self._tracer.lists_in_use and not is_export(self._core, asset)
+            if not is_list and (with_own_partitions or asset not in self._outputs):
+                inputs.append(pair)
+        return inputs
 
     def _trace_parents(self, table: str) -> set[tuple[str, frozenset[AppliedList]]]:
         """Return an output and those upstream of it, each with the lists that its rows meet on their way there."""
@@ -168,10 +178,11 @@ class StepLists:
             source, downstream = pending.pop()
             if source not in self._outputs:
                 continue
+            output = self._outputs[source]
             reapplied = downstream | {
-                AppliedList(each.asset, each.code, b"", "") for each in self._outputs[source].lists
+                AppliedList(each.asset, each.code, columns=each.columns) for each in output.lists
             }
             if (source, reapplied) not in found:
                 found.add((source, reapplied))
-                pending += [(parent, reapplied) for parent in self._outputs[source].parents]
+                pending += [(parent, reapplied) for parent in output.parents]
         return found

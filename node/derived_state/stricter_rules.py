@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -18,6 +19,7 @@ from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.newly_masked_columns import find_newly_masked_columns
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
+from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -105,10 +107,12 @@ def is_refused_by_current_rules(core: CoalitionCore, version: VerifiedRecord[Mat
     return stricter is not None and stricter.refuses
 
 
-def lacks_current_obligations(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Check whether the current rules require a mask, row filter, or group size that a version's permit didn't."""
+def list_added_obligations(
+    core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+) -> Sequence[Obligation]:
+    """Return the masks, row filters, and group sizes that the current rules require, but a version's permit didn't."""
     stricter = _compare_with_current_rules(core, version)
-    return stricter is not None and bool(stricter.obligations)
+    return stricter.obligations if stricter is not None else ()
 
 
 def _compare_with_current_rules(

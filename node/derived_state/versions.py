@@ -36,6 +36,8 @@ from comity.protocol.serialization.verified import (
 )
 
 Version: TypeAlias = VerifiedRecord[MaterializationRecord]
+CoalitionVersion: TypeAlias = tuple[CoalitionCore, Version]
+"""An asset version's record, paired with the core of the coalition that it belongs to."""
 
 
 def list_latest_versions(

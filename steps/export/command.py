@@ -12,7 +12,12 @@ from typing import Any, Final
 
 from comity.node.client import NodeError, NotFoundError, StepRequest
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
-from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, LIST_IMPORT_ORCHESTRATOR, ExportRoute
+from comity.node.client.delivery_schemas import (
+    EXPORT_ORCHESTRATOR,
+    LIST_IMPORT_ORCHESTRATOR,
+    ExportRoute,
+    SendCheckRequest,
+)
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
 from comity.steps.evidence.measurement import measure_code
@@ -145,9 +150,10 @@ class Export:
         route, inputs = self._locate(self._source, self._options.source_asset)
         self.report.source = route.source
         self.report.source_asset = inputs[0].name if inputs else ""
+        imported: list[str] = []
         for entry in self._options.lists:
             self.current_list = entry
-            self._import_list(entry)
+            imported.append(self._import_list(entry))
         self.current_list = None
         expected = Expectations(
             [entry.asset for entry in self._options.lists], self._source.is_separator_detected
@@ -159,7 +165,9 @@ class Export:
             # Open the file and delete it, so that nothing remains even if the upload is killed.
             file = output.file.open("rb")
         with file:
-            delivery = Delivery(self.client, version, self.report, is_second_run=is_second_run)
+            delivery = Delivery(
+                self.client, version, self.report, SendCheckRequest(version.record, is_second_run, imported)
+            )
             delivery.send(file, output.digest, self._destination, self._run_id, self._show_progress)
 
     def describe_file(self) -> str:
@@ -184,8 +192,8 @@ class Export:
         destination = self._destination
         return ExportRoute(identity.display, destination.display, is_ignored, destination.is_gzipped), inputs
 
-    def _import_list(self, entry: ListImport) -> None:
-        """Record a list's IDs, from which the node builds its index, unless the node already has them."""
+    def _import_list(self, entry: ListImport) -> str:
+        """Record a list's IDs, unless the node already has them, and return the ID of the record."""
         source = self._create_list_source(entry)
         _, inputs = self._locate(source, "")
         if any(each.name == entry.asset for each in inputs):
@@ -194,8 +202,8 @@ class Export:
             )
         template = self._authorize(StepRequest("", self._run_id, entry.asset, self._options.asset, "", []))
         with entry.take_turn(self.client, template) as require_turn:
-            if entry.is_recorded(self.client, self._create_list_source(entry)):
-                return
+            if record := entry.find_record(self.client, self._create_list_source(entry)):
+                return record
 
             def read_ids(reader: Any) -> Any:
                 ids = entry.read_ids(reader)
@@ -206,6 +214,7 @@ class Export:
             with _open_staging_folder() as folder:
                 output = StagedLocation(Asset(entry.asset), folder, "parquet")
                 self.report.lists.append(self._run_step(source, inputs, output, None, read_ids))
+        return self.report.lists[-1].record
 
     def _authorize(self, request: StepRequest) -> StepRequest:
         options = self._options

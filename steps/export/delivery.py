@@ -41,12 +41,12 @@ class Delivery:
     """The delivery of one version, which it describes in `report`."""
 
     def __init__(
-        self, client: RetryingClient, version: Version, report: ExportReport, *, is_second_run: bool
+        self, client: RetryingClient, version: Version, report: ExportReport, check: SendCheckRequest
     ) -> None:
         self._client = client
         self._version = version
         self._report = report
-        self._is_second_run = is_second_run
+        self._check = check
 
     def send(
         self,
@@ -86,8 +86,7 @@ class Delivery:
         report.outcome = "delivered"
 
     def _require_sendable(self, is_lease_held: Callable[[], bool]) -> None:
-        request = SendCheckRequest(self._version.record, self._is_second_run)
-        if self._client.check_sendable(request).has_list_changed:
+        if self._client.check_sendable(self._check).has_list_changed:
             raise ListChangedError(f"A filter list of {self._version.asset} has changed.")
         # Renew the lease last, so that the commit has all of its time.
         if not is_lease_held():

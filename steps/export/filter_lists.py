@@ -82,13 +82,13 @@ class ListImport:
         batches = (batch.select(matches) for batch in reader)
         return collect_table(convert_step_output(pa.RecordBatchReader.from_batches(schema, batches)))
 
-    def is_recorded(self, client: NodeClient, source: Source) -> bool:
-        """Check whether an import would repeat the latest version, and so needlessly void an approval."""
+    def find_record(self, client: NodeClient, source: Source) -> str:
+        """Return the ID of the latest version if an import would repeat it, and so needlessly void an approval."""
         # The import itself reports any problem.
         with suppress(ComityError), source.open_snapshot():
             ids = self.read_ids(source.open_reader())
             data = serialize_table(with_table_kind(ids, get_default_table_kind(ids)), "parquet")
             digest = hashlib.sha256(data).hexdigest()
             request = ListRefreshRequest(escape_asset_name(self.asset), digest, len(data))
-            return client.refresh_list(request).is_recorded
-        return False
+            return client.refresh_list(request).record
+        return ""

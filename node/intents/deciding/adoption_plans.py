@@ -19,11 +19,12 @@ from comity.node.client.export_schemas import OUTGOING
 from comity.node.client.problems import RequestRefusedError, format_clause, format_truncated_list
 from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import load_intent_state
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.derived_state.exports import get_export_kind
-from comity.node.derived_state.filter_lists import find_filter_list_obligations, is_filter_list
+from comity.node.derived_state.filter_lists import find_current_list_obligations, is_filter_list
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.record_gaps import (
     KnownWrites,
@@ -105,12 +106,7 @@ class AdoptionPlanner:
             reason = self._explain_unknown_origin(asset, replaced, is_external=candidate.is_external)
         if reason:
             return AdoptionPlan("rebuild", reason)
-        policies = (
-            policy for coalition in core.coalitions.list_active_cores() for policy in coalition.policies
-        )
-        return AdoptionPlan(
-            "adopt", has_filter_lists=any(find_filter_list_obligations(policy, asset) for policy in policies)
-        )
+        return AdoptionPlan("adopt", has_filter_lists=bool(find_current_list_obligations(core, asset)))
 
     def _needs_refresh(self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion) -> bool:
         """Check whether only a new record can tell the node that a filter list is still the latest."""
@@ -118,7 +114,12 @@ class AdoptionPlanner:
             return False
         # Adopting a list that a step writes doesn't read its source again, so it doesn't make the list younger.
         has_max_age = candidate.is_external and find_list_limits(self._core, asset).max_age_s is not None
-        return has_max_age or predates_restore(*replaced.records[0])
+        core, version = replaced.records[0]
+        return (
+            has_max_age
+            or predates_restore(core, version)
+            or load_intent_state(core, version.body.intent).is_test
+        )
 
     def _explain_rollback(
         self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion | None

@@ -288,7 +288,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
         export_inputs=sorted(asset for asset, core in input_assets.items() if is_export(core, asset)),
         checks_evidence=True,
-        filter_lists=list_possible_lists(step, all_inputs),
+        filter_lists=list_possible_lists(step),
         stopped_inputs=list_stopped_partitions(responses[0].core, input_assets),
         inputs_needing_hash=list_assets_with_gap(all_inputs, "audit_mode") if has_used_audit_mode else [],
         restore_periods=[

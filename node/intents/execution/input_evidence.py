@@ -29,7 +29,7 @@ from comity.node.derived_state.record_gaps import (
 )
 from comity.node.derived_state.results import explain_changed_filter_list
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.stricter_rules import explain_stricter_rules, lacks_current_obligations
+from comity.node.derived_state.stricter_rules import explain_stricter_rules, list_added_obligations
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 
 GAP_CAUSE: Final = "content_changed"
@@ -116,7 +116,7 @@ def _describe_outdated_exports(
         if asset not in exports or asset in warnings:
             continue
         for recorded_in, record in list_records_across_coalitions(coalition, version):
-            if recorded_in in active and lacks_current_obligations(recorded_in, record):
+            if recorded_in in active and list_added_obligations(recorded_in, record):
                 label = format_version_label(core, version)
                 reason = explain_stricter_rules(recorded_in, record)
                 warnings[asset] = f"The export {label} is out of date: {reason}. Materialize {label} again."

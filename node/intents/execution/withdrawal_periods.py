@@ -19,14 +19,13 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from itertools import product
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import structlog
 
-from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes, is_version_out_of_date
 from comity.node.access_checks.request import CoalitionVersion
 from comity.node.client.problems import parse_hex_id
@@ -35,7 +34,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import compute_crossing_key
 from comity.node.core.invalidation import sign_out_of_date_report
 from comity.node.derived_state.assets import resolve_asset_id
-from comity.node.derived_state.filter_lists import find_filter_list_obligations
+from comity.node.derived_state.filter_lists import find_current_list_obligations
+from comity.node.derived_state.list_settings import parse_list_names
 from comity.node.derived_state.versions import (
     get_producing_run,
     list_intent_execution_records,
@@ -57,7 +57,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     WITHOUT_LISTED,
     get_grace_period_days,
 )
-from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
@@ -185,25 +185,10 @@ def _find_referenced_lists(core: CoalitionCore, substring: str) -> set[str]:
         policy.body.rules for record_set in record_sets for policy in record_set.list_by_type(OwnerPolicy)
     }
     list_ids: set[str] = set()
-    for text in texts:
+    for text, code in product(texts, LIST_FILTERS):
         if substring in text:
-            list_ids.update(resolve_asset_id(core, name) for name in _parse_list_names(text))
+            list_ids.update(resolve_asset_id(core, name) for name in parse_list_names(text, code))
     return list_ids
-
-
-@lru_cache(maxsize=256)
-def _parse_list_names(text: str) -> frozenset[str]:
-    try:
-        obligations = [
-            obligation for rule in compile_rules(text).rules for obligation in rule.effects.obliges
-        ]
-    except DecodeError:
-        return frozenset()
-    return frozenset(
-        str(obligation.parameters.get("list"))
-        for obligation in obligations
-        if obligation.code in LIST_FILTERS
-    )
 
 
 def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
@@ -325,12 +310,7 @@ def _select_obligations_using_list(
 def _find_current_list_obligations(
     core: CoalitionCore, asset: str, list_version: _ListVersion
 ) -> list[Obligation]:
-    policies = (policy for coalition in core.coalitions.list_active_cores() for policy in coalition.policies)
-    return _select_obligations_using_list(
-        core,
-        (obligation for policy in policies for obligation in find_filter_list_obligations(policy, asset)),
-        list_version,
-    )
+    return _select_obligations_using_list(core, find_current_list_obligations(core, asset), list_version)
 
 
 def _track_recovered_versions(

@@ -6,6 +6,7 @@ import pytest
 
 import comity
 from agents import CredentialHolder, create_query_member
+from comity.attestation.state_machines.invalidation import ROLLBACK_DEPTH_MAX
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from shifted_clock import ShiftedClock
 from study_coalitions import (
@@ -13,6 +14,7 @@ from study_coalitions import (
     build_policy_toml,
     restore_node,
     run_study_harness,
+    wait_until_truthy,
 )
 from warehouse_clinic import CODE, open_step
 
@@ -42,21 +44,24 @@ class Shop:
         self.folder = folder
         self.node = create_query_member(harness, agents_data=(str(folder),))
 
-    def build_policy(self, setting=OPT_OUTS, list_entry="", feed=EXPORT):
+    def build_policy(self, setting=OPT_OUTS, list_entry="", **changes):
         entries = {
-            "*/feed": f"{feed}\n{setting}",
+            "*/feed": f"{EXPORT}\n{setting}",
             "*/refiltered": f"{EXPORT}\n{setting}",
             "*/plain": EXPORT,
             "*/upload": "outgoing\nkeep = []",
             "*/table": f"internal\n{setting}",
             "*/people": f"internal\n{list_entry}",
-            "*/**": "internal",
         }
-        return build_policy_toml(entries)
+        entries |= {f"*/{name}": entry for name, entry in changes.items()}
+        return build_policy_toml(entries | {"*/**": "internal"})
 
-    def start(self, *settings, listed=(1,)):
-        self.harness.create_coalition("home", [self.node], self.build_policy(*settings))
+    def start(self, *settings, listed=(1,), **entries):
+        self.harness.create_coalition("home", [self.node], self.build_policy(*settings, **entries))
         self.write_list(*listed)
+
+    def change_policy(self, *settings, **entries):
+        self.harness.change_policy("home", [self.node], self.build_policy(*settings, **entries))
 
     def write_list(self, *ids):
         with open_step(self.node, outputs=[PEOPLE]) as step:
@@ -131,7 +136,11 @@ def test_upload_continues_only_while_the_withdrawal_period_runs(shop, monkeypatc
     shop.write_list(1, 2)
     clock.day = 1
     assert shop.upload("feed") == [2, 3, 4]
-    clock.day = 3
+    # An hourly list has more versions than a rollback searches.
+    for _ in range(ROLLBACK_DEPTH_MAX + 1):
+        shop.write_list(1, 2)
+    clock.second = 1
+    clock.day = 2
     assert {*shop.upload("feed")} & {*STALE, "out_of_date"}
 
 
@@ -139,7 +148,7 @@ def test_removing_the_withdrawal_period_refuses_the_upload(shop):
     shop.start('without_listed = { id = { list = "people", within_days = 2 } }')
     shop.write("feed")
     shop.write_list(1, 2)
-    shop.harness.change_policy("home", [shop.node], shop.build_policy())
+    shop.change_policy()
     assert shop.upload("feed") == STALE
 
 
@@ -147,7 +156,7 @@ def test_removing_the_withdrawal_period_refuses_the_upload(shop):
 def test_upload_is_refused_after_the_policy_withholds_a_column(shop, kind):
     shop.start()
     shop.write("feed")
-    shop.harness.change_policy("home", [shop.node], shop.build_policy(feed='outgoing\nkeep = ["id"]'))
+    shop.change_policy(feed=f'outgoing\nkeep = ["id"]\n{OPT_OUTS}')
     assert shop.upload("feed", kind) == STALE
 
 
@@ -257,3 +266,88 @@ def test_plain_op_gets_no_outdated_export(shop, manager):
     shop.write_list(1, 2)
     assert not governed.resolve_job_def("upload").execute_in_process(raise_on_error=False).success
     assert sent == [2, 3]
+
+
+def test_rollback_of_a_list_stops_its_exports(shop):
+    shop.start()
+    shop.write_list(1, 2)
+    shop.node.comity("invalidate", "people", "--check", "row_count_wrong")
+    wait_until_truthy(lambda: shop.node.get_latest_version("people")["generation"] == 1)
+    assert list_codes(shop.write, "feed") == STALE
+    shop.write_list(1, 2)
+    assert shop.write("feed") == [3, 4]
+
+
+def test_export_of_a_table_from_before_its_filter_is_refused(shop):
+    shop.start(table="internal")
+    shop.write("table")
+    shop.write("middle", "table")
+    shop.write("plain", "middle")
+    shop.change_policy()
+    assert shop.upload("plain") == STALE
+    assert list_codes(shop.write, "plain", "middle") == STALE
+    assert shop.write("refiltered", "middle") == [2, 3, 4]
+    shop.write("table")
+    assert shop.write("plain", "table") == [2, 3, 4]
+
+
+def test_list_that_was_renamed_is_no_longer_needed(shop):
+    shop.start()
+    shop.write("table")
+    shop.change_policy('without_listed = { id = "opt_outs" }')
+    restore_node(shop.harness, shop.node, back_up_node(shop.node))
+    shop.node.comity("node", "restore", "--confirm")
+    with open_step(shop.node, outputs=[comity.Asset("opt_outs", subject="id")]) as step:
+        step.write("opt_outs", pd.DataFrame({"id": [1, 2]}))
+    assert list_codes(shop.write, "plain", "table") == STALE
+    assert shop.write("refiltered", "table") == [3, 4]
+
+
+def test_filter_on_the_output_does_not_cover_an_external_effect(shop):
+    shop.start(mailing=f"internal\n{OPT_OUTS}")
+    shop.write("table")
+    shop.write_list(1, 2)
+    assert shop.upload("table", "external_effect") == STALE
+
+
+def test_upload_that_writes_another_list_is_checked(shop):
+    shop.start(plain=f'{EXPORT}\nwithout_listed = {{ id = "contacted" }}')
+    shop.write("feed")
+    shop.write_list(1, 2)
+    outputs = [comity.Asset("contacted", subject="id")]
+    with pytest.raises(comity.StepError) as raised, open_step(shop.node, inputs=["feed"], outputs=outputs):
+        pytest.fail("The upload ran.")
+    assert raised.value.codes == STALE
+
+
+def test_upload_may_depend_on_a_list_that_is_derived_from_a_filtered_table(shop):
+    shop.start()
+    shop.write("table")
+    with open_step(shop.node, inputs=["table"], outputs=[PEOPLE]) as step:
+        step.write("people", pd.DataFrame({"id": [1, step.read("table")["id"][0]]}))
+    shop.write("feed")
+    with (
+        pytest.raises(SentError),
+        open_step(shop.node, inputs=["feed", "people"], outputs=UPLOADS["external_effect"]),
+    ):
+        raise SentError
+
+
+def test_former_export_is_not_uploaded(shop):
+    shop.start()
+    shop.write("feed")
+    shop.change_policy(feed="internal")
+    assert shop.upload("feed") == STALE
+
+
+def test_export_must_filter_each_of_several_id_columns_again(shop):
+    both = 'without_listed = { id = "people", referrer = "people" }'
+    keep = 'outgoing\nkeep = ["id", "referrer"]'
+    shop.start(table=f"internal\n{both}", feed=f"{keep}\n{OPT_OUTS}", plain=f"{keep}\n{both}")
+    with open_step(shop.node, outputs=["table"]) as step:
+        step.write("table", pd.DataFrame({"id": [3, 4], "referrer": [2, 5], "plan": "a"}))
+    shop.write_list(1, 2)
+    with pytest.raises(comity.StepError, match=both):
+        shop.write("feed", "table")
+    assert shop.write("plain", "table") == [4]
+    assert shop.write("refiltered", "table") == [3, 4]

@@ -318,7 +318,8 @@ async def test_workers_take_turns_at_a_destination_without_learning_of_each_othe
             "", "", True, []
         )
         assert not workers["a"].check_sendable(SendCheckRequest(versions["a"])).has_list_changed
-        assert workers["a"].refresh_list(ListRefreshRequest("plain/a", ROWS_DIGEST, 4)).is_recorded
+        # The version has no index, so it would have to be imported again.
+        assert not workers["a"].refresh_list(ListRefreshRequest("plain/a", ROWS_DIGEST, 4)).is_recorded
         for call, request in (
             (workers["b"].request_lease, build_lease(versions["a"])),
             (workers["b"].check_sendable, SendCheckRequest(versions["a"])),

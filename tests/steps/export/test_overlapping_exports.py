@@ -198,3 +198,22 @@ def test_older_file_that_lands_last_fails_the_command_and_is_shown(shop, suspend
 
     shop.export(*LIST)
     assert not shop.node.comity("why", "exports/vendor").get("warnings")
+
+
+def test_export_that_becomes_internal_during_the_run_is_not_sent(shop, when):
+    shop.start()
+    when(READING, lambda: shop.harness.change_policy("home", [shop.node], build_export_policy("internal")))
+    assert list_codes(shop.export(status=1)) == ["input_without_lineage"]
+    assert not Path("vendor.csv").exists()
+
+
+def test_export_applies_its_own_list_if_another_job_imports_an_older_copy(shop, when):
+    start_two_exports(shop)
+    Path("old.csv").write_text("person\n1\n")
+    Path("opt_outs.csv").write_text("person\n1\n8\n")
+    older = ("--list", "lists/opt_outs=old.csv", "--id-column", "person")
+    when(
+        "requesting a permit for exports/", lambda: shop.export(*older, asset="exports/other", to="other.csv")
+    )
+    shop.export(*LIST)
+    assert read_sent_rows()["id"] == ["007", "9"]
