@@ -43,7 +43,8 @@ FAULTS = (
 )
 MID_RUN_MISTAKES = ("mid_run_opt_out", "mid_run_policy")
 UPLOAD_MISTAKES = ("upload_only", *MID_RUN_MISTAKES)
-DAMAGE_MISTAKES = ("empty_list", "truncated_list", "stripped_zeros", "float_ids")
+RETYPING_MISTAKES = ("stripped_zeros", "float_ids")
+DAMAGE_MISTAKES = ("empty_list", "truncated_list", *RETYPING_MISTAKES)
 MISTAKES = (
     "unordered_list",
     "failed_list",

@@ -13,11 +13,23 @@ from random import Random
 from comity.node.node_dir.node_directory import NodeDirectory
 from data_flow.deployment import STUDY, RunResult
 from data_flow.exploration import sample_data, stores
-from data_flow.exploration.combinations import FILE_STORES, SQL_STORES, UPLOAD_MISTAKES, Combination
+from data_flow.exploration.combinations import (
+    FILE_STORES,
+    RETYPING_MISTAKES,
+    SQL_STORES,
+    UPLOAD_MISTAKES,
+    Combination,
+)
 from data_flow.exploration.expectations import LIST_FILTERS, ROW_FILTERS, ExportOracle, Protection
 from data_flow.exploration.export_runner import ExportRunner
 from data_flow.exploration.layout import Layout
-from data_flow.exploration.mistakes import MISTAKE_CLASSES, NoMistake, advises_repeating, list_strangers
+from data_flow.exploration.mistakes import (
+    LOSS_ADVICE,
+    MISTAKE_CLASSES,
+    NoMistake,
+    advises_repeating,
+    list_strangers,
+)
 from data_flow.exploration.policy_files import ListTerms, build_policies
 from data_flow.exploration.runners import COALITIONS, ExplorationDeployment, Runner, extract_refusal
 from data_flow.operations import extract_failure_messages
@@ -138,8 +150,9 @@ class Episode:
         consents = sample_data.list_ids(self.combination, sorted(set(PEOPLE) - set(self._opted_out)))
         lists = {"consent": consents, "opt_out": user.alter(opt_outs)}
         self.runner.job.lists = {role: lists[role] for role in lists if role in self.combination.restrictions}
-        if not self.runner.job.lists or user.deliver_lists():
-            self.export.current = replace(self.export.current, withdrawn=frozenset(self._opted_out))
+        if self.runner.job.lists:
+            user.deliver_lists()
+        self.export.current = replace(self.export.current, withdrawn=frozenset(self._opted_out))
 
     def write_lists(self) -> RunResult:
         run = self.runner.write_lists()
@@ -379,6 +392,9 @@ class Episode:
             self.oracle.trail.append("the mistake is corrected")
             self._end_mistake()
             mistake.correct()
+        elif self.combination.mistake in RETYPING_MISTAKES and re.search(LOSS_ADVICE, refusal):
+            # The corrected list lacks the retyped IDs, so this loss is intended.
+            self._confirm_loss()
         elif self.combination.mistake in UPLOAD_MISTAKES and advises_repeating(refusal, tables["export"]):
             self.write()
         elif any(advises_repeating(refusal, tables[role]) for role in LIST_FILTERS):
@@ -386,6 +402,15 @@ class Episode:
         else:
             return False
         return True
+
+    def _confirm_loss(self) -> None:
+        name = self.layout.get_asset("opt_out")
+        (loss,) = self.deployment.comity("policy", "confirm-list", name, "--json", status=1).json[
+            "unconfirmed"
+        ]
+        self.deployment.comity("policy", "confirm-list", name, loss["change"])
+        self.oracle.trail.append("the loss is confirmed")
+        self.counts["loss confirmed"] += 1
 
     # Faults
 

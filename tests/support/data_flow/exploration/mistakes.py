@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
@@ -63,14 +62,9 @@ class NoMistake:
         """Return the opt-out list as it arrives."""
         return ids
 
-    def deliver_lists(self) -> bool:
-        """Pass on the job's lists, and return whether they now exclude the people who have opted out.
-
-        They don't if Comity has refused the step that writes them, because the user then knows that the old lists still
-        apply. A delivered file applies as soon as it arrives.
-        """
-        is_written = self.episode.write_lists().success
-        return is_written or self.combination.list_source == "delivered"
+    def deliver_lists(self) -> None:
+        """Pass on the job's lists. They exclude their people from now on, even if Comity refuses to record them."""
+        self.episode.write_lists()
 
     def send(self) -> RunResult:
         return self.episode.write()
@@ -107,8 +101,8 @@ class UnorderedList(NoMistake):
         else:
             super().correct()
 
-    def deliver_lists(self) -> bool:
-        return True
+    def deliver_lists(self) -> None:
+        pass
 
 
 class FailedList(UnorderedList):
@@ -134,9 +128,8 @@ class UnrecordedList(NoMistake):
     def undo(self) -> None:
         self.job.omits_list_option = False
 
-    def deliver_lists(self) -> bool:
+    def deliver_lists(self) -> None:
         stores.write_list_files(self.episode.layout, self.job.lists)
-        return True
 
 
 class UploadOnly(NoMistake):
@@ -172,7 +165,8 @@ class StaleUpstream(NoMistake):
 class RenamedList(NoMistake):
     """The lists are renamed in the code, but not in the policy. The person is excluded once a renamed list has them."""
 
-    advice = "policy|max_age|--list"
+    advice = "_(opt_out|consent)\\b"
+    """Matches the old name of a list, which the user can't refresh anymore."""
 
     def make(self) -> None:
         self.job.list_suffix = NEW_NAME_SUFFIX
@@ -204,8 +198,8 @@ class LateList(NoMistake):
         self.episode.publish_policies(ListTerms(NEW_NAME_SUFFIX))
         super().make()
 
-    def deliver_lists(self) -> bool:
-        return True
+    def deliver_lists(self) -> None:
+        pass
 
 
 # A damaged list
@@ -292,22 +286,26 @@ class MidRunOptOut(UploadOnly):
     _later = None
 
     def make(self) -> None:
-        self.job.interruption = lambda: self._interrupt(self._change)
-        self.episode.write()
+        self.job.interruption = self._interrupt
+        run = self.episode.write()
         if self.job.interruption:
             # The step was refused before its code ran.
             self.job.interruption = None
             self._change()
+        elif self.combination.runner == "export" and self.combination.mistake == "mid_run_opt_out":
+            self.episode.oracle.expect(
+                run.success, "plain work fails", "the command's second run", run.output
+            )
 
     def _change(self) -> None:
         self.episode.withdraw(self.person)
 
-    def _interrupt(self, change: Callable[[], None]) -> None:
+    def _interrupt(self) -> None:
         export = self.episode.export
         before = export.current
         self.episode.oracle.trail.append("the step is interrupted")
         self.episode.counts["step interrupted"] += 1
-        change()
+        self._change()
         if self.combination.runner != "export" or self.combination.grace == "running":
             self._later = export.current
             export.current = before
