@@ -367,7 +367,7 @@ class Episode:
         run = mistake.send()
         is_stopped = not run.success or self._list_refusal or self.counts["test's list refused"]
         self.counts["mistake stopped" if is_stopped else "mistake harmless"] += 1
-        if run.success and self._list_refusal and self._follow_advice(self._list_refusal):
+        if self._list_refusal and self._follow_advice(self._list_refusal):
             run = mistake.send()
         for _ in range(REFUSALS_MAX):
             if run.success or not self._follow_advice(extract_refusal(run)):
