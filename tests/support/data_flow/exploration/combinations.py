@@ -177,6 +177,8 @@ EXCLUSIONS = (
     # A mistake needs an export that works without it. A list can't filter rounded IDs, or the rows of a view.
     ("mistake", MISTAKES, "ids", ("text", *NUMERIC_IDS)),
     ("store", ("dbt_view",), "mistake", ("none", "stale_upstream")),
+    # An upload step can't send a sealed export.
+    ("mistake", UPLOAD_MISTAKES, "sealing", ("off",)),
     ("mistake_time", ("during_faults", "after_faults"), "mistake", MISTAKES),
 )
 
