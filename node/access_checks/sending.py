@@ -14,7 +14,7 @@ from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.list_changes import ListChanges
-from comity.node.access_checks.list_trust import STALE_LIST, require_trusted_lists
+from comity.node.access_checks.list_trust import STALE_LIST, require_lists_imported, require_trusted_lists
 from comity.node.access_checks.request import (
     AccessRequest,
     CoalitionPermit,
@@ -25,13 +25,14 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import ListTracer
+from comity.node.derived_state.applied_lists import AppliedList, ListTracer
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.step_lists import StepLists
 from comity.node.derived_state.versions import Version, is_sent_by_export, list_latest_versions
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.bodies.outcome import Obligation
 
 
 class ListChangedError(RequestRefusedError):
@@ -44,15 +45,15 @@ def require_sendable(
     version: Version,
     *,
     is_second_run: bool = False,
-    imported: Sequence[Version] = (),
+    imported: Sequence[Version] | None = None,
 ) -> None:
     """Refuse to send a recorded version as it is.
 
     Args:
         is_second_run: Whether the version was written because of a `ListChangedError`. Entries that its own lists have
             gained since then wait for the next delivery, so that a busy list can't block a feed forever.
-        imported: The versions of the lists that the sender has read itself. Another run may have replaced one with an
-            older copy before the permit.
+        imported: For `comity export`, the versions of the lists that it has read itself. Another run may have replaced
+            one with an older copy before the permit.
 
     Raises:
         `RequestRefusedError`: `input_without_lineage`, or a refusal from `require_trusted_lists` or an access check.
@@ -62,6 +63,10 @@ def require_sendable(
         raise _build_former_export_error(core, table)
     applied = ListTracer(core).trace(core, version)
     require_trusted_lists(core, home, {each.asset for each in applied}, version.header.realm)
+    if imported is not None:
+        obligations = [Obligation(each.code, {"list": each.asset}) for each in applied if not each.is_missing]
+        names = [each.body.asset for each in imported]
+        require_lists_imported(core, {each.asset for each in applied if each.generation}, names, obligations)
     _require_access(core, [(core, version)])
 
     # Filtering again doesn't help if the rows were already outdated in the inputs.
@@ -73,7 +78,7 @@ def require_sendable(
         )
 
     outdated = None if is_second_run else changes.find_outdated(own)
-    for each, read in product(own, imported):
+    for each, read in product(own, imported or ()):
         if read.body.asset == each.asset and changes.excludes_someone_new(each, read):
             outdated = each
     if outdated:
@@ -137,6 +142,8 @@ def require_step_may_proceed(
         if outdated := changes.find_outdated(step.find_inherited_lists(table)):
             message = changes.describe(table, outdated)
             raise RequestRefusedError(STALE_LIST, message, 409, changes.advise(table, outdated))
+        if is_export(core, table) and (lost := step.find_lost_list(table)):
+            raise _build_lost_list_error(core, table, lost)
         for source, lists in step.find_retainable_lists(table).items():
             if outdated := changes.find_outdated(lists):
                 message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
@@ -179,6 +186,20 @@ def _build_former_export_error(core: CoalitionCore, table: str) -> RequestRefuse
     return RequestRefusedError(
         STALE_LIST, message, 409, "If it should be sent, give its entry a closed data class again."
     )
+
+
+def _build_lost_list_error(core: CoalitionCore, table: str, lost: AppliedList) -> RequestRefusedError:
+    name = format_local_asset_name(core, table)
+    source = format_local_asset_name(core, lost.table)
+    message = (
+        f"{name} was filtered with the list {format_local_asset_name(core, lost.asset)} through {source}, but is no"
+        " longer derived from any table that the list filters."
+    )
+    hint = (
+        f"If {source} was renamed, change the pattern of its policy entry to the new name. Otherwise, add its"
+        f" `{lost.code}` setting to the entry of {name}, or use a new name for an export that needs no filter."
+    )
+    return RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
 def _advise_rewrite(core: CoalitionCore, version: Version) -> str:

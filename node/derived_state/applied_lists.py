@@ -17,6 +17,7 @@ from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import find_retained_rows_source, iter_cross_coalition_inputs
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.filter_lists import find_current_list_obligations, list_lists_in_use
 from comity.node.derived_state.stricter_rules import list_added_obligations
 from comity.node.derived_state.versions import (
@@ -53,6 +54,7 @@ class AppliedList:
         period_days: The withdrawal period in that asset's permit, or 0 if it had none.
         retained_by: The ID of the asset that has retained the rows from an earlier run, if there is one.
         is_missing: Whether the current rules require this filter, but the rows were written without it.
+        is_exported: Whether the rows have passed through an export.
     """
 
     asset: str
@@ -64,6 +66,7 @@ class AppliedList:
     period_days: int = 0
     retained_by: str = ""
     is_missing: bool = False
+    is_exported: bool = False
 
 
 @dataclass(slots=True)
@@ -106,7 +109,10 @@ class ListTracer:
             if current.id in self._cache:
                 pending.pop()
             elif current.id in visited:
-                self._cache[current.id] = _combine_sources(current, visited.pop(current.id), self._cache)
+                lists = _combine_sources(current, visited.pop(current.id), self._cache)
+                if lists and is_export(coalition, current.body.asset):
+                    lists = frozenset(replace(each, is_exported=True) for each in lists)
+                self._cache[current.id] = lists
             else:
                 sources = self._find_sources(coalition, current)
                 visited[current.id] = sources

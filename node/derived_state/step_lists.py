@@ -9,12 +9,18 @@ from functools import cache, cached_property
 from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.applied_lists import AppliedList, ListTracer, drop_reapplied, find_own_lists
 from comity.node.derived_state.exports import is_export, list_closed_input_assets
-from comity.node.derived_state.filter_lists import list_lists_in_use
+from comity.node.derived_state.filter_lists import (
+    find_current_list_obligations,
+    get_filter_list_ids,
+    list_lists_in_use,
+)
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.versions import CoalitionVersion, list_latest_versions
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 
@@ -108,7 +114,7 @@ class StepLists:
             if output.sends_inputs:
                 uploaded += inputs
             elif self._may_send and not output.sends_rows:
-                uploaded += [pair for pair in inputs if is_export(self._core, pair[1].body.asset)]
+                uploaded += filter(self._has_exported_rows, inputs)
         return uploaded
 
     def list_former_exports(self) -> list[str]:
@@ -148,6 +154,35 @@ class StepLists:
             lists = drop_reapplied(self._trace_latest(source), reapplied, self._outputs[table].columns)
             by_source.setdefault(source, set()).update(lists)
         return by_source
+
+    def find_lost_list(self, table: str) -> AppliedList | None:
+        """Return a list that filtered an export's latest version upstream, but that none of its new rows would meet.
+
+        That happens if the filtered table is renamed, and its policy entry isn't.
+        """
+        lists: set[AppliedList] = set()
+        for source, reapplied in self._trace_parents(table):
+            lists |= reapplied
+            for pair in self._list_table_inputs(self._outputs[source], with_own_partitions=True):
+                lists |= self._tracer.trace(*pair)
+        reached = {each.asset for each in lists}
+        for coalition in self._core.coalitions.list_active_cores():
+            for head in list_effective_heads(coalition, table, None, self._realm)[-1:]:
+                version = coalition.record_set.get(head.actuation, MaterializationRecord)
+                for each in sorted(self._tracer.trace(coalition, version)) if version else ():
+                    if each.asset in reached or each.table == table or each.is_missing:
+                        continue
+                    if each.asset in get_filter_list_ids(
+                        coalition, find_current_list_obligations(coalition, each.table)
+                    ):
+                        return each
+        return None
+
+    def _has_exported_rows(self, pair: CoalitionVersion) -> bool:
+        """Check whether a version is an export, or is derived from a filtered one, such as a rendered file."""
+        return is_export(self._core, pair[1].body.asset) or any(
+            each.is_exported for each in self._tracer.trace(*pair)
+        )
 
     def _trace_latest_versions(self, table: str) -> set[AppliedList]:
         """Return the lists of the versions that an output replaces, as if it retained their rows."""

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.export_checks import format_column_names
@@ -32,10 +31,11 @@ class Expectations:
     is_separator_detected: bool
 
 
-def require_lists_used(permitted: PermittedOutput, lists: Collection[str]) -> None:
-    """Refuse an export that doesn't filter with an imported list, because the list's people would be sent."""
-    filters = (each for each in permitted.obligations if each.code in LIST_FILTERS)
-    used = sorted({_get_list_name(permitted, each.parameters["list"]) for each in filters})
+def require_lists_used(
+    permitted: PermittedOutput, lists: Collection[str], relied_on: Collection[str]
+) -> None:
+    """Refuse an imported list that filters neither the export nor its source, because its people would be sent."""
+    used = sorted({_get_list_name(permitted, asset) for asset in relied_on})
     for name in lists:
         if name not in used:
             advice = f"It uses {', '.join(used)}" if used else "Add `without_listed` to its entry"

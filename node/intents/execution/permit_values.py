@@ -328,7 +328,7 @@ def _get_authorized_list(
         )
     hint = (
         'Add metadata={"comity/subject": "COLUMN"} or subject=... to the asset, and materialize'
-        f" {name} again."
+        f" {name} again. dbt can't write or adopt a list, so in a dbt project, write it with `comity.step`."
     )
     coalition, version = list_version
     if (index := version.body.subjects) is None:

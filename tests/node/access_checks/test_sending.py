@@ -351,3 +351,24 @@ def test_export_must_filter_each_of_several_id_columns_again(shop):
         shop.write("feed", "table")
     assert shop.write("plain", "table") == [4]
     assert shop.write("refiltered", "table") == [3, 4]
+
+
+def test_export_does_not_lose_its_filter_when_the_filtered_table_is_renamed(shop):
+    shop.start()
+    shop.write("table")
+    shop.write("plain", "table")
+    shop.write("renamed")
+    assert list_codes(shop.write, "plain", "renamed") == STALE
+    shop.change_policy(table="internal", renamed=f"internal\n{OPT_OUTS}")
+    shop.write("renamed")
+    assert shop.write("plain", "renamed") == [2, 3, 4]
+
+
+def test_upload_of_an_asset_that_is_derived_from_an_export_is_checked(shop):
+    shop.start()
+    shop.write("table")
+    shop.write("feed")
+    shop.write("rendered", "feed")
+    shop.write_list(1, 2)
+    assert shop.upload("rendered", "internal") == STALE
+    assert shop.upload("table", "internal") == [2, 3, 4]

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 from agents import CredentialHolder
@@ -217,3 +218,16 @@ def test_export_applies_its_own_list_if_another_job_imports_an_older_copy(shop, 
     )
     shop.export(*LIST)
     assert read_sent_rows()["id"] == ["007", "9"]
+
+
+def test_list_that_filtered_the_source_must_be_imported_too(shop):
+    entries = {"*/exports/vendor": VENDOR, "*/exports/other": FILTERED}
+    entries |= {"*/clean": FILTERED.replace(VENDOR, "internal"), "*/**": "internal"}
+    shop.harness.create_coalition("home", [shop.node], build_policy_toml(entries))
+    Path("opt_outs.csv").write_text("person\n")
+    opt_out(shop, 8)
+    shop.record("clean", pd.DataFrame({"id": ["8", "9"], "region": "south"}))
+    assert list_codes(shop.export(source="data/clean.parquet", status=1)) == ["input_without_lineage"]
+    assert not Path("vendor.csv").exists()
+    shop.export(*LIST, source="data/clean.parquet")
+    assert read_sent_rows()["id"] == ["9"]
