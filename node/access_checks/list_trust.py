@@ -6,6 +6,7 @@ A step uses a list's latest record. It is refused if there is evidence that the 
 - A test wrote the list, or its last update failed or was rolled back.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
+- The list seems to have been renamed in the code, but not in the policy.
 - The list is older than its `max_age`.
 - An opt-out list has lost entries, and nobody has confirmed the loss.
 
@@ -67,6 +68,7 @@ def require_trusted_lists(
             if error := _find_record_error(coalition, version):
                 raise error
             _require_no_failed_update(coalition, version)
+            _require_not_renamed(coalition, home, version)
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
 
@@ -127,7 +129,7 @@ def refresh_list(
     coalition, version = latest.records[0]
     if (version.body.content.digest, version.body.content.size) != (digest, size):
         return None
-    if _find_record_error(coalition, version) or has_failed_rewrite(coalition, version):
+    if needs_new_record(coalition, home, version) or has_failed_rewrite(coalition, version):
         return None
     # A missing index, or one from an earlier release, is built again.
     header = read_index_header(home, version.body.subjects) if version.body.subjects else None
@@ -139,6 +141,12 @@ def refresh_list(
         )
         write_list_histories(home, read_list_histories(home) | {asset_id: history})
     return version
+
+
+def needs_new_record(core: CoalitionCore, home: NodeDirectory, version: Version) -> bool:
+    """Check whether a list has to be recorded again before it is trusted, even if its content hasn't changed."""
+    lookalikes = _read_history(home, version.body.asset).lookalikes
+    return version.body.generation in lookalikes or _find_record_error(core, version) is not None
 
 
 def _read_history(home: NodeDirectory, asset: str) -> ListHistory:
@@ -206,6 +214,17 @@ def _require_no_failed_update(core: CoalitionCore, version: Version) -> None:
         name = format_local_asset_name(core, version.body.asset)
         message = f"The last attempt to update the list {name} failed, so its record may be out of date."
         raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
+
+
+def _require_not_renamed(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    if lookalike := _read_history(home, version.body.asset).lookalikes.get(version.body.generation):
+        name = format_local_asset_name(core, version.body.asset)
+        other = format_local_asset_name(core, lookalike)
+        message = (
+            f"The list {name} hasn't been written since {other}, a new asset with the same columns, appeared."
+        )
+        hint = f"If you renamed the list, change it to {other} in the policy. If not: {_advise_refresh(core, version)}"
+        raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
 def require_recent(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:

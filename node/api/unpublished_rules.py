@@ -27,9 +27,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
-from comity.node.derived_state.filter_lists import get_filter_list_ids
+from comity.node.derived_state.filter_lists import find_filter_list_obligations, get_filter_list_ids
 from comity.node.intents.drafting.credentials_and_tickets import PREVIEW_PREFIX, predict_environment
-from comity.node.intents.drafting.filter_lists import find_filter_list_obligations
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.verified import has_body_type

@@ -65,6 +65,8 @@ class ListHistory(msgspec.Struct, frozen=True):
     """When an import last found a list with a `max_age` unchanged, keyed by the generation that it matched."""
     checked: int = 0
     """The newest generation that has been compared with the baselines."""
+    lookalikes: dict[int, str] = {}
+    """The ID of a new asset that looks like the list under another name, keyed by the list's generation at the time."""
 
 
 def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:

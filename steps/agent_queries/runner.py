@@ -37,6 +37,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
+from comity.node.client.problems import join_sentences
 from comity.node.client.result_preview_schemas import ResultPreviewJob
 from comity.node.client.runner_pipe import (
     DatabaseLoginsJob,
@@ -201,13 +202,9 @@ class Runner:
             return JobResult(exc.cause.code, exc.cause.describe())
         except StepError as exc:
             error = exc.node_error
-            return (
-                JobResult(error.code, error.message)
-                if error
-                else JobResult(exc.codes[0], exc.causes[0].describe())
-            )
+            return _describe_node_error(error) if error else JobResult(exc.codes[0], exc.causes[0].describe())
         except NodeError as exc:
-            return JobResult(exc.code, exc.message)
+            return _describe_node_error(exc)
         except (ComityError, OSError) as exc:
             return JobResult(
                 "runner_failed", "Cannot write the query's input data or its result.", private=str(exc)
@@ -399,6 +396,12 @@ class Runner:
             self._databases.release()
             for project in self._projects:
                 project.release()
+
+
+def _describe_node_error(error: NodeError) -> JobResult:
+    """Convert a refusal for an agent. Most hints are for the operator, and may contain counts or paths."""
+    hint = error.hint if error.code == "input_without_lineage" else ""
+    return JobResult(error.code, join_sentences(error.message, hint))
 
 
 def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:

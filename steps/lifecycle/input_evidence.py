@@ -52,8 +52,9 @@ class InputFacts:
         return evidence
 
     def build_list_reports(self) -> list[ListReport]:
-        return [
-            ListReport(name, state) for name, state in self.lists.items() if state in ("differs", "pending")
+        pending = [ListReport(name, "pending") for name, state in self.lists.items() if state == "pending"]
+        return pending + [
+            ListReport(name, "differs") for name, state in self.lists.items() if state == "differs"
         ]
 
 

@@ -19,7 +19,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.default_store import resolve_store_option
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
 from comity.steps.project_stores.stored_content import FILE_MEDIA_TYPE, FOLDER_MEDIA_TYPE, PICKLE_MEDIA_TYPE
-from comity.steps.storage.disk.asset_folder import parse_materialization_record
+from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError
 

@@ -14,12 +14,12 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
+from comity.node.access_checks.list_trust import needs_new_record
 from comity.node.client.adoption_schemas import AdoptionCandidate, AdoptionPlan, ProjectGraph
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.client.problems import RequestRefusedError, format_clause, format_truncated_list
 from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import load_intent_state
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.export_entries import UNREVIEWED
@@ -29,11 +29,11 @@ from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.record_gaps import (
     KnownWrites,
     find_record_gaps,
-    predates_restore,
     remember_lost_writes,
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
 from comity.node.derived_state.versions import find_original_version, is_adopted
+from comity.node.node_dir.node_directory import NodeDirectory
 
 _STANDARD_CLASSES: Final = frozenset({"internal", UNREVIEWED, OUTGOING})
 """The asset classes that only tell exports from other assets, and so say nothing about downstream data."""
@@ -63,8 +63,9 @@ class _Origin:
 class AdoptionPlanner:
     """Plans the adoption of the assets of one project, in one environment."""
 
-    def __init__(self, core: CoalitionCore, graph: ProjectGraph, realm: str) -> None:
+    def __init__(self, core: CoalitionCore, home: NodeDirectory, graph: ProjectGraph, realm: str) -> None:
         self._core = core
+        self._home = home
         self._realm = realm
         self._parents = {
             resolve_asset_id(core, asset): {resolve_asset_id(core, name) for name in names if name != asset}
@@ -115,11 +116,7 @@ class AdoptionPlanner:
         # Adopting a list that a step writes doesn't read its source again, so it doesn't make the list younger.
         has_max_age = candidate.is_external and find_list_limits(self._core, asset).max_age_s is not None
         core, version = replaced.records[0]
-        return (
-            has_max_age
-            or predates_restore(core, version)
-            or load_intent_state(core, version.body.intent).is_test
-        )
+        return has_max_age or needs_new_record(core, self._home, version)
 
     def _explain_rollback(
         self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion | None

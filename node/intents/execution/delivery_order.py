@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
+from typing import Any
 
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
@@ -86,7 +87,7 @@ def _iter_delivered_versions(core: CoalitionCore, since: int) -> Iterator[bytes]
                 yield subject
 
 
-def _update_state(core: CoalitionCore, version: Version, **changes: object) -> None:
+def _update_state(core: CoalitionCore, version: Version, **changes: Any) -> None:
     for coalition, record in list_records_across_coalitions(core, version):
         row = coalition.store.get_intent(record.body.intent)
         if row is None:

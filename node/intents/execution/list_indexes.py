@@ -54,7 +54,8 @@ def list_compared_indexes(core: CoalitionCore, home: NodeDirectory, asset: str, 
     # The step that uses the list reports unreadable baselines.
     with suppress(ConfigError):
         if history := read_list_histories(home).get(asset):
-            digests.update(version.index for version in (*history.baselines, *history.incomplete))
+            digests.update(baseline.index for baseline in history.baselines)
+            digests.update(incomplete.index for incomplete in history.incomplete)
     return {digest for digest in digests if digest is not None}
 
 

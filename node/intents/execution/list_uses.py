@@ -30,11 +30,16 @@ from comity.node.client.problems import RequestRefusedError, format_truncated_li
 from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.filter_lists import (
+    find_filter_list_obligations,
+    find_latest_list_records,
+    list_lists_in_use,
+)
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import is_about_existing_data, resolve_output_asset_ids
-from comity.node.intents.drafting.filter_lists import find_filter_list_obligations, find_filter_list_version
+from comity.node.intents.drafting.filter_lists import find_filter_list_version
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.node_dir.list_baselines import (
     ListBaseline,
@@ -43,6 +48,7 @@ from comity.node.node_dir.list_baselines import (
     write_list_histories,
 )
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.subject_indexes import read_index_column
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
@@ -145,6 +151,7 @@ def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Se
         for asset in sorted(applied):
             if used := find_filter_list_version(core, body.intent, asset):
                 _record_use(core, home, used[1].body, [body.asset])
+        _note_renamed_lists(core, home, body)
         if not body.subjects or body.partition or body.asset not in find_opt_out_lists(core):
             return []
         loss = find_list_loss(core, home, _load_history(core, home, body.asset), body)
@@ -154,6 +161,30 @@ def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Se
         return []
     log.warning("list_lost_entries", asset=loss.asset, generation=loss.generation, lost=loss.lost)
     return [format_loss_warning(loss)]
+
+
+def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: MaterializationRecord) -> None:
+    """Remember the lists that a new asset may have replaced, because it has the same columns and ID column.
+
+    A list that was renamed in the code, but not in the policy, is never written again. Any other list's next version
+    clears the suspicion.
+    """
+    if new.subjects is None or new.partition or new.previous is not None:
+        return
+    lists = list_lists_in_use(core)
+    if new.asset in lists:
+        return
+    shape = (new.content.columns, read_index_column(home, new.subjects))
+    for asset in lists:
+        for _, record in find_latest_list_records(core, asset, PRODUCTION)[:1]:
+            old = record.body
+            if (
+                old.subjects is not None
+                and (old.content.columns, read_index_column(home, old.subjects)) == shape
+            ):
+                histories = read_list_histories(home)
+                history = replace(histories.get(asset, ListHistory()), lookalikes={old.generation: new.asset})
+                write_list_histories(home, histories | {asset: history})
 
 
 def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListConfirmationRequest) -> ListLoss:

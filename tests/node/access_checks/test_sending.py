@@ -372,3 +372,17 @@ def test_upload_of_an_asset_that_is_derived_from_an_export_is_checked(shop):
     shop.write_list(1, 2)
     assert shop.upload("rendered", "internal") == STALE
     assert shop.upload("table", "internal") == [2, 3, 4]
+
+
+def test_list_that_was_renamed_only_in_the_code_stops_its_exports(shop):
+    def write_other_list():
+        with open_step(shop.node, outputs=[comity.Asset("opt_outs", subject="id")]) as step:
+            step.write("opt_outs", pd.DataFrame({"id": [1, 2]}))
+
+    shop.start()
+    write_other_list()
+    assert list_codes(shop.write, "feed") == STALE
+    # The list is still being written, so the new asset is something else.
+    shop.write_list(1)
+    write_other_list()
+    assert shop.write("feed") == [2, 3, 4]
