@@ -56,7 +56,7 @@ def test_export_of_an_incremental_model_needs_a_full_refresh_or_its_own_filter(s
     build = shop.dbt("build").expect(1, history="success", feed="error", refiltered="success")
     assert "--full-refresh" in build.messages["feed"]
     assert shop.query("select id from refiltered") == [(2,), (3,)]
-    assert "input_without_lineage" in shop.dbt("build", "--select", "feed").expect(1).output
+    assert "--full-refresh" in shop.dbt("build", "--select", "feed").expect(1, feed="error").messages["feed"]
 
     shop.dbt("build", "--full-refresh").expect(feed="success")
     assert shop.query("select id from feed") == [(2,), (3,)]
