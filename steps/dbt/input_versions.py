@@ -12,6 +12,7 @@ from typing import Any
 from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import Relation
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.relation_content import hash_model_table
@@ -55,6 +56,7 @@ class InputVersions:
                 if not recorded.is_elsewhere(
                     resolve_attached_relation(model.adapter, relation, recorded.relation)
                 ):
+                    self._require_filtered_rows(model, parent, relation, recorded)
                     continue
                 problem = describe_other_relation(recorded, relation)
                 if is_deferred and not self._plan.is_preview:
@@ -77,6 +79,26 @@ class InputVersions:
             if parent in warnings:
                 self._remember_earlier_versions(model, parent, relation)
         return warnings
+
+    def _require_filtered_rows(
+        self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation
+    ) -> None:
+        """Refuse a parent that a list has filtered, if it has changed since, as it does when plain dbt rebuilds it."""
+        is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
+        is_comparable = recorded.digest and recorded.relation is not None and parent in self._manifest.nodes
+        if not is_filtered or not is_comparable or parent in self._plan.models or self._plan.is_preview:
+            return
+        if self._hash_table(model.adapter, self._manifest.nodes[parent], relation) not in (
+            "",
+            recorded.digest,
+        ):
+            problem = (
+                f"{recorded.asset} was filtered with a list, but no longer matches its record, so it may contain people"
+                " whom the list excludes."
+            )
+            raise build_unwritable_error(
+                "content_changed", problem, f"Select {recorded.asset} in the same run."
+            )
 
     def _remember_earlier_versions(self, model: DbtModel, parent: str, relation: Relation) -> None:
         with self._lock:

@@ -80,3 +80,15 @@ def test_export_of_a_snapshot_is_never_advised_to_refresh_it(shop):
     build = shop.dbt("build").expect(1, history="success", feed="error")
     assert "without_listed" in build.messages["feed"]
     assert "full-refresh" not in build.output
+
+
+def test_filtered_model_that_was_rebuilt_without_comity_is_not_read(shop):
+    shop.write(middle=select("filtered", materialized="view"), feed=select("middle", materialized="table"))
+    write_list(shop, 9, 1)
+    shop.dbt("build").expect(feed="success")
+    shop.dbt("build", "--select", "feed").expect(feed="success")
+    shop.query("insert into filtered values (1, 'north')")
+    shop.dbt("build", "--select", "feed").expect(1, feed="error")
+    shop.dbt("build", "--select", "middle+").expect(1, middle="error")
+    shop.dbt("build", "--select", "filtered+").expect(feed="success")
+    assert shop.query("select id from feed") == [(2,), (3,)]
