@@ -45,9 +45,8 @@ PROSE_EXAMPLES = [
 ]
 """Forms that the page describes without a table."""
 KEY = bytes(range(32))
-VALUES = PermitValues(
-    {"own": KEY}, {"withdrawals": FilterListValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])}
-)
+LISTED = FilterListValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])
+VALUES = PermitValues({"own": KEY}, {"withdrawals": LISTED, "consents": LISTED})
 CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst": "quasi_identifier"}
 
 
