@@ -54,7 +54,11 @@ class ListChanges:
 
     def describe(self, table: str, applied: AppliedList) -> str:
         name = self._format_name(get_extract_source(table) or table)
-        rows = f"{self._format_name(applied.table)} was"
+        rows = (
+            "it was"
+            if applied.table == table
+            else f"it has rows from a version of {self._format_name(applied.table)} that was"
+        )
         if applied.retained_by:
             rows = f"the rows that {self._format_name(applied.retained_by)} retains from earlier runs were"
         how = (
@@ -78,7 +82,10 @@ class ListChanges:
         add_filter = f"{setting} to the policy entry of {name}"
         if not applied.retained_by:
             source = self._format_name(applied.table)
-            return f"Materialize {source} and its downstream assets again, or add {add_filter}."
+            return (
+                f"Materialize {source} and each asset between it and {name} again, in the same partitions, or add"
+                f" {add_filter}."
+            )
         source = self._format_name(applied.retained_by)
         model = self._find_model(applied.retained_by)
         if not model:

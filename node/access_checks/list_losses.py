@@ -323,9 +323,13 @@ def _compare_with_baselines(
     described = [(baseline.generation, baseline.index, digest) for _, digest, baseline in losses]
     change = sha256(repr(described).encode()).hex()[:CHANGE_ID_CHARS]
     name = format_local_asset_name(core, version.asset)
+    when = (
+        f"in generation {earlier.generation}"
+        if earlier.generation
+        else "under what seems to be its earlier name"
+    )
     message = (
-        f"The opt-out list {name} has lost {lost:,} of the {earlier.entries:,} entries that it had in"
-        f" generation {earlier.generation}."
+        f"The opt-out list {name} has lost {lost:,} of the {earlier.entries:,} entries that it had {when}."
         if fingerprint
         else f"The opt-out list {name} may have lost entries. It can't be compared with generation"
         f" {earlier.generation}, which had {earlier.entries:,} entries, because that generation's index is"

@@ -220,10 +220,9 @@ def _require_not_renamed(core: CoalitionCore, home: NodeDirectory, version: Vers
     if lookalike := _read_history(home, version.body.asset).lookalikes.get(version.body.generation):
         name = format_local_asset_name(core, version.body.asset)
         other = format_local_asset_name(core, lookalike)
-        message = (
-            f"The list {name} hasn't been written since {other}, a new asset with the same columns, appeared."
-        )
-        hint = f"If you renamed the list, change it to {other} in the policy. If not: {_advise_refresh(core, version)}"
+        message = f"The list {name} hasn't been written since the similar asset {other} first was."
+        advice = _advise_refresh(core, version)
+        hint = f"{advice} If {other} is the same list under a new name, use that name in the policy instead."
         raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 

@@ -193,11 +193,12 @@ def _build_lost_list_error(core: CoalitionCore, table: str, lost: AppliedList) -
     source = format_local_asset_name(core, lost.table)
     message = (
         f"{name} was filtered with the list {format_local_asset_name(core, lost.asset)} through {source}, but is no"
-        " longer derived from any table that the list filters."
+        " longer derived from that table."
     )
     hint = (
         f"If {source} was renamed, change the pattern of its policy entry to the new name. Otherwise, add its"
-        f" `{lost.code}` setting to the entry of {name}, or use a new name for an export that needs no filter."
+        f" `{lost.code}` setting to the entry of {name}. If {name} has other filtered sources and no longer needs"
+        f" {source}, it is enough to materialize {source} again."
     )
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 

@@ -51,6 +51,7 @@ class AppliedList:
         generation, index: The list version's number and the digest of its index, or 0 and empty if they are unknown.
         table: The ID of the asset that applied the list.
         columns: The lowercase names of the filtered columns. It is empty if a class selected them.
+        other_columns: The lowercase names of that asset's other columns.
         period_days: The withdrawal period in that asset's permit, or 0 if it had none.
         retained_by: The ID of the asset that has retained the rows from an earlier run, if there is one.
         is_missing: Whether the current rules require this filter, but the rows were written without it.
@@ -63,6 +64,7 @@ class AppliedList:
     index: bytes = b""
     table: str = ""
     columns: tuple[str, ...] = ()
+    other_columns: tuple[str, ...] = ()
     period_days: int = 0
     retained_by: str = ""
     is_missing: bool = False
@@ -164,7 +166,9 @@ class ListTracer:
             return
         permitted = find_permitted_partition(version.body, core.record_set.get)
         if permitted is not None:
-            sources.own.update(find_own_lists(core, table, permitted.claim.obligations, inputs))
+            names = _normalize_names(version.body.content.columns)
+            for each in find_own_lists(core, table, permitted.claim.obligations, inputs):
+                sources.own.add(replace(each, other_columns=tuple(sorted(names.difference(each.columns)))))
         if permitted is None or not is_complete:
             sources.unknown.update(unknown)
 
@@ -200,21 +204,27 @@ def drop_reapplied(
 ) -> set[AppliedList]:
     """Return the inherited lists that a table with the given columns doesn't apply again.
 
-    A single ID column may have been renamed. Of several, the table has to filter each one that it still has.
+    The table has to filter each of the ID columns that it still has. A filter on a column with a new name counts,
+    because the ID column may have been renamed, but a filter on one of the upstream table's other columns doesn't.
     """
     filtered: dict[tuple[str, str], set[str]] = {}
     for each in own:
         filtered.setdefault((each.asset, each.code), set()).update(each.columns)
+    names = _normalize_names(columns) if filtered else set[str]()
     remaining: set[AppliedList] = set()
     for each in inherited:
         own_columns = filtered.get((each.asset, each.code))
         if own_columns is None:
             remaining.add(each)
-        elif own_columns and len(each.columns) > 1:
-            names = {unescape_column_name(name).casefold() for name in columns}
-            if names.intersection(each.columns) - own_columns:
+        elif own_columns and each.columns:
+            has_unfiltered_column = bool(names.intersection(each.columns) - own_columns)
+            if has_unfiltered_column or own_columns.issubset(each.other_columns):
                 remaining.add(each)
     return remaining
+
+
+def _normalize_names(columns: Iterable[str]) -> set[str]:
+    return {unescape_column_name(name).casefold() for name in columns}
 
 
 def _combine_sources(

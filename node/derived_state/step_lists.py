@@ -19,9 +19,9 @@ from comity.node.derived_state.filter_lists import (
 )
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.versions import CoalitionVersion, list_latest_versions
+from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 
 
@@ -34,6 +34,7 @@ class _Output:
         columns: The columns that the intent declares, which for an export are those in its allowlist.
         sends_inputs: Whether the step's own code sends the inputs, before any filter applies to the output.
         sends_rows: Whether the output's own rows are sent, because it is an export or a query's extract.
+        runs_own_code: Whether the project's code produces the rows, unlike in `comity export` or an extract.
     """
 
     inputs: dict[bytes, CoalitionVersion] = field(default_factory=dict[bytes, CoalitionVersion])
@@ -43,6 +44,7 @@ class _Output:
     lists: set[AppliedList] = field(default_factory=set[AppliedList])
     sends_inputs: bool = False
     sends_rows: bool = False
+    runs_own_code: bool = False
 
 
 def list_possible_lists(permits: Sequence[PermittedIntent]) -> list[str]:
@@ -76,11 +78,14 @@ class StepLists:
                 output.lists |= find_own_lists(core, group.asset, permitted.claim.obligations, inputs)
                 if run.is_adoption:
                     continue
-                # An export that allows no columns is an upload. `comity export` sends only its filtered output.
+                # An export that allows no columns is an upload.
                 is_upload = group.listed and not group.columns
-                has_own_effect = group.external_effect and run.orchestrator != EXPORT_ORCHESTRATOR
-                output.sends_inputs |= is_upload or has_own_effect
                 is_extract = get_extract_source(group.asset) or group.media_type == OFFER_EXTRACT_MEDIA_TYPE
+                output.runs_own_code = not is_extract and run.orchestrator not in (
+                    EXPORT_ORCHESTRATOR,
+                    ORCHESTRATOR,
+                )
+                output.sends_inputs |= is_upload or (group.external_effect and output.runs_own_code)
                 is_sent = bool(is_extract or group.external_effect or is_export(core, group.asset))
                 output.sends_rows |= is_sent and not is_upload
 
@@ -113,7 +118,14 @@ class StepLists:
             inputs = self._list_table_inputs(output)
             if output.sends_inputs:
                 uploaded += inputs
-            elif self._may_send and not output.sends_rows:
+            elif output.sends_rows:
+                # Such a step may upload an export, and return only a receipt.
+                uploaded += [
+                    pair
+                    for pair in inputs
+                    if output.runs_own_code and is_export(self._core, pair[1].body.asset)
+                ]
+            elif self._may_send:
                 uploaded += filter(self._has_exported_rows, inputs)
         return uploaded
 
@@ -156,27 +168,52 @@ class StepLists:
         return by_source
 
     def find_lost_list(self, table: str) -> AppliedList | None:
-        """Return a list that filtered an export's latest version upstream, but that none of its new rows would meet.
+        """Return a list that filtered an export's latest version upstream, but that its new rows would miss.
 
         That happens if the filtered table is renamed, and its policy entry isn't.
         """
-        lists: set[AppliedList] = set()
-        for source, reapplied in self._trace_parents(table):
-            lists |= reapplied
+        reached: set[AppliedList] = set()
+        for source, _ in self._trace_parents(table):
+            reached |= self._outputs[source].lists
             for pair in self._list_table_inputs(self._outputs[source], with_own_partitions=True):
-                lists |= self._tracer.trace(*pair)
-        reached = {each.asset for each in lists}
-        for coalition in self._core.coalitions.list_active_cores():
-            for head in list_effective_heads(coalition, table, None, self._realm)[-1:]:
-                version = coalition.record_set.get(head.actuation, MaterializationRecord)
-                for each in sorted(self._tracer.trace(coalition, version)) if version else ():
-                    if each.asset in reached or each.table == table or each.is_missing:
-                        continue
-                    if each.asset in get_filter_list_ids(
-                        coalition, find_current_list_obligations(coalition, each.table)
-                    ):
-                        return each
+                reached |= self._tracer.trace(*pair)
+        for core in self._core.coalitions.list_active_cores():
+            for head in list_effective_heads(core, table, None, self._realm)[-1:]:
+                version = core.record_set.get(head.actuation, MaterializationRecord)
+                if version is not None and (lost := self._find_lost_list_of(core, version, reached)):
+                    return lost
         return None
+
+    def _find_lost_list_of(
+        self, core: CoalitionCore, export: Version, reached: set[AppliedList]
+    ) -> AppliedList | None:
+        earlier = sorted(each for each in self._tracer.trace(core, export) if not each.is_missing)
+        for applied in earlier:
+            tables = {each.table for each in reached if each.asset == applied.asset}
+            if applied.table == export.body.asset or not tables.isdisjoint(
+                (applied.table, export.body.asset)
+            ):
+                continue
+            if applied.asset not in get_filter_list_ids(
+                core, find_current_list_obligations(core, applied.table)
+            ):
+                continue
+            if not tables:
+                return applied
+            # Other sources are still filtered, so suspect a rename only if one is missing and is no longer written.
+            is_one_missing = len(tables) < len(
+                {each.table for each in earlier if each.asset == applied.asset}
+            )
+            if is_one_missing and not self._is_written_after(core, applied.table, export):
+                return applied
+        return None
+
+    def _is_written_after(self, core: CoalitionCore, table: str, version: Version) -> bool:
+        heads = list_effective_heads(core, table, None, self._realm)
+        position = core.store.get_row_number(version.id)
+        is_newer = any(core.store.get_row_number(head.actuation) > position for head in heads)
+        # Without a record in this coalition, there is nothing to compare.
+        return is_newer or not heads or table in self._outputs
 
     def _has_exported_rows(self, pair: CoalitionVersion) -> bool:
         """Check whether a version is an export, or is derived from a filtered one, such as a rendered file."""

@@ -378,7 +378,7 @@ def _measure_files(files: Sequence[str]) -> MeasuredVersion:
 
 
 def begin_result_write(
-    extract: Extract, client: RetryingClient, permit: PermittedStep, results: Path
+    extract: Extract, client: RetryingClient, permit: PermittedStep, results: Path, facts: InputFacts
 ) -> PendingResultWrite:
     """Start the step that stores an agent's query result as an asset version, in the directory `results`.
 
@@ -401,9 +401,9 @@ def begin_result_write(
         input_kinds[read.asset] = "hashed"
     (output,) = permit.answer.outputs
     # The extract already contains the data, so this step needs no decryption key for its inputs.
-    lifecycle = StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[]))
-    # The lists were compared when the extract was built or reused.
-    lifecycle.input_facts.stores = ()
+    lifecycle = StepLifecycle(
+        client, permit.form, replace(permit.answer, sealed_inputs=[]), input_facts=facts
+    )
     store = Files(results)
     slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
     lifecycle.sealable_assets.add(output.asset)

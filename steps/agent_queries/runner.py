@@ -303,7 +303,10 @@ class Runner:
         views = [(parts, extract.files[asset]) for parts, asset in job.names]
         if job.make is None:
             return self._call_sandbox(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
-        pending = extracts.begin_result_write(extract, self._client, job.make, Path(self._settings.results))
+        # The result may be filtered with lists that the extract wasn't.
+        facts = self._compare_filter_lists(job.make.form, job.make.answer)
+        results = Path(self._settings.results)
+        pending = extracts.begin_result_write(extract, self._client, job.make, results, facts)
         try:
             result = self._call_sandbox(sql=job.sql, views=views, keep=True)
             # Stop the sandbox, so that nothing can change the file while it is being read.

@@ -8,6 +8,7 @@ baseline. `node/access_checks/list_losses.py` does the comparison.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from typing import Final
 
 import structlog
 from msgspec.structs import replace
@@ -57,6 +58,9 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
 
 log = structlog.get_logger("comity.node")
+
+RENAMED_LIST_COLUMNS_MAX: Final = 2
+"""How many columns a list may gain or lose when it is renamed. An asset that differs by more is something else."""
 
 
 def track_extracts(
@@ -164,7 +168,7 @@ def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Se
 
 
 def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: MaterializationRecord) -> None:
-    """Remember the lists that a new asset may have replaced, because it has the same columns and ID column.
+    """Remember the lists that a new asset may have replaced, because it has their ID column and similar columns.
 
     A list that was renamed in the code, but not in the policy, is never written again. Any other list's next version
     clears the suspicion.
@@ -174,17 +178,23 @@ def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: Materiali
     lists = list_lists_in_use(core)
     if new.asset in lists:
         return
-    shape = (new.content.columns, read_index_column(home, new.subjects))
     for asset in lists:
         for _, record in find_latest_list_records(core, asset, PRODUCTION)[:1]:
             old = record.body
-            if (
-                old.subjects is not None
-                and (old.content.columns, read_index_column(home, old.subjects)) == shape
+            if old.subjects is None or read_index_column(home, old.subjects) != read_index_column(
+                home, new.subjects
             ):
-                histories = read_list_histories(home)
-                history = replace(histories.get(asset, ListHistory()), lookalikes={old.generation: new.asset})
-                write_list_histories(home, histories | {asset: history})
+                continue
+            if len(set(new.content.columns) ^ set(old.content.columns)) > RENAMED_LIST_COLUMNS_MAX:
+                continue
+            histories = read_list_histories(home)
+            histories[asset] = replace(
+                histories.get(asset, ListHistory()), lookalikes={old.generation: new.asset}
+            )
+            # If the policy switches to the new name, the list must not have shrunk on the way.
+            if baseline := build_baseline(home, old):
+                histories[new.asset] = ListHistory((replace(baseline, generation=0),))
+            write_list_histories(home, histories)
 
 
 def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListConfirmationRequest) -> ListLoss:

@@ -386,3 +386,45 @@ def test_list_that_was_renamed_only_in_the_code_stops_its_exports(shop):
     shop.write_list(1)
     write_other_list()
     assert shop.write("feed") == [2, 3, 4]
+
+
+def test_renamed_list_must_not_have_lost_its_entries(shop):
+    shop.start(listed=(1, 2))
+    with open_step(shop.node, outputs=[comity.Asset("opt_outs", subject="id")]) as step:
+        step.write("opt_outs", pd.DataFrame({"id": [1], "reason": "moved"})[:0])
+    assert list_codes(shop.write, "feed") == STALE
+    shop.change_policy('without_listed = { id = "opt_outs" }')
+    assert list_codes(shop.write, "feed") == ["list_loss_unconfirmed"]
+
+
+def test_filter_on_another_column_does_not_replace_an_upstream_filter(shop):
+    other = 'outgoing\nkeep = ["plan"]\nwithout_listed = { referrer = "people" }'
+    shop.start(feed=other, plain='outgoing\nkeep = ["plan"]\nwithout_listed = { member = "people" }')
+    with open_step(shop.node, outputs=["table"]) as step:
+        step.write("table", pd.DataFrame({"id": [2, 3], "referrer": [4, 5], "plan": ["a", "b"]}))
+    shop.write_list(1, 2)
+    assert list_codes(shop.write, "feed", "table") == STALE
+    with open_step(shop.node, inputs=["table"], outputs=["plain"]) as step:
+        step.write("plain", step.read("table").rename(columns={"id": "member"}))
+    assert step.versions[0].rows == 1
+
+
+def test_export_that_may_upload_another_export_gets_no_outdated_rows(shop):
+    shop.start()
+    shop.write("feed")
+    shop.write_list(1, 2)
+    assert list_codes(shop.write, "refiltered", "feed") == STALE
+
+
+def test_export_notices_that_one_of_two_filtered_tables_is_gone(shop):
+    def join(*sources):
+        with open_step(shop.node, inputs=sources, outputs=["plain"]) as step:
+            step.write("plain", pd.concat([step.read(source) for source in sources]))
+
+    shop.start(second=f"internal\n{OPT_OUTS}")
+    for table in ("table", "second", "renamed"):
+        shop.write(table)
+    join("table", "second")
+    assert list_codes(join, "table", "renamed") == STALE
+    shop.write("second")
+    join("table")

@@ -144,6 +144,17 @@ def test_edited_list_stops_a_cached_query_even_if_another_source_matches(start_n
     assert agent.query_rows(QUERY) == [(3,)]
 
 
+def test_agent_compares_a_list_that_filters_only_its_result(harness, tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+    node = create_query_member(harness, agents_data=(str(tmp_path / "data"),))
+    harness.create_coalition("home", [node], build_policy_toml({"*/drafts/**": FILTERED, "*/**": "internal"}))
+    agent = create_agent(node)
+    write(node, OPTOUTS, 1)
+    assert not agent.call_tool("make", sql=QUERY, asset="drafts/copy")["code"]
+    edit(tmp_path / "data/optouts.parquet", 1, 2)
+    assert agent.call_tool("make", sql=QUERY, asset="drafts/other").get("code") == OUTDATED
+
+
 def test_agent_compares_only_the_recorded_table_of_a_database(start_node, tmp_path):
     def execute(sql):
         with duckdb.connect(tmp_path / "crm.duckdb") as database:

@@ -14,6 +14,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from data_flow.deployment import STUDY, RunResult
 from data_flow.exploration import sample_data, stores
 from data_flow.exploration.combinations import (
+    CUSTOM_STORES,
     FILE_STORES,
     RETYPING_MISTAKES,
     SQL_STORES,
@@ -342,7 +343,15 @@ class Episode:
     @property
     def _is_writable(self) -> bool:
         """Whether nothing but a mistake or a fault can explain a refusal under the current restrictions."""
-        return self.combination.is_ordinary or self.export.current.restrictions in self._written_restrictions
+        combination = self.combination
+        # A script and a Dagster IO manager hash a custom store differently, so the upload never accepts its record.
+        is_foreign_store = combination.runner == "script" and combination.store in CUSTOM_STORES
+        if is_foreign_store and combination.mistake in UPLOAD_MISTAKES:
+            return False
+        # A list can't be applied again to the pseudonyms that an incremental model has retained.
+        if combination.upstream == "filtered_incremental" and "pseudonymize" in combination.restrictions:
+            return False
+        return combination.is_ordinary or self.export.current.restrictions in self._written_restrictions
 
     def _make_mistake(self) -> None:
         name = self.combination.mistake

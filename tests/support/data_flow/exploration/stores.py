@@ -14,6 +14,7 @@ import polars as pl
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+import comity
 from command_line import run_comity
 from data_flow.exploration.combinations import CUSTOM_STORES, FILE_STORES
 from data_flow.exploration.layout import Layout
@@ -90,7 +91,8 @@ def convert_to_rows(value: object) -> list[dict]:
         return value.astype(object).where(value.notna(), None).to_dict("records")
     if isinstance(value, pl.DataFrame):
         return value.to_dicts()
-    return value.to_pylist()
+    # In audit mode, an IO manager stores whatever the step returned, even a reference to a file.
+    return [] if isinstance(value, comity.WrittenFile) else value.to_pylist()
 
 
 def read_export(layout: Layout) -> dict[str, list[dict]]:
