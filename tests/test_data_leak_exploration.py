@@ -95,6 +95,8 @@ MISTAKE_EPISODES = {
     "unordered": "mistake=unordered_list,runner=dagster,store=parquet,result=pandas",
     "forgotten-option": "mistake=forgotten_option,runner=export,store=csv,result=csv_file,list_source=delivered",
     "unadopted": "mistake=unadopted_list,runner=dagster,store=duckdb,result=arrow,list_source=delivered",
+    "edited-for-agent": "mistake=edited_list,runner=agent,store=parquet,result=query,restriction=drop",
+    "renamed": "mistake=renamed_list,runner=dagster,store=parquet,result=pandas",
     "upload-only": "mistake=upload_only,runner=script,store=parquet,result=arrow,governed_by=joint",
     "stale-incremental": "mistake=stale_upstream,runner=dbt,store=dbt_incremental",
     "truncated-and-restored": (

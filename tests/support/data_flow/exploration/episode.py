@@ -517,6 +517,9 @@ class Episode:
 
     def inject_audit_mode(self) -> None:
         """Write the export in audit mode, which enforces and records nothing, and read it after audit mode ends."""
+        # A dbt step that also builds enforced models is enforced as a whole.
+        if self.layout.upstream_roles:
+            return
         result = self.deployment.comity("audit-mode", "start", self.layout.export, status=None)
         self.count_outcome("audit mode", RunResult(not result.status, result.errors))
         if result.status:
