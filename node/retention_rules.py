@@ -115,7 +115,9 @@ FILES: Final = (
     ),
     FileRetentionRule(r"observed\.json", "copied", "returns"),
     FileRetentionRule(r"let-end\.json", "copied", "returns"),
-    FileRetentionRule(r"list-baselines\.json", "copied", "returns", "a restore must not clear a warning"),
+    FileRetentionRule(
+        r"list-baselines\.json", "copied", "returns", "a restore must not clear a loss", withdrawal="changes"
+    ),
     FileRetentionRule(
         r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"
     ),
