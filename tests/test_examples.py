@@ -27,6 +27,8 @@ pytestmark = pytest.mark.xdist_group("examples")
 def run_example(name):
     """Run an example's script, and yield its working directory and its standard output."""
     variables = build_clean_environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    # The script clears the variable that lets tests write filter lists, so run it as a user's shell would.
+    variables = {key: value for key, value in variables.items() if not key.startswith("PYTEST_")}
     result = subprocess.run(
         [EXAMPLES / name / "run.sh"],
         env=variables,

@@ -147,7 +147,7 @@ def test_run_config_for_another_resource_does_not_disable_the_check(tmp_path):
 
 
 @pytest.mark.parametrize("store", COMITY_STORES)
-def test_export_uses_a_list_that_was_rolled_back(tmp_path, store):
+def test_export_refuses_a_rolled_back_list_until_it_is_rewritten(tmp_path, store):
     with open_project(tmp_path) as project:
         project.add("export", pd.DataFrame({"id": [1, 2, 3]}), deps=["optouts"])
         project.set_policy({"export": 'outgoing\nwithout_listed = { id = "optouts" }'})
@@ -155,6 +155,11 @@ def test_export_uses_a_list_that_was_rolled_back(tmp_path, store):
             project.add("optouts", pd.DataFrame({"id": ids}), store, metadata={"comity/subject": "id"})
             assert project.run("optouts").success
         project.node.comity("invalidate", "optouts")
+        _, metadata = get_step_failure(project.run("export"), "export")
+        assert metadata["comity/causes"][0]["code"] == "input_without_lineage"
+
+        project.add("optouts", pd.DataFrame({"id": [1, 2]}), store, metadata={"comity/subject": "id"})
+        assert project.run("optouts").success
         assert project.run("export").success
         assert list(project.load("export")["id"]) == [3]
 
