@@ -44,5 +44,11 @@ def to_permitted_part(output: PermittedOutput) -> PermittedPart:
     """Convert a permitted output to JSON for display, omitting the internal fields that only steps can use."""
     part = msgspec.to_builtins(output)
     del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
-    del part["exempt"], part["export"], part["allowed_upstream"], part["classified_keys"]
+    del (
+        part["exempt"],
+        part["export"],
+        part["allowed_upstream"],
+        part["classified_keys"],
+        part["is_filter_list"],
+    )
     return cast("PermittedPart", part | ({"is_listed": True} if output.has_allowlist else {}))

@@ -66,6 +66,8 @@ NEVER_SUCCESSFUL = {
         "subject-indexes",
         "subject-keys",
         "list-confirmations",
+        "list-refreshes",
+        "send-checks",
         "values",
         "challenges",
         "evidence",

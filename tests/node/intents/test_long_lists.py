@@ -11,7 +11,7 @@ from comity.node.data_subjects.subject_client import fetch_list_losses
 from comity.node.intents.execution import list_indexes
 from comity.node.node_dir import subject_indexes
 from dagster_runs import get_step_failure
-from stored_projects import COMITY_STORES, open_project
+from stored_projects import open_project
 from warehouse_clinic import open_step
 
 pytestmark = pytest.mark.slow
@@ -57,20 +57,21 @@ def test_script_cannot_write_a_list_that_is_too_long(project):
     assert write(project, OPTOUTS, build_table(3)) == 3
     assert write(project, OPTOUTS, build_table(4)) == ["list_unusable"]
     assert get_generation(project) == 1
-    assert write(project, "filtered", build_table(5)) == 2
+    # The recorded version lacks whoever made the list too long.
+    assert write(project, "filtered", build_table(5)) == [STALE]
     assert write(project, comity.Asset("decisions", subject="id"), build_table(4)) == 4
 
 
 @pytest.mark.usefixtures("low_limit")
 @pytest.mark.parametrize("store", ["files", "pickle", "pandas"])
-def test_refused_list_blocks_its_exports_if_it_was_overwritten(project, store):
+def test_refused_list_blocks_its_exports_until_it_is_rewritten(project, store):
     project.add("optouts", build_table(2), store, metadata=SUBJECT)
     assert project.run().success
     project.assets["optouts"].value = build_table(4)
     causes = get_step_failure(project.run(), "optouts")[1]["comity/causes"]
     assert [cause["code"] for cause in causes] == ["list_unusable"]
     assert get_generation(project) == 1
-    assert write(project, "filtered", build_table(5)) == (3 if store in COMITY_STORES else [STALE])
+    assert write(project, "filtered", build_table(5)) == [STALE]
     project.assets["optouts"].value = build_table(3)
     assert project.run().success
     assert write(project, "filtered", build_table(5)) == 2
