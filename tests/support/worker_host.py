@@ -44,8 +44,8 @@ class WorkerHost:
 
 
 @asynccontextmanager
-async def run_worker_host(directory: Path, **settings: Any) -> AsyncGenerator[WorkerHost]:
-    home = create_coalition(directory, SOLO)[NORTH]
+async def run_worker_host(directory: Path, policy=None, **settings: Any) -> AsyncGenerator[WorkerHost]:
+    home = create_coalition(directory, SOLO, policy=policy)[NORTH]
     listen = f"127.0.0.1:{find_free_ports(1)[0]}"
     write_config(
         home.config, replace(read_config(home.config), workers_listen=listen, **settings), replace=True

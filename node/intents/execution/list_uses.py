@@ -31,9 +31,12 @@ from comity.node.client.problems import RequestRefusedError, format_truncated_li
 from comity.node.client.step_schemas import CodedReason, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.filter_lists import (
+    find_current_list_obligations,
     find_filter_list_obligations,
     find_latest_list_records,
+    get_filter_list_ids,
     list_lists_in_use,
 )
 from comity.node.derived_state.list_limits import find_list_limits
@@ -178,7 +181,11 @@ def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: Materiali
     lists = list_lists_in_use(core)
     if new.asset in lists:
         return
-    for asset in lists:
+    # An asset that the policy names, and filters with a list, is known not to be that list.
+    own_lists = set[str]()
+    if has_exact_entry(core, new.asset):
+        own_lists = get_filter_list_ids(core, find_current_list_obligations(core, new.asset))
+    for asset in set(lists) - own_lists:
         for _, record in find_latest_list_records(core, asset, PRODUCTION)[:1]:
             old = record.body
             if old.subjects is None or read_index_column(home, old.subjects) != read_index_column(

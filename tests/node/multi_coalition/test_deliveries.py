@@ -29,8 +29,10 @@ from comity.node.maintenance.pruning_plan import VALID_VERSIONS_RETAINED
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.history import open_history
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, LOCATION_CHARS_MAX, read_delivery
+from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.identifiers import sha256
+from memory_coalition import build_policy_body
 from node_barrier import settle
 from overview_data import fetch_overview, start_web_ui
 from shifted_clock import ShiftedClock
@@ -329,7 +331,8 @@ async def test_workers_take_turns_at_a_destination_without_learning_of_each_othe
                 call(request)
             assert raised.value.code == "outside_of_token"
 
-    async with run_worker_host(temp_dir) as served:
+    policy = build_policy_body(assets=(AssetRule("*/plain/**", "outgoing"),))
+    async with run_worker_host(temp_dir, policy=policy) as served:
         workers = {}
         versions = {}
         for name in "ab":
@@ -343,6 +346,9 @@ async def test_workers_take_turns_at_a_destination_without_learning_of_each_othe
 
 def test_late_report_counts_against_a_newer_version_until_that_passes_its_next_check(study_harness):
     north, _ = create_clinic_and_institute(study_harness)
+    study_harness.change_policy(
+        "home", [north], build_policy_toml({"*/released": "outgoing", "*/**": "internal"}, ("care", "study"))
+    )
     older = record_export(north)
     north.bridge.confirm_delivery(record_export(north, route=ELSEWHERE))
     north.bridge.check_sendable(SendCheckRequest(older.version))
