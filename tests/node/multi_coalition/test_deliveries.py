@@ -358,12 +358,20 @@ def test_late_report_counts_against_a_newer_version_until_that_passes_its_next_c
     for _ in range(2):
         assert north.bridge.confirm_delivery(older).may_have_replaced_newer
     for coalition in ("home", "study"):
-        assert get_export(north, "released", coalition)["overtaken_by"] == older.version
+        assert list_overtaken_exports(north, coalition) == [(older.version, None)]
 
     north.bridge.check_sendable(SendCheckRequest(newer.version))
     assert not north.bridge.confirm_delivery(newer).may_have_replaced_newer
     assert not north.bridge.confirm_delivery(older).may_have_replaced_newer
-    assert not get_export(north, "released")["overtaken_by"]
+    assert list_overtaken_exports(north, "home") == []
+
+
+def list_overtaken_exports(member, coalition):
+    """Return the overtaking version and the delivery of each export. Intents of the same second come in any order."""
+    exports = [
+        each["export"] for each in member.comity("why", "released", "--coalition", coalition)["intents"]
+    ]
+    return [(export["overtaken_by"], export["delivery"]) for export in exports if export["overtaken_by"]]
 
 
 def list_disclosures(member, *fields):
