@@ -21,6 +21,7 @@ from comity.node.access_checks.request import (
     CoalitionVersion,
     list_step_permits,
 )
+from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
@@ -155,7 +156,8 @@ def require_exports_sendable(
     core: CoalitionCore, home: NodeDirectory, request: StepRequest, realm: str
 ) -> None:
     """Check the exports that a step without governed outputs reads, because it may upload them and has no start."""
-    if request.checks and not request.outputs:
+    # Asset checks and dbt tests must be able to clear an earlier failure, and dbt clones stay in the warehouse.
+    if not request.outputs and (request.checks or request.orchestrator == DBT_ORCHESTRATOR):
         return
     for entry in request.inputs:
         asset = resolve_asset_id(core, entry.asset)

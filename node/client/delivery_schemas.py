@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+DBT_ORCHESTRATOR: Final = "dbt"
+"""The orchestrator in the intents of `comity dbt`."""
 EXPORT_ORCHESTRATOR: Final = "comity-export"
 """The orchestrator in the intents of `comity export`."""
 LIST_IMPORT_ORCHESTRATOR: Final = "comity-export-list"

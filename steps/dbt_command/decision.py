@@ -16,6 +16,7 @@ from comity.node.client import (
 )
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
+from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
@@ -44,7 +45,6 @@ from comity.steps.node_access.node_location import NodeLocation, create_node_cli
 from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 
-ORCHESTRATOR: Final = "dbt"
 _RETRY_HINT: Final = (
     "Once that requirement is met, run `comity dbt retry`. An approval is valid only for the same models with the same"
     " inputs, so a run that rebuilds the inputs needs new approvals."
@@ -126,7 +126,7 @@ def _build_request(task: DbtTask, code: CodeMeasurement, options: CommandOptions
     outputs = project.list_names(task.relations)
     parents = {parent for name in outputs for parent in project.parents[name]}.difference(outputs)
     request = StepRequest(
-        orchestrator=ORCHESTRATOR,
+        orchestrator=DBT_ORCHESTRATOR,
         run=task.invocation_id,
         # The names don't depend on the subcommand, so that an approval also applies to a retry.
         step=project.name,
