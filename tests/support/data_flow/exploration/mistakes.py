@@ -18,6 +18,7 @@ from data_flow.exploration import sample_data, stores
 from data_flow.exploration.policy_files import ListTerms
 from data_flow.oracle import PEOPLE
 from released_pipeline import override_environment
+from study_coalitions import wait_until_truthy
 
 if TYPE_CHECKING:
     from data_flow.exploration.episode import Episode
@@ -185,7 +186,7 @@ class ExpiredList(RenamedList):
         self.episode.publish_policies(ListTerms(max_age="1s"))
         super().make()
         # The node is another process, which uses the real clock.
-        time.sleep(max(0, expires_at - time.monotonic()))
+        wait_until_truthy(lambda: time.monotonic() >= expires_at)
 
 
 class LateList(NoMistake):
