@@ -173,8 +173,7 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
     def run_pre_submit_checks() -> tuple[bool, list[str], list[CodedReason]]:
         sync_audit_mode(at.core)
         is_audit_mode = is_step_in_audit_mode(at.core, body)
-        is_strict = config.require_published_rules and not is_audit_mode
-        warnings, causes = at.project_rules.check_step(at.core, body, is_strict=is_strict)
+        warnings, causes = at.project_rules.check_step(at.core, body, is_audit_mode=is_audit_mode)
         list_causes = check_suspect_inputs(at.core, at.dependencies.home, body)
         if is_audit_mode:
             warnings = [*warnings, *(cause.message for cause in list_causes)]

@@ -61,16 +61,17 @@ class ProjectPolicyChecker:
         self._reported_warnings = deque[int](maxlen=REMEMBERED_WARNINGS_MAX)
 
     def check_step(
-        self, core: CoalitionCore, step: StepRequest, *, is_strict: bool
+        self, core: CoalitionCore, step: StepRequest, *, is_audit_mode: bool
     ) -> tuple[list[str], list[CodedReason]]:
         """Check a step's project for unpublished rules, and return warnings to log and causes for refusing the step.
 
         Unpublished rules cause a refusal only if all of these are true:
 
-        - The node is configured to require published rules (`is_strict`).
         - The step is not in a preview.
         - The coalition has a single member.
         - The rules contain an error, or they add protection to one of the step's outputs.
+
+        In audit mode, each refusal is returned as a warning instead.
 
         Some steps submit a follow-up intent after they have run. The check is skipped for such an intent.
 
@@ -83,14 +84,21 @@ class ProjectPolicyChecker:
         edits = list(_find_unpublished_edits(core, step.policies))
         warnings = [f"{edit.problem}. {edit.fix}." for edit in edits]
         warnings += islice(self._iter_typo_warnings(core, step), LISTED_NAMES_MAX)
-        blocking_edits = [edit for edit in edits if edit.may_stop] if is_strict else []
+        # Audit mode doesn't depend on an unavailable coalition, whose warning is already listed.
+        blocking_edits = [
+            edit for edit in edits if edit.may_stop and not (is_audit_mode and edit.unavailable)
+        ]
         if blocking_edits and predict_environment(core, step.credential, step.ticket).startswith(
             PREVIEW_PREFIX
         ):
             return warnings, []
-        return warnings, [
-            cause for edit in blocking_edits for cause in _iter_refusal_causes(core, step, edit)
-        ]
+        causes = [cause for edit in blocking_edits for cause in _iter_refusal_causes(core, step, edit)]
+        if is_audit_mode:
+            warnings += (
+                f"Outside audit mode, this step would be refused. {each.message}." for each in causes
+            )
+            return warnings, []
+        return warnings, causes
 
     def filter_new_warnings(self, step: StepRequest, warnings: list[str]) -> list[str]:
         """Return the warnings that are not already in the step's log.

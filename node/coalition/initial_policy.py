@@ -8,9 +8,6 @@ Generated entries have no column allowlist, because users must write the allowli
 
 - Under a closed policy, an export is not written at all.
 - Under an open policy, an export loses the columns whose names look personal.
-
-Earlier Comity versions generated only open policies, so that is still the default when `comity init` runs
-non-interactively.
 """
 
 from __future__ import annotations

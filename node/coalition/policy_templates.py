@@ -77,6 +77,12 @@ columns = ["time", "status"]
 # approvals = ["data-protection-officer"]
 # each_version = true
 """
+CLOSED_POLICY_TEMPLATE: Final = POLICY_TEMPLATE.replace(
+    "# The data classes whose tables are encrypted.",
+    "# Deny by default: an `outgoing` asset is not written until its entry has a `keep` allowlist.\n"
+    'closed = ["outgoing"]\n'
+    "# The data classes whose tables are encrypted.",
+)
 RULES_TEMPLATE: Final = """\
 // The policy's Cedar rules (see docs/spec/policy.md). Anything that no `permit` rule allows is refused.
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);

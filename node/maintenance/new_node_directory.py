@@ -60,7 +60,6 @@ class NodeDirectoryOptions:
     organization_key: KeyReference | None = None
     encrypt: bool = False
     audit_mode: bool = False
-    require_published_rules: bool = False
 
 
 def validate_new_node_directory(home: NodeDirectory, options: NodeDirectoryOptions) -> Config:
@@ -83,13 +82,7 @@ def validate_new_node_directory(home: NodeDirectory, options: NodeDirectoryOptio
     except ValueError as exc:
         raise ConfigError(str(exc)) from exc
     parse_card_addresses(options.addresses)
-    return Config(
-        member=options.member,
-        node=node,
-        listen=listen,
-        purpose=options.purpose,
-        require_published_rules=options.require_published_rules,
-    )
+    return Config(member=options.member, node=node, listen=listen, purpose=options.purpose)
 
 
 def create_node_directory(

@@ -388,15 +388,6 @@ class Config:
         ),
         _ExampleValue(30),
     ] = 30
-    require_published_rules: Annotated[
-        _Flag,
-        (
-            "Whether a step fails when its project has unpublished policy edits that would withhold more of"
-            " the step's output. The step keeps failing until you run `comity policy publish`."
-        ),
-        "If false, the step only logs a warning. `comity init` sets this to true.",
-        _ExampleValue(value=True),
-    ] = False
     production_targets: Annotated[
         tuple[str, ...],
         TomlFormat("a list of dbt target names", _parse_strings),
@@ -730,6 +721,7 @@ _TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results",
 _NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
 DELETED_SETTINGS: Final[Mapping[str, str]] = {
     "stop_on_opt_out_loss": "a step always fails if its opt-out list has an unconfirmed loss",
+    "require_published_rules": "a step always fails if unpublished policy changes would withhold more of its output",
 }
 """The settings of earlier releases that are now ignored, each with the reason. A key in a table is `table.key`."""
 _HEADING: Final = """\

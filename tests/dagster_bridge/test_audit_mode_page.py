@@ -56,7 +56,7 @@ async def test_audit_mode_walkthrough_ends_in_enforcement(
     (temp_dir / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
     monkeypatch.setenv("DAGSTER_HOME", str(temp_dir / "dagster"))
     (temp_dir / "definitions.py").write_text(read_example_definitions())
-    run_comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
+    run_comity("init", "clinic.example", "--open", "--listen", "127.0.0.1:0", "--home", "node")
     async with open_node_group() as node_group:
         await node_group.start(NodeDirectory(temp_dir / "node"))
         typed = functools.partial(trio.to_thread.run_sync, run_command)

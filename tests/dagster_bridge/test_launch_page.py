@@ -21,7 +21,7 @@ PAGE = (Path(__file__).parents[2] / "docs" / "launch.md").read_text(encoding="ut
 BEFORE = (
     "export DAGSTER_HOME=$PWD/dagster COMITY_HOME=$PWD/node",
     "mkdir dagster",
-    "comity init clinic.example --listen 127.0.0.1:0",
+    "comity init clinic.example --open --listen 127.0.0.1:0",
     "comity node start",
 )
 

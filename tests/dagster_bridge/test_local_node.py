@@ -410,7 +410,7 @@ def test_proposed_policy_drops_pii_columns_discovered_at_runtime(project: Path) 
     shutil.rmtree(project / "comity")
     assert (
         "monthly_export aren't known until it runs"
-        in run_comity("policy", "template", "comity", "--scripts", ".").output
+        in run_comity("policy", "template", "comity", "--scripts", ".", "--open").output
     )
     with step(outputs=["monthly_export"], code_root=project) as monthly:
         monthly.write("monthly_export", pd.read_csv(project / "people.csv"))

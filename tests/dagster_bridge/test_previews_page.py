@@ -62,7 +62,7 @@ async def test_previews_walkthrough_runs_as_documented(
     (temp_dir / "definitions.py").write_text(
         f"from comity.dagster_bridge import GovernedFilesIOManager\n{project}"
     )
-    run_comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
+    run_comity("init", "clinic.example", "--open", "--listen", "127.0.0.1:0", "--home", "node")
     preview, required = page.split(REQUIRE)
     for command in re.findall(r"`(comity coalition [^`]*)`", required):
         run_command(command)

@@ -310,11 +310,7 @@ def test_settings_and_secrets_reach_the_node_unchanged(pod: LocalPod) -> None:
     pod.run(*read_commands("Change the settings"))
     config = read_config(pod.volume / "home/node.toml")
     assert (config.login_groups, config.shares_bytes_max) == ((text,), 30_000_000_000)
-    assert (config.purpose, config.page_session_hours, config.require_published_rules) == (
-        "operations",
-        2,
-        False,
-    )
+    assert (config.purpose, config.page_session_hours) == ("operations", 2)
     assert not Path(config.login_secret_file).is_relative_to(pod.volume)
     assert pod.get_status("metrics", "/metrics") == 401
     assert pod.get_status("metrics", "/metrics", Authorization=f"Bearer {SECRET}") == 200

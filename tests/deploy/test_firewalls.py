@@ -157,18 +157,18 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
         south.host.enable_firewall(only_to=network.bridge)
         registry.host.enable_firewall()
 
-        institute.type(f"init {institute.member} --address {institute.host.address}:{PORT}")
-        north.type(f"init {north.member} --address none --organization-key '{token}'")
-        south.type(f"init {south.member}")
+        institute.type(f"init {institute.member} --open --address {institute.host.address}:{PORT}")
+        north.type(f"init {north.member} --open --address none --organization-key '{token}'")
+        south.type(f"init {south.member} --open")
         # It listens and has an address, and its firewall drops each packet to it.
-        registry.type(f"init {registry.member} --address {registry.host.address}:{PORT}")
+        registry.type(f"init {registry.member} --open --address {registry.host.address}:{PORT}")
         for site in sites:
             site.start()
         assert north.can_reach(institute, PORT)
         assert not south.can_reach(institute, PORT)
         assert not institute.can_reach(registry, PORT)
 
-        admit(institute, north, [], "--name study --asset visits --automation data-steward")
+        admit(institute, north, [], "--name study --asset visits --open --automation data-steward")
         admit(north, south, [institute], "--coalition study")
         admit(institute, registry, [north, south], "--coalition study")
         # South may learn of the last member later than the others.

@@ -30,6 +30,7 @@ from comity.steps.node_access.node_location import read_project_policies
 from command_line import run_comity as command
 from dagster_runs import get_step_failure
 from study_coalitions import (
+    BASE,
     INSTITUTE,
     NORTH,
     back_up_node,
@@ -319,6 +320,7 @@ def test_harmless_list_exempts_only_listed_values_without_publishing(node, tmp_p
     entries = ENTRIES | {"remarks": build_keep_entry("id", "remark", more='harmless = ["help@shop.example"]')}
     (tmp_path / "comity").mkdir()
     (tmp_path / "comity/policy.toml").write_text(build_closed_policy(entries))
+    (tmp_path / "comity/policy.cedar").write_text(BASE + PERSONAL_RULE + FOR_AGENTS)
     (tmp_path / "work.py").write_text("")
     options = {"home": node.home, "code_root": tmp_path, "purpose": "study", "store": node.home / "data"}
     with comity.step(outputs=["remarks"], **options) as block:

@@ -2,7 +2,6 @@
 
 import os
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import dagster as dg
@@ -12,7 +11,6 @@ import comity
 import command_line
 from comity.dagster_bridge import govern
 from comity.node.client.step_schemas import ProjectPolicyFiles
-from comity.node.node_dir.config import read_config, write_config
 from comity.steps.node_access.node_location import read_project_policies
 from script_clinic import run_copy_step, run_source_step
 from study_coalitions import (
@@ -51,9 +49,10 @@ def members():
     with run_study_harness() as harness:
         north = harness.member(NORTH)
         institute = harness.member(INSTITUTE)
-        settings = north.home / "node.toml"
         file = harness.directory / "policy.toml"
-        write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
+        # A value that an earlier release stored is ignored.
+        settings = institute.home / "node.toml"
+        settings.write_text(f"require_published_rules = false\n{settings.read_text()}")
         file.write_text(POLICY)
         for member in (north, institute):
             harness.create_coalition("home", [member], build_policy_toml(ENTRIES))
@@ -118,17 +117,15 @@ def test_asset_covered_only_by_edit_is_refused_only_if_restricted(north, line, o
     "text",
     [b"[[", b"\xff", b"recognises = 1", b'rules = "\\u0000"', b'rules = "policy.toml"\n' + POLICY.encode()],
 )
-def test_invalid_policy_file_blocks_steps_only_when_setting_is_enabled(north, members, text):
+def test_invalid_policy_file_blocks_steps_on_every_node(north, members, text):
     FILE.write_bytes(text)
-    assert [cause.code for cause in request_step(north, "patients").causes] == ["rules_not_published"]
-    response = request_step(members[1], "patients")
-    assert response.permit
-    assert "has an error" in response.warnings[0]
+    for member in (north, members[1]):
+        assert [cause.code for cause in request_step(member, "patients").causes] == ["rules_not_published"]
 
 
 def test_node_does_not_read_policy_file_from_disk(north):
     response = north.step("patients", policies=[ProjectPolicyFiles(str(FILE.absolute()), {})])
-    assert "the file is missing" in response.warnings[0]
+    assert "the file is missing" in response.causes[0].message
 
 
 def test_unpublished_edit_to_shared_policy_only_warns(north):
@@ -160,7 +157,9 @@ def test_unpublished_edit_only_warns_in_audit_mode_and_previews(north):
     audited_response = request_step(north, "region_a")
     assert preview.permit
     assert audited_response.in_audit_mode
-    assert preview.warnings == audited_response.warnings != []
+    (prediction,) = set(audited_response.warnings) - set(preview.warnings)
+    assert "has unpublished changes" in preview.warnings[0]
+    assert "drop name" in prediction
 
 
 def test_unpublished_edit_prevents_exec_command_from_starting(north):

@@ -20,7 +20,15 @@ import comity
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from command_line import CommandResult, run_comity
 from dagster_runs import NO_COMPUTE_LOGS
-from study_coalitions import INSTITUTE, NORTH, StudyHarness, StudyMember, build_policy_toml, run_study_harness
+from study_coalitions import (
+    BASE,
+    INSTITUTE,
+    NORTH,
+    StudyHarness,
+    StudyMember,
+    build_policy_toml,
+    run_study_harness,
+)
 
 COMITY_STORES = ("files", "duckdb")
 PATH_STORES = ("csv", "parquet", "folder")
@@ -85,6 +93,7 @@ class Project:
         policy = top_level_settings + build_policy_toml(assets, more=more)
         (self.file.parent / "comity").mkdir(exist_ok=True)
         (self.file.parent / "comity/policy.toml").write_text(policy)
+        (self.file.parent / "comity/policy.cedar").write_text(BASE + DROP_PERSONAL + rules)
         if self.node.stop is None:
             self.harness.create_coalition("home", [self.node], policy, DROP_PERSONAL + rules)
         else:

@@ -30,8 +30,7 @@ persistence:
 
 # The contents of node.toml, as YAML. See docs/reference/settings.md. The chart sets the listen addresses itself.
 # `purpose`, `automation`, and `store` keep their current values if you omit them. Other settings use their defaults.
-settings:
-  require_published_rules: true
+settings: {}
 
 # Settings that specify a secret file, each with the Secret that provides the file. For example:
 #   metrics_token_file: {name: comity-metrics, key: token}
@@ -40,7 +39,7 @@ settings:
 secretFiles: {}
 
 # The contents of your policy files, by file name: policy.toml and, if you have them, policy.cedar and taxonomy.toml.
-# Without policy.toml, the node starts with the policy of `comity init --closed`.
+# Without policy.toml, the node starts with the policy of `comity init`.
 # Later changes take effect only when you sign them with `comity policy publish`.
 # Removing a file here doesn't delete it from the volume.
 policy: {}

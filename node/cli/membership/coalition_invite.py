@@ -6,8 +6,6 @@ the options, and `node/cli/membership/inviter.py` runs the invitation.
 
 from __future__ import annotations
 
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -19,7 +17,6 @@ from comity.node.cli.terminal.options import (
     declare_argument,
     declare_number_option,
     declare_option,
-    should_use_closed_policy,
 )
 from comity.node.cli.terminal.output import show_lines
 from comity.protocol.errors import ConfigError
@@ -70,16 +67,13 @@ AssetsOption = Annotated[
 ]
 KeepOption = Annotated[
     list[str] | None,
-    declare_option(
-        "COLUMN", "With --asset, a column to allowlist for export. Implies --closed. Can be repeated."
-    ),
+    declare_option("COLUMN", "With --asset, a column to allowlist for export. Can be repeated."),
 ]
 KeepPersonalOption = Annotated[
     list[str] | None,
     declare_option(
         "COLUMN",
-        "With --asset, a column that contains personal data and may be exported unchanged. Implies --closed."
-        " Can be repeated.",
+        "With --asset, a column that contains personal data and may be exported unchanged. Can be repeated.",
     ),
 ]
 PurposeOption = Annotated[
@@ -193,8 +187,8 @@ def invite(
     their codes, everyone compares a single fingerprint that covers all keys. If any invitee declines or does
     not respond, the coalition is not created.
 
-    If any member of the new coalition runs Comity 0.4, the policy generated from --asset is an open policy,
-    with no column allowlist. Passing --closed causes an error in that case.
+    The policy generated from --asset is closed, so it exports only allowlisted columns. If a member of the
+    new coalition runs Comity 0.4, which has no allowlists, the invitation fails unless you pass --open.
 
     With --json, the command prints one line for each stage of the invitation: `invited`, `arrived`, and then
     either `joined` or `proposed`. If you also pass --member, the stages are `invited`, `arrived`, `gathered`,
@@ -211,26 +205,21 @@ def invite(
         raise ConfigError(_NAME_REQUIRED)
     if name and (bool(asset or table) == bool(policy) or (policy and purpose)):
         raise ConfigError(_POLICY_REQUIRED)
-    closed = _resolve_closed_option(asset, keep or keep_personal, closed=closed)
+    _validate_closed_option(asset, keep or keep_personal, closed=closed)
     tables, guesses = generate_table_definitions(table or [], person or [], approval, encoding)
     new_coalition = None
     if name:
-        build_spec = partial(
-            NewCoalitionSpec.from_options,
+        new_coalition = NewCoalitionSpec.from_options(
             name,
             asset or [],
             purpose or "research",
             policy or [],
             taxonomy,
             tables,
-        )
-        new_coalition = build_spec(
-            is_closed=bool(asset) and should_use_closed_policy(closed, as_json=at.as_json),
+            is_closed=bool(asset) and closed is not False,
             keep=keep or [],
             keep_personal=keep_personal or [],
         )
-        if asset and closed is None:
-            new_coalition = replace(new_coalition, fallback=build_spec())
         new_coalition.print_table_definitions(at, 1 + len(member) if member else 2, guesses)
     if not member:
         run_invitation(at, new_coalition, minutes, expect_key, automation)
@@ -272,19 +261,13 @@ def print_founders_fingerprint(
     show_lines(value, as_json, format_fingerprint(fingerprint))
 
 
-def _resolve_closed_option(
-    assets: list[str] | None, keep: list[str] | None, *, closed: bool | None
-) -> bool | None:
-    """Return `True` if the options request a closed policy, `False` for an open policy, or `None` for neither."""
+def _validate_closed_option(assets: list[str] | None, keep: list[str] | None, *, closed: bool | None) -> None:
     if closed is not None and not assets:
         raise ConfigError(
             "--closed and --open apply only to the policy generated for --asset. Add --name and --asset."
         )
-    if not keep:
-        return closed
-    if closed is False or not assets:
+    if keep and (closed is False or not assets):
         raise ConfigError(
             "--keep and --keep-personal set the allowlist for a closed export, so they require --asset and"
             " cannot be combined with --open."
         )
-    return True

@@ -48,10 +48,6 @@ class NewCoalitionSpec:
     policies: Sequence[PolicySource]
     files: dict[str, str]
     """The contents of the policy files by file name, if Comity generated them."""
-    fallback: NewCoalitionSpec | None = None
-    """The open policy to use if a founding member can't evaluate the closed policy. Set only if the inviter didn't
-    explicitly choose open or closed.
-    """
     edition: Edition = NEWEST_EDITION
 
     @classmethod
@@ -135,7 +131,7 @@ class NewCoalitionSpec:
         version of the policy engine that the invitee's node supports.
 
         Raises:
-            `ConfigError`: if an invitee can't evaluate the rules that the inviter explicitly requested.
+            `ConfigError`: if an invitee can't evaluate the rules.
         """
         edition = Edition(min(NEWEST_EDITION, *editions.values()))
         chosen = self
@@ -143,7 +139,7 @@ class NewCoalitionSpec:
             outdated_members = ", ".join(
                 member for member, newest in editions.items() if newest < NEWEST_EDITION
             )
-            chosen = replace(self.fallback or self, edition=edition)
+            chosen = replace(self, edition=edition)
             try:
                 require_supported_policies(chosen.policies, [compute_engine_id(edition)])
             except ConfigError as exc:

@@ -58,7 +58,7 @@ InitialListenOption = Annotated[
 @register_command(
     app,
     "init",
-    "comity init clinic-north.example --closed",
+    "comity init clinic-north.example",
     "comity init clinic-north.example --address node.clinic-north.example:4001",
     "comity init clinic-north.example --home /srv/comity --dagster my_project",
     "comity init clinic-north.example --organization-key 'pkcs11:token=comity?module-path=/usr/lib/vendor.so'",
@@ -81,7 +81,7 @@ def init(
     The command inspects the Dagster project in the current directory or, if there is none, the dbt project and any
     scripts that use `comity.step`. It does not run assets or read any rows. The command then writes a suggested
     policy to the project's `comity` directory and activates that policy. If the directory already contains a
-    policy, that policy is used unchanged. In an interactive terminal, the suggested policy is closed by default,
+    policy, that policy is used unchanged. Unless you pass --open, the suggested policy is closed,
     which means that exports contain only allowlisted columns.
 
     The suggested policy treats an asset as an export if Comity's IO manager publishes it to partners, or if
@@ -182,7 +182,7 @@ def _create_node(
     is_new = home.is_unused()
     folders = (home.keys, home.tokens, home.path)
     existing_paths = {path for folder in folders for path in folder.glob("*")}
-    node_spec = replace(node_spec, purpose=purpose, require_published_rules=True)
+    node_spec = replace(node_spec, purpose=purpose)
     try:
         create_coalition(coalition, [(home, node_spec)], signing.passphrase)
     except BaseException:

@@ -144,14 +144,19 @@ def template(
             lambda out: _print_template_result(out, folder, value),
         )
         return
-    from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
+    from comity.node.coalition.policy_templates import (
+        CLOSED_POLICY_TEMPLATE,
+        POLICY_TEMPLATE,
+        RULES_TEMPLATE,
+        TAXONOMY_TEMPLATE,
+    )
     from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 
     with translate_os_errors(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
     texts = {
         "taxonomy.toml": TAXONOMY_TEMPLATE,
-        "policy.toml": POLICY_TEMPLATE,
+        "policy.toml": POLICY_TEMPLATE if closed is False else CLOSED_POLICY_TEMPLATE,
         "policy.cedar": RULES_TEMPLATE,
     }
     for name, text in texts.items():

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.formatting import format_count
-from comity.node.cli.terminal.options import declare_option, should_use_closed_policy
+from comity.node.cli.terminal.options import declare_option
 from comity.node.cli.terminal.output import Console, print_table
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.client.export_schemas import REVIEW_COMMAND
@@ -94,7 +94,7 @@ def propose_rules(
     dbt = [table for location in loaded.values() for table in location.dbt]
     source_classes = collect_source_classes(dbt)
     missing_by_file = _propose_additions(folder / POLICY_FILE, tables, dbt) if has_policy and tables else {}
-    is_closed = should_use_closed_policy(closed, as_json=as_json)
+    is_closed = closed is not False
     external_assets = {name for entry in loaded.values() for name in entry.read}
     files, notable = generate_policy_files(
         tables, external_assets, is_closed=is_closed, source_classes=source_classes

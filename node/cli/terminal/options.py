@@ -131,8 +131,7 @@ ClosedOption = Annotated[
     declare_flag(
         "--closed/--open",
         "Generate a closed policy, which exports only allowlisted columns, or an open policy, which exports"
-        " any column whose name does not suggest PII. Defaults to --closed in an interactive terminal and"
-        " --open in scripts.",
+        " any column whose name does not suggest PII. Defaults to --closed.",
     ),
 ]
 IntentArgument = Annotated[
@@ -296,17 +295,6 @@ def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
             f"{out} already exists, so nothing was written. Use --force to overwrite it, or --out to choose"
             " a different file."
         )
-
-
-def should_use_closed_policy(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of a CLI option
-    """Return whether to generate a closed (deny-by-default) policy, given the `--closed/--open` option.
-
-    If neither flag is passed, the policy is closed only in interactive use. A script gets an open policy, because a
-    closed one could stop exports that the script relies on.
-    """
-    if closed is not None:
-        return closed
-    return not as_json and sys.stdin.isatty()
 
 
 def find_step_node_directory(home: Path | None) -> Path | None:

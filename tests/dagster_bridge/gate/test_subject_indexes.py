@@ -151,7 +151,7 @@ async def test_commands_in_audit_docs_run_as_written(temp_dir: Path, monkeypatch
     )
     (temp_dir / "definitions.py").write_text(project)
     commands = [step for step in steps if not isinstance(step, DocumentedFile)]
-    await run_in_thread(run_command, "comity init clinic.example")
+    await run_in_thread(run_command, "comity init clinic.example --open")
     async with open_node_group() as node_group:
         await node_group.start(NodeDirectory(temp_dir / "node"))
         assert await run_in_thread(materialize)

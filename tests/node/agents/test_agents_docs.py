@@ -120,7 +120,7 @@ def test_agent_guide_works_as_documented() -> None:
         classes, settings = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
         (directory / "definitions.py").write_text(read_example_definitions())
         terminal.type("export COMITY_HOME=$PWD/node DAGSTER_HOME=$PWD")
-        terminal.type("comity init clinic.example --listen 127.0.0.1:0")
+        terminal.type("comity init clinic.example --open --listen 127.0.0.1:0")
         with (directory / "node/node.toml").open("a") as file:
             file.write(
                 settings.replace("/path/to/project", str(directory)).replace("127.0.0.1:8411", address)

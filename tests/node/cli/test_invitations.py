@@ -340,7 +340,8 @@ def test_stolen_code_is_useless_and_tampered_offer_is_not_signed(organizations: 
     thief = organizations.member("thief")
     organizations.start(clinic)
     assert "single-member coalition" in organizations.run_as_script(clinic, institute, "invite").end(2)
-    inviter = organizations.run_as_script(clinic, institute, *STUDY)
+    # These introductions state no edition, like those of 0.4.0, which supports only open policies.
+    inviter = organizations.run_as_script(clinic, institute, *STUDY, "--open")
     text = inviter.code()
     code = parse_invitation_code(text)
     assert (
@@ -404,7 +405,7 @@ def compute_fingerprint(*node_dirs: NodeDirectory) -> str:
 
 
 @pytest.mark.slow
-def test_invitation_uses_closed_exports_only_if_requested_and_supported(
+def test_invitation_uses_closed_exports_unless_open_is_requested(
     organizations: LocalOrganizations,
 ) -> None:
     clinic = organizations.member("clinic", has_port=True)
@@ -427,14 +428,11 @@ def test_invitation_uses_closed_exports_only_if_requested_and_supported(
         inviter.process.kill()
         return *get_epoch_policies(file, file.draft)["main"].closed, *export_modes
 
-    assert (
-        get_offered_policy(NEWEST_EDITION)
-        == get_offered_policy(NEWEST_EDITION, "--open", terminal=True)
-        == ("open",)
-    )
+    assert get_offered_policy(NEWEST_EDITION) == ("outgoing", "closed")
+    assert get_offered_policy(NEWEST_EDITION, "--open", terminal=True) == ("open",)
     assert get_offered_policy(NEWEST_EDITION + 1, "--closed") == ("outgoing", "closed")
-    assert get_offered_policy(Edition.FIFTH, terminal=True) == ("open",)
-    inviter = organizations.run(clinic, "coalition", *STUDY, *key_options, "--closed")
+    assert get_offered_policy(Edition.FIFTH, "--open") == ("open",)
+    inviter = organizations.run(clinic, "coalition", *STUDY, *key_options)
     code = parse_invitation_code(inviter.code())
     send_request(code, build_introduction(code, institute))
     assert "institute.example does not support closed exports" in inviter.end(2)
@@ -677,7 +675,7 @@ def test_coalition_is_not_created_unless_all_listed_founders_agree(
     fingerprint = compute_fingerprint(clinic, north, south)
     fingerprint_option = f"--fingerprint={fingerprint}"
     wrong_fingerprint_option = f"--fingerprint={compute_fingerprint(clinic, north)}"
-    invite_arguments = ("coalition", *STUDY, *build_member_options(north, south), "--json")
+    invite_arguments = ("coalition", *STUDY, "--open", *build_member_options(north, south), "--json")
     for problem, options in {
         "cannot be confirmed interactively": [],
         "all 32": [fingerprint_option[:-5]],

@@ -21,7 +21,7 @@ POLICY: Final = Path("policy.toml")
 EXPLANATION: Final = """\
 This text is compiled into signed policies or taxonomies, so it can't be reworded, not even in a Cedar comment.
 Comity recompiles users' files and compares the result exactly with the published policy. After a change, unedited
-files would appear to have unpublished edits, which fails steps when `require_published_rules` is on. Members on
+files would appear to have unpublished edits, which fails steps. Members on
 different releases would also be unable to regenerate each other's shared policy files.
 Line numbers in policy.toml are compiled in too, so comments in shared files must keep their number of lines.
 Revert the change instead of updating the digest."""

@@ -666,7 +666,6 @@ def test_warns_about_unpublished_policy_edit(temp_dir, monkeypatch) -> None:
         if finding.check == "policies" and finding.verdict == "warning"
     ]
     assert warning.command.startswith("comity policy publish")
-    assert "\nrequire_published_rules = true" in home.config.read_text()
 
 
 def test_reports_corrupt_ballot_key(home: NodeDirectory) -> None:

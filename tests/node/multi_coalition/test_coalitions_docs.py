@@ -29,7 +29,7 @@ SENT = re.compile(r"\b(clinic|institute|registry|ministry|coalition|second)\.tom
 """The files that the organizations send each other."""
 BEFORE = """\
 ```console
-each$ comity init MEMBER --listen ADDRESS
+each$ comity init MEMBER --open --listen ADDRESS
 clinic$ comity node start
 clinic$ cp node/card.toml clinic.toml
 institute$ cp node/card.toml institute.toml

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from agents import create_agent, create_query_member, update_node_config
+from agents import create_agent, create_query_member
 from comity.node.client import NodeClient, OutputSpec, RoleForbiddenError
 from comity.node.client.list_loss_schemas import ListConfirmationRequest
 from comity.node.client.step_schemas import ProjectPolicyFiles
@@ -554,8 +554,6 @@ def test_publishing_shows_limits_and_needs_consent_to_loosen_them(
     assert list_problems(clinic) == []
 
     # An unpublished limit stops the steps that it would apply to.
-    update_node_config(clinic, require_published_rules=True)
-    study_harness.restart(clinic)
     edited = [ProjectPolicyFiles("policy.toml", {"policy.toml": build_policy('max_age = "26h"')})]
     assert [cause.code for cause in clinic.step("released", policies=edited).causes] == [
         "rules_not_published"

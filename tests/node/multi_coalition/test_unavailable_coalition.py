@@ -18,7 +18,6 @@ from comity.node.coalition.coalition_file import read_coalition_file, write_coal
 from comity.node.coalition.epoch_signing import sign_node_certificate
 from comity.node.core import service
 from comity.node.core.core import CoalitionCore
-from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import now
 from comity.protocol.errors import StoreError
@@ -233,8 +232,6 @@ def test_project_policy_is_not_attributed_to_another_coalition(
     has_partner: bool,
 ) -> None:
     north = study_harness.member(NORTH)
-    settings = north.home / "node.toml"
-    write_config(settings, replace(read_config(settings), require_published_rules=True), replace=True)
     policy = build_policy_toml({"*/report": 'open\ndrop = ["name"]'})
     members = [north, study_harness.member(INSTITUTE)] if has_partner else [north]
     study_harness.create_coalition("home", [north], policy)

@@ -45,7 +45,6 @@ FULL = Config(
     wait_max_s=5,
     witness_outside=(ExternalWitness(KEY, "https://witness.example/in", "https://witness.example/out"),),
     witness_partners=True,
-    require_published_rules=True,
     results_data=("own",),
     results_seconds=5,
     peers={
