@@ -22,7 +22,7 @@ class ExportRoute:
     destination: str
     """The absolute path or the URL of the file."""
     is_record_ignored: bool = False
-    """Whether the user passed `--unrecorded` although a similar location has a record."""
+    """Whether the user passed `--unrecorded` although a similar location or a view's source has a record."""
     is_gzipped: bool = False
     """Whether the CSV file is compressed during the upload, so that its bytes differ from the recorded ones."""
 
@@ -56,6 +56,8 @@ class SendCheckRequest:
     """Whether the export already ran again because a list changed. Later entries then wait for the next delivery."""
     imported_lists: list[str] = field(default_factory=list[str])
     """The IDs of the records of the lists that this run has imported, or found unchanged."""
+    refuses_emptying: bool = False
+    """Whether to refuse a version without rows if the last delivery to its destination had rows."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -155,7 +155,7 @@ class ExportRun(TypedDict):
     source_assets: list[str]
     """The asset that the source is recorded as. Empty if no record was found at its location, or if it was ignored."""
     is_record_ignored: bool
-    """Whether the user passed `--unrecorded` although a similar location has a record."""
+    """Whether the user passed `--unrecorded` although a similar location or a view's source has a record."""
     destination: str
     """The path or URL to upload to, according to the export job."""
     version: str

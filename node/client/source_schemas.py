@@ -12,7 +12,10 @@ class SourceLookupRequest:
     """What is known about a table or file that is about to be exported."""
 
     datasets: list[DatasetLocation]
-    """The names of its location. A path that contains a symbolic link has two."""
+    """The names of its location. A path that contains a symbolic link has two.
+
+    An empty name stands for an unknown table behind a view, and is similar to every location in its namespace.
+    """
     assets: list[str] = field(default_factory=list[str])
     """The assets that the user or a sidecar says it contains."""
 

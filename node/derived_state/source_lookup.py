@@ -73,6 +73,8 @@ def _is_same_location(recorded: DatasetLocation, source: DatasetLocation) -> boo
 
 
 def _is_similar_location(recorded: DatasetLocation, source: DatasetLocation) -> bool:
+    if not source.name:
+        return recorded.namespace.casefold() == source.namespace.casefold()
     if recorded.namespace == source.namespace:
         return source.name.startswith(f"{recorded.name.rstrip('/')}/")
     return _get_scheme(recorded) == _get_scheme(source) and _has_same_name(recorded, source)

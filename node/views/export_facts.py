@@ -27,7 +27,7 @@ def _describe_source_record(export: ExportRun) -> str:
     if export["source_assets"]:
         return f"recorded as {words.format_assets(export['source_assets'])}"
     if export["is_record_ignored"]:
-        return "a similar location has a record, which the user chose to ignore with --unrecorded"
+        return "a similar location or a view's source has a record, which the user chose to ignore with --unrecorded"
     return "no record was found at this location"
 
 

@@ -401,6 +401,14 @@ class Engine(ABC):
         One such reason is that replacing the rows would also modify another table.
         """
 
+    def list_view_sources(self, name: TableName) -> set[TableName] | None:
+        """Return the full names of the tables and views that a view reads directly, or `None` if they are unknown.
+
+        The result for a table is empty.
+        """
+        del name
+        return None
+
     def get_not_null_columns(self, name: TableName) -> set[str]:
         """Return the names of a table's NOT NULL columns."""
         del name

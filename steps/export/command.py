@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -48,6 +49,7 @@ from comity.steps.tables.arrow import pa
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 _FOLDER_PREFIX: Final = "comity-export-"
+_SOURCE_UNUSABLE: Final = "The source is not usable"
 _SIGN: Final = "`comity export` sends it"
 
 
@@ -63,6 +65,8 @@ class ExportOptions:
     source_asset: str
     is_unrecorded: bool
     allows_hidden_rows: bool
+    allows_missing_columns: bool
+    allows_empty: bool
     csv: CsvSettings
     purpose: str
     wait_s: float
@@ -156,7 +160,9 @@ class Export:
             imported.append(self._import_list(entry))
         self.current_list = None
         expected = Expectations(
-            [entry.asset for entry in self._options.lists], self._source.is_separator_detected
+            [entry.asset for entry in self._options.lists],
+            self._source.is_separator_detected,
+            self._options.allows_missing_columns,
         )
         with _open_staging_folder() as folder:
             output = ExportLocation(self._asset, folder, self._destination.file_format, expected)
@@ -165,10 +171,14 @@ class Export:
             # Open the file and delete it, so that nothing remains even if the upload is killed.
             file = output.file.open("rb")
         with file:
-            delivery = Delivery(
-                self.client, version, self.report, SendCheckRequest(version.record, is_second_run, imported)
-            )
+            check = SendCheckRequest(version.record, is_second_run, imported, self._refuses_emptying())
+            delivery = Delivery(self.client, version, self.report, check)
             delivery.send(file, output.digest, self._destination, self._run_id, self._show_progress)
+
+    def _refuses_emptying(self) -> bool:
+        # A remote destination may not be readable, so assume that it still has its last delivery.
+        path = self._destination.local_path
+        return not self._options.allows_empty and (path is None or os.path.lexists(path))
 
     def describe_file(self) -> str:
         """Return the delivered file's path from the working directory, or its name if it is elsewhere."""
@@ -177,12 +187,13 @@ class Export:
         return str(path.relative_to(Path.cwd())) if is_below else path.name
 
     def _locate(self, source: Source, source_asset: str) -> tuple[ExportRoute, list[Asset]]:
-        with _report_file_errors("The source is not usable"):
+        with _report_file_errors(_SOURCE_UNUSABLE):
             identity = source.identify()
         try:
-            inputs, is_ignored = find_source_record(
-                self.client, identity, source_asset, is_unrecorded=self._options.is_unrecorded
-            )
+            with _report_file_errors(_SOURCE_UNUSABLE):
+                inputs, is_ignored = find_source_record(
+                    self.client, source, identity, source_asset, is_unrecorded=self._options.is_unrecorded
+                )
         except NotFoundError:
             raise ConfigError(
                 "The node is too old for `comity export`. Upgrade it to 0.8.0 or later."

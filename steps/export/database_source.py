@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cached_property
+from itertools import permutations
 from typing import Any, Final
 
 from comity.node.client import CodedReason
+from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import measure_partition_as
 from comity.steps.engines.engine_base import PARTIAL_LIST, HiddenRowsRefusal
 from comity.steps.engines.reading import is_table_media_type
 from comity.steps.engines.step_written_tables import is_view
-from comity.steps.engines.table import Table
+from comity.steps.engines.table import Table, TableName
 from comity.steps.export.database_urls import get_duckdb_path, open_engine
 from comity.steps.export.source import Source, SourceIdentity
 from comity.steps.lifecycle.errors import ReadRefused
@@ -45,6 +47,7 @@ class DatabaseSource(Source):
     ) -> None:
         self._table = Table(table, "unused")
         self._url = location
+        self._is_list = is_list
         source_refusal = None if allows_hidden_rows else _PARTIAL_SOURCE
         self._hidden_rows_refusal = PARTIAL_LIST if is_list else source_refusal
         self._duckdb_path = get_duckdb_path(location)
@@ -69,6 +72,22 @@ class DatabaseSource(Source):
             target.require_no_hidden_rows()
         self._dataset_name = dataset.name
         return SourceIdentity(f"{dataset.namespace}, table {dataset.name}", [dataset])
+
+    def find_view_sources(self) -> list[DatasetLocation]:
+        # A list isn't sent, so it has no classes to lose.
+        if self._is_list or not self._is_view:
+            return []
+        with self._connect() as target, target.engine.open_read_transaction(f"Cannot inspect {target}"):
+            engine = target.engine
+            names = list(filter(None, [engine.find_table(target.name)]))
+            unknown: list[DatasetLocation] = []
+            # The list grows during the loop.
+            for name in names:
+                if (sources := engine.list_view_sources(name)) is not None:
+                    names.extend(sorted(sources.difference(names)))
+                elif dataset := engine.get_dataset(names[0]):
+                    unknown = [DatasetLocation(dataset.namespace, "")]
+            return [*filter(None, map(engine.get_dataset, names[1:])), *unknown]
 
     @contextmanager
     def open_snapshot(self) -> Generator[None]:
@@ -103,7 +122,7 @@ class DatabaseSource(Source):
             store = DuckDB(self._duckdb_path)
             stored = store.primary_storage.get_dataset_location(location.asset.slot)
             # The store would return the asset's rows, whichever table was named.
-            if stored is None or stored.name.split(".")[-2:] != self._dataset_name.split(".")[-2:]:
+            if stored is None or not self._has_rows_of(tuple(stored.name.split(".")[-2:])):
                 raise _build_changed_error(f"{self._table} is not where {location.asset.name} is stored")
             return store.get_input_asset(name, location.asset.slot.path)
 
@@ -122,6 +141,20 @@ class DatabaseSource(Source):
             return self._hashed[partition][2], None
 
         return ProjectStoreInput(name, measure_partition, partners=location.is_partner_asset)
+
+    def _has_rows_of(self, name: TableName) -> bool:
+        """Check whether the source is the DuckDB table `name`, or a view that returns it unchanged."""
+        is_same = name == tuple(self._dataset_name.split(".")[-2:])
+        if is_same or not self._is_view:
+            return is_same
+        with self._connect() as target, target.open_snapshot(hide_values=True):
+            engine = target.engine
+            other = engine.quote_table_name(name)
+            columns = list(engine.get_column_types(target.sql).items())
+            if engine.find_table(name) is None or columns != list(engine.get_column_types(other).items()):
+                return False
+            pairs = permutations([target.sql, other])
+            return not any(engine.has_rows(f"(from {one} except all from {two})") for one, two in pairs)
 
     def describe_writes(self, asset: str) -> WriteEvidence:
         # The node knows a view's sources from its record.

@@ -86,4 +86,6 @@ def _connect_to_snowflake(driver: Any, url: str) -> AbstractContextManager[Any]:
         options[name] = {"true": True, "false": False}.get(value.lower(), value)
     # An account or a user can have a setting that silently cuts off every result.
     options["session_parameters"] = {"ROWS_PER_RESULTSET": 0}
+    # By default, the driver probes the cloud providers' metadata addresses for its telemetry. Logins don't need that.
+    options["platform_detection_timeout_seconds"] = 0.0
     return closing(driver.connect(**options))

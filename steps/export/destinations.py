@@ -25,7 +25,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from comity.protocol.errors import ConfigError
+from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.sftp import connect_sftp, rename_sftp_file, write_and_close
 from comity.steps.storage.disk.asset_folder import get_sidecar_path
@@ -66,6 +66,7 @@ class _Transfer:
         self.digest = hashlib.sha256()
         self.size = 0
         self.may_have_committed = False
+        self.is_canceled = False
 
     def measure(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in filter(None, chunks):
@@ -74,7 +75,11 @@ class _Transfer:
             yield chunk
 
     def begin_commit(self) -> None:
-        self._before_commit()
+        try:
+            self._before_commit()
+        except ComityError:
+            self.is_canceled = True
+            raise
         self.may_have_committed = True
 
 
@@ -229,7 +234,7 @@ def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], 
     temporary = posixpath.join(posixpath.dirname(path), name)
     try:
         yield temporary
-    except BaseException:
+    except BaseException as error:
         try:
             remove(temporary)
             # The file still had its temporary name.
@@ -237,9 +242,12 @@ def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], 
         except Exception as exc:  # noqa: BLE001  # the drivers' exceptions have no common base class
             if transfer.size and not isinstance(exc, FileNotFoundError):
                 text = (
-                    "Comity: Could not remove the upload's temporary file %s. Delete it at the destination."
+                    f"Could not remove the upload's temporary file {temporary}. Delete it at the destination."
                 )
-                logging.getLogger("comity").warning(text, temporary)
+                # The file has rows that may no longer be sent, so a second run must not end in success.
+                if transfer.is_canceled:
+                    raise FileError(f"{error} {text}") from None
+                logging.getLogger("comity").warning("Comity: %s", text)
         raise
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
@@ -25,10 +25,16 @@ DISTINCT_VALUES_MIN: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Expectations:
-    """The names of the imported lists, and whether the source is a CSV file whose separator wasn't specified."""
+    """What the command's options say about the export.
+
+    Attributes:
+        lists: The names of the imported lists.
+        is_separator_detected: Whether the source is a CSV file whose separator wasn't specified.
+    """
 
     lists: Collection[str]
     is_separator_detected: bool
+    allows_missing_columns: bool
 
 
 def require_lists_used(
@@ -103,10 +109,11 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
             )
 
 
-def warn_about_missing_columns(
-    names: list[str], permitted: PermittedOutput, warn: Callable[[str], None]
-) -> None:
+def require_allowlisted_columns(names: list[str], permitted: PermittedOutput) -> None:
+    """Refuse a source that lacks an allowlisted column, because the recipient would silently lose that column."""
     if missing := [name for name in permitted.columns if not filter_listed_columns(names, [name])]:
-        warn(
-            f"The source lacks these allowlisted columns, so the file does too: {format_column_names(missing)}."
+        raise build_unwritable_error(
+            "export_not_sendable",
+            f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
+            " To send the file without them, add `--allow-missing-columns`.",
         )

@@ -46,6 +46,10 @@ class Source(ABC):
     def identify(self) -> SourceIdentity:
         """Check that the source exists, without reading its rows."""
 
+    def find_view_sources(self) -> list[DatasetLocation]:
+        """Return the tables and views behind a view, at any depth. One without a name stands for any unknown ones."""
+        return []
+
     @abstractmethod
     def open_snapshot(self) -> AbstractContextManager[None]:
         """Return the context in which the other methods see the same rows."""
@@ -98,7 +102,7 @@ class SourceLocation(AssetLocation):
 
 
 def find_source_record(
-    client: NodeClient, identity: SourceIdentity, source_asset: str, *, is_unrecorded: bool
+    client: NodeClient, source: Source, identity: SourceIdentity, source_asset: str, *, is_unrecorded: bool
 ) -> tuple[list[Asset], bool]:
     """Return the recorded partitions that a source must match, and whether a possible record was ignored.
 
@@ -128,8 +132,12 @@ def find_source_record(
     if candidates:
         problem = f"Several assets were recorded in this location: {format_truncated_list(list(candidates))}."
         raise _build_ambiguity_error(identity, f"{problem} Pass the current one as --source-asset.")
-    if is_unrecorded or not (response.similar or identity.sidecar_asset):
-        return [], bool(response.similar or identity.sidecar_asset)
+    if not (response.similar or identity.sidecar_asset):
+        return [], _check_view_sources(
+            client, source.find_view_sources(), identity.display, is_unrecorded=is_unrecorded
+        )
+    if is_unrecorded:
+        return [], True
     if not response.similar:
         problem = f"Its sidecar is for {identity.sidecar_asset}, which has no record on this node."
         raise _build_ambiguity_error(identity, f"{problem} To ignore the sidecar, add `--unrecorded`.")
@@ -139,6 +147,27 @@ def find_source_record(
         f"{match.asset} was recorded in a similar location ({match.location}). If this is the same data, add"
         f" `--source-asset {quote_asset_for_shell(match.asset)}`. Otherwise, add `--unrecorded`.",
     )
+
+
+def _check_view_sources(
+    client: NodeClient, datasets: list[DatasetLocation], view: str, *, is_unrecorded: bool
+) -> bool:
+    """Refuse an unrecorded view that may read recorded assets, or return whether the user has ignored any."""
+    if not datasets:
+        return False
+    response = client.find_recorded_sources(SourceLookupRequest(datasets))
+    assets = list(dict.fromkeys(match.asset for match in response.exact or response.similar))
+    if is_unrecorded or not assets:
+        return bool(assets)
+    verb = "reads" if response.exact else "may read"
+    name = quote_asset_for_shell(assets[0]) if len(assets) == 1 else "ASSET"
+    text = (
+        f"{view} is a view that has no record, but {verb} recorded data, whose classes and owners would"
+        f" be lost: {format_truncated_list(assets)}. If the view returns one asset unchanged, add"
+        f" `--source-asset {name}`. Otherwise, create the view in a governed step, or add `--unrecorded` to apply"
+        " only the export's own policy entry."
+    )
+    raise ReadRefused(text, [CodedReason("source_ambiguous", message=text)])
 
 
 def _list_partitions(match: RecordedSource, identity: SourceIdentity) -> list[Asset]:

@@ -139,7 +139,8 @@ class ExportLocation(StagedLocation):
         mistakes.require_no_duplicate_of_replaced(sample, permitted)
         if self._file_format == "csv":
             mistakes.require_csv_types(sample.schema, permitted)
-        mistakes.warn_about_missing_columns(sample.column_names, permitted, lifecycle.client.warn)
+        if not self._expected.allows_missing_columns:
+            mistakes.require_allowlisted_columns(sample.column_names, permitted)
         return reader
 
 

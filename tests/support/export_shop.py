@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Generator
 from contextlib import chdir, contextmanager
 from dataclasses import dataclass
@@ -54,6 +56,11 @@ class ExportShop:
 
     def record(self, asset: Any, table: Any, **options: Any) -> None:
         run_source_step(asset, table, home=self.node.home, **options)
+
+
+def find_advised_options(report: Any) -> list[list[str]]:
+    """Return each option that a refusal tells the user to add."""
+    return [shlex.split(option) for option in re.findall(r"`(--.*?)`", report["error"]["message"])]
 
 
 def read_sent_rows(name: str = "vendor.csv") -> dict[str, list[str]]:

@@ -87,9 +87,20 @@ def export(
     ] = "",
     unrecorded: Annotated[
         bool,
-        declare_flag("--unrecorded", "State that the source isn't the asset recorded in a similar location."),
+        declare_flag(
+            "--unrecorded", "Ignore the records of a similar location, or of the tables behind a view."
+        ),
     ] = False,
     allow_row_security: Annotated[bool, declare_flag("--allow-row-security", _ROW_SECURITY_HELP)] = False,
+    allow_missing_columns: Annotated[
+        bool,
+        declare_flag(
+            "--allow-missing-columns", "Send the file even if the source lacks allowlisted columns."
+        ),
+    ] = False,
+    allow_empty: Annotated[
+        bool, declare_flag("--allow-empty", "Let a file without rows replace a delivered file that had rows.")
+    ] = False,
     separator: Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")] = "",
     encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding. Detected by default.")] = "",
     header: Annotated[
@@ -155,6 +166,8 @@ def export(
         source_asset=source_asset,
         is_unrecorded=unrecorded,
         allows_hidden_rows=allow_row_security,
+        allows_missing_columns=allow_missing_columns,
+        allows_empty=allow_empty,
         csv=CsvSettings(separator=separator, encoding=encoding, decimal=decimal, header=header, units=units),
         purpose=purpose,
         wait_s=float(wait),

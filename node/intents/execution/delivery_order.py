@@ -1,4 +1,4 @@
-"""Keeps an older version of an export from replacing a newer one at a destination, and notes when it may have.
+"""Keeps an older or empty version of an export from replacing a delivered one, and notes when an older one may have.
 
 Exports take turns through leases, but a suspended process can lose its lease between its last check and its commit. The
 node sees only the order of the reports, so it can say no more than that the older file may have landed last.
@@ -18,7 +18,10 @@ from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.store.state_rows import DeliveryRow
+from comity.protocol.bodies.deliveries import Delivery
 from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.limits import STRING_BYTES_MAX
+from comity.protocol.serialization.encoding import decode
 
 
 def require_no_newer_delivery(core: CoalitionCore, version: Version) -> None:
@@ -26,6 +29,28 @@ def require_no_newer_delivery(core: CoalitionCore, version: Version) -> None:
     if _list_newer_versions(core, version, ()):
         message = "Another run has delivered a newer version to the same destination."
         raise RequestRefusedError("export_not_sendable", message, 409)
+
+
+def require_not_emptying(core: CoalitionCore, version: Version) -> None:
+    """Refuse to send a version without rows if the last delivery to its destination, of any export, had rows."""
+    if version.body.content.rows:
+        return
+    destination = require_route(core, version).destination
+    latest = [found for each in core.coalitions if (found := _find_last_delivered(each, destination))]
+    if latest and max(latest, key=lambda each: each.header.at).body.content.rows:
+        message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
+        hint = "If the recipient should get an empty file, add `--allow-empty`."
+        raise RequestRefusedError("export_not_sendable", message, 409, hint)
+
+
+def _find_last_delivered(core: CoalitionCore, destination: str) -> Version | None:
+    rows = [
+        row
+        for row in core.store.find_all(DeliveryRow)
+        if decode(row.details, Delivery, STRING_BYTES_MAX).destination == destination
+    ]
+    last = max(rows, key=lambda row: core.store.get_row_number(row.record), default=None)
+    return core.record_set.get(last.version, MaterializationRecord) if last else None
 
 
 def note_send_check(core: CoalitionCore, version: Version, *, is_refused: bool) -> None:

@@ -337,6 +337,28 @@ class DuckDBEngine(Engine):
             f"select table_name from duckdb_tables() where {self._build_catalog_filter(name[:2])}"
         )
 
+    def list_view_sources(self, name: TableName) -> set[TableName] | None:
+        from comity.steps.engines.query_parsing import list_table_names
+
+        views = "(select *, view_name as table_name from duckdb_views())"
+        definitions = self.fetch_first_column(
+            f"select sql from {views} where {self._build_catalog_filter(name)}"
+        )
+        if not definitions:
+            return set()
+        # These functions, and any macro, can read a table that the view doesn't mention.
+        macros = self.fetch_first_column("select function_name from duckdb_functions() where not internal")
+        readers = "|".join(map(re.escape, ["query", "query_table", *macros]))
+        if re.search(rf"""(?<!\w)({readers})"?\(""", definitions[0], re.IGNORECASE):
+            return None
+        sources = set[TableName]()
+        for source in list_table_names(self, definitions[0]) or ():
+            # DuckDB looks for an unqualified name in the view's own schema first.
+            if found := self.find_table(name[: 3 - len(source)] + source) or self.find_table(source):
+                sources.add(found)
+        # A definition that was parsed includes the view's own name.
+        return sources or None
+
     def find_replace_blocker(self, name: TableName) -> str:
         if not self.run(f"select 1 from duckdb_tables() where {self._build_catalog_filter(name)}"):
             return IS_VIEW

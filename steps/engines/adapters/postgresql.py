@@ -159,6 +159,23 @@ union all select format('%s inherits from it', inhrelid::regclass)
 Triggers and rules count if they fire on `INSERT` or `DELETE`. Before PostgreSQL 15, inherited triggers are flagged as
 internal.
 """
+_VIEW_SOURCES_SQL: Final = """
+with used as (
+  select refclassid, refobjid from pg_class c join pg_namespace n on n.oid = relnamespace
+    join pg_rewrite r on ev_class = c.oid and ev_type = '1'
+    join pg_depend on classid = 'pg_rewrite'::regclass and objid = r.oid
+  where nspname = {schema} and relname = {table}
+)
+select current_database(), nspname, relname from used
+  join pg_class c on refclassid = 'pg_class'::regclass and refobjid = c.oid join pg_namespace n on n.oid = relnamespace
+union select null, null, null from used join pg_proc p on refclassid = 'pg_proc'::regclass and refobjid = p.oid
+  where provolatile <> 'i'
+  and not exists (select from pg_depend where classid = 'pg_proc'::regclass and objid = p.oid and deptype = 'e')
+"""
+"""The query for the relations that a view or materialized view reads, which needs no privileges on them.
+
+A row of nulls stands for a user's function, which can read any table unless it is immutable.
+"""
 _MISSING_REPLICA_IDENTITY_SQL: Final = """
 with recursive own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass)),
 above as (select oid from own union select pg_partition_ancestors({table}::regclass)),
@@ -584,6 +601,11 @@ class PostgreSQLEngine(Engine):
         return self.fetch_first_column(
             f"select tablename from pg_tables where schemaname = {self.quote_literal(name[1])}"
         )
+
+    def list_view_sources(self, name: TableName) -> set[TableName] | None:
+        sql = _VIEW_SOURCES_SQL.format(schema=self.quote_literal(name[1]), table=self.quote_literal(name[2]))
+        sources = set(self.run(sql))
+        return sources if all(map(all, sources)) else None
 
     def find_replace_blocker(self, name: TableName) -> str:
         obstacles = self.run(

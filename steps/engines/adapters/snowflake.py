@@ -83,6 +83,8 @@ _HIDING_POLICY: Final = re.compile(r"\b(row access|masking|projection|aggregatio
 _QUOTED_TEXT: Final = re.compile(r"""("[^"]*"|'(?:[^'\\]|\\.)*')""", re.DOTALL)
 _VIEW_HEADER: Final = re.compile(r"\s*create\b[a-z\s]*?\sview\s.*?\bas\b", re.DOTALL | re.IGNORECASE)
 """Matches the part of a view's definition before its query, once quoted text is blanked out."""
+_INDIRECT_READ: Final = re.compile(r"\b(identifier|table)\s*\((?!\s*flatten\b)", re.IGNORECASE)
+"""Matches the ways in which a query can read a table without having its name as an identifier."""
 _FAKESNOW_LACKS_GET_DDL: Final = "catalog error: scalar function with name get_ddl does not exist"
 """The error from DuckDB, on which fakesnow runs. fakesnow has no policies, and Snowflake never returns this text."""
 
@@ -305,9 +307,26 @@ class SnowflakeEngine(GenericDbApiEngine):
     def list_sibling_tables(self, name: TableName) -> list[str]:
         return self._query_information_schema("table_name", "tables", name[:2])
 
+    def _is_regular_table(self, name: TableName) -> bool:
+        condition = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
+        return bool(self._query_information_schema("1", "tables", name, condition))
+
+    def list_view_sources(self, name: TableName) -> set[TableName] | None:
+        try:
+            if self._is_regular_table(name):
+                return set()
+            listed = self._query_information_schema("view_definition", "views", name)
+            query = _extract_view_query(self._fetch_definition(name) or "".join(filter(None, listed)))
+        except Exception as exc:
+            if self.is_transient(exc):
+                raise
+            # The role may see neither a secure view's definition nor the objects behind a view.
+            return None
+        names = list_table_names(self, query) if query and not _INDIRECT_READ.search(query) else None
+        return None if names is None else {name[: 3 - len(source)] + source for source in names}
+
     def find_replace_blocker(self, name: TableName) -> str:
-        regular_table_filter = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
-        if not self._query_information_schema("1", "tables", name, regular_table_filter):
+        if not self._is_regular_table(name):
             return f"{IS_VIEW} or another kind of non-standard table"
         policy = _HIDING_POLICY.search(self._fetch_policy_text(name, self._fetch_definition(name)))
         return f"{HAS_ROW_SECURITY} or column-level security (a Snowflake {policy[0]})" if policy else ""

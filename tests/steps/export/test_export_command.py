@@ -122,7 +122,7 @@ def test_refused_export_leaves_the_previous_file(shop, settings, code):
 def test_csv_destination_keeps_the_nanoseconds_of_a_time(shop):
     shop.start()
     pq.write_table(pa.table({"id": pa.array([123_456_789], pa.time64("ns"))}), "times.parquet")
-    shop.export(source="times.parquet")
+    shop.export("--allow-missing-columns", source="times.parquet")
 
     assert read_sent_rows() == {"id": ["00:00:00.123456789"]}
 
@@ -247,15 +247,12 @@ def test_truncated_opt_out_list_stops_the_export_by_default(shop):
 
 @pytest.mark.parametrize("values", [[b"\x00"], [[1, None]]], ids=["binary", "list"])
 def test_type_that_csv_cannot_represent_requires_parquet(shop, values):
-    shop.start()
+    shop.start('outgoing\nkeep = ["id"]')
     pq.write_table(pa.table({"id": values}), "source.parquet")
     assert shop.list_refusal_codes(source="source.parquet") == ["export_not_sendable"]
 
-    output = shop.node.run_for_output(
-        "export", "exports/vendor", "--from", "source.parquet", "--to", "a.parquet"
-    )
+    shop.export(source="source.parquet", to="a.parquet")
     assert pq.read_table("a.parquet").to_pydict() == {"id": values}
-    assert "region" in output
 
 
 def test_advice_in_a_csv_error_can_be_pasted(shop):

@@ -218,8 +218,8 @@ def test_unrecorded_table_and_list_come_from_one_database(shop, database):
 def test_failure_in_the_middle_of_a_view_sends_nothing_and_shows_no_value(shop, database):
     shop.start()
     database.cursor().execute(
-        "create view customers as select (case when n < 110000 then n::text else 'Ann Archer' end)::int as id"
-        " from generate_series(1, 120000) n"
+        "create view customers as select (case when n < 110000 then n::text else 'Ann Archer' end)::int as id,"
+        " 'north' as region from generate_series(1, 120000) n"
     )
     report = shop.export("--table", "customers", source=build_url(database), status=1)
 

@@ -11,6 +11,7 @@ import pytest
 
 from dbt_warehouses import start_dbt_warehouse
 from dbt_warehouses.serving import DATABASE, HOST, PORT, SNOWFLAKE_LOGIN
+from export_shop import find_advised_options
 from study_coalitions import build_policy_toml
 from warehouse_clinic import CODE, run_warehouse_clinic
 
@@ -71,9 +72,9 @@ def node():
 
 @pytest.fixture
 def export(warehouse, node, tmp_path):
-    def run(table, destination, url=URL):
+    def run(table, destination, url=URL, options=()):
         command = [warehouse.python.with_name("comity"), "export", f"exports/{table}", "--json"]
-        command += ["--from", url, "--table", table, "--to", destination, "--purpose", "study"]
+        command += ["--from", url, "--table", table, "--to", destination, "--purpose", "study", *options]
         result = warehouse.run(
             ["sh", "-c", '"$@" >report.json', "sh", *command],
             tmp_path,
@@ -138,3 +139,17 @@ def test_account_name_matches_its_record_in_any_case(warehouse, node, export):
 
     assert status == 0, report
     assert report["source_asset"].endswith("own/uppercase")
+
+
+def test_view_of_a_view_of_a_recorded_table_must_name_that_table(warehouse, node, export):
+    record_table(warehouse, node, "behind")
+    warehouse.execute(f"create table other as {ROWS}")
+    for view, source in (("middle", "behind"), ("top", "public.middle"), ("harmless", "other")):
+        warehouse.execute(f"create view {view} as select * from {source}")
+
+    status, report = export("top", "out.csv")
+    assert (status, report["error"]["code"]) == (1, "source_ambiguous")
+
+    status, report = export("top", "out.csv", options=find_advised_options(report)[0])
+    assert (status, report["source_asset"]) == (0, "own/behind"), report
+    assert export("harmless", "other.csv")[0] == 0

@@ -145,6 +145,8 @@ class Exporter:
             (self.folder / "people.csv").write_text("\n".join(["person", *LISTED, ""]))
             options = [*options, "--list", f"people={self.folder / 'people.csv'}", "--id-column", "person"]
         options = [*options, "--to", destination, "--purpose", "study", "--home", self.node.home]
+        # The allowlists cover the columns of every source.
+        options.append("--allow-missing-columns")
         # The command expects to have a process of its own.
         handler = signal.getsignal(signal.SIGTERM)
         try:
