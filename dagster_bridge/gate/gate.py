@@ -315,6 +315,7 @@ class Gate:
         """Wrap a dbt command that has no permit, to refuse protected models and to report exports in audit mode."""
         from comity.dagster_bridge.gate.dbt_guard import BUILD_COMMANDS, build_dbt_guard
         from comity.dagster_bridge.introspection.dbt_executable import is_in_this_environment
+        from comity.dagster_bridge.introspection.dbt_projects import list_dbt_ids
         from comity.steps.dbt.step_models import DbtModels
 
         if BUILD_COMMANDS.isdisjoint(command[1:]):
@@ -335,6 +336,10 @@ class Gate:
         with cached.lock:
             if cached.dbt is None and cached.audit_step is not None and is_in_this_environment(command[0]):
                 cached.dbt = cached.audit_step.plan_dbt_reports(context, tables)
+                if cached.dbt is not None:
+                    cached.dbt.load_roles_in_audit_mode(
+                        cached.audit_step.client, list_dbt_ids(self.options.definitions)
+                    )
             if guard is None and not (cached.dbt and cached.dbt.ids):
                 return command
             cached.dbt = cached.dbt or DbtModels({})

@@ -527,9 +527,9 @@ class GovernedStep(StepLifecycle):
         }
 
     def _list_dbt_ids(self) -> dict[str, str]:
-        from comity.dagster_bridge.introspection.dbt_projects import find_dbt_assets
+        from comity.dagster_bridge.introspection.dbt_projects import list_dbt_ids
 
-        return {asset.name: asset.id for asset in find_dbt_assets(self.definitions).values()}
+        return list_dbt_ids(self.definitions)
 
     def _builds_dbt_models(self, context: StepExecutionContext) -> bool:
         return any(DBT_ID in get_asset_metadata(context, key) for _, key in self.get_op_outputs(context))

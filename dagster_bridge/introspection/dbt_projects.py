@@ -44,6 +44,11 @@ def find_dbt_assets(definitions: dg.Definitions | None) -> dict[dg.AssetKey, Dbt
     }
 
 
+def list_dbt_ids(definitions: dg.Definitions | None) -> dict[str, str]:
+    """Return the unique ID of each asset that dbt builds, keyed by asset name."""
+    return {asset.name: asset.id for asset in find_dbt_assets(definitions).values()}
+
+
 def find_dbt_settings(
     asset: DbtAsset, definitions: dg.Definitions, context: StepExecutionContext | None, default_target: str
 ) -> DbtSettings | None:

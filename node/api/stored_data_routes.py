@@ -117,6 +117,8 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
     if body.outputs is not None:
         _require_request_size(body.outputs)
         response = await at.service.call(index.describe_outputs, body.outputs)
+    roles = await run_generator_incrementally(at.service, _map_incrementally(index.find_role, body.defined))
+    response.roles.update(zip(body.defined, roles, strict=True))
     targets = at.dependencies.config.production_targets
     if realm == PRODUCTION:
         response.production_targets.extend(targets)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.node.client.stored_data_schemas import GapKind, PartitionName, Relation, RelationBuild
@@ -12,6 +12,9 @@ RELATIONS_FILE: Final = "protected-relations.jsonl"
 """The file in the node directory that has one `RelationWrite` per line. The last line about a relation applies."""
 RELATIONS_HEADER: Final = b'{"format":1}\n'
 """The first line of that file. Without it, earlier lines may have been lost."""
+
+ExportRole: TypeAlias = Literal["export", "internal", "retired", "undecided"]
+"""What the policies say about an asset. It is `undecided` if no entry, or only a default one, matches it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,8 @@ class RelationsRequest:
     """Whether to fill in the `permits` and `previous_digest` of each input."""
     with_gaps: bool = False
     """Whether to fill in the `gaps` of each input."""
+    defined: list[str] = field(default_factory=list[str])
+    """The project's models, for `roles` in the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,3 +140,5 @@ class RelationsResponse:
     """The requested inputs that have a record."""
     is_active_preview: bool = False
     """Whether the request is for a preview that has been started, and hasn't ended or expired."""
+    roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])
+    """Whether each of the request's `defined` assets is an export."""

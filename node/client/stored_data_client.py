@@ -38,10 +38,11 @@ def _split_for_requests(items: Sequence[T]) -> Iterator[list[T]]:
 def fetch_relations(client: NodeClient, request: RelationsRequest) -> RelationsResponse:
     """Look up relations for any number of outputs and inputs. A node before 0.7.0 knows of none."""
     outputs = [] if request.outputs is None else list(_split_for_requests(request.outputs)) or [list[str]()]
+    parts = zip_longest(outputs, _split_for_requests(request.inputs), _split_for_requests(request.defined))
     try:
         responses = [
-            client.find_relations(replace(request, outputs=names, inputs=inputs or []))
-            for names, inputs in zip_longest(outputs, _split_for_requests(request.inputs))
+            client.find_relations(replace(request, outputs=names, inputs=inputs or [], defined=defined or []))
+            for names, inputs, defined in parts
         ]
     except NodeError as exc:
         if exc.code != "not_found":
@@ -52,6 +53,7 @@ def fetch_relations(client: NodeClient, request: RelationsRequest) -> RelationsR
         merged.inputs.extend(response.inputs)
         merged.with_exact_entry.extend(response.with_exact_entry)
         merged.with_record.extend(response.with_record)
+        merged.roles.update(response.roles)
     return merged
 
 

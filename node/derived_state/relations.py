@@ -15,13 +15,20 @@ import msgspec
 
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.attestation.evaluation.inherited_classes import get_column_labels
-from comity.node.client.relation_schemas import EarlierBuild, InputRelation, RelationsResponse, RelationWrite
+from comity.node.client.relation_schemas import (
+    EarlierBuild,
+    ExportRole,
+    InputRelation,
+    RelationsResponse,
+    RelationWrite,
+)
 from comity.node.client.step_schemas import DatasetLocation, PermittedOutput
 from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.derived_state.automation_credentials import find_preview_credential, get_default_environment
+from comity.node.derived_state.export_entries import is_explicit_export_decision, is_export_entry, is_retired
 from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap, is_known_view
 from comity.node.derived_state.replaced_versions import ReplacedVersion
@@ -102,6 +109,16 @@ class RelationIndex:
             ):
                 response.with_record.append(name)
         return response
+
+    def find_role(self, name: str) -> ExportRole:
+        asset = resolve_asset_id(self._core, name)
+        bundles = (bundle for core in self._core.coalitions.list_active_cores() for bundle in core.policies)
+        entries = [entry for bundle in bundles if (entry := bundle.find_asset_rule(asset)) is not None]
+        if any(map(is_retired, entries)):
+            return "retired"
+        if any(map(is_export_entry, entries)):
+            return "export"
+        return "internal" if any(map(is_explicit_export_decision, entries)) else "undecided"
 
     def list_relations(self, targets: Sequence[str]) -> list[Relation]:
         """List the relations that were last built with one of `targets`, or all of them if that is empty."""

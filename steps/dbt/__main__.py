@@ -31,6 +31,7 @@ from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plan import DbtPlan, read_plan
+from comity.steps.dbt.undeclared_exports import UndeclaredExports
 
 
 def _import_dbt() -> None:
@@ -45,15 +46,17 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
     if plan.guard is not None and plan.guard.is_required:
         require_supported_dbt()
     tracer = ModelTracer(plan)
+    undeclared = UndeclaredExports(plan)
 
     def check_selection(manifest: Any, selected: Mapping[str, Relation]) -> str:
-        nonlocal tracer
+        nonlocal tracer, undeclared
         tracer = ModelTracer(plan, manifest)
+        undeclared = UndeclaredExports(plan, manifest)
         return explain_guarded_selection(plan.guard, manifest, selected) if plan.guard is not None else ""
 
     def report_model(model: DbtModel) -> None:
         tracer.trace_in_audit_mode(model)
-        record_audit_mode_columns(plan, model)
+        record_audit_mode_columns(plan, undeclared, model)
 
     run_dbt_in_audit_mode(arguments, report_model, check_selection)
 

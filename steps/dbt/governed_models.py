@@ -16,7 +16,6 @@ from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
-from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure, find_dbt_exposures
 from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
@@ -56,6 +55,7 @@ from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
+from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
@@ -128,7 +128,7 @@ class PermitEnforcer:
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._graph: Mapping[str, Any] = {}
-        self._exposures: dict[str, dict[str, bool]] = {}
+        self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
         self._inputs = InputVersions(plan, None)
 
@@ -137,7 +137,6 @@ class PermitEnforcer:
     ) -> str:
         """Return a message if dbt parsed other files than those that the intent lists, or else an empty string."""
         self._graph = graph
-        self._exposures = find_dbt_exposures(graph)
         if change := self._sources.find_project_change(project, graph, macros):
             self._report_problem(*change)
         return change[1].message if change else ""
@@ -147,6 +146,7 @@ class PermitEnforcer:
         self._manifest = manifest
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
+        self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         for model, tables in find_failure_tables(manifest).items():
             if model in self._states:
                 self._states[model].failure_tables[:] = tables
@@ -282,6 +282,10 @@ class PermitEnforcer:
         # An export without an allowlist must report its columns first, so that they can be reviewed.
         if _lacks_allowlist(permitted):
             return
+        if reason := self._undeclared_exports.describe_exposure(model.id):
+            # This makes `comity policy review` list the model.
+            self._states[model.id].returned = ReturnedColumns(permitted.asset, [], sign=reason)
+        self._undeclared_exports.require_no_exposure(model, permitted)
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
         plan_scans(model, permitted, self._self_test)
@@ -321,6 +325,7 @@ class PermitEnforcer:
     def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
         permitted = withhold_derived_columns(model, permitted, self._tracer)
         require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
+        self._undeclared_exports.require_private_schemas(model, permitted)
         return permitted
 
     def _check_existing_rows(self, model: DbtModel, permitted: PermittedOutput) -> None:
@@ -409,9 +414,6 @@ class PermitEnforcer:
                 failure_tables=state.failure_tables,
                 revision=state.revision,
                 earlier_inputs=self._inputs.list_earlier_versions(),
-                exposure=""
-                if permitted.export
-                else describe_outside_exposure(self._exposures.get(model.id, {})),
             )
         )
 
@@ -431,6 +433,10 @@ class PermitEnforcer:
 
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
         self._results.append_reached_model(unique_id, is_skipped=is_skipped)
+
+    def on_before_test(self, test: DbtModel) -> None:
+        if problem := self._undeclared_exports.explain_exposed_failures(test):
+            raise test.build_dbt_error(f"Comity: {problem}")
 
     def explain_untestable_column(self, test: DbtModel) -> str:
         built = [self._find_built_columns(test, parent) for parent in test.parents]

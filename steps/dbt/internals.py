@@ -121,6 +121,10 @@ class ModelEnforcer(Protocol):
         """Return the reason why dbt must not build these models, or `""`. No statement or hook has run yet."""
         ...
 
+    def on_before_test(self, test: DbtModel) -> None:
+        """Raise an error if a test must not run."""
+        ...
+
     def explain_untestable_column(self, test: DbtModel) -> str:
         """Explain that a test reads a withheld column, or return an empty string if it doesn't."""
         ...
@@ -429,6 +433,7 @@ def _run_test(enforcer: ModelEnforcer, original: Callable[[], Any], arguments: M
     """Run a dbt test, or skip it with a warning if it reads a withheld column, so that the run continues."""
     adapter = arguments["self"].adapter
     test = DbtModel(adapter, arguments["test"], {})
+    enforcer.on_before_test(test)
     if not (reason := enforcer.explain_untestable_column(test)):
         try:
             return original()

@@ -13,7 +13,7 @@ from comity.node.client import CodedReason, InputSpec, PermittedOutput, SourceMa
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.permit_values import PermitValues
-from comity.node.client.relation_schemas import InputRelation, RelationsResponse
+from comity.node.client.relation_schemas import ExportRole, InputRelation, RelationsResponse
 from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import RelationBuild
 from comity.protocol.bodies.engine_media_types import has_scan_parameters
@@ -72,6 +72,7 @@ class DbtPlan:
         revision: The number of follow-up decisions under which the step has continued.
         channel: The socket at which a Dagster step accepts requests for follow-up decisions, if there is one.
         predicted: With `in_audit_mode`, the permit that each model would get, keyed by unique ID.
+        roles: Whether each of the project's models is an export, keyed by unique ID.
     """
 
     models: dict[str, PermittedOutput]
@@ -93,6 +94,7 @@ class DbtPlan:
     revision: int = 0
     channel: str = ""
     predicted: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
+    roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +118,6 @@ class ModelResult:
         build: The relation and its protections, for the node to remember.
         failure_tables: The tables in which the model's tests store the rows that fail.
         earlier_inputs: The step's inputs of which this dbt command reads another version than the latest.
-        exposure: If the model isn't an export but an external exposure reads it, a phrase that says so.
         revision: The plan's revision when dbt started the model.
         predicted_refusal: In audit mode, why the model would be refused under its predicted permit.
         key_columns: In audit mode, the columns by which dbt matches new rows with existing ones.
@@ -140,7 +141,6 @@ class ModelResult:
     build: RelationBuild | None = None
     failure_tables: list[str] = field(default_factory=list[str])
     earlier_inputs: list[InputSpec] = field(default_factory=list[InputSpec])
-    exposure: str = ""
     revision: int = 0
     predicted_refusal: CodedReason | None = None
     key_columns: list[str] = field(default_factory=list[str])

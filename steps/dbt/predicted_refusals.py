@@ -37,6 +37,7 @@ from comity.steps.dbt.restricting import (
 )
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
+from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -145,14 +146,14 @@ class _SkippedSelfTest(SelfTest):
         return ""
 
 
-def predict_refusal(plan: DbtPlan, model: DbtModel) -> CodedReason | None:
+def predict_refusal(plan: DbtPlan, undeclared: UndeclaredExports, model: DbtModel) -> CodedReason | None:
     """Return the reason why the next build of a model would be refused under its predicted permit, if there is one."""
     permitted = plan.predicted.get(model.id)
     if permitted is None:
         return None
     for model_class in (_BuiltModel, _StoredModel):
         try:
-            _check_model(plan, model_class(model.adapter, model.node, model.context), permitted)
+            _check_model(plan, undeclared, model_class(model.adapter, model.node, model.context), permitted)
         except UnwritableError as exc:
             return exc.cause
         except Exception:  # noqa: BLE001, S112  # no error may fail a build in audit mode
@@ -161,8 +162,12 @@ def predict_refusal(plan: DbtPlan, model: DbtModel) -> CodedReason | None:
     return None
 
 
-def _check_model(plan: DbtPlan, model: DbtModel, permitted: PermittedOutput) -> None:
+def _check_model(
+    plan: DbtPlan, undeclared: UndeclaredExports, model: DbtModel, permitted: PermittedOutput
+) -> None:
     require_allowed_digest_setting(plan, model, permitted)
+    undeclared.require_no_exposure(model, permitted)
+    undeclared.require_private_schemas(model, permitted)
     if permitted.all_columns and not permitted.obligations and permitted.export is None:
         return
     with model.read_committed_state():

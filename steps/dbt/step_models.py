@@ -39,15 +39,6 @@ class DbtModelOutput(InPlaceOutputWriter):
             for slot in self.slots
         }
 
-    def record(self) -> None:
-        super().record()
-        build_result = cast("ModelResult", self.value)
-        # The review ignores a report that is older than the latest version, because the exposure may have been removed.
-        if build_result.exposure:
-            self.lifecycle.exports.report_exposure(
-                self.permitted[0], build_result.columns, build_result.exposure
-            )
-
 
 class DbtModels(StepPlan):
     """The dbt models of one step, with their plan and dbt's build results."""

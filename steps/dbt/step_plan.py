@@ -42,6 +42,7 @@ from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResultsFile, write_pla
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
 from comity.steps.lifecycle.errors import StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.retrying_client import RetryingClient
 
 
 class StepPlan:
@@ -111,7 +112,9 @@ class StepPlan:
         """
         read = (spec for spec in step.request.inputs if spec.asset in defined and spec.asset not in self.ids)
         request = RelationsRequest(
-            list(self.ids), [PartitionName(spec.asset, spec.partition) for spec in read]
+            list(self.ids),
+            [PartitionName(spec.asset, spec.partition) for spec in read],
+            defined=list(defined),
         )
         known = fetch_step_relations(step, request)
         inputs = defaultdict[str, list[InputRelation]](list)
@@ -119,12 +122,19 @@ class StepPlan:
             inputs[defined[recorded.asset]].append(recorded)
         self.plan = replace(
             self.plan,
-            relations=replace(known, inputs=[]),
+            relations=replace(known, inputs=[], roles={}),
+            roles={defined[name]: role for name, role in known.roles.items()},
             inputs=inputs,
             defined_assets=list(defined),
             names={model: name for name, model in defined.items()},
             is_preview=bool(step.response.apart),
         )
+
+    def load_roles_in_audit_mode(self, client: NodeClient, defined: Mapping[str, str]) -> None:
+        """Add the plan's `roles`, without waiting for the node. `defined` is as in `load_relations`."""
+        with suppress(NodeError):
+            known = fetch_relations(RetryingClient(client, 0.0), RelationsRequest(defined=list(defined)))
+            self.plan = replace(self.plan, roles={defined[name]: role for name, role in known.roles.items()})
 
     def fetch_lineage(self, client: NodeClient, request: StepRequest) -> None:
         self.load_lineage(request, fetch_model_lineage(client, list(self.ids)))

@@ -20,6 +20,7 @@ from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.predicted_refusals import RefusalReporter
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
+from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt_command.builds import build_refusal, record_model, start_models
 from comity.steps.dbt_command.data_tests import DataTestReporter
 from comity.steps.dbt_command.decision import (
@@ -125,11 +126,13 @@ class GovernedRun:
         self._models.set_audit_plan(filter(None, exports))
         if step.response.in_audit_mode:
             self._models.load_lineage(step.request, self._task.lineage)
+            self._models.load_roles_in_audit_mode(step.client, self._task.project.models)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
                 self._task.project.manifest
             )
-        install_build_observer(partial(record_audit_mode_columns, self._models.plan))
+        undeclared = UndeclaredExports(self._models.plan, self._task.manifest)
+        install_build_observer(partial(record_audit_mode_columns, self._models.plan, undeclared))
 
     def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> None:
         request = RelationsRequest(list(self._models.ids), realm=find_preview(self._options.credential))

@@ -36,6 +36,9 @@ class Shop:
         self.node = create_query_member(harness, NORTH, agents_data=(str(self.folder / "shop.duckdb"),))
 
     def start(self, rules="", policy=POLICY, **settings):
+        # Without this, each test's policy would need an entry for the model that the example's exposure reads.
+        if (schema := self.folder / "models/schema.yml").exists():
+            schema.write_text(schema.read_text().partition("\nexposures:")[0])
         file = self.node.home / "node.toml"
         write_config(file, replace(read_config(file), **settings), replace=True)
         self.harness.create_coalition("home", [self.node], policy, rules)

@@ -1,6 +1,5 @@
 """Tests that `comity init`, the linter, and a run all notice an external dbt exposure under Dagster."""
 
-import dagster as dg
 import pytest
 
 from api_calls import run_solo_node
@@ -27,7 +26,7 @@ exposures: [{name: sync, type: application, owner: {name: Marketing}, depends_on
 }
 
 
-async def test_exposure_is_reported_without_blocking_its_model(tmp_path, temp_dir, monkeypatch):
+async def test_exposure_is_reported_and_blocks_its_model(tmp_path, temp_dir, monkeypatch):
     use_forked_dbt(monkeypatch)
     defs = build_dbt_definitions(write_project(tmp_path, FILES))
     tables = discover_tables(defs)
@@ -39,10 +38,8 @@ async def test_exposure_is_reported_without_blocking_its_model(tmp_path, temp_di
     problems = ProjectComparison(source, tables, [], "shop.example").find_problems()
     assert [problem["code"] for problem in problems] == ["asset_unclassified"]
 
-    warnings = []
-    monkeypatch.setattr(dg.DagsterLogManager, "warning", lambda _, text, *args: warnings.append(text % args))
     async with run_solo_node(temp_dir, policy=source.policy) as node:
         govern(defs, home=str(node.home.path), purpose="operations")
         result = await materialize_in_thread(list(defs.assets), resources=defs.resources)
-    assert result.success
-    assert ["audience" in text for text in warnings if "exposure sync" in text] == [True]
+    assert not result.success
+    assert not result.get_asset_materialization_events()

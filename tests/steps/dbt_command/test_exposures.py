@@ -29,31 +29,27 @@ def test_build_and_review_report_an_exposure_until_it_is_removed(shop, is_closed
     shop.start(policy=policy_file.read_text())
     shop.write(
         audience=select("customers"),
-        decided=select("audience"),
+        decided=select("customers"),
         inlined=select("audience", materialized="ephemeral"),
     )
     exposure = EXPOSURE | {"depends_on": ["ref('inlined')", "ref('decided')"]}
     file = shop.folder / "models/later.yml"
 
-    def build_and_list_reports():
-        lines = shop.dbt("build").expect(0).output.splitlines()
-        warned_names = [line.partition("Comity: ")[2].split()[0] for line in lines if "sync reads it" in line]
-        review = shop.node.comity(
-            "policy", "review", "--check", "--policy", policy_file, status=1 if warned_names else 0
-        )
-        return warned_names, [asset.partition("/")[2] for asset in review["unclassified"]]
+    def list_unclassified(status):
+        review = shop.node.comity("policy", "review", "--check", "--policy", policy_file, status=status)
+        return [asset.partition("/")[2] for asset in review["unclassified"]]
 
     file.write_text(json.dumps({"exposures": [exposure]}))
-    for _ in range(2):
-        assert build_and_list_reports() == (["audience"], ["audience"])
-    assert shop.query("from audience") == shop.query("from customers")
+    shop.dbt("build").expect(1, audience="error", decided="success")
+    assert list_unclassified(1) == ["audience"]
     file.unlink()
     # The node compares the times of a report and of the next version in whole seconds.
     reported_at = int(time.time())
     timer = PollTimer(5)
     while int(time.time()) == reported_at:
         timer.pause()
-    assert build_and_list_reports() == ([], [])
+    shop.dbt("build").expect(0)
+    assert list_unclassified(0) == []
 
 
 @pytest.mark.parametrize(

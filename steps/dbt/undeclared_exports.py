@@ -1,0 +1,134 @@
+"""Refuses dbt models and tests that would put data where outside readers can see it, although no allowlist covers it.
+
+That is a table that an external exposure reads, or one in an *export schema*: a custom schema, other than the target's
+default, in which at least half of the models are exports. Access is usually granted to such a schema as a whole.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any, Final
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.problems import format_truncated_list
+from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure, find_dbt_exposures
+from comity.protocol.decision_inputs.column_classes import PERSONAL
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.toml_values import quote_toml_string
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import DbtPlan
+from comity.steps.enforcement.column_names import find_allowed_columns
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
+from comity.steps.tables.formats import UnwritableError
+
+_FAILURES_FIX: Final = "Set `schema: test_failures` in the test's config."
+
+
+class UndeclaredExports:
+    """The exposures and schemas of the project that dbt has parsed. dbt's threads can share an instance."""
+
+    def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
+        self._roles = plan.roles
+        self._exposures = find_dbt_exposures(manifest.flat_graph) if manifest is not None else {}
+        self._without_personal = set[str]()
+        """The models that this command has found to have no personal columns."""
+        self._storing_tests = defaultdict[str, list[Any]](list)
+        groups = defaultdict[tuple[str, str], list[str]](list)
+        for node in manifest.nodes.values() if manifest is not None else ():
+            if node.resource_type == "test" and node.should_store_failures:
+                for parent in node.depends_on.nodes:
+                    self._storing_tests[parent].append(node)
+            elif node.is_refable and not node.is_ephemeral_model and node.config.schema:
+                groups[_get_schema_key(node)].append(self._roles.get(node.unique_id, "internal"))
+        self._schemas = set[tuple[str, str]]()
+        for key, group in groups.items():
+            if "export" in group and 2 * group.count("export") >= len(group) - group.count("retired"):
+                self._schemas.add(key)
+
+    def _is_in_export_schema(self, node: Any, adapter: Any) -> bool:
+        # In many projects, `generate_schema_name` ignores custom schemas for some targets.
+        key = _get_schema_key(node)
+        return key in self._schemas and key[1] != adapter.config.credentials.schema.casefold()
+
+    def describe_exposure(self, model: str) -> str:
+        """Return a phrase about the external exposure that reads a model without an entry, or an empty string."""
+        is_undecided = self._roles.get(model) == "undecided"
+        return describe_outside_exposure(self._exposures.get(model, {})) if is_undecided else ""
+
+    def require_no_exposure(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        if permitted.export is None and (reason := self.describe_exposure(model.id)):
+            raise _build_entry_error(permitted, reason)
+
+    def require_private_schemas(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Raise `UnwritableError` if a model or its tests would store personal columns in an export schema."""
+        if permitted.export is not None:
+            return
+        is_undecided = self._roles.get(model.id) == "undecided"
+        is_misplaced = is_undecided and self._is_in_export_schema(model.node, model.adapter)
+        tests = [
+            test for test in self._storing_tests[model.id] if self._is_in_export_schema(test, model.adapter)
+        ]
+        if not (is_misplaced or tests):
+            return
+        if not (finding := _describe_personal_columns(model, permitted)):
+            self._without_personal.add(model.id)
+            return
+        if is_misplaced:
+            raise _build_entry_error(
+                permitted, f"it {finding}, and is among the exports in {model.node.schema}"
+            )
+        text = (
+            f"The model {finding}, and the test {tests[0].name} stores its failing rows among the exports in"
+            f" {tests[0].schema}, where no policy covers them. {_FAILURES_FIX}"
+        )
+        raise UnwritableError(CodedReason(NOT_ENFORCEABLE, message=text))
+
+    def explain_exposed_failures(self, test: DbtModel) -> str:
+        """Return why a test must not run, or an empty string. This covers the tables that the command doesn't build."""
+        if test.is_unit_test or not test.node.should_store_failures:
+            return ""
+        if not self._is_in_export_schema(test.node, test.adapter):
+            return ""
+        if all(
+            parent in self._without_personal or self._roles.get(parent) == "export" for parent in test.parents
+        ):
+            return ""
+        return (
+            f"The test would store failing rows among the exports in {test.node.schema}, where no policy covers them."
+            f" {_FAILURES_FIX}"
+        )
+
+
+def _get_schema_key(node: Any) -> tuple[str, str]:
+    return (node.database or "").casefold(), node.schema.casefold()
+
+
+def _describe_personal_columns(model: DbtModel, permitted: PermittedOutput) -> str:
+    """Return a phrase about the personal columns that a model would store, or an empty string if it has none."""
+    keys = split_column_keys(
+        "".join(each.made for each in permitted.classed if each.column_class == PERSONAL)
+    )
+    if not keys and not permitted.columns:
+        return ""
+    # A permit that lists columns doesn't have their classes, and only a build shows the columns of the other two.
+    if permitted.columns or model.kind == "python" or model.has_header:
+        return "may have personal columns"
+    if model.kind == "seed":
+        names = model.list_static_columns()
+    else:
+        model.run_pre_hooks()
+        names = list(model.engine.get_column_types(model.subquery))
+    allowed = find_allowed_columns(names, permitted, model.engine.fold_case)
+    personal = [name for name in allowed if keys & compute_matching_hex_keys(name)]
+    return f"has personal columns ({format_truncated_list(personal)})" if personal else ""
+
+
+def _build_entry_error(permitted: PermittedOutput, reason: str) -> UnwritableError:
+    pattern = quote_toml_string(f"*/{AssetName.from_id(permitted.asset).unescaped_path}")
+    text = (
+        f"The model looks like an export ({reason}), but has no policy entry of its own, so no allowlist protects it."
+        f' Above the wildcards, add an entry with pattern = {pattern} and data_class = "outgoing" (or "internal" if'
+        " nobody outside can read it), and publish the policy."
+    )
+    return UnwritableError(CodedReason("export_unplaced", message=text))
