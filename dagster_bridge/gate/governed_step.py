@@ -812,10 +812,8 @@ class GovernedStep(StepLifecycle):
                 writes = collect_write_evidence(graph, key, set(self.list_input_partitions(name)), lost)
                 recomputed = [output.partition for output in self.get_requested_outputs(name)]
                 self.input_facts.writes[name] = replace(writes, recomputed=recomputed)
-        if self.response.export_inputs:
-            from comity.dagster_bridge.gate.hashed_deps import stores_tables
-
-            self.input_facts.may_send = not stores_tables(context)
+        # Python code can upload what it reads, even if it then returns a table.
+        self.input_facts.may_send = not any(DBT_ID in get_asset_metadata(context, key) for key in outputs)
 
     def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
         """Return the writes that a restore lost, or `None` if there was no restore."""

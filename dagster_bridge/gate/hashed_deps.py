@@ -166,7 +166,7 @@ def list_uploaded_inputs(
     ids = step.response.export_inputs
     names = {*ids, *(AssetName.from_id(asset).path for asset in ids)}
     exports = [key for key in keys if get_step_asset_id(context, key) in names]
-    return exports if exports and not stores_tables(context) else []
+    return exports if exports and not _stores_tables(context) else []
 
 
 def _is_closed_upload(step: StepLifecycle) -> bool:
@@ -174,7 +174,7 @@ def _is_closed_upload(step: StepLifecycle) -> bool:
     return bool(outputs) and all(output.has_allowlist and not output.columns for output in outputs)
 
 
-def stores_tables(context: StepExecutionContext) -> bool:
+def _stores_tables(context: StepExecutionContext) -> bool:
     """Check whether all of a step's assets are known to be tables, to which Comity applies the step's own permit."""
     for producer in iter_step_producers(context):
         value_type = producer.infer_value_type()

@@ -21,7 +21,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
+from comity.protocol.decision_inputs.value_obligations import FIXED, WITHOUT_LISTED
 
 
 class ListChanges:
@@ -54,6 +54,12 @@ class ListChanges:
 
     def describe(self, table: str, applied: AppliedList) -> str:
         name = self._format_name(get_extract_source(table) or table)
+        if applied.renamed_from:
+            return (
+                f"{name} may contain people whom the list {self._format_name(applied.asset)} excludes, because"
+                f" {self._format_name(applied.table)} has no filter, and seems to be the filtered table"
+                f" {self._format_name(applied.renamed_from)} under a new name."
+            )
         rows = (
             "it was"
             if applied.table == table
@@ -61,6 +67,12 @@ class ListChanges:
         )
         if applied.retained_by:
             rows = f"the rows that {self._format_name(applied.retained_by)} retains from earlier runs were"
+        if not applied.asset:
+            treatment = "mask" if applied.code == FIXED else "`without_flagged` filter"
+            return (
+                f"{name} may contain data that is now withheld, because {rows} written without the {treatment} that"
+                f" the policy has for {self._format_name(applied.table)}."
+            )
         how = (
             "written without that filter"
             if applied.is_missing
@@ -72,13 +84,14 @@ class ListChanges:
     def advise(self, table: str, applied: AppliedList) -> str:
         """Return the advice for a table that doesn't apply an outdated list itself."""
         name = self._format_name(get_extract_source(table) or table)
-        list_name = json.dumps(self._format_name(applied.asset), ensure_ascii=False)
-        columns = [
-            column if column.isidentifier() and column.isascii() else json.dumps(column)
-            for column in applied.columns
-        ]
-        pairs = ", ".join(f"{column} = {list_name}" for column in columns or ["ID_COLUMN"])
-        setting = f"`{applied.code} = {{ {pairs} }}`"
+        if applied.renamed_from:
+            old = self._format_name(applied.renamed_from)
+            new = self._format_name(applied.table)
+            return (
+                f"If {old} was renamed, change the pattern of its policy entry to the new name, and materialize {new}"
+                f" again. Otherwise, materialize {old} again."
+            )
+        setting = self._format_setting(applied)
         add_filter = f"{setting} to the policy entry of {name}"
         if not applied.retained_by:
             source = self._format_name(applied.table)
@@ -98,6 +111,18 @@ class ListChanges:
         rebuild = f"Rebuild {source} with `--full-refresh`"
         return f"{rebuild}." if table == applied.retained_by else f"{rebuild}, or add {add_filter}."
 
+    def _format_setting(self, applied: AppliedList) -> str:
+        if not applied.asset:
+            key = "mask" if applied.code == FIXED else applied.code
+            return f"`{key} = {json.dumps(applied.columns or ['COLUMN'], ensure_ascii=False)}`"
+        list_name = json.dumps(self._format_name(applied.asset), ensure_ascii=False)
+        columns = [
+            column if column.isidentifier() and column.isascii() else json.dumps(column)
+            for column in applied.columns
+        ]
+        pairs = ", ".join(f"{column} = {list_name}" for column in columns or ["ID_COLUMN"])
+        return f"`{applied.code} = {{ {pairs} }}`"
+
     def _format_name(self, asset: str) -> str:
         return format_local_asset_name(self._core, asset)
 
@@ -109,7 +134,7 @@ class ListChanges:
         return not is_snapshot, not applied.retained_by, applied
 
     def _check_outdated(self, applied: AppliedList) -> bool:
-        records = find_latest_list_records(self._core, applied.asset, self._realm)
+        records = find_latest_list_records(self._core, applied.asset, self._realm) if applied.asset else []
         # Apart from a filter that was just added, a list without a record is a partner's.
         if not records:
             return applied.is_missing

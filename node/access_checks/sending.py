@@ -63,7 +63,7 @@ def require_sendable(
     if is_sent_by_export(core, version.body) and not is_export(core, table):
         raise _build_former_export_error(core, table)
     applied = ListTracer(core).trace(core, version)
-    require_trusted_lists(core, home, {each.asset for each in applied}, version.header.realm)
+    require_trusted_lists(core, home, {each.asset for each in applied if each.asset}, version.header.realm)
     if imported is not None:
         obligations = [Obligation(each.code, {"list": each.asset}) for each in applied if not each.is_missing]
         names = [each.body.asset for each in imported]
@@ -127,7 +127,7 @@ def require_step_may_proceed(
     for table in step.list_former_exports():
         raise _build_former_export_error(core, table)
     _require_access(core, [pair for pair in step.list_sent_inputs() if is_export(core, pair[1].body.asset)])
-    if not step.has_lists:
+    if not step.has_masks_or_filters:
         return {}
 
     changes = ListChanges(core, home, realm)

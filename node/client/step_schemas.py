@@ -609,7 +609,7 @@ class StartRequest:
     lists: list[ListReport] = field(default_factory=list[ListReport])
     """The step's doubts about its `filter_lists`, sent with its first start. The node then refuses the start."""
     may_send: bool = False
-    """Whether the step may upload the exports that it reads, because it isn't known to store only tables."""
+    """Whether the step may upload the exports that it reads, because it runs a program other than dbt."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,12 +3,15 @@
 Rows are only as current as the last list that was applied to them. A table that applies a list itself replaces what
 its inputs say about that list. Any other table inherits the lists of its inputs and, if it retains rows from earlier
 runs, those of its previous version.
+
+A mask or flag filter that the current rules require, but that a version was written without, is traced in the same way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import islice
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -18,7 +21,12 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import find_retained_rows_source, iter_cross_coalition_inputs
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.exports import is_export
-from comity.node.derived_state.filter_lists import find_current_list_obligations, list_lists_in_use
+from comity.node.derived_state.filter_lists import (
+    find_current_list_obligations,
+    list_lists_in_use,
+    list_patterns_with_obligations,
+)
+from comity.node.derived_state.renamed_tables import RenamedTables
 from comity.node.derived_state.stricter_rules import list_added_obligations
 from comity.node.derived_state.versions import (
     CoalitionVersion,
@@ -29,16 +37,22 @@ from comity.node.derived_state.versions import (
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import (
+    FIXED,
     LIST_FILTERS,
+    REPLACEMENTS,
+    WITHOUT_FLAGGED,
     get_grace_period_days,
     resolve_obligation_columns,
 )
+from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 CACHED_VERSIONS_MAX: Final = 100_000
 """The number of versions whose results are cached. An incremental model's lineage grows with every build."""
 RETAINED_LISTS_MAX: Final = 128
 """How many of the oldest list versions are tracked for a table's retained rows. Later ones count as unknown."""
+LISTLESS_OBLIGATIONS: Final = (*REPLACEMENTS, WITHOUT_FLAGGED)
+"""The obligations that are traced although they have no list."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -46,8 +60,8 @@ class AppliedList:
     """A version of a filter list with which some of a table's rows were filtered.
 
     Attributes:
-        asset: The list's ID.
-        code: The obligation's code, which says whether the listed people were removed or kept.
+        asset: The list's ID. It is empty for a flag filter, or for a mask of any kind.
+        code: The obligation's code, which says whether the listed people were removed or kept. Masks have `FIXED`.
         generation, index: The list version's number and the digest of its index, or 0 and empty if they are unknown.
         table: The ID of the asset that applied the list.
         columns: The lowercase names of the filtered columns. It is empty if a class selected them.
@@ -56,6 +70,8 @@ class AppliedList:
         retained_by: The ID of the asset that has retained the rows from an earlier run, if there is one.
         is_missing: Whether the current rules require this filter, but the rows were written without it.
         is_exported: Whether the rows have passed through an export.
+        renamed_from: The ID of the filtered asset that `table` seems to have replaced, if the filter is missing for
+            that reason.
     """
 
     asset: str
@@ -69,6 +85,7 @@ class AppliedList:
     retained_by: str = ""
     is_missing: bool = False
     is_exported: bool = False
+    renamed_from: str = ""
 
 
 @dataclass(slots=True)
@@ -90,7 +107,11 @@ class ListTracer:
 
     def __init__(self, core: CoalitionCore) -> None:
         self.lists_in_use = list_lists_in_use(core)
+        self._masked_patterns = list_patterns_with_obligations(core, LISTLESS_OBLIGATIONS)
+        self.is_needed = bool(self.lists_in_use or self._masked_patterns)
+        self._core = core
         self._may_be_filtered: dict[str, bool] = {}
+        self._list_earlier_names = cache(RenamedTables().list_earlier_names)
         epochs = {coalition.record_set.epoch.id for coalition in core.coalitions}
         if core.coalitions not in _CACHE or _CACHE[core.coalitions][0] != epochs:
             _CACHE[core.coalitions] = epochs, {}
@@ -101,7 +122,7 @@ class ListTracer:
 
     def trace(self, core: CoalitionCore, version: Version) -> set[AppliedList]:
         """Return this organization's list versions that a version's rows were last filtered with."""
-        if not self.lists_in_use:
+        if not self.is_needed:
             return set()
         # Iterate, because a table that is derived from its own earlier versions has a lineage too deep for recursion.
         pending = [(core, version)]
@@ -119,7 +140,15 @@ class ListTracer:
                 sources = self._find_sources(coalition, current)
                 visited[current.id] = sources
                 pending += [*sources.inputs, *sources.retained]
-        return {each for each in self._cache[version.id] if each.asset in self.lists_in_use}
+        return set(filter(self._is_relevant, self._cache[version.id]))
+
+    def _is_relevant(self, applied: AppliedList) -> bool:
+        if applied.renamed_from:
+            cores = self._core.coalitions.list_active_cores()
+            return any(
+                applied.renamed_from in self._list_earlier_names(core, applied.table) for core in cores
+            )
+        return not applied.asset or applied.asset in self.lists_in_use
 
     def _find_sources(self, core: CoalitionCore, version: Version) -> _Sources:
         sources = _Sources()
@@ -154,21 +183,24 @@ class ListTracer:
         """Add what one of this organization's own records says, or leaves unknown, about the lists of its rows."""
         table = version.body.asset
         if table not in self._may_be_filtered:
-            self._may_be_filtered[table] = bool(find_current_list_obligations(core, table))
+            is_masked = any(matches_pattern(pattern, table) for pattern in self._masked_patterns)
+            self._may_be_filtered[table] = is_masked or bool(find_current_list_obligations(core, table))
         if self._may_be_filtered[table]:
             missing = find_own_lists(core, table, list_added_obligations(core, version), ())
             sources.unknown.update(replace(each, is_missing=True) for each in missing)
+        for earlier in self._list_earlier_names(core, table):
+            lost = find_own_lists(core, table, find_current_list_obligations(core, earlier), ())
+            sources.unknown.update(replace(each, is_missing=True, renamed_from=earlier) for each in lost)
 
         # A record's restrictions include those of all its ancestors.
         restrictions = version.header.governance.restrictions if version.header.governance else ()
         unknown = find_own_lists(core, table, restrictions, ())
-        if not unknown:
-            return
-        permitted = find_permitted_partition(version.body, core.record_set.get)
+        permitted = find_permitted_partition(version.body, core.record_set.get) if unknown else None
         if permitted is not None:
             names = _normalize_names(version.body.content.columns)
             for each in find_own_lists(core, table, permitted.claim.obligations, inputs):
                 sources.own.add(replace(each, other_columns=tuple(sorted(names.difference(each.columns)))))
+        unknown = {each for each in unknown if each.asset}
         if permitted is None or not is_complete:
             sources.unknown.update(unknown)
 
@@ -183,16 +215,21 @@ class ListTracer:
 def find_own_lists(
     core: CoalitionCore, table: str, obligations: Iterable[Obligation], inputs: Sequence[CoalitionVersion]
 ) -> set[AppliedList]:
-    """Return the lists that a table's own obligations apply, in the versions that are among its inputs."""
+    """Return a table's own masks and filters, with the versions of their lists that are among its inputs."""
     versions = {version.body.asset: version.body for _, version in inputs}
     columns: dict[AppliedList, set[str]] = {}
     for obligation in obligations:
-        if obligation.code not in LIST_FILTERS:
+        if obligation.code in LIST_FILTERS:
+            asset = resolve_asset_id(core, str(obligation.parameters.get("list")))
+            days = get_grace_period_days(obligation.code, obligation.parameters) or 0
+            applied = AppliedList(asset, obligation.code, table=table, period_days=days)
+        elif obligation.code in LISTLESS_OBLIGATIONS:
+            applied = AppliedList(
+                "", FIXED if obligation.code in REPLACEMENTS else obligation.code, table=table
+            )
+        else:
             continue
-        asset = resolve_asset_id(core, str(obligation.parameters.get("list")))
-        days = get_grace_period_days(obligation.code, obligation.parameters) or 0
-        applied = AppliedList(asset, obligation.code, table=table, period_days=days)
-        if version := versions.get(asset):
+        if version := versions.get(applied.asset):
             applied = replace(applied, generation=version.generation, index=version.subjects or b"")
         names = resolve_obligation_columns(obligation.parameters)
         columns.setdefault(applied, set()).update(name.casefold() for name in names)
@@ -200,7 +237,7 @@ def find_own_lists(
 
 
 def drop_reapplied(
-    inherited: Iterable[AppliedList], own: Iterable[AppliedList], columns: Collection[str]
+    inherited: Collection[AppliedList], own: Iterable[AppliedList], columns: Collection[str]
 ) -> set[AppliedList]:
     """Return the inherited lists that a table with the given columns doesn't apply again.
 
@@ -210,17 +247,29 @@ def drop_reapplied(
     filtered: dict[tuple[str, str], set[str]] = {}
     for each in own:
         filtered.setdefault((each.asset, each.code), set()).update(each.columns)
-    names = _normalize_names(columns) if filtered else set[str]()
+    names = _normalize_names(columns) if inherited else set[str]()
     remaining: set[AppliedList] = set()
     for each in inherited:
         own_columns = filtered.get((each.asset, each.code))
-        if own_columns is None:
+        if not each.asset:
+            if _lacks_treatment(each, own_columns, names):
+                remaining.add(each)
+        elif own_columns is None:
             remaining.add(each)
         elif own_columns and each.columns:
             has_unfiltered_column = bool(names.intersection(each.columns) - own_columns)
             if has_unfiltered_column or own_columns.issubset(each.other_columns):
                 remaining.add(each)
     return remaining
+
+
+def _lacks_treatment(missing: AppliedList, own_columns: set[str] | None, names: set[str]) -> bool:
+    """Check whether a table with the columns `names` still lacks a mask or flag filter that is missing upstream."""
+    untreated = set(missing.columns) - (own_columns or set[str]())
+    # A snapshot's history can't be masked afterward, so it is enough to leave the column out.
+    if missing.code == FIXED and missing.retained_by and names:
+        untreated &= names
+    return bool(untreated) if missing.columns else own_columns is None
 
 
 def _normalize_names(columns: Iterable[str]) -> set[str]:
@@ -244,4 +293,10 @@ def _combine_sources(
         retained = {*by_age[:RETAINED_LISTS_MAX], *later}
 
     remaining = drop_reapplied(inherited | retained, sources.own, version.body.content.columns)
-    return frozenset(sources.own | remaining | {each for each in sources.unknown if each.is_missing})
+    lists = remaining | {each for each in sources.own if each.asset}
+    # A table that is filtered in some way isn't the unfiltered successor of another one.
+    filtered = {each.asset for each in lists if not each.renamed_from}
+    missing = (each for each in sources.unknown if each.is_missing)
+    return frozenset(
+        lists.union(each for each in missing if not each.renamed_from or each.asset not in filtered)
+    )

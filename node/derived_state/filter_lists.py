@@ -14,6 +14,7 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.export_entries import has_wildcard
 from comity.node.derived_state.list_settings import parse_list_names
 from comity.node.derived_state.versions import find_latest_version_records
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -23,6 +24,8 @@ from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, get_grace_period_days
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.serialization.encoding import decode, encode
+from comity.protocol.serialization.identifiers import matches_pattern
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
@@ -78,14 +81,32 @@ def find_current_list_obligations(core: CoalitionCore, asset: str) -> list[Oblig
 def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
     """Return the filter list obligations that a policy's rules can place on an asset."""
     rule = bundle.find_asset_rule(asset)
-    demands = (
-        _index_list_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
-    )
+    demands = _index_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
     return [
         obligation
         for obligation, parsed_rule in demands
         if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), parsed_rule.policy)
     ]
+
+
+def list_filtered_assets(core: CoalitionCore) -> list[str]:
+    """Return the IDs of this organization's assets whose own entries in a coalition's policies have a list filter."""
+    assets: set[str] = set()
+    for bundle in core.policies:
+        for pattern in _index_rules_by_pattern(encode(bundle.policy)):
+            asset = f"{core.identity.member}/{AssetName.from_id(pattern).path}"
+            if not has_wildcard(pattern) and matches_pattern(pattern, asset):
+                assets.add(asset)
+    return sorted(assets)
+
+
+def list_patterns_with_obligations(core: CoalitionCore, codes: tuple[str, ...]) -> set[str]:
+    """Return the patterns of the entries on which a current rule can place one of the given obligations."""
+    patterns: set[str] = set()
+    for coalition in core.coalitions.list_active_cores():
+        for bundle in coalition.policies:
+            patterns.update(_index_rules_by_pattern(encode(bundle.policy), codes))
+    return patterns
 
 
 def is_filter_list(core: CoalitionCore, asset: str) -> bool:
@@ -98,7 +119,7 @@ def list_policy_filter_lists(core: CoalitionCore) -> set[str]:
     lists = set[str]()
     for coalition in core.coalitions:
         for bundle in coalition.policies:
-            demands = chain.from_iterable(_index_list_rules_by_pattern(encode(bundle.policy)).values())
+            demands = chain.from_iterable(_index_rules_by_pattern(encode(bundle.policy)).values())
             lists |= get_filter_list_ids(core, (obligation for obligation, _ in demands))
     return lists
 
@@ -115,9 +136,11 @@ def list_lists_in_use(core: CoalitionCore) -> set[str]:
     return {resolve_asset_id(core, name) for name in names}
 
 
-@lru_cache(maxsize=16)
-def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
-    """Index a policy's filter list obligations by the asset pattern that they apply to.
+@lru_cache(maxsize=32)
+def _index_rules_by_pattern(
+    encoded: bytes, codes: tuple[str, ...] = LIST_FILTERS
+) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
+    """Index a policy's obligations that have one of the given codes by the asset pattern that they apply to.
 
     The policy is passed as encoded bytes. Each key is the pattern of an `[[assets]]` entry, and each value is a list of
     `(obligation, rule)` pairs.
@@ -125,7 +148,9 @@ def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligat
     policy = decode(encoded, Policy, BODY_BYTES_MAX)
     lists = dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
-        name = demand.obligation.parameters.get("list")
-        if demand.obligation.code in LIST_FILTERS and demand.entry is not None and isinstance(name, str):
+        code = demand.obligation.code
+        if code in LIST_FILTERS and not isinstance(demand.obligation.parameters.get("list"), str):
+            continue
+        if code in codes and demand.entry is not None:
             lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.parsed_rule))
     return lists

@@ -90,12 +90,12 @@ class StepLists:
                 output.sends_rows |= is_sent and not is_upload
 
     @property
-    def has_lists(self) -> bool:
-        return bool(self._tracer.lists_in_use)
+    def has_masks_or_filters(self) -> bool:
+        return self._tracer.is_needed
 
     def list_relied_lists(self) -> set[str]:
         """Return the IDs of the lists that filter the step's outputs, or that filtered the rows that it sends."""
-        if not self.has_lists:
+        if not self._tracer.lists_in_use:
             return set()
         lists: set[AppliedList] = set()
         for output in self._outputs.values():
@@ -104,7 +104,7 @@ class StepLists:
             lists |= self.find_inherited_lists(table)
         for pair in self.uploaded_inputs:
             lists |= self.find_uploaded_lists(pair)
-        return {each.asset for each in lists} - self._outputs.keys()
+        return {each.asset for each in lists if each.asset} - self._outputs.keys()
 
     def list_sent_outputs(self) -> list[str]:
         """Return the IDs of the outputs whose own rows are sent."""

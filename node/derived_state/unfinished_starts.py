@@ -18,6 +18,8 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 LATER_INTENTS_MAX: Final = 16
 """The number of an asset's newest intents that are searched for an unfinished start."""
+ABANDONED_AFTER_S: Final = 3_600
+"""How long after its start a step without a result counts as failed. A step that is killed can't report that."""
 
 
 def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: bytes) -> bool:
@@ -40,11 +42,13 @@ def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: b
 
 
 def has_failed_rewrite(core: CoalitionCore, version: Version) -> bool:
-    """Check whether a step has started to replace a version, and has reported that it failed."""
+    """Check whether a step has started to replace a version, and has reported that it failed, or seems dead."""
     body = version.body
     slot = (version.header.realm, body.asset, body.partition, body.generation)
     since = _get_intent_time(core, version)
     for start in iter_unfinished_starts(core, slot, since, [body.intent], with_discarded=True):
+        if core.clock.now() - start.header.at > ABANDONED_AFTER_S:
+            return True
         permit = core.record_set.get(start.body.permit, Permit)
         if permit is not None and list_permit_stops(core, permit):
             return True

@@ -282,10 +282,7 @@ class _ProcessRunner:
             variables |= {
                 _get_output_variable_name(name): str(work_path) for name, work_path in work_paths.items()
             }
-            # A command whose output isn't a table may be an upload that leaves a receipt.
-            lifecycle.input_facts.may_send = any(
-                planned.format == "file" for planned in plan.outputs.values()
-            )
+            lifecycle.input_facts.may_send = True
             input_kinds = lifecycle.classify_inputs(unread="unhashed")
             lifecycle.start(list(permitted.values()), input_kinds=input_kinds, has_read=bool(report.inputs))
             report.intent, report.permit = lifecycle.response.intent, lifecycle.response.permit

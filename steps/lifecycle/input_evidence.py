@@ -32,7 +32,7 @@ class InputFacts:
         writes: The views and lost writes that affect each input.
         lists: What the runner has found out about the step's filter lists.
         stores: The stores in which to look for the other lists, or `None` for the default store.
-        may_send: Whether the step may do more than store tables that Comity checks, such as upload an export.
+        may_send: Whether the step runs the project's own program, which may upload an export, rather than dbt models.
     """
 
     is_waived: bool = False

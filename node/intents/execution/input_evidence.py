@@ -7,7 +7,7 @@ applies from its own index.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -17,9 +17,8 @@ from comity.node.client.problems import RequestRefusedError, format_truncated_li
 from comity.node.client.stored_data_schemas import InputEvidence, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.exports import build_export_terms, is_export
+from comity.node.derived_state.exports import build_export_terms
 from comity.node.derived_state.filter_lists import is_filter_list
-from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.record_gaps import (
     NO_KNOWN_WRITES,
     KnownWrites,
@@ -27,10 +26,8 @@ from comity.node.derived_state.record_gaps import (
     list_view_sources,
     remember_lost_writes,
 )
-from comity.node.derived_state.results import explain_changed_filter_list
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.stricter_rules import explain_stricter_rules, list_added_obligations
-from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.derived_state.versions import Version
 
 GAP_CAUSE: Final = "content_changed"
 
@@ -95,37 +92,11 @@ def require_reliable_inputs(
             warnings[asset] = f"{gaps[0].message} This step reads it without a content hash. {gaps[0].advice}"
     if blocking:
         raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
-    return [*warnings.values(), *_describe_outdated_exports(core, permits, by_asset.keys() - outputs)]
+    return list(warnings.values())
 
 
 def _is_hashed(entry: InputEvidence, version: Version) -> bool:
     return entry.kind != "unhashed" and version.body.content.bound_by != "nothing"
-
-
-def _describe_outdated_exports(
-    core: CoalitionCore, permits: Sequence[CoalitionPermit], inputs: Iterable[str]
-) -> list[str]:
-    """Warn about each export that predates a row filter or a list's change. `sending.py` refuses to send one."""
-    exports = {asset for asset in inputs if is_export(core, asset)}
-    if not exports:
-        return []
-    warnings = dict[str, str]()
-    active = core.coalitions.list_active_cores()
-    for coalition, version, _ in _iter_inputs(permits):
-        asset = version.body.asset
-        if asset not in exports or asset in warnings:
-            continue
-        for recorded_in, record in list_records_across_coalitions(coalition, version):
-            if recorded_in in active and list_added_obligations(recorded_in, record):
-                label = format_version_label(core, version)
-                reason = explain_stricter_rules(recorded_in, record)
-                warnings[asset] = f"The export {label} is out of date: {reason}. Materialize {label} again."
-            elif asset not in warnings and (
-                change := explain_changed_filter_list(recorded_in, record, set(), set())
-            ):
-                label = format_version_label(core, version)
-                warnings[asset] = f"The export {label} may contain people who have since opted out: {change}."
-    return list(warnings.values())
 
 
 def _remember_lost_inputs(core: CoalitionCore, version: Version, known: KnownWrites, realm: str) -> None:

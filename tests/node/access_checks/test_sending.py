@@ -1,5 +1,9 @@
 """Tests that rows aren't uploaded, exported, or queried once their list excludes someone new, or can't be trusted."""
 
+import os
+import subprocess
+import sys
+
 import dagster as dg
 import pandas as pd
 import pytest
@@ -428,3 +432,125 @@ def test_export_notices_that_one_of_two_filtered_tables_is_gone(shop):
     assert list_codes(join, "table", "renamed") == STALE
     shop.write("second")
     join("table")
+
+
+def test_agent_gets_no_rows_of_a_filtered_table_that_was_renamed_only_in_the_code(shop):
+    def query():
+        return agent.call_tool("query", sql="select id from middle order by id").get("rows")
+
+    shop.start()
+    shop.write("table")
+    shop.write("renamed")
+    shop.write("middle", "renamed")
+    agent = CredentialHolder.create(shop.node, "agent").issue_credential(
+        "--asset", "*/**", "--purpose", "study"
+    )
+    assert not query()
+    assert list_codes(shop.write, "plain", "middle") == STALE
+    shop.change_policy(table="internal", renamed=f"internal\n{OPT_OUTS}")
+    shop.write("renamed")
+    shop.write("middle", "renamed")
+    assert query() == [[2], [3], [4]]
+
+
+def test_table_that_only_resembles_a_filtered_one_is_exported(shop):
+    shop.start()
+    shop.write("raw")
+    shop.write("table", "raw")
+    shop.write("copy", "table")
+    with open_step(shop.node, outputs=["orders"]) as step:
+        step.write("orders", pd.DataFrame({"id": [1], "amount": 5, "plan": "a", "day": 1}))
+    assert shop.write("plain", "raw") == [1, 2, 3, 4]
+    assert shop.write("plain", "orders") == [1]
+    shop.write("sibling")
+    assert list_codes(shop.write, "plain", "sibling") == STALE
+    # The filtered table is still being written, so the new one is something else.
+    shop.write("table", "raw")
+    assert shop.write("plain", "sibling") == [1, 2, 3, 4]
+    assert shop.write("plain", "copy") == [2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("setting", "rows"),
+    [('without_flagged = ["refused"]', [(2, "b")]), ('mask = { plan = "x" }', [(1, "x"), (2, "x")])],
+)
+def test_export_is_not_sent_without_a_setting_that_was_added_upstream(shop, setting, rows):
+    def rebuild():
+        with open_step(shop.node, outputs=["table"]) as step:
+            step.write("table", pd.DataFrame({"id": [1, 2], "plan": ["a", "b"], "refused": [True, False]}))
+        shop.write("middle", "table")
+        shop.write("plain", "middle")
+
+    shop.start("")
+    rebuild()
+    shop.change_policy("", table=f"internal\n{setting}", feed=f"{EXPORT}\n{setting}")
+    assert shop.upload("plain") == STALE
+    assert list_codes(shop.write, "plain", "middle") == STALE
+    assert shop.write("feed", "middle") == [row[0] for row in rows]
+    rebuild()
+    assert shop.upload("plain") == [row[0] for row in rows]
+    assert list(pd.read_parquet(shop.folder / "plain.parquet").itertuples(index=False)) == rows
+
+
+def test_asset_that_returns_a_table_gets_no_outdated_export(shop):
+    shop.start()
+    sent = []
+
+    @dg.asset
+    def feed() -> pd.DataFrame:
+        return pd.DataFrame({"id": [1, 2, 3], "plan": "a"})
+
+    @dg.asset
+    def receipt(feed: pd.DataFrame) -> pd.DataFrame:
+        sent.extend(feed["id"])
+        return pd.DataFrame({"rows": [len(feed)]})
+
+    resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(shop.folder))}
+    definitions = dg.Definitions([feed, receipt], resources=resources)
+    governed = govern(definitions, home=shop.node.home, code_root=CODE, purpose="study")
+    job = governed.resolve_implicit_global_asset_job_def()
+    assert job.execute_in_process().success
+    shop.write_list(1, 2)
+    assert not job.execute_in_process(asset_selection=[receipt.key], raise_on_error=False).success
+    assert sent == [2, 3]
+
+
+def test_only_the_partitions_from_before_an_opt_out_are_not_uploaded(shop):
+    def write(day):
+        with open_step(shop.node, outputs=[comity.Asset("feed", partition=day)]) as step:
+            step.write("feed", pd.DataFrame({"id": [1, 2, 3], "plan": "a"}))
+
+    def upload(day):
+        with open_step(shop.node, inputs=[comity.Asset("feed", partition=day)]) as step:
+            return list(step.read("feed")["id"])
+
+    shop.start()
+    write("monday")
+    shop.write_list(1, 2)
+    write("tuesday")
+    assert upload("tuesday") == [3]
+    assert list_codes(upload, "monday") == STALE
+    write("monday")
+    assert upload("monday") == [3]
+
+
+def test_step_that_is_killed_while_it_writes_the_list_stops_its_exports(shop, monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    script = (
+        "import os, comity\n"
+        "with comity.step(outputs=[comity.Asset('people', subject='id')], purpose='study'):\n"
+        "    os._exit(9)\n"
+    )
+    shop.start()
+    shop.write("feed")
+    path = shop.folder.parent / "job.py"
+    path.write_text(script)
+    environment = os.environ | {"COMITY_HOME": str(shop.node.home)}
+    killed = subprocess.run([sys.executable, path], cwd=path.parent, env=environment, check=False)
+    assert killed.returncode == 9
+    # At first, the node can't tell that step from one that is still running.
+    assert shop.upload("feed") == [2, 3, 4]
+    clock.day = 1
+    assert shop.upload("feed") == STALE
+    shop.write_list(1, 2)
+    assert shop.write("feed") == [3, 4]

@@ -113,7 +113,7 @@ def test_exec_finds_the_list_in_the_default_store(start_node, tmp_path, monkeypa
     assert not workspace.released.exists()
 
 
-def test_command_that_writes_no_table_counts_as_an_upload(start_node, tmp_path):
+def test_any_command_counts_as_an_upload(start_node, tmp_path):
     export = 'outgoing\nkeep = ["id"]\nwithout_listed = { id = "optouts" }'
     node = start_node(policy=build_policy_toml({"*/patients": export, "*/**": "internal"}))
     workspace = ExecWorkspace(tmp_path / "work", node.home)
@@ -127,6 +127,8 @@ def test_command_that_writes_no_table_counts_as_an_upload(start_node, tmp_path):
     result = workspace.run("--json")
     assert OUTDATED in result.output + result.errors, result
     workspace.intent.write_text(f'{intent}columns = ["id"]\n')
+    assert workspace.run().status == 1
+    write(node, comity.Asset("patients", file=workspace.patients), 1, 2, 3)
     assert workspace.run().status == 0
 
 

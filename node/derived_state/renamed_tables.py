@@ -1,0 +1,75 @@
+"""Finds tables that seem to be a filtered table under a new name, which the policy doesn't filter.
+
+If a table is renamed in the code but not in the policy, it falls to a wildcard entry, and the old name is never written
+again. The old table's next version therefore clears the suspicion.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Final
+
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.exports import has_exact_entry, is_export, is_extract_or_pooling_asset
+from comity.node.derived_state.filter_lists import list_filtered_assets
+from comity.node.derived_state.versions import Version, get_producing_run
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.serialization.identifiers import PRODUCTION
+
+_PAGE_ROWS: Final = 16
+
+
+class RenamedTables:
+    """Compares tables with the filtered ones, during one call on the worker thread."""
+
+    def __init__(self) -> None:
+        self._list_filtered_versions = cache(_list_filtered_versions)
+        self._find_first_version = cache(_find_first_version)
+
+    def list_earlier_names(self, core: CoalitionCore, table: str) -> list[str]:
+        """Return the IDs of the filtered tables that resemble a table, and weren't written since it first was."""
+        filtered = self._list_filtered_versions(core)
+        if not filtered or has_exact_entry(core, table) or is_extract_or_pooling_asset(table):
+            return []
+        first = self._find_first_version(core, table)
+        if first is None:
+            return []
+        return [old.body.asset for old in filtered if _is_replaced_by(core, old, first)]
+
+
+def _list_filtered_versions(core: CoalitionCore) -> list[Version]:
+    """Return the most recently written version of each internal table that has its own entry with a list filter."""
+    versions: list[Version] = []
+    for table in list_filtered_assets(core):
+        heads = [head.actuation for head in list_effective_heads(core, table)]
+        if heads and not is_export(core, table):
+            newest = max(heads, key=core.store.get_row_number)
+            versions += core.record_set.get_all([newest], MaterializationRecord)
+    return versions
+
+
+def _find_first_version(core: CoalitionCore, table: str) -> Version | None:
+    """Return a table's first production version. A preview may have used the name much earlier."""
+    after = 0
+    while rows := core.store.list_versions(core.coalition, table, after, _PAGE_ROWS):
+        for version in core.record_set.get_all([row.id for row in rows], MaterializationRecord):
+            if version.header.realm == PRODUCTION:
+                return version
+        after = core.store.get_row_number(rows[-1].id)
+    return None
+
+
+def _is_replaced_by(core: CoalitionCore, old: Version, new: Version) -> bool:
+    old_columns = set(old.body.content.columns)
+    new_columns = set(new.body.content.columns)
+    if 2 * len(old_columns & new_columns) <= len(old_columns | new_columns):
+        return False
+    if core.store.get_row_number(old.id) >= core.store.get_row_number(new.id):
+        return False
+    # A run that writes both tables shows that they are different ones.
+    old_run = get_producing_run(core, old.body)
+    new_run = get_producing_run(core, new.body)
+    return old_run.run != new_run.run and (
+        old_run.is_adoption or old_run.orchestrator == new_run.orchestrator
+    )
