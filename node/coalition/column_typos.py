@@ -17,12 +17,12 @@ from typing import Final
 import msgspec
 
 from comity.node.client.export_detection import ProjectAsset
+from comity.node.client.misspellings import is_misspelling
 from comity.node.coalition.export_settings import CLASS_PREFIX
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.personal_column_names import list_possibly_personal_columns
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
-from comity.node.coalition.typo_warnings import is_one_edit_apart
 from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.derived_state.export_entries import has_wildcard
 from comity.node.sql_tracing.dbt_manifest import DbtTable
@@ -31,10 +31,6 @@ from comity.protocol.decision_inputs.column_classes import WILDCARD, split_into_
 from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.protocol.serialization.toml_document import KeyPath
 
-_LETTERS_MIN: Final = 3
-"""The length below which names aren't compared, because unrelated names such as `id` and `ip` differ by one letter."""
-_DISTINCTIVE_LETTERS_MIN: Final = 8
-"""The length from which two real names rarely differ by one letter. Shorter ones do, such as `county` and `country`."""
 _SIMILARITY_MIN: Final = 0.7
 """The minimum difflib similarity ratio for a name in a protective setting, where a missed typo would expose data."""
 _PROTECTIVE_SETTINGS: Final = (
@@ -247,43 +243,8 @@ class _ColumnMatcher:
 
     def _find_intended(self, name: str, columns: Mapping[str, str], *, is_protective: bool) -> str:
         name, numbers = name.casefold(), re.findall(r"\d+", name)
-        matches = [key for key in columns if _is_misspelling(name, key, is_complete=self._is_complete)]
+        matches = [key for key in columns if is_misspelling(name, key, is_complete=self._is_complete)]
         if not matches and is_protective and self._is_complete:
             matches = get_close_matches(name, columns, 1, _SIMILARITY_MIN)
         matches = [key for key in matches if re.findall(r"\d+", key) == numbers]
         return columns[get_close_matches(name, matches, 1, 0)[0]] if matches else ""
-
-
-def _is_misspelling(name: str, column: str, *, is_complete: bool) -> bool:
-    """Check whether a case-folded name is a misspelling of a column's name.
-
-    Unless `is_complete` is set, `name` may be a real column, so only differences that are rarely intentional count.
-    """
-    words = re.findall(r"[^\W_]+", name)
-    column_words = re.findall(r"[^\W_]+", column)
-    typed = "".join(words)
-    intended = "".join(column_words)
-    if typed == intended:
-        return bool(typed)
-    if len(intended) < _LETTERS_MIN:
-        return False
-    if len(words) == len(column_words):
-        pairs = [pair for pair in zip(words, column_words, strict=True) if pair[0] != pair[1]]
-        # Tags such as those in `score_a` and `score_b` differ on purpose.
-        if any(len(word) == len(other) == 1 for word, other in pairs):
-            return False
-        if is_complete and all(
-            is_one_edit_apart(word, other)
-            or (len(word) >= _DISTINCTIVE_LETTERS_MIN and sorted(word) == sorted(other))
-            for word, other in pairs
-        ):
-            return True
-    if not is_one_edit_apart(typed, intended):
-        return False
-    is_plural = typed.removesuffix("s") == intended.removesuffix("s")
-    is_swapped_or_doubled = sorted(typed) == sorted(intended) or (
-        re.sub(r"(.)\1", r"\1", typed) == re.sub(r"(.)\1", r"\1", intended)
-    )
-    return (
-        is_complete or is_swapped_or_doubled or (len(intended) >= _DISTINCTIVE_LETTERS_MIN and not is_plural)
-    )

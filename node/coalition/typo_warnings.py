@@ -1,18 +1,31 @@
-"""Detects single typos in names, and warns if a typo lets an output escape a stricter policy entry."""
+"""Detects single typos in names, and reports a typo that lets an output escape a stricter policy entry."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
+from comity.node.client.misspellings import is_one_edit_apart
 from comity.node.coalition.protections import PolicyComparison
+from comity.node.derived_state.export_entries import has_wildcard, is_export_entry, is_retired
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.serialization.name_escaping import AssetName, split_asset_name, unescape_asset_names
+from comity.protocol.serialization.toml_values import quote_toml_string
 
 _LETTERS_MIN: Final = 5
 """The minimum name length for typo detection. Shorter names, such as `cars` and `cats`, often differ by one letter."""
+
+
+class AssetTypo(NamedTuple):
+    """An asset whose name would match a stricter entry if it were spelled like `intended`."""
+
+    asset: str
+    intended: str
+    message: str
+    escapes_export: bool
+    """Whether the asset is evidently meant to be an export, but its entry doesn't make it one."""
 
 
 class AssetTypoDetector:
@@ -34,7 +47,7 @@ class AssetTypoDetector:
         exact = (asset, f"*/{AssetName.from_id(asset).path}")
         return any(entry.pattern in exact for entry in self._policy.assets)
 
-    def iter_warnings(self, asset: str) -> Iterator[str]:
+    def iter_typos(self, asset: str) -> Iterator[AssetTypo]:
         for typed, intended in self._iter_corrections(asset):
             matched_entry = self._policy.find_entry(asset)
             entry = self._policy.find_entry(intended)
@@ -45,13 +58,18 @@ class AssetTypoDetector:
             if missed_protections := PolicyComparison(
                 self._policy, self._policy
             ).list_protections_lost_by_rename(intended, asset):
-                yield (
-                    f"{AssetName.from_id(asset).unescaped_path} almost matches the stricter policy entry"
-                    f" {unescape_asset_names(entry.pattern)},"
-                    f" under which Comity would {'; '.join(missed_protections)}. If"
-                    " the asset name is a typo, correct it. Otherwise, add a separate policy entry for the"
-                    " asset."
+                path = AssetName.from_id(asset).unescaped_path
+                message = (
+                    f"{path} almost matches the stricter policy entry {unescape_asset_names(entry.pattern)},"
+                    f" under which Comity would {'; '.join(missed_protections)}. If either name is a typo,"
+                    f" correct it. Otherwise, add an entry with pattern = {quote_toml_string(f'*/{path}')} and"
+                    ' data_class = "internal" above any wildcard entries, and publish the policy.'
                 )
+                # An unrelated folder can be one letter away from a wildcard's, as `experts` is from `exports`.
+                is_evident = not has_wildcard(entry.pattern) or sorted(asset) == sorted(intended)
+                is_export = matched_entry is not None and is_export_entry(matched_entry)
+                is_meant_as_export = is_evident and is_export_entry(entry) and not is_retired(entry)
+                yield AssetTypo(asset, intended, message, is_meant_as_export and not is_export)
 
     def _iter_corrections(self, asset: str) -> Iterator[tuple[str, str]]:
         """Yield each segment of an asset ID that may be mistyped, together with the corrected ID."""
@@ -61,17 +79,6 @@ class AssetTypoDetector:
             for other in sorted(similar - {part}):
                 if _is_mistyped(part, other):
                     yield part, "/".join([*parts[:index], other, *parts[index + 1 :]])
-
-
-def is_one_edit_apart(one: str, other: str) -> bool:
-    """Check whether two strings differ by one added, removed, or replaced character, or by two swapped neighbors."""
-    if one == other or abs(len(one) - len(other)) > 1:
-        return False
-    start = next((i for i, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), None)
-    if start is None:
-        return True
-    one, other = one[start:], other[start:]
-    return one[1:] in (other, other[1:]) or one == other[1:] or one == other[1::-1] + other[2:]
 
 
 def is_name_mistyped(name: str, other: str) -> bool:

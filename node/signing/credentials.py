@@ -291,8 +291,8 @@ def _resolve_previous_credential_id(signing: SigningContext, options: Credential
     return earlier.id
 
 
-def list_widened_scope_warnings(signing: SigningContext, previous: str, body: Credential) -> list[str]:
-    """Return a warning for each limit of the previous credential that the new credential relaxes.
+def list_dropped_limits(signing: SigningContext, previous: str, body: Credential) -> list[str]:
+    """Return the options that set each limit of the previous credential that the new credential relaxes.
 
     This catches options that were left out when the credential was reissued.
     """
@@ -309,10 +309,7 @@ def list_widened_scope_warnings(signing: SigningContext, previous: str, body: Cr
     for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--max-rows")):
         if getattr(previous_body, field) and not getattr(body, field):
             dropped_limits.append(f"{option} {getattr(previous_body, field)}")
-    return [
-        f"The new credential allows more than the previous one. To keep the previous limit, add: {limit}"
-        for limit in dropped_limits
-    ]
+    return dropped_limits
 
 
 def _format_delegation_limit_hint(

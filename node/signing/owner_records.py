@@ -37,6 +37,13 @@ from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 STANDING_DAYS_MAX: Final = 3_650
 
+_UNMATCHED_RULE_CODES: Final = (
+    "never_satisfied",
+    "name_unpublished",
+    "comparison_constant",
+    "like_without_wildcard",
+)
+
 
 def sign_transition(
     identity: SigningIdentity,
@@ -109,15 +116,18 @@ def sign_owner_policy(
     )
 
 
-def lint_owner_rules(signing: SigningContext, rules: Path | None) -> list[str]:
-    """Check an owner's rules against the active taxonomy, policies, and members, and return the warnings.
+def lint_owner_rules(signing: SigningContext, rules: Path | None) -> dict[str, bool]:
+    """Check an owner's rules against the active taxonomy, policies, and members.
+
+    Returns:
+        Each warning, with whether it means that a rule may not apply where its author intended.
 
     Raises:
         ConfigError: if the rules can't be read, if they need a newer policy engine than the coalition uses, or if the
             node doesn't belong to a coalition.
     """
     if rules is None:
-        return []
+        return {}
     file = signing.read_coalition_file()
     newest = file.epochs[-1]
     require_supported_rules(
@@ -133,12 +143,13 @@ def lint_owner_rules(signing: SigningContext, rules: Path | None) -> list[str]:
         names = PolicyNames.from_policy(
             merged_policy, get_epoch_taxonomy(file, newest), decode_epoch(newest), policies[1:]
         )
-    return [
-        f"{rules}:{problem.line}:{problem.column}: {problem.message}"
-        + (f" ({problem.hint})" if problem.hint else "")
-        for problem in lint_rules(read_rules(rules), names)
-        if problem.severity == "warning"
-    ]
+    warnings: dict[str, bool] = {}
+    for problem in lint_rules(read_rules(rules), names):
+        if problem.severity == "warning":
+            hint = f" ({problem.hint})" if problem.hint else ""
+            text = f"{rules}:{problem.line}:{problem.column}: {problem.message}{hint}"
+            warnings[text] = problem.code in _UNMATCHED_RULE_CODES
+    return warnings
 
 
 def _parse_consent(text: str) -> Consent:

@@ -184,6 +184,8 @@ def plan_column_obligations(
     - A duplicate column from a join, such as `email_x`, must be masked too. Otherwise it would show the real value next
       to its pseudonym.
 
+    With an allowlist, a masked column may be missing, unless its name is a misspelling of an unmasked column's.
+
     Raises:
         `UnwritableError`: with the cause `obligation_column_missing` or `obligation_column_invalid`.
     """
@@ -201,12 +203,30 @@ def plan_column_obligations(
             has_known_copy = bool(find_matching_columns(permitted.copied, column_obligation.column))
             if not has_known_copy:
                 _require_obligation_column(column_obligation, names)
+    _reject_misspelled_mask(names, permitted, replaced)
     column_obligations = resolve_column_obligations(names, permitted)
     return [
         column_obligation
         for column_obligation in column_obligations
         if column_obligation.code in ROW_FILTERS or column_obligation.column in needed
     ]
+
+
+def _reject_misspelled_mask(
+    names: Collection[str], permitted: PermittedOutput, replaced: Collection[str]
+) -> None:
+    missing = [
+        obligation.column
+        for obligation in parse_column_obligations(permitted.obligations)
+        if not find_matching_columns((*names, *permitted.copied), obligation.column)
+    ]
+    if not missing:
+        return
+    from comity.node.client.misspellings import find_misspelled_mask
+
+    unchanged = [name for name in permitted.filter_allowed_columns(names) if name not in replaced]
+    if cause := find_misspelled_mask(missing, unchanged):
+        raise build_unwritable_error(cause.code, cause.message, column=str(cause.parameters["column"]))
 
 
 def _require_obligation_column(

@@ -209,7 +209,7 @@ class ColumnCopyDetector:
             find_previously_copied_sources,
         ):
             if copy := self._build_copy_or_warn(
-                output.asset, match, find_unevaluated_sources(match.column)[match.source]
+                output, match, find_unevaluated_sources(match.column)[match.source]
             ):
                 other = copies.get((copy.column, copy.source), copy)
                 classes = sorted({*copy.classes, *other.classes})
@@ -218,7 +218,7 @@ class ColumnCopyDetector:
         return [copies[names] for names in sorted(copies)]
 
     def _build_copy_or_warn(
-        self, asset: str, match: CopyMatch, classes: Sequence[ComparedClass]
+        self, output: PermittedOutput, match: CopyMatch, classes: Sequence[ComparedClass]
     ) -> ColumnCopy | None:
         """Build a `ColumnCopy` for an output column that matches an input column, listing the classes it inherits.
 
@@ -227,7 +227,11 @@ class ColumnCopyDetector:
         - The policy exempts the column by listing it under `plain`.
         - The match may be a coincidence.
         - All of the classes belong to coalitions whose protocol version is too old to handle copied columns.
+
+        Raises:
+            `UnwritableError`: in the last case, if the permit withholds or masks the column that was copied.
         """
+        asset = output.asset
         classes = [compared for compared in classes if _compute_exact_key(match.column) not in compared.plain]
         enforced_classes = sorted({compared.column_class for compared in classes if not compared.upgrade})
         copy = ColumnCopy(
@@ -249,10 +253,15 @@ class ColumnCopyDetector:
             )
             return None
         for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):
-            self._client.warn(
+            text = (
                 f"In {asset}, {copy.describe()}, but the coalition's rules do not apply to copied columns"
                 f" yet. Declare the column's source, or upgrade the coalition {upgrade}"
             )
+            # A permit that lists the output's columns says nothing about the source.
+            is_withheld = not output.columns and not find_allowed_columns([copy.source], output, fold_case)
+            if is_withheld or find_replaced_columns([copy.source], output):
+                raise build_unwritable_error("column_copied", text, column=copy.column, source=copy.source)
+            self._client.warn(text)
         return copy if enforced_classes else None
 
 

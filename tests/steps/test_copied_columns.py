@@ -536,9 +536,14 @@ def test_cross_coalition_copy_is_withheld_but_only_warns_before_fifth_edition(
                 "study", [north, partner], build_policy_toml({"*/out/**": "released"}), NO_NAMES
             )
         enter_project(north, tmp_path, monkeypatch)
-        for asset in ("out/open", comity.Asset("out/declared", columns=["contact", "days"])):
-            assert ("contact" in export(asset).versions[0].columns) == (edition is Edition.FOURTH)
-        assert ("comity coalition upgrade --coalition study" in caplog.text) == (edition is Edition.FOURTH)
+        declared = comity.Asset("out/declared", columns=["contact", "days"])
+        assert ("contact" in export(declared).versions[0].columns) == (edition is Edition.FOURTH)
+        if edition is Edition.FOURTH:
+            with pytest.raises(comity.WriteRefused, match="comity coalition upgrade --coalition study"):
+                export("out/open")
+            assert "comity coalition upgrade --coalition study" in caplog.text
+            return
+        assert "contact" not in export("out/open").versions[0].columns
         assert COPY_MESSAGE in north.run_for_output("why", "out/open")
         assert not any(b"email" in record.to_bytes() for record in north.list_records("study", "intent"))
         verify_bundle(north, "out/open", "--coalition", "study")

@@ -76,7 +76,7 @@ def offer_table(
     """Offer a table for pooled queries at `site`, and wait until the requester `requester` sees the offer."""
     if isinstance(source, pd.DataFrame):
         source.to_csv(source := site.home.parent / f"{next(_FILES)}.csv", index=False)
-    record = site.comity("offer", source, "--as", table, *options)["entry"]["offer"]
+    record = site.comity("offer", source, "--as", table, "--yes", *options)["entry"]["offer"]
     wait_until_truthy(lambda: record in str(requester.comity("pool", "--tables")))
     return source
 

@@ -24,6 +24,7 @@ from comity.node.cli.terminal.options import (
     declare_option,
 )
 from comity.node.cli.terminal.output import Console, print_output, print_warnings
+from comity.node.cli.terminal.risks import confirm_risk
 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import CredentialEntry, RevocationEntry, RevokedRecord
@@ -223,6 +224,9 @@ def issue(
         bool, declare_flag("--publish", "With --out, also publish the credential through the local node.")
     ] = False,
     strict: StrictOption = False,
+    yes: Annotated[
+        bool, declare_flag("--yes", "With --previous: confirm that the new credential may allow more.")
+    ] = False,
 ) -> None:
     """Issue a credential signed with the organization key, or delegate an existing credential.
 
@@ -237,7 +241,7 @@ def issue(
     """
     from comity.node.signing.credentials import (
         CredentialOptions,
-        list_widened_scope_warnings,
+        list_dropped_limits,
         sign_credential,
     )
 
@@ -263,8 +267,10 @@ def issue(
         signing, options, under=under, key=key, organization_key=at.organization_key
     )
     warnings = list_credential_warnings(signing, body, named=bool(asset or read))
-    warnings += list_widened_scope_warnings(signing, previous, body)
     print_warnings(warnings, strict=strict)
+    if not yes and (limits := list_dropped_limits(signing, previous, body)):
+        risk = "The new credential would allow more than the previous one."
+        confirm_risk(at, f"{risk} To keep the previous limits, use `{' '.join(limits)}`.")
     delivery = signing.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
     value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | delivery
 

@@ -12,8 +12,15 @@ from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.rules.record import deliver_and_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.options import OutOption, SigningOptions, StrictOption, declare_option
-from comity.node.cli.terminal.output import print_warnings
+from comity.node.cli.terminal.options import (
+    OutOption,
+    SigningOptions,
+    StrictOption,
+    declare_flag,
+    declare_option,
+)
+from comity.node.cli.terminal.output import join_messages, print_warnings
+from comity.node.cli.terminal.risks import confirm_risk
 from comity.protocol.errors import ConfigError, StoreError
 
 if TYPE_CHECKING:
@@ -46,6 +53,9 @@ def publish_owner_policy(
         declare_option("FILE", "A file of Cedar rules that apply to everyone who uses your data."),
     ] = None,
     strict: StrictOption = False,
+    yes: Annotated[
+        bool, declare_flag("--yes", "Publish even if this drops your rules, or a name looks misspelled.")
+    ] = False,
     out: OutOption = None,
 ) -> None:
     """Publish how your organization consents to the use of data that it owns.
@@ -63,8 +73,21 @@ def publish_owner_policy(
     classes = [text.partition("=")[0] for text in consent]
     known = load_known_names(signing)
     warnings = known.list_data_class_warnings(classes) if known else []
-    warnings += lint_owner_rules(signing, rules)
+    # The consent for `*` applies to a class whose name is misspelled.
+    is_standing_by_default = any(text.startswith("*=standing") for text in consent)
+    risks = list(warnings) if is_standing_by_default else []
+    rule_warnings = lint_owner_rules(signing, rules)
+    warnings += rule_warnings
+    risks += (text for text, is_unmatched in rule_warnings.items() if is_unmatched)
     print_warnings(warnings, strict=strict)
+    if risks and not yes:
+        confirm_risk(
+            at, f"This policy may not protect what you intend: {join_messages(risks).removesuffix('.')}."
+        )
+    if rules is None and not yes and any(_iter_published_rules(signing, identity.member)):
+        confirm_risk(
+            at, "This would remove the rules of your current owner policy. To keep them, pass --rules FILE."
+        )
     default_note = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
     message = f"Owner policy for {identity.member}: {', '.join(consent)}{default_note}."
     deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)

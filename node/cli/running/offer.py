@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.errors import require_confirmation
 from comity.node.cli.terminal.formatting import format_count, format_time_to_minute, shorten_id
 from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import (
@@ -26,8 +25,9 @@ from comity.node.cli.terminal.options import (
     declare_number_option,
     declare_option,
 )
-from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings, show_lines
+from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines
 from comity.node.cli.terminal.progress import show_progress
+from comity.node.cli.terminal.risks import confirm_risk
 from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.commands import add_coalition_option
 from comity.node.messages.escaping import quote_for_shell
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from comity.node.client import NodeClient
     from comity.node.client.pool_schemas import (
         OfferedTable,
-        OfferEntry,
         OfferRequest,
         OwnOffer,
         PooledQueryEntry,
@@ -58,6 +57,7 @@ _TABLE_CHANGE_WARNING: Final = (
     " node may have to withhold half of the aggregates in a repeated query, or every mean. To avoid this,"
     " add rows in large batches and use --cut."
 )
+_RECORDED_QUESTION: Final = "Your decision will be recorded. Accept this risk?"
 _STATE_DESCRIPTIONS: Final = {
     "": "was not requested",
     "unanswered": "will be computed when the requester repeats the query",
@@ -236,7 +236,10 @@ def offer(
     withdraw: WithdrawOption = "",
     accept_loss: AcceptLossOption = "",
     yes: Annotated[
-        bool, declare_flag("--yes", "With --accept-loss or --release-withheld: skip the confirmation prompt.")
+        bool,
+        declare_flag(
+            "--yes", "Confirm --accept-loss, --release-withheld, or an offer that drops a restriction."
+        ),
     ] = False,
     let_go: ReleaseWithheldOption = "",
     key: Annotated[
@@ -252,8 +255,9 @@ def offer(
     Partners never receive rows. They receive only counts and sums, and only for groups that contain enough
     people.
 
-    Offering a table again replaces the previous offer, so repeat any options that you want to keep. If you
-    omit SOURCE, the command lists your offers and the queries that the node has received.
+    Offering a table again replaces the previous offer, so repeat any options that you want to keep.
+    Dropping a restriction requires confirmation. If you omit SOURCE, the command lists your offers and the queries
+    that the node has received.
 
     The node must be running, with Comity's `tables` and `duckdb` pip extras installed.
     """
@@ -284,6 +288,9 @@ def offer(
             request, cut=cut, encoding=encoding, time_zone=time_zone or _detect_local_time_zone()
         )
         restricted_request = replace(request, least_group=least_group, approval=approval, askers=asker or [])
+        if not yes and (dropped := _list_dropped_restrictions(at, restricted_request)):
+            risk = "This offer would reveal more than your previous one."
+            confirm_risk(at, f"{risk} To keep the previous restrictions, add `{' '.join(dropped)}`.")
         _create_offer(at, client, replace(restricted_request, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
         _withdraw_or_accept_loss(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
@@ -308,31 +315,26 @@ def _infer_table_name(at: CommonOptions, source: str) -> str:
     return names.pop() if len(names) == 1 else Path(source).stem.lower()
 
 
-def _find_own_offer(at: CommonOptions, name: str) -> OfferEntry | None:
-    member = at.load_signing_context().read_config().member
-    entries = (
-        entry
-        for offered in _fetch_offered_tables(at)
-        if offered.terms.name == name
-        for entry in offered.offers
-    )
-    return next((entry for entry in entries if entry.site == member), None)
-
-
-def _list_dropped_restrictions(previous: OfferEntry, current: OfferEntry) -> list[str]:
-    """List the restrictions that a new offer of a table for pooled queries drops, compared with the previous offer.
+def _list_dropped_restrictions(at: CommonOptions, request: OfferRequest) -> list[str]:
+    """List the restrictions of this site's previous offer that a new offer of the table would drop.
 
     Each restriction is returned as the command-line option that set it, such as `--min-group-size 10`.
     """
-    options = [
-        f"--approval {quote_for_shell(name)}" for name in previous.approvals if name not in current.approvals
-    ]
-    if previous.least_group > current.least_group:
+    member = at.load_signing_context().read_config().member
+    table = next((each for each in _fetch_offered_tables(at) if each.terms.name == request.table), None)
+    previous = next((entry for entry in table.offers if entry.site == member), None) if table else None
+    if table is None or previous is None:
+        return []
+    approvals = (table.terms.approval, request.approval)
+    options = [f"--approval {quote_for_shell(name)}" for name in previous.approvals if name not in approvals]
+    if previous.least_group > max(request.least_group, table.terms.least_group):
         options.append(f"--min-group-size {previous.least_group}")
-    if not current.askers:
-        options += (f"--requester {member}" for member in previous.askers)
-    options += (f"--without {quote_for_shell(name)}" for name in previous.lacks if name not in current.lacks)
-    return [*options, "--cut"] if previous.cut and not current.cut else options
+    if not request.askers:
+        options += (f"--requester {asker}" for asker in previous.askers)
+    # A column that the table definition no longer has can't be queried.
+    offered = {name.casefold() for name in table.terms.names} - {name.casefold() for name in request.lacks}
+    options += (f"--without {quote_for_shell(name)}" for name in previous.lacks if name.casefold() in offered)
+    return [*options, "--cut"] if previous.cut and not request.cut else options
 
 
 def _detect_local_time_zone() -> str:
@@ -384,7 +386,6 @@ def _resolve_offer_source(source: str) -> tuple[str, str]:
 def _create_offer(at: CommonOptions, client: NodeClient, request: OfferRequest) -> None:
     from comity.node.client import NodeError, pool_client
 
-    previous = _find_own_offer(at, request.table)
     with show_progress("reading the table", as_json=at.as_json):
         try:
             offered = pool_client.offer_table(client, request)
@@ -392,16 +393,6 @@ def _create_offer(at: CommonOptions, client: NodeClient, request: OfferRequest) 
             if exc.code == "offer_refused":
                 raise _TableMismatchError(exc.code, exc.message, hint=exc.hint) from None
             raise
-    if previous is not None and (dropped := _list_dropped_restrictions(previous, offered.entry)):
-        print_warnings(
-            [
-                (
-                    f"Your previous offer used {' '.join(dropped)}, but this one does not. To keep those"
-                    " restrictions, offer the table again with the same options."
-                )
-            ],
-            strict=False,
-        )
     lines = _describe_offer(offered)
     if not request.asset:
         lines.append(
@@ -470,12 +461,6 @@ def _describe_offer_options(request: OfferRequest) -> list[str]:
     return [f"  Other options: {' '.join(options)}"] if options else []
 
 
-def _confirm_risk(at: CommonOptions, risk: str) -> None:
-    if not at.is_interactive:
-        raise ConfigError(f"No changes were made. {risk} To accept this risk, add --yes.")
-    require_confirmation(f"{risk} Your decision will be recorded. Accept this risk?")
-
-
 def _withdraw_or_accept_loss(
     at: CommonOptions, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool
 ) -> None:
@@ -483,7 +468,7 @@ def _withdraw_or_accept_loss(
     from comity.node.client.pool_schemas import OfferChangeRequest
 
     if accept_loss and not yes:
-        _confirm_risk(at, _HISTORY_LOSS_WARNING)
+        confirm_risk(at, _HISTORY_LOSS_WARNING, _RECORDED_QUESTION)
     with show_progress("updating the offer", as_json=at.as_json):
         change = (
             OfferChangeRequest(withdraw, "withdraw")
@@ -626,9 +611,8 @@ def _release_withheld_aggregates(
     if not query.answer:
         raise ConfigError("Your organization has no response to that query.")
     if not yes:
-        _confirm_risk(
-            at, f"{query.asker} submitted the query {_shorten_sql(query.sql)!r}. {_RELEASE_WITHHELD_WARNING}"
-        )
+        risk = f"{query.asker} submitted the query {_shorten_sql(query.sql)!r}. {_RELEASE_WITHHELD_WARNING}"
+        confirm_risk(at, risk, _RECORDED_QUESTION)
     signing = replace(at, coalition=query.coalition).load_signing_context()
     body = Observation(NO_SALT, AGGREGATES_RELEASED, not_after=now() + QUERY_OPEN_S_MAX)
     record = signing.load_holder_identity(key, signing.load_credential(credential)).create_record(

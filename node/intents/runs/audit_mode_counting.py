@@ -21,6 +21,7 @@ from comity.attestation.evaluation.evaluation_context import EvaluationContext, 
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.node.client.column_schemas import ContactColumns
+from comity.node.client.misspellings import find_misspelled_mask
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason, RefusalRequest, RefusalResponse, StepRequest
 from comity.node.core.core import CoalitionCore
@@ -34,6 +35,7 @@ from comity.node.derived_state.audit_mode_outcomes import (
     decode_audit_mode_outcome,
 )
 from comity.node.derived_state.cause_display import rank_causes_by_outcome
+from comity.node.derived_state.returned_columns import find_returned_columns
 from comity.node.intents.deciding.explanations import (
     build_hypothetical_context,
     collect_audit_mode_inputs,
@@ -60,6 +62,7 @@ from comity.node.store.rows import ObservationRow
 from comity.protocol.bodies.execution import GroupEvaluation, PartitionGroup
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind, merge_reasons
 from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, resolve_obligation_columns
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
@@ -443,6 +446,28 @@ def _list_unclassified_columns(
     return unclassified[:STORED_COLUMNS_MAX]
 
 
+def _predict_misspelled_mask(
+    core: CoalitionCore, context: EvaluationContext, group: PartitionGroup, outcome: Outcome
+) -> CodedReason | None:
+    masked = {
+        name.casefold(): name
+        for obligation in outcome.obligations
+        if obligation.code in REPLACEMENTS
+        for name in resolve_obligation_columns(obligation.parameters)
+    }
+    if not masked:
+        return None
+    columns = list(map(unescape_column_name, group.columns))
+    if context.governance.get_export_allowlist(group.asset):
+        # An allowlist includes the masked names, so only an earlier run can show that the table has them.
+        returned = find_returned_columns(core, group.asset)
+        columns = returned.columns if returned is not None else []
+    known = {name.casefold() for name in columns}
+    written = map(unescape_column_name, list_columns_in_extent(outcome.extent, group.columns))
+    missing = [name for key, name in masked.items() if key not in known]
+    return find_misspelled_mask(missing, [name for name in written if name.casefold() not in masked])
+
+
 def _iter_outcome_findings(
     core: CoalitionCore, context: EvaluationContext, group: PartitionGroup, group_outcome: Outcome
 ) -> Iterator[AuditModeOutcome]:
@@ -463,6 +488,8 @@ def _iter_outcome_findings(
         yield AuditModeOutcome(outcome.value, convert_cause_to_reason(cause, rule_messages), needs)
     if not group_outcome.causes:
         yield AuditModeOutcome(group_outcome.mode.value, CodedReason(group_outcome.mode), needs)
+    if typo := _predict_misspelled_mask(core, context, group, group_outcome):
+        yield AuditModeOutcome(OutcomeKind.REFUSE.value, replace(typo, message=format_clause(typo.message)))
     warnings = list_counting_warnings(context, group, group_outcome.obligations)
     for number, obligation in enumerate(group_outcome.obligations):
         reason = convert_obligation_to_reason(obligation)

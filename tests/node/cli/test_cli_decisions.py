@@ -476,13 +476,11 @@ async def test_credential_issue_warns_about_unknown_names(solo_node):
     )
     assert valid_result["warnings"] == []
     renew_arguments = (*AUTOMATION, "--class", "data-steward", "--previous", valid_result["credential"])
-    wider_errors = (await run_cli(solo_node, *renew_arguments)).errors
-    assert "To keep the previous limit, add: --purpose care\n" in wider_errors
-    assert f"To keep the previous limit, add: --asset {NORTH}/released\n" in wider_errors
-    assert wider_errors.count("warning") == 2
-    assert (
-        await run_cli(solo_node, *renew_arguments, "--purpose", "care", "--asset", "released")
-    ).errors == ""
+    wider_errors = (await run_cli(solo_node, *renew_arguments, status=2)).errors
+    limits = wider_errors.split("`")[1].split()
+    assert sorted(limits) == sorted(["--purpose", "care", "--asset", f"{NORTH}/released"])
+    assert (await run_cli(solo_node, *renew_arguments, *limits)).errors == ""
+    assert (await run_cli(solo_node, *renew_arguments, "--yes")).errors == ""
     consent = await run_cli(solo_node, "owner-policy", "publish", "--consent", "relased=standing:30")
     assert "did you mean released?" in consent.errors
     assert "all other classes are live" in consent.output

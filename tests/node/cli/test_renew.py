@@ -229,7 +229,7 @@ def test_reissued_credential_is_revoked_separately(north, clock, revoked):
 def test_renewed_consent_keeps_rules_and_per_class_durations(north, clock, tmp_path):
     (tmp_path / "own.cedar").write_text(BASE)
     consents = ("--consent", "internal=standing:60", "--consent", "*=standing:200", "--consent", "other=live")
-    north.comity("owner-policy", "publish", *consents, "--rules", tmp_path / "own.cedar")
+    north.comity("owner-policy", "publish", *consents, "--rules", tmp_path / "own.cedar", "--yes")
     clock.day = 50
     assert list(run_renew(north)) == ["internal"]
     clock.day = 190

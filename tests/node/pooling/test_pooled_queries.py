@@ -438,9 +438,11 @@ def test_new_rows_are_excluded_until_next_data_cut(members, table):
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 50
     stricter_options = ("--cut", "--min-group-size", "9", "--approval", "officer")
     north.comity("offer", file, "--as", table, *stricter_options)
-    assert "used --approval officer --min-group-size 9, but" in north.run_for_output(
-        "offer", file, "--as", table, "--cut"
-    )
+    strict_offer = north.comity("offer")["offers"]
+    kept = north.run_for_output("offer", file, "--as", table, status=2).split("`")[1].split()
+    assert (sorted(kept), north.comity("offer")["offers"]) == (sorted(stricter_options), strict_offer)
+    north.comity("offer", file, "--as", table, *kept)
+    north.comity("offer", file, "--as", table, "--cut", "--yes")
 
     offers = (body for body in map(decode_body, north.list_records("study", "offer")) if body.table == table)
     next(north.home.glob(f"pooling/{next(offers).memory.hex()}*.memory")).unlink()

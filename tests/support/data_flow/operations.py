@@ -772,7 +772,9 @@ class Operations:
         """
         oracle = self.oracle
         proof = self.directory / "people.proof"
-        self.deployment.comity("offer", "people", *(["--cut"] if self.counts["pool"] % 2 == 0 else []))
+        self.deployment.comity(
+            "offer", "people", "--yes", *(["--cut"] if self.counts["pool"] % 2 == 0 else [])
+        )
         pool_args = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
         groups = wait_until_truthy(
             lambda: self.deployment.run_json_command(
