@@ -157,7 +157,7 @@ def test_owner_rules_apply_to_partner_internal_derived_assets(study_harness: Stu
         '@id("all") permit(principal, action, resource);'
         + build_asset_rule("third", '@mode("refuse") @reason("owner_says_no")')
     )
-    north.comity("owner-policy", "publish", "--consent", "*=standing:30", "--rules", rules)
+    north.comity("owner-policy", "publish", "--consent", "*=standing:30", "--rules", rules, "--yes")
     wait_until_truthy(lambda: institute.reader("study").list_owner_policies())
     response = institute.step("third", "second")
     assert (response.outcome, [cause.code for cause in response.causes]) == ("refuse", ["owner_says_no"])
