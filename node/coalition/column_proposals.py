@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from comity.node.client.column_schemas import LABELS_MAX, PERSON_NAMES, ColumnShape, describe_values
-from comity.node.coalition.personal_column_names import detect_personal_columns
+from comity.node.coalition.personal_column_names import detect_personal_columns, guess_special_category
 
 ROWS_MIN: Final = 50
 """The minimum sample size. With fewer values, a repeating label can't be told apart from text that is specific to a
@@ -109,6 +109,9 @@ def propose_column_decisions(
 
 
 def _guess_content_from_name(shape: ColumnShape) -> str:
+    # Even a flag, such as `is_pregnant`, reveals a special category.
+    if category := guess_special_category(shape.name):
+        return category
     if _is_flag(shape):
         return ""
     words = " ".join(_WORDS.findall(shape.name)).lower()

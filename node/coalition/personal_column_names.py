@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 from unicodedata import combining, normalize
 
+from comity.node.coalition.special_categories import detect_special_category, suspect_special_category
 from comity.protocol.serialization.name_escaping import split_asset_name
 
 _WORD_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
@@ -128,13 +129,16 @@ COMMON_PERSONAL_NAMES: Final = """
 
 
 def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
-    """Return the columns that probably identify a person, each mapped to the kind of PII that it seems to contain.
+    """Return the columns that probably identify a person or are sensitive, each mapped to its kind of PII.
 
     Args:
         table: the asset's name, which can indicate that each row is a person.
     """
     words = {column: _split_into_words(column) for column in columns}
-    kinds = {column: _detect_pii_kind(parts, _PATTERNS) for column, parts in words.items()}
+    kinds = {
+        column: _detect_pii_kind(parts, _PATTERNS) or detect_special_category(parts)
+        for column, parts in words.items()
+    }
     indicators = [
         " ".join(words[column]) for column, kind in kinds.items() if kind in _PERSON_TABLE_INDICATORS
     ]
@@ -146,6 +150,17 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
             del patterns["a person's name"]
     kinds |= {column: kinds[column] or _detect_pii_kind(parts, patterns) for column, parts in words.items()}
     return {column: kind for column, kind in kinds.items() if kind}
+
+
+def is_special_category(column: str) -> bool:
+    """Check whether a name, such as `diagnosis`, counts as personal only because it indicates a special category."""
+    words = _split_into_words(column)
+    return bool(detect_special_category(words)) and not _detect_pii_kind(words, _PATTERNS)
+
+
+def guess_special_category(column: str) -> str:
+    """Return the special category of personal data, such as health data, that a name may indicate, or `""`."""
+    return suspect_special_category(_split_into_words(column))
 
 
 def is_person_table(table: str) -> bool:

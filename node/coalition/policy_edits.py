@@ -161,6 +161,16 @@ class PolicyEditor:
         self._set_entry_value(position, "pattern", exact_pattern.replace("*", pattern.member, 1))
         return position
 
+    def copy_entry(self, position: int, asset: str) -> list[str]:
+        """Return the lines of the entry at index `position`, with a pattern that matches only `asset`."""
+        copy = PolicyEditor(self.document)
+        copy._set_entry_value(
+            position, "pattern", quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}")
+        )
+        first = (copy.document.find_key_line(("assets", position)) or 1) - 1
+        lines = copy.document.text.split("\n")[first : copy._find_entry_end(first)]
+        return [line for line in lines if line.strip()[:1] not in ("", "#")]
+
     def _find_entry_end(self, header: int) -> int:
         """Return the index of the first line after the entry whose header is at line index `header`."""
         lines = self.document.text.split("\n")

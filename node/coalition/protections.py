@@ -224,7 +224,7 @@ class AssetProtections:
         export = self.entry.export
         return None if export is None or export.any_column else export.columns
 
-    def _describe_lost_export_protections(self, other: AssetProtections) -> Iterator[str]:
+    def describe_lost_export_protections(self, other: AssetProtections) -> Iterator[str]:
         """Yield a phrase for each export protection that an asset has now but would lose under another policy.
 
         `other` contains the asset's protections under that policy. The export protections are the allowlist, the checks
@@ -274,7 +274,7 @@ class AssetProtections:
             (name for name in names if not other.is_masked_or_dropped(name)),
             key=lambda name: name.startswith(WILDCARD),
         )
-        yield from self._describe_lost_export_protections(other)
+        yield from self.describe_lost_export_protections(other)
         if self._allowlist is not None:
             # An allowlist withholds every other column, regardless of classes and rules.
             shown = []
@@ -409,6 +409,18 @@ class PolicyComparison:
             # The export was blocked only until someone listed its columns, so this is the expected next step.
             return [phrase for phrase in lost if not phrase.startswith(_WITHHOLD_PREFIX)]
         return lost
+
+    def is_weakened(self, asset: str) -> bool:
+        """Check whether an asset loses a protection, other than by getting its first allowlist."""
+        lost = set(self.list_lost_protections(asset))
+        old = self.before.find_entry(asset)
+        new = self.after.find_entry(asset)
+        if lost and old and new and self._find_first_allowlist(asset):
+            # Nothing was exported before, so `keep_personal` and `plain` are part of that first decision.
+            before = AssetProtections.from_rules(self.before.rules, old, asset, self.classes)
+            after = AssetProtections.from_rules(self.after.rules, new, asset, self.classes)
+            lost.difference_update(before.describe_lost_export_protections(after))
+        return bool(lost)
 
     def _find_first_allowlist(self, asset: str) -> tuple[str, ...]:
         """Return the new allowlist of an export that was waiting for its first one, or else an empty tuple."""

@@ -77,7 +77,7 @@ class Project:
         """Publish the policy with these entries in place of its exact ones."""
         entries = {**entries, "*/out/**": "outgoing", "*/**": "internal"}
         self.review[-1].write_text(format_policy(entries))
-        return self.node.run_for_output("policy", "publish", "--yes", "--policy", self.review[-1])
+        return self.node.run_for_output("policy", "publish", "--accept-loss", "--policy", self.review[-1])
 
     def list_unclassified(self):
         return [asset.partition("/")[2] for asset in self.node.reader().list_exports().unclassified]

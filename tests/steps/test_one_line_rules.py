@@ -109,7 +109,7 @@ def north(running_member, monkeypatch):
 
 def publish(member, *lines):
     write(*lines)
-    return member.comity("policy", "publish", "--yes")
+    return member.comity("policy", "publish", "--accept-loss")
 
 
 def read_export(asset="export"):
@@ -278,7 +278,7 @@ def test_proposed_policy_withholds_all_personal_columns_from_exports(north):
     write_missing_policy_files(
         Path("proposed"), {name: text.replace("operations", "study") for name, text in files.items()}
     )
-    north.comity("policy", "publish", "--policy", "proposed/policy.toml", "--yes")
+    north.comity("policy", "publish", "--policy", "proposed/policy.toml", "--accept-loss")
     run_source_step("patients", pd.DataFrame({name: [name] for name in columns}))
     assert read_export("exports/later") == {"segment": ["segment"]}
     assert "export will be refused" in notes[1].describe_next_run()
@@ -305,7 +305,7 @@ def test_proposed_policy_withholds_all_personal_columns_from_exports(north):
 def test_publish_why_and_verify_report_columns_consistently(north, columns, left_out):
     write(f'{MASK}\ndrop = ["gone", "notes"]', text=POLICY.replace("export", "feed"))
     assert "added: drop patient_id, gone, notes, *email (except email)\n" in north.run_for_output(
-        "policy", "publish", "--yes"
+        "policy", "publish", "--accept-loss"
     )
     read_export(comity.Asset("feed", columns=columns))
     assert north.comity("why", "feed")["answer"].endswith(
@@ -323,7 +323,7 @@ def test_publish_why_and_verify_report_columns_consistently(north, columns, left
     assert target["restrictions"].endswith(left_out)
     write(f'{MASK}\ndrop = ["ward"]', text=POLICY.replace("export", "feed"))
     assert "the new rules withhold or change: ward\n  Rematerialize the asset.\n" in north.run_for_output(
-        "policy", "publish", "--yes"
+        "policy", "publish", "--accept-loss"
     )
     assert "was kept. A stricter policy is now active" in north.run_for_output("why", "feed.ward")
 
@@ -336,7 +336,7 @@ MISTAKES = [
     (
         '= "outgoing"',
         '= "internal"',
-        "export will lose a protection: Comity will no longer drop patient_id, \\*email.*--yes",
+        "export will lose a protection: Comity will no longer drop patient_id, \\*email.*\n.*--accept-loss",
     ),
     ('"*/export"', '"*/exprot"', "export will lose"),
     ('"*email", ', "", "will lose a protection: Comity will no longer drop \\*email"),
@@ -397,7 +397,7 @@ def test_log_does_not_report_dropped_column_as_masked(north, caplog):
 
 def test_log_does_not_report_misspelled_column_as_masked(north, caplog):
     write('keep = ["gone"]\nmask = { emial = "hidden", WARD = "hidden" }')
-    north.run_for_output("policy", "publish", "--yes")
+    north.run_for_output("policy", "publish", "--accept-loss")
     with caplog.at_level("INFO", "comity"):
         read_export()
     assert "replace WARD with hidden" in caplog.text
@@ -488,7 +488,7 @@ def test_unsupported_rule_in_fourth_edition_coalition_prompts_upgrade():
         assert "comity coalition upgrade" in north.run_for_output("policy", "publish", "--yes", status=2)
         north.stop()
         write()
-        assert "The node is not responding" in north.run_for_output("policy", "publish", "--yes")
+        assert "The node is not responding" in north.run_for_output("policy", "publish", "--accept-loss")
 
 
 def test_commands_use_terminology_of_manual(north):

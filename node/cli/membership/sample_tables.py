@@ -8,7 +8,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comity.node.coalition.personal_column_names import list_possibly_personal_columns
+from comity.node.coalition.personal_column_names import is_special_category, list_possibly_personal_columns
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import GROUP_SIZE_MIN
@@ -92,12 +92,11 @@ def _infer_table_from_sample(
             f"--table requires the {exc.name} package. Install Comity with the `tables` and `duckdb` extras."
         ) from exc
     sample = read_offered_file(path, encoding)
+    # Pooled queries return only aggregates, and exist to group by columns such as a diagnosis.
+    personal = list_possibly_personal_columns(name, sample.column_names)
+    identifying = [column for column in personal if not is_special_category(column)]
     try:
-        table = propose_table(
-            sample,
-            person,
-            dict.fromkeys(list_possibly_personal_columns(name, sample.column_names), "personal"),
-        )
+        table = propose_table(sample, person, dict.fromkeys(identifying, "personal"))
     except ConfigError as exc:
         raise ConfigError(f"{path}: {exc}") from exc
     if not table.keys | table.measures:

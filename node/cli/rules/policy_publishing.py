@@ -97,13 +97,19 @@ class ProtectionChange:
 
 
 def publish_project_policy(
-    at: SigningOptions, policy_paths: Sequence[Path], taxonomy_file: Path | None, *, yes: bool
+    at: SigningOptions,
+    policy_paths: Sequence[Path],
+    taxonomy_file: Path | None,
+    *,
+    yes: bool,
+    accept_loss: bool = False,
 ) -> None:
     at = with_default_coalition(at)
     signing = at.load_signing_context()
     current = signing.read_coalition_file()
     files, taxonomy_file = _select_files_to_publish(signing, current, policy_paths, taxonomy_file)
     concerns: list[str] = []
+    losses: list[str] = []
     with show_progress("checking the rules", as_json=at.as_json):
         sources = read_policies(files)
         before = get_epoch_policies(current, current.epochs[-1])
@@ -123,11 +129,14 @@ def publish_project_policy(
             require_effective_settings(
                 source, cache(partial(_predict_permits, signing, draft_spec, source.policy, assets))
             )
-            effects += _iter_protection_changes(
+            for change, is_weakened in _iter_protection_changes(
                 before.get(source.name), source, assets, current.current_members
-            )
+            ):
+                effects.append(change)
+                if change.lost:
+                    (losses if is_weakened else concerns).append(change.describe_loss())
             if source.name in before:
-                concerns += _describe_widened_rules(before[source.name], source)
+                losses += _describe_widened_rules(before[source.name], source)
         typos = find_column_typos(at, sources, assets)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
@@ -150,7 +159,6 @@ def publish_project_policy(
         show_lines(value, at.as_json, "These rules are already active.")
         return
     concerns += describe_newly_shared_assets(signing, draft)
-    concerns += (change.describe_loss() for change in effects if change.lost)
     members = load_known_members(signing.home.path, (), at.coalition)
     taxonomy = get_epoch_taxonomy(current, current.epochs[-1])
     value["warnings"] += [
@@ -162,13 +170,32 @@ def publish_project_policy(
     if not at.as_json:
         _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
     typo_lines = [f"{typo['file']}:{typo['line']}: {typo['message']}; {typo['hint']}" for typo in typos]
-    _confirm_despite_warnings(at, typo_lines + concerns, yes=yes)
+    concerns = [*typo_lines, *losses, *concerns]
+    if losses and not accept_loss and (yes or not at.is_interactive):
+        raise _build_loss_error(at, concerns, policy_paths, taxonomy_file)
+    _confirm_despite_warnings(at, concerns, yes=yes or accept_loss)
     value["warnings"] += typos
     value |= _activate_or_propose(
         signing, draft, sign_draft(draft, identity, read_card(signing.home.card), now())
     )
     has_partners = len(current.current_members) > 1
     print_output(value, at.as_json, lambda out: _print_publish_result(out, value, has_partners=has_partners))
+
+
+def _build_loss_error(
+    at: SigningOptions, concerns: Sequence[str], policy_paths: Sequence[Path], taxonomy_file: Path | None
+) -> ConfigError:
+    options = [
+        *(("--policy", path) for path in policy_paths),
+        ("--taxonomy", taxonomy_file),
+        ("--organization-key", at.organization_key),
+        ("--passphrase-file", at.passphrase_file),
+    ]
+    arguments = "".join(f" {name} {quote_for_shell(value)}" for name, value in options if value)
+    return ConfigError(
+        f"Nothing was published. {_join_sentences(concerns)} If you intend this, run:",
+        command=f"comity policy publish --accept-loss{arguments}",
+    )
 
 
 def _select_files_to_publish(
@@ -298,7 +325,8 @@ def _predict_permits(
 
 def _iter_protection_changes(
     before: Policy | None, source: PolicySource, assets: Collection[str], members: Collection[str]
-) -> Iterator[ProtectionChange]:
+) -> Iterator[tuple[ProtectionChange, bool]]:
+    """Yield each asset's change, and whether that change requires `--accept-loss`."""
     after = source.policy
     before = before or msgspec.structs.replace(after, assets=(), releases=())
     comparison = PolicyComparison(before, after)
@@ -325,7 +353,10 @@ def _iter_protection_changes(
             for compare in (comparison.list_added_or_changed_protections, comparison.list_lost_protections)
         )
         if gained or lost:
-            yield ProtectionChange(name, gained, lost)
+            yield (
+                ProtectionChange(name, gained, lost),
+                bool(lost) and any(map(comparison.is_weakened, example_assets)),
+            )
 
 
 def _describe_widened_rules(before: Policy, source: PolicySource) -> list[str]:
@@ -335,15 +366,18 @@ def _describe_widened_rules(before: Policy, source: PolicySource) -> list[str]:
     ]
 
 
+def _join_sentences(concerns: Sequence[str]) -> str:
+    return " ".join(
+        concern if concern.endswith(("?", ".")) else f"{concern}."
+        for concern in concerns[:FORECAST_ASSETS_MAX]
+    )
+
+
 def _confirm_despite_warnings(at: SigningOptions, concerns: Sequence[str], *, yes: bool) -> None:
     if not concerns:
         return
     if not yes and not at.is_interactive:
-        messages = (
-            concern if concern.endswith(("?", ".")) else f"{concern}."
-            for concern in concerns[:FORECAST_ASSETS_MAX]
-        )
-        raise ConfigError(f"Nothing was published. {' '.join(messages)} To publish anyway, add --yes.")
+        raise ConfigError(f"Nothing was published. {_join_sentences(concerns)} To publish anyway, add --yes.")
     if not at.as_json:
         Console().print(*concerns)
     if not yes:

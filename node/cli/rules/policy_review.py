@@ -39,10 +39,12 @@ from comity.node.client.export_schemas import ALL_WITHHELD_FIX, OUTGOING, REVIEW
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.column_proposals import propose_column_decisions
+from comity.node.coalition.earlier_entries import find_stricter_entry, is_entry_removed
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.export_neighbors import NEIGHBOR_REASON_PREFIX, find_export_neighbors
 from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy
 from comity.node.coalition.initial_policy import write_missing_policy_files
+from comity.node.coalition.personal_column_names import guess_special_category
 from comity.node.coalition.policy_dbt_comparison import DbtProject
 from comity.node.coalition.policy_edits import PolicyEditor
 from comity.node.coalition.presence_flags import propose_plain_for_flags
@@ -52,14 +54,14 @@ from comity.node.coalition.shared_policy_file import (
     regenerate_policy_files,
 )
 from comity.node.coalition.warnings import FileWarning
-from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, is_default_entry
+from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wildcard, is_default_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.signing.context import SigningContext
 from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
-from comity.protocol.errors import ComityError
+from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.protocol.serialization.toml_document import decode_text
 
@@ -83,6 +85,12 @@ _GROUP_WIDTH: Final = 100
 _ACTION_PROMPT: Final = (
     f"Press Enter to accept, type an action ({', '.join(_DECISIONS)}) followed by column names, or type skip"
 )
+
+
+class _RenamedExportError(ConfigError):
+    """Raised if `--yes` would give an export a weaker entry than the one that it may have had under another name."""
+
+    of_lines = True
 
 
 @dataclass(slots=True)
@@ -113,6 +121,8 @@ class _ExportReview:
     lacks_entry: bool
     lacks_allowlist: bool
     is_fully_withheld: bool = False
+    rename_advice: tuple[str, ...] = ()
+    """The lines that explain how to carry over a stricter entry, if the export may have been renamed."""
 
     @property
     def name(self) -> str:
@@ -151,6 +161,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
         if 1 in (len(coalition.current_members), len(current.current_members)):
             _suggest_from_other_coalition(reviews, export, coalition.name)
     _leave_dbt_keys_undecided(reviews, project)
+    reviews = [_add_rename_advice(review, exports, policy, project, path) for review in reviews]
     out = Console()
     if not at.as_json:
         _print_unpublished_decisions(out, reviews, has_partners=has_partners)
@@ -166,6 +177,8 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
             checks_all_coalitions=checks_all_coalitions,
         )
         return
+    if yes:
+        reviews = _limit_unattended_reviews(None if at.as_json else out, reviews, policy, current)
     for review in reviews:
         _review_export(None if at.as_json else out, review, policy, yes=yes)
     if not yes:
@@ -184,14 +197,14 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
         compiles_to_policy(source, other)
         for other in get_epoch_policies(current, current.epochs[-1]).values()
     )
-    _publish_unless_remote(at, path, yes=yes or was_active)
+    _publish_unless_remote(at, path, yes=yes, accept_loss=was_active)
     if not at.as_json:
         _print_other_coalition_reminders(out, _group_undecided_by_coalition(other_coalitions))
 
 
-def _publish_unless_remote(at: SigningOptions, path: Path, *, yes: bool) -> None:
+def _publish_unless_remote(at: SigningOptions, path: Path, *, yes: bool, accept_loss: bool) -> None:
     if get_running_command().remote is None:
-        publish_project_policy(at, [path], None, yes=yes)
+        publish_project_policy(at, [path], None, yes=yes, accept_loss=accept_loss)
         return
     show_lines(
         {"file": str(path), "published": False},
@@ -247,6 +260,68 @@ def _leave_dbt_keys_undecided(reviews: list[_ExportReview], project: DbtProject)
                     ", but dbt uses it to match existing rows. Change the model, or type:"
                     f" {setting} {quote_for_shell(column.name)}"
                 )
+
+
+def _add_rename_advice(
+    review: _ExportReview, exports: ExportsResponse, policy: PolicyEditor, project: DbtProject, path: Path
+) -> _ExportReview:
+    """Point out an entry that is stricter than an export's first allowlist would be, and may have been its own."""
+    asset = AssetName.from_id(review.export.asset)
+    own = policy.find_entry(review.export.asset)
+    if not review.columns or "keep" in own or review.export.kind == "listed":
+        return review
+    # A manifest that has the new name also shows which other models still exist.
+    models = [f"{asset.member}/{table.asset}" for table in project.tables]
+    kept = [column.name for column in review.columns if column.decision in ("keep", "plain")]
+    existing = models if review.export.asset in models else []
+    position = find_stricter_entry(review.export, kept, exports.exports, policy, existing)
+    if position is None:
+        return review
+    old = policy.document.values["assets"][position]["pattern"]
+    has_entry = own and not has_wildcard(own["pattern"])
+    edit = (
+        f"replace its entry in {path} with this one"
+        if has_entry
+        else f"add this as the first entry in {path}"
+    )
+    advice = (
+        (
+            f"{review.name} may be a renamed export. Its columns fit the entry for {old}, which removes rows or"
+            " protects columns that the suggested allowlist would export."
+        ),
+        f"To carry that entry over, {edit}, and then run `{exports.review} --yes`:",
+        *policy.copy_entry(position, review.export.asset),
+        "If it is a different export, write its `keep` list yourself, or review it in a terminal without --yes.",
+    )
+    return replace(review, rename_advice=advice)
+
+
+def _limit_unattended_reviews(
+    out: Console | None, reviews: list[_ExportReview], policy: PolicyEditor, coalition: CoalitionFile
+) -> list[_ExportReview]:
+    """Return the reviews without the suggestions that would undo a person's decision, which `--yes` must not accept."""
+    published = [old for epoch in coalition.epochs for old in get_epoch_policies(coalition, epoch).values()]
+    limited: list[_ExportReview] = []
+    for review in (review for review in reviews if review.is_undecided):
+        entry = policy.find_entry(review.export.asset)
+        if "keep" in entry:
+            for column in review.columns:
+                if column.decision not in ("withhold", UNDECIDED):
+                    column.reason = (
+                        f"--yes doesn't extend an allowlist. To allow it, list it under `{column.decision}`"
+                    )
+                    column.decision = UNDECIDED
+        elif is_entry_removed(review.export.asset, entry, published):
+            if out is not None:
+                out.print(
+                    f"Skipped {review.name}, because its entry or allowlist was removed. To export it again,"
+                    " restore the entry, or review it in a terminal without --yes."
+                )
+            continue
+        elif review.rename_advice:
+            raise _RenamedExportError("\n".join(("No decisions were saved.", *review.rename_advice)))
+        limited.append(review)
+    return limited
 
 
 def _add_exposed_models(exports: ExportsResponse) -> ExportsResponse:
@@ -373,6 +448,8 @@ def _suggest_from_other_coalition(
             continue
         if state == "withheld":
             column.decision, column.reason = "withhold", f"same as in {coalition}"
+        elif state == "kept" and guess_special_category(column.name):
+            continue
         elif state == "kept" and not column.is_personal:
             column.decision, column.reason = "keep", f"same as in {coalition}"
         elif state == "replaced":
@@ -509,7 +586,7 @@ def _report_undecided_exports(
         _print_other_coalition_reminders(out, other_coalitions)
         if undecided and not check:
             out.print(
-                "No decisions were saved. Run the command in a terminal, or use --yes to accept all suggestions."
+                "No decisions were saved. Run the command in a terminal, or use --yes to accept the suggestions."
             )
 
     value = {
@@ -527,7 +604,7 @@ def _report_undecided_exports(
 
 
 def _print_export_review(out: Console, review: _ExportReview) -> None:
-    out.print("", review.name)
+    out.print("", review.name, *review.rename_advice)
     if review.lacks_entry:
         out.print(
             f"This asset looks like an export ({review.export.sign}), but has no policy entry of its own."
@@ -645,6 +722,8 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
         return
     if out is not None:
         _print_export_review(out, review)
+    if review.rename_advice and not typer.confirm(f"Is {review.name} a different export?", default=False):
+        return
     if review.lacks_entry:
         is_export = yes or typer.confirm(f"Is {review.name} sent outside your organization?", default=True)
         policy.set_data_class(
@@ -661,7 +740,7 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
     for column in (column for column in review.columns if column.decision != UNDECIDED):
         for setting in ("keep", "plain") if column.decision == "plain" else (column.decision,):
             columns_by_setting[setting].append(column.name)
-    if columns_by_setting or review.export.kind != "unlisted":
+    if columns_by_setting or (review.lacks_allowlist and review.export.kind != "unlisted"):
         policy.add_column_decisions(review.export.asset, columns_by_setting)
 
 

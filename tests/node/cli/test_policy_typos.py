@@ -191,6 +191,6 @@ def test_lint_and_publish_use_the_columns_that_the_node_knows(monkeypatch):
         assert lint(*home) == ["city", "age"]
         assert "did you mean city?" in run_comity("policy", "publish", *home, status=2).errors
         for _ in ("changed", "already active"):
-            published = run_comity("policy", "publish", "--yes", "--json", *home).json
+            published = run_comity("policy", "publish", "--accept-loss", "--json", *home).json
             assert published["in_force"]
             assert list_suggestions(published["warnings"], "unknown_column") == ["city", "age"]

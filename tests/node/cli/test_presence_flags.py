@@ -2,15 +2,17 @@
 
 import pandas as pd
 import pytest
+import typer
 
 import comity
+from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from study_coalitions import NORTH, build_policy_toml, run_study_harness
 from warehouse_clinic import open_step
 
 
 @pytest.mark.slow
-def test_review_exempts_only_boolean_flags_and_values_are_still_scanned():
+def test_review_exempts_only_boolean_flags_and_values_are_still_scanned(monkeypatch):
     names = '[column_classes]\npersonal = ["*email", "*diagnosis", "has_phone"]\n'
     entries = {"*/flags": 'outgoing\nkeep = ["days", "has_email"]', "*/**": "internal"}
     text = 'closed = ["outgoing"]\n' + build_policy_toml(entries, more=names)
@@ -27,13 +29,11 @@ def test_review_exempts_only_boolean_flags_and_values_are_still_scanned():
 
         with pytest.raises(comity.StepError, match="boolean flag"):
             export(table)
-        output = north.run_for_output(
-            "policy",
-            "review",
-            "--yes",
-            "--policy",
-            harness.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml",
-        )
+        for options in (CommonOptions, SigningOptions):
+            monkeypatch.setattr(options, "is_interactive", True)
+        monkeypatch.setattr(typer, "prompt", lambda *_, **__: "")
+        file = harness.write_policy_files("home", text, PERSONAL_RULE) / "policy.toml"
+        output = north.run_for_output("policy", "review", "--policy", file)
         assert "values are scanned either way" in output
         assert export(table) == ["days", "has_email", "isValidEmail"]
         with pytest.raises(comity.StepError, match=r"1 email address.*`keep_personal`") as caught:
