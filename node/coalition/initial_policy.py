@@ -39,6 +39,7 @@ from comity.node.coalition.source_classes import (
     format_source_names,
     to_policy_name,
 )
+from comity.node.coalition.special_categories import SPECIAL_CATEGORY_NAMES
 from comity.node.derived_state.export_entries import EXCEPTION, UNREVIEWED
 from comity.node.messages.commands import add_coalition_option
 from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
@@ -91,12 +92,12 @@ closed = ["outgoing"]
 """
 _GLOBAL_CLASSES_HEADER: Final = """\
 # These columns, and any columns derived from them, are personal data (PII) in every asset. Add your own, such as
-# "diagnosis". An export that keeps a personal column fails until you list it under `mask`, `keep_personal`, or `plain`.
+# "salary". An export that keeps a personal column fails until you list it under `mask`, `keep_personal`, or `plain`.
 # Matching is case-insensitive. "*email" matches any name whose last word is "email", such as Email or contactEmail.
 [column_classes]
 """
 _OUTGOING_CLASSES_HEADER: Final = """\
-# These columns are personal data (PII) in every `outgoing` asset. Add your own, such as "diagnosis". Matching is
+# These columns are personal data (PII) in every `outgoing` asset. Add your own, such as "salary". Matching is
 # case-insensitive. "*email" matches any name whose last word is "email", such as Email, contact_email, or contactEmail.
 # All other columns are exported. To export only allowlisted columns instead, run: comity policy review
 [column_classes.outgoing]
@@ -359,6 +360,7 @@ def _format_personal_classes(
     *,
     is_closed: bool,
     source_classes: Mapping[str, Sequence[str]] | None = None,
+    is_shared: bool = False,
 ) -> str:
     """Format the `column_classes` section of a generated policy, which lists the columns that are `personal`.
 
@@ -377,8 +379,11 @@ def _format_personal_classes(
         for name in _find_unlisted_personal_names(proposals)
         if name not in declared
     )
+    # Members on different releases must generate the same shared policy, so its names can't change.
+    special = [] if is_shared else SPECIAL_CATEGORY_NAMES.split()
+    names = [*_WILDCARDS, *(name for name in special if quote_toml_string(name) not in project_names)]
     usual = fill(
-        ", ".join(map(quote_toml_string, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    "
+        ", ".join(map(quote_toml_string, names)), 116, initial_indent="    ", subsequent_indent="    "
     )
     return f"{header}personal = [\n{project_names}{usual},\n]\n"
 
@@ -569,7 +574,7 @@ def generate_shared_policy_files(
         for pattern in patterns
     )
     header = _format_header("coalition", "an invitation", purpose, is_closed=is_closed)
-    policy = [header, _format_personal_classes((), is_closed=is_closed), *entries]
+    policy = [header, _format_personal_classes((), is_closed=is_closed, is_shared=True), *entries]
     return {
         TAXONOMY_FILE: TAXONOMY_TEMPLATE,
         RULES_FILE: BASE_RULES + PERSONAL_RULE,

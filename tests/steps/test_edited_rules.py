@@ -87,7 +87,7 @@ def test_unpublished_edit_blocks_only_steps_it_would_restrict(north, caplog):
     assert "unpublished changes" not in north.run_for_output("why", "partner_export")
     assert run_copy_step("patients", "partner_export", code_root=".").versions[0].columns == ("name",)
     FILE.write_text(POLICY)
-    north.comity("policy", "publish", "--yes")
+    north.comity("policy", "publish", "--accept-loss")
     edit(line='drop = ["days"]')
     os.utime(FILE, (0, time.time() + 5))
     with pytest.raises(comity.StepRefused, match="drop days"):

@@ -575,7 +575,14 @@ def publish(
         declare_option("FILE", "A policy file to publish instead of the project's policy. May be repeated."),
     ] = None,
     yes: Annotated[
-        bool, declare_flag("--yes", "Skip the confirmation prompt, even if an asset would lose a protection.")
+        bool,
+        declare_flag("--yes", "Skip the confirmation prompt, but fail if an asset would lose a protection."),
+    ] = False,
+    accept_loss: Annotated[
+        bool,
+        declare_flag(
+            "--accept-loss", "Skip the confirmation prompt, even if an asset would lose a protection."
+        ),
     ] = False,
     taxonomy_file: Annotated[
         Path | None, declare_option("FILE", "A new taxonomy file.", "--taxonomy")
@@ -609,7 +616,7 @@ def publish(
                 "--out, --force, and --card apply only when writing a draft to a file. To write one, pass"
                 " all policy files as arguments."
             )
-        publish_project_policy(at, policy or [], taxonomy_file, yes=yes)
+        publish_project_policy(at, policy or [], taxonomy_file, yes=yes, accept_loss=accept_loss)
         return
     if policy:
         raise ConfigError(
@@ -637,8 +644,8 @@ def review(
         bool,
         declare_flag(
             "--yes",
-            "Accept all suggestions, make the policy closed (deny by default), and publish without"
-            " prompting.",
+            "Accept the suggestions, make the policy closed (deny by default), and publish without"
+            " prompting. This never extends an existing allowlist or recreates a removed one.",
         ),
     ] = False,
 ) -> None:

@@ -550,7 +550,7 @@ def test_publishing_shows_limits_and_needs_consent_to_loosen_them(
 
     assert "max_age" in publish("", status=2)
     assert "max_loss" in publish('max_age = "1s"\nmax_loss = "50%"', status=2)
-    publish("", "--yes")
+    publish("", "--accept-loss")
     assert list_problems(clinic) == []
 
     # An unpublished limit stops the steps that it would apply to.
