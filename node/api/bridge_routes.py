@@ -169,16 +169,20 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         await at.authorize_request(parse_hex_id(body.follows, "follows"))
 
     config = at.dependencies.config
+    mistyped: list[CodedReason] = []
 
     def run_pre_submit_checks() -> tuple[bool, list[str], list[CodedReason]]:
         sync_audit_mode(at.core)
         is_audit_mode = is_step_in_audit_mode(at.core, body)
         warnings, causes = at.project_rules.check_step(at.core, body, is_audit_mode=is_audit_mode)
+        typo_warnings, typos = at.project_rules.check_output_names(at.core, body)
+        warnings += typo_warnings
+        mistyped.extend(typos)
         list_causes = check_suspect_inputs(at.core, at.dependencies.home, body)
         if is_audit_mode:
-            warnings = [*warnings, *(cause.message for cause in list_causes)]
+            warnings = [*warnings, *(cause.message for cause in (*list_causes, *typos))]
         else:
-            causes = [*causes, *list_causes, *block_lists_from_tests(at.core, body)]
+            causes = [*causes, *typos, *list_causes, *block_lists_from_tests(at.core, body)]
         if body.follows:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)
@@ -207,6 +211,10 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         response = StepResponse(intent="", outcome="refuse", causes=causes)
     elif is_audit_mode:
         response = await _evaluate_in_audit_mode(at, body)
+        for typo in mistyped:
+            assets = [str(typo.parameters["asset"])]
+            prediction = RefusalRequest(body.run, body.step, assets, typo.message, [typo.code])
+            await at.service.call(record_predicted_refusal, at.core, prediction)
     else:
         response = await api_steps.submit_and_wait(at.service, config, body, at.workload_name)
         if response.outcome == "ungoverned" and body.inputs:

@@ -1,6 +1,6 @@
 """Warns about or refuses a step whose project has unpublished policy changes (`rules_not_published`).
 
-The module compares the policy files in the project with the coalition's active policy. It also warns about output names
+The module compares the policy files in the project with the coalition's active policy. It also finds output names
 that look like typos. The step sends the text of its policy files, so this module opens no files.
 """
 
@@ -22,7 +22,7 @@ from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
 from comity.node.coalition.governance_files import PolicySource, read_policy
 from comity.node.coalition.protections import GOVERN_PHRASE, PolicyComparison
-from comity.node.coalition.typo_warnings import AssetTypoDetector
+from comity.node.coalition.typo_warnings import AssetTypo, AssetTypoDetector
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
@@ -83,7 +83,6 @@ class ProjectPolicyChecker:
             return [], []
         edits = list(_find_unpublished_edits(core, step.policies))
         warnings = [f"{edit.problem}. {edit.fix}." for edit in edits]
-        warnings += islice(self._iter_typo_warnings(core, step), LISTED_NAMES_MAX)
         # Audit mode doesn't depend on an unavailable coalition, whose warning is already listed.
         blocking_edits = [
             edit for edit in edits if edit.may_stop and not (is_audit_mode and edit.unavailable)
@@ -100,6 +99,22 @@ class ProjectPolicyChecker:
             return warnings, []
         return warnings, causes
 
+    def check_output_names(
+        self, core: CoalitionCore, step: StepRequest
+    ) -> tuple[list[str], list[CodedReason]]:
+        """Return warnings about outputs that almost match a stricter entry, and a cause for each mistyped export."""
+        if step.follows:
+            return [], []
+        warnings: list[str] = []
+        causes: list[CodedReason] = []
+        for typo in self._iter_typos(core, step):
+            if typo.escapes_export and not _is_other_asset(core, step, typo):
+                message = typo.message.removesuffix(".")
+                causes.append(CodedReason("export_unplaced", {"asset": typo.asset}, message=message))
+            else:
+                warnings.append(typo.message)
+        return warnings[:LISTED_NAMES_MAX], causes[:LISTED_NAMES_MAX]
+
     def filter_new_warnings(self, step: StepRequest, warnings: list[str]) -> list[str]:
         """Return the warnings that are not already in the step's log.
 
@@ -113,7 +128,7 @@ class ProjectPolicyChecker:
         self._reported_warnings.extend(hash((run, text)) for text in new)
         return new
 
-    def _iter_typo_warnings(self, core: CoalitionCore, step: StepRequest) -> Iterator[str]:
+    def _iter_typos(self, core: CoalitionCore, step: StepRequest) -> Iterator[AssetTypo]:
         policies = (
             stored_policy
             for coalition in core.coalitions.list_active_cores()
@@ -125,9 +140,20 @@ class ProjectPolicyChecker:
             for stored_policy in policies
         }
         for asset in _list_output_assets(core, step):
-            warnings = [text for names in self._similar_names.values() for text in names.iter_warnings(asset)]
-            if warnings and not any(names.has_exact_entry(asset) for names in self._similar_names.values()):
-                yield warnings[0]
+            typos = [typo for names in self._similar_names.values() for typo in names.iter_typos(asset)]
+            if typos and not any(names.has_exact_entry(asset) for names in self._similar_names.values()):
+                yield typos[0]
+
+
+def _is_other_asset(core: CoalitionCore, step: StepRequest, typo: AssetTypo) -> bool:
+    """Check whether there are signs that an output is an ordinary table whose name only resembles an export's."""
+    names = {each.asset for each in (*step.inputs, *step.outputs)}
+    if typo.intended in {resolve_asset_id(core, name) for name in names}:
+        return True
+    # A pipeline may build `customer` before it first builds the export `customers` from it.
+    is_plural = typo.asset.removesuffix("s") == typo.intended.removesuffix("s")
+    read = {output.asset for output in step.outputs if output.has_reader}
+    return is_plural and typo.asset in {resolve_asset_id(core, name) for name in read}
 
 
 def _list_output_assets(core: CoalitionCore, step: StepRequest) -> list[str]:

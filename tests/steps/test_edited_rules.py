@@ -10,7 +10,7 @@ import pytest
 import comity
 import command_line
 from comity.dagster_bridge import govern
-from comity.node.client.step_schemas import ProjectPolicyFiles
+from comity.node.client.step_schemas import OutputSpec, ProjectPolicyFiles
 from comity.steps.node_access.node_location import read_project_policies
 from script_clinic import run_copy_step, run_source_step
 from study_coalitions import (
@@ -188,12 +188,17 @@ def test_dagster_run_warns_once_about_unpublished_edit():
     assert "would: drop name" in failure.step_failure_data.error.message
 
 
-@pytest.mark.parametrize(
-    "name", ["partner_exprot", "partner_expor", "Partner-Export", "exprots/all", "ordres_2025"]
-)
-def test_asset_name_almost_matching_stricter_entry_warns(north, name):
-    (warning,) = north.step(name).warnings
-    assert warning.startswith(f"{name} almost matches the stricter policy entry */")
+@pytest.mark.parametrize("name", ["partner_exprot", "Partner-Export", "exprots/all", "ordres_2025"])
+def test_mistyped_export_name_is_refused(north, name):
+    response = north.step(name)
+    assert (response.outcome, [cause.code for cause in response.causes]) == ("refuse", ["export_unplaced"])
+
+
+@pytest.mark.parametrize("names", [["experts/all"], ["partner_expor", "partner_export"]])
+def test_name_that_may_only_resemble_an_export_warns(north, names):
+    response = north.step([OutputSpec(name) for name in names])
+    assert response.outcome != "refuse"
+    assert any(text.startswith(f"{names[0]} almost matches the stricter") for text in response.warnings)
 
 
 @pytest.mark.parametrize("name", ["orders_2024", "region_b", "partner_exports", "partner_report", "patiens"])
