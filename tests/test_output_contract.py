@@ -50,7 +50,7 @@ REFUSALS = {
     NESTED: NESTED,
     "no such column": "no such column",
     "none of the columns": "does not allow any of the|all of the requested columns or partitions are withheld",
-    "small groups": "filters out with min_group_rows",
+    "small groups": "filters out with min_group_rows|only part of each group",
     UNLISTED: r"no allowlist of columns .*\. It has the columns id, note\. Run `comity policy review`",
     PERSONAL: r"personal data: column `holder` inherits the class `personal` from .*`keep_personal = \[.+holder.+\]`",
     FOUND_VALUES: r"personal data: column `note` contains 1 email address and 1 IBAN\b",
@@ -424,7 +424,6 @@ SPARK_WRITE_PATHS = ("query_spark", "frame_saved")
 REDUCED_BY_DBT = {
     "older": [{"id": 0}, {"id": 1}],
     "older_struct": [{"id": 0}, {"id": 1}],
-    "older_group": [{"id": 1}] * 2,
     "older_remarks": [{"id": 0}, {"id": 1, "note": "paid"}],
 }
 """Only in dbt does Comity change older rows, as docs/dbt.md says."""

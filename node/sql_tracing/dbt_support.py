@@ -155,17 +155,6 @@ class ModelSettings:
         return self.is_view_target or is_external or self.config.get("on_table_exists") == "skip"
 
     @property
-    def can_replace_rows(self) -> bool:
-        """Whether a build can change existing rows, or store only some of the rows that the query returns."""
-        if self.materialized != "incremental" or self.is_refreshed:
-            return self.materialized in ("microbatch", "snapshot")
-        defaults = {"athena": "insert_overwrite", "spark": "append"}
-        strategy = self.config.get("incremental_strategy") or defaults.get(self.adapter)
-        if strategy == "insert_overwrite":
-            return bool(self.find_columns((*PARTITION_SETTINGS, "liquid_clustered_by")))
-        return strategy == "replace_where" or (strategy != "append" and bool(self.config.get("unique_key")))
-
-    @property
     def key_columns(self) -> set[str]:
         """The columns by which dbt or the warehouse matches new rows with other rows."""
         settings = DIALECTS[self.adapter].key_settings if self.adapter in DIALECTS else ()
@@ -326,14 +315,28 @@ def explain_unsupported_obligation(model: ModelSettings, code: str, parameters: 
             " it would have to put keys or IDs in SQL statements. Use `mask`, `without_flagged`, or a `min_group`"
             " that counts rows, or apply the rule in a Python asset that returns a DataFrame."
         )
-    if code == "min_group_rows" and model.adapter not in LOCAL_ADAPTERS and model.can_replace_rows:
-        # The check after the build would then drop a table whose history may be irreplaceable.
-        return f"The permit {requirement}, but updating the table could make a group too small. {_USE_TABLE}"
+    if code == "min_group_rows" and not is_computed and (problem := _explain_partial_groups(model)):
+        return f"The permit {requirement}, but {problem}"
     if not is_computed and code not in VALUE_OBLIGATIONS:
         return ""
     if problem := _explain_unsafe_build(model, code, is_computed=is_computed):
         consequence = ", so the table must be fully rebuilt" if is_computed else ""
         return f"The permit {requirement}{consequence}. {problem}"
+    return ""
+
+
+def _explain_partial_groups(model: ModelSettings) -> str:
+    """Explain why a model that is built in parts can't have a minimum group size."""
+    if model.materialized in ("incremental", "microbatch") and not model.is_rebuilt_table:
+        once = (
+            " To build it only this time, pass --full-refresh." if model.materialized == "incremental" else ""
+        )
+        return (
+            "an incremental run sees only part of each group, so it would drop rows of large groups, and never load"
+            f" them again. {_USE_TABLE}{once}"
+        )
+    if model.materialized == "snapshot" and model.adapter not in LOCAL_ADAPTERS:
+        return f"updating the table could make a group too small. {_USE_TABLE}"
     return ""
 
 

@@ -50,7 +50,7 @@ def require_no_pii_in_query(model: DbtModel, permitted: PermittedOutput) -> None
     Examples of PII are email addresses and phone numbers. This check runs before dbt builds the model. A separate check
     scans the built table or view, because PII may also come from a hook, an older row, or a second run of the query.
     """
-    # Outside DuckDB and PostgreSQL, a finding after the build drops the table, so scan even without the header.
+    # Outside DuckDB and PostgreSQL, a finding after the build gets no backup, so scan even without the header.
     is_scannable = _has_runnable_query(model) or (not model.is_local and model.kind in ("sql", "snapshot"))
     if needs_pii_scan(permitted) and is_scannable:
         with _translate_engine_errors():

@@ -51,13 +51,12 @@ from comity.steps.dbt.restricting import (
     restrict_model_query,
     uses_python_functions,
 )
-from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
+from comity.steps.dbt.scans import describe_content, measure_model, plan_scans, require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.enforcement.export_checks import require_allowlist
-from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError, as_sentence
@@ -288,7 +287,7 @@ class PermitEnforcer:
         self._undeclared_exports.require_no_exposure(model, permitted)
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
-        plan_scans(model, permitted, self._self_test)
+        require_pii_scan(model, permitted, permitted.columns, self._self_test)
         require_allowed_digest_setting(self._plan, model, permitted)
 
     def _check_before_pre_hooks(self, model: DbtModel, permitted: PermittedOutput) -> None:
@@ -321,6 +320,7 @@ class PermitEnforcer:
         if permitted.export is not None:
             state.returned = state.returned or describe_model_columns(model, permitted)
             require_allowlist(permitted, state.returned.columns)
+            require_pii_scan(model, permitted, state.returned.columns, self._self_test)
 
     def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
         permitted = withhold_derived_columns(model, permitted, self._tracer)
@@ -396,9 +396,6 @@ class PermitEnforcer:
             keeps_rows = model.is_incremental_or_snapshot
             state.outdated = describe_outdated_classes(permitted.asset, outdated, keeps_rows=keeps_rows)
             state.warnings.append(state.outdated)
-        skipped_scans = scans.warnings or build_skipped_scan_warnings(
-            model.engine, list(relation.names), permitted
-        )
         self._append_result(
             replace(
                 describe_content(model, content, permitted, state.withheld.columns, state.definition),
@@ -408,7 +405,7 @@ class PermitEnforcer:
                 warnings=[
                     *dict.fromkeys(state.warnings),
                     *clear_statistics(model.name, relation, permitted),
-                    *skipped_scans,
+                    *filter(None, [scans.hash_failure]),
                 ],
                 returned=state.returned,
                 failure_tables=state.failure_tables,

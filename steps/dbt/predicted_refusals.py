@@ -35,6 +35,7 @@ from comity.steps.dbt.restricting import (
     require_allowed_digest_setting,
     require_supported_permit,
 )
+from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
@@ -172,7 +173,9 @@ def _check_model(
         return
     with model.read_committed_state():
         if permitted.export is not None:
-            require_allowlist(permitted, list(model.engine.get_column_types(model.stored_rows)))
+            names = list(model.engine.get_column_types(model.stored_rows))
+            require_allowlist(permitted, names)
+            require_pii_scan(model, permitted, names, _SkippedSelfTest())
         require_supported_permit(model, permitted)
         if has_restrictions(permitted):
             withholding, _ = plan_model_restriction(model, permitted, _SkippedSelfTest())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput
 from comity.node.client.problems import format_truncated_list
@@ -22,6 +22,20 @@ from comity.steps.tables.formats import UnwritableError
 if TYPE_CHECKING:
     from comity.steps.dbt.model import DbtModel
 
+_REBUILDABLE: Final = (
+    "table",
+    "view",
+    "seed",
+    "external",
+    "materialized_view",
+    "dynamic_table",
+    "metric_view",
+)
+"""The materializations that are known to keep no history, so that dropping their relation loses nothing."""
+_KEPT: Final = (
+    "The table was kept for its history, so the disallowed data is still readable. Remove that data now."
+)
+
 
 def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_columns: Collection[str]) -> str:
     """Take a built relation's disallowed data away from its readers, and return a message about what remains."""
@@ -38,6 +52,8 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
             f"The table was kept for its history, so these unexpected columns are still readable: {names}. If dbt's"
             " adapter added them, allow them in the policy. Otherwise, drop them now."
         )
+    if not model.is_local and (model.materialized not in _REBUILDABLE or model.reads_itself):
+        return _KEPT
     if not model.is_local or model.get_relation().type != "table":
         # A renamed table would keep its grants, and a copy would inherit those of its schema.
         return drop_relation(model)
@@ -46,7 +62,7 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
     except UnwritableError as exc:
         if model.materialized == "table" and not model.reads_itself:
             return f"{exc} {drop_relation(model)}"
-        return f"{exc} The table was kept for its history, so the disallowed data is still readable. Remove it now."
+        return f"{exc} {_KEPT}"
 
 
 def _move_disallowed_data(model: DbtModel, permitted: PermittedOutput) -> str:

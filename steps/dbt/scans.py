@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from comity.node.client import PermittedOutput
+from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.bodies.engine_media_types import (
     VIEW_SUFFIX,
@@ -16,6 +17,7 @@ from comity.protocol.bodies.engine_media_types import (
     format_scans_parameter,
     is_engine_table,
 )
+from comity.protocol.serialization.toml_values import format_toml_value
 from comity.steps.dbt.built_relation import BuiltRelation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
@@ -23,17 +25,20 @@ from comity.steps.dbt.relation_content import measure_relation
 from comity.steps.dbt.relation_rules import describe_build
 from comity.steps.dbt.self_test import HASH, SEARCH, SelfTest
 from comity.steps.enforcement.column_names import find_allowed_columns
-from comity.steps.enforcement.obligations import needs_pii_scan
+from comity.steps.enforcement.export_checks import get_columns_to_scan
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, needs_pii_scan
 from comity.steps.engines.exports import has_text_to_scan
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
+from comity.steps.tables.formats import build_unwritable_error
 
 
 @dataclass(frozen=True, slots=True)
 class ScanPlan:
-    """Whether a model gets a content hash, with a warning for each scan that is skipped."""
+    """Whether a model gets a content hash, and why its hash or its PII scan is unavailable."""
 
     can_hash: bool
-    warnings: Sequence[str] = ()
+    hash_failure: str = ""
+    search_failure: str = ""
 
 
 def plan_scans(model: DbtModel, permitted: PermittedOutput, self_test: SelfTest) -> ScanPlan:
@@ -42,17 +47,31 @@ def plan_scans(model: DbtModel, permitted: PermittedOutput, self_test: SelfTest)
         return ScanPlan(can_hash=not model.is_metered)
     search_failure = self_test.find_failure(model.plain_sql, SEARCH) if needs_pii_scan(permitted) else ""
     if needs_pii_scan(permitted) and model.kind == "python" and model.is_incremental_or_snapshot:
-        # A finding after the build would drop the table with all of its history.
+        # A finding after the build would stay readable, because the table is kept for its history.
         search_failure = (
             "An incremental Python model can't be scanned. Export a SQL model that selects from it."
         )
-    if search_failure:
-        search_failure = f"{permitted.asset} was not scanned for PII. {search_failure}"
     model.engine.can_search = not search_failure
     # A relation that refreshes outside a run would soon differ from its hash.
     wants_hash = model.dialect == "snowflake" and model.materialized in STANDARD_MATERIALIZATIONS
     hash_failure = self_test.find_failure(model.plain_sql, HASH) if wants_hash else ""
-    return ScanPlan(wants_hash and not hash_failure, list(filter(None, (search_failure, hash_failure))))
+    return ScanPlan(wants_hash and not hash_failure, hash_failure, search_failure)
+
+
+def require_pii_scan(
+    model: DbtModel, permitted: PermittedOutput, names: Sequence[str], self_test: SelfTest
+) -> None:
+    """Raise `UnwritableError` if any of an export's columns (`names`) needs a PII scan that can't run."""
+    failure = plan_scans(model, permitted, self_test).search_failure
+    # The policy can't exempt a flag such as `has_email`.
+    columns = [name for name in get_columns_to_scan(names, permitted) if not is_contact_flag_name(name)]
+    if columns and not model.engine.can_search:
+        reason = failure or f"The scan doesn't support the dbt {model.dialect} adapter."
+        raise build_unwritable_error(
+            NOT_ENFORCEABLE,
+            f"Comity cannot scan the export for PII. {reason} If you are sure that these columns contain none, add them"
+            f" to the export's entry, and publish the policy: `plain = {format_toml_value(tuple(columns))}`.",
+        )
 
 
 def measure_model(

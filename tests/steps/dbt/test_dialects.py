@@ -1,5 +1,6 @@
 """Tests the dialect table and the support rules, and the SQL for the warehouses that can't run in a test."""
 
+import tomllib
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -25,12 +26,13 @@ from comity.steps.dbt import adapters
 from comity.steps.dbt.built_relation import SqlCheckedRows
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.plan import ModelResult
-from comity.steps.dbt.scans import plan_scans
+from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.contact_search import scan_rows_for_pii
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.exports import has_text_to_scan
+from comity.steps.tables.formats import UnwritableError
 from permits import build_permitted_output
 
 
@@ -116,7 +118,14 @@ def test_key_and_partition_columns_cannot_be_replaced(adapter, config):
         ("bigquery", {"materialized": "view", "secure": True}, "without_flagged", "ordinary view"),
         ("spark", {"materialized": "snapshot"}, "min_group_rows", "too small"),
         ("redshift", {"materialized": "snapshot"}, "fixed", "as snapshot"),
-        ("snowflake", {"materialized": "incremental", "unique_key": "id"}, "min_group_rows", "too small"),
+        ("snowflake", {"materialized": "incremental", "unique_key": "id"}, "min_group_rows", "part of each"),
+        ("duckdb", {"materialized": "incremental"}, "min_group_rows", "part of each"),
+        (
+            "postgres",
+            {"materialized": "incremental", "incremental_strategy": "microbatch"},
+            "min_group_rows",
+            "part of each",
+        ),
         (
             "athena",
             {"materialized": "incremental", "merge_update_columns_default_rule": "sum"},
@@ -193,7 +202,7 @@ def test_pii_scan_fails_instead_of_skipping_candidates(monkeypatch):
         scan_rows_for_pii(engine, "t", ["a"])
 
 
-def test_pii_scan_that_fails_its_self_test_is_reported_as_skipped():
+def test_export_is_refused_if_the_pii_scan_fails_its_self_test():
     engine, _ = create_parsing_engine("redshift", {"n": "integer", "v": "varchar"})
     model = SimpleNamespace(
         is_metered=True,
@@ -205,9 +214,13 @@ def test_pii_scan_that_fails_its_self_test_is_reported_as_skipped():
     )
     permitted = replace(build_permitted_output("a/b", ["v"], []), export=ExportTerms("listed"))
     assert has_text_to_scan(engine, "t", permitted)
-    (warning,) = plan_scans(model, permitted, SelfTest()).warnings
-    assert "a/b was not scanned for PII" in warning
+    with pytest.raises(UnwritableError, match="self-test") as refusal:
+        require_pii_scan(model, permitted, ["v"], SelfTest())
     assert not has_text_to_scan(engine, "t", permitted)
+
+    plain = tomllib.loads(str(refusal.value).split("`")[-2])["plain"]
+    exempted = replace(permitted, export=ExportTerms("listed", unsearched=plain))
+    require_pii_scan(model, exempted, ["v"], SelfTest())
 
 
 @pytest.mark.parametrize("parameter", ["; view=when-built", "; scans=none"])

@@ -657,8 +657,12 @@ def test_readers_lose_rows_that_a_hook_adds(warehouse, open_project):
     if warehouse.adapter == "snowflake":
         hooks = ["alter table {{ this }} add column extra int", "update {{ this }} set extra = 1"]
         models["history"] = build_model("incremental", post_hook=hooks), build_permit("id")
+        models["kept"] = build_model("incremental", post_hook=hook), build_permit("id email", MASK)
     built = project.run(models)
     if warehouse.adapter == "snowflake":
+        assert built["kept"].problem.code == "staged_values_not_permitted"
+        assert len(project.read()["kept"]) == 2 * len(PEOPLE)
+        warehouse.execute("drop table hooked.kept")
         # A column that the query didn't produce costs no rows.
         assert built["history"].problem.code == "staged_column_not_permitted"
         assert project.read()["history"] == [row[:1] for row in PEOPLE]
