@@ -36,6 +36,7 @@ from comity.node.client.runner_pipe import (
 )
 from comity.node.node_dir.config import Config, is_database_url
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.os_utils.landlock import NO_LANDLOCK_HINT, NO_LANDLOCK_PROBLEM, get_landlock_version
 from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8
@@ -229,15 +230,17 @@ class RunnerManager:
         folder = self._folder / credential[:16]
         urls = list(filter(is_database_url, locations))
         data = [self._resolve_path(location) for location in dict.fromkeys(locations) if location not in urls]
-        python = config.agents_python
+        if not (is_preview or is_pool or get_landlock_version()) and any(
+            path.endswith(".py") for path in data
+        ):
+            raise RequestRefusedError("agents_off", NO_LANDLOCK_PROBLEM, 409, NO_LANDLOCK_HINT)
         limits = (config.agents_seconds, config.agents_memory_mb)
         if is_preview:
-            python = config.results_python or python
             limits = config.results_seconds or limits[0], config.results_memory_mb or limits[1]
         results = self._resolve_path(config.agents_results)
-        private = list_private_paths(self.home, config, [*data, results, self._resolve_path(python)])
-        settings = RunnerSettings(str(self._home), str(folder), data, results, *limits, private)
-        python = self._resolve_path(python) or sys.executable
+        python = self._resolve_path(config.agents_python)
+        private = list_private_paths(self.home, config, [*data, results, python])
+        settings = RunnerSettings(str(self._home), str(folder), data, results, *limits, private, python)
         # The user's project reads its settings from environment variables, and must connect to this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
         # If there are URLs, the node's password is meant for them, and project code must not inherit it.
@@ -247,7 +250,7 @@ class RunnerManager:
             # Additional OpenBLAS threads would spin on the CPU cores that the node needs for voting.
             environment.setdefault("OPENBLAS_NUM_THREADS", "1")
         program = POOL_RUNNER_MODULE if is_pool else QUERY_RUNNER_MODULE
-        command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
+        command = [sys.executable, "-P", "-m", program, msgspec.json.encode(settings).decode()]
         return _Runner(JobProcess(command, environment | {HOME_VARIABLE: str(self._home)}), settings, logins)
 
     def _resolve_path(self, path: str) -> str:

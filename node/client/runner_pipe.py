@@ -58,7 +58,7 @@ class RunnerSettings(msgspec.Struct, frozen=True):
 
     Most values come from the `[agents]` section of the node's settings, and all paths are absolute. `folder` is the
     directory for extracts, and exists only as long as the runner does. `private_paths` are the node's files that are
-    outside `home`.
+    outside `home`. `project_python` is the interpreter for Dagster projects, if it isn't the node's own.
 
     These settings appear on the runner's command line, so database URLs are sent in a `DatabaseLoginsJob` instead.
     """
@@ -70,6 +70,7 @@ class RunnerSettings(msgspec.Struct, frozen=True):
     seconds: int
     memory_mb: int
     private_paths: list[str] = []
+    project_python: str = ""
 
     @property
     def cancel_marker_path(self) -> Path:

@@ -31,7 +31,12 @@ from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.address import find_bind_problem, split_host_port
 from comity.node.node_dir.metrics_token import find_metrics_token_problem
-from comity.node.os_utils.landlock import LANDLOCK_SIGNALS_VERSION, get_landlock_version
+from comity.node.os_utils.landlock import (
+    LANDLOCK_SIGNALS_VERSION,
+    NO_LANDLOCK_HINT,
+    NO_LANDLOCK_PROBLEM,
+    get_landlock_version,
+)
 from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
@@ -168,28 +173,18 @@ def check_environment_variables(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_project_confinement(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Warn if the code of a Dagster project that the node loads could access the node directory."""
+    """Report the Dagster projects that this kernel can't confine, or can confine only in part."""
     if (config := context.config) is None:
         return
     version = get_landlock_version()
-    for name in dict.fromkeys((*config.agents_data, *config.results_data)):
+    for name in dict.fromkeys(config.agents_data):
         if not name.endswith(".py"):
             continue
         if not version:
-            text = (
-                "This machine has no Landlock, so anyone who can edit this project can run code with access to"
-                " the node's keys. List the project's data directories and databases under `data` instead."
-            )
-        elif config.agents_python or config.results_python:
-            text = (
-                "The project's code is confined, but the environment that `python` specifies also runs"
-                " unconfined. Make sure that the project's authors can't change any directory on its import path."
-            )
+            yield build_error_finding("separation", f"{NO_LANDLOCK_PROBLEM} {NO_LANDLOCK_HINT}", about=name)
         elif version < LANDLOCK_SIGNALS_VERSION:
             text = "The project's code can't read the node's files, but it can stop the node. Use Linux 6.12 or later."
-        else:
-            continue
-        yield build_warning_finding("separation", text, about=name)
+            yield build_warning_finding("separation", text, about=name)
 
 
 def check_service_unit(context: DoctorContext, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:

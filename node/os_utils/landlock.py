@@ -10,6 +10,14 @@ from typing import Final
 CREATE_RULESET: Final = 444
 LANDLOCK_SIGNALS_VERSION: Final = 6
 """The first version that can keep a process from signaling others, and from using their abstract sockets."""
+NO_LANDLOCK_PROBLEM: Final = (
+    "This node can't load a Dagster project, because without Landlock the project's code could use the node's"
+    " keys."
+)
+NO_LANDLOCK_HINT: Final = (
+    "In `data` under [agents] in node.toml, replace the .py file with the project's data directory or database, and"
+    " restart the node."
+)
 
 
 def get_landlock_version() -> int:

@@ -154,15 +154,15 @@ def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: in
 
 
 def confine_project(access: ProjectAccess, runner_pid: int) -> None:
-    """Confine this process, and any that it starts, as far as the kernel allows. It is killed when the runner exits.
+    """Confine this process, and any program that it starts or is replaced by. It is killed when the runner exits.
 
     Raises:
-        `ConfigError`: if the kernel has Landlock, but it can't be applied.
+        `ConfigError`: if Landlock is unavailable, or can't be applied.
     """
     # A core dump could contain sealed data.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    if sys.platform != "linux" or platform.machine() not in _ARCHITECTURES:
-        return
+    if not get_landlock_version():
+        raise ConfigError("The project was not loaded, because this machine has no Landlock.")
     libc: Any = ctypes.CDLL(None)
     _call_libc(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != runner_pid:
@@ -174,7 +174,7 @@ def confine_project(access: ProjectAccess, runner_pid: int) -> None:
     rules = [(Path(path), _READ | _EXECUTE | _CONNECT) for path in access.readable]
     rules += [(Path(path), _LIST) for path in access.listable]
     rules += [(Path(path), _READ | _WRITE | _MOVE) for path in access.writable]
-    if get_landlock_version() and not (has_one_thread() and _apply_landlock(libc, rules)):
+    if not (has_one_thread() and _apply_landlock(libc, rules)):
         raise ConfigError("The project was not loaded, because Landlock could not confine its process.")
     _apply_seccomp(libc, _build_project_filter())
 

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -35,7 +36,8 @@ def plan_project_access(settings: RunnerSettings, file: Path, root: Path, scratc
     hidden = [Path(os.path.realpath(path)) for path in private]
     readable = list(_iter_paths_except(Path("/"), hidden))
     # Links aren't resolved for this comparison, because the project's authors could point one at the node's keys.
-    own_folders = (Path(os.path.normpath(folder)) for folder in (file.parent, sys.prefix))
+    environment = Path(settings.project_python or sys.executable).parent.parent
+    own_folders = (Path(os.path.normpath(folder)) for folder in (file.parent, sys.prefix, environment))
     readable += [folder.resolve() for folder in own_folders if home in folder.parents]
     # Python lists a directory to import from it, and that directory may contain the node directory.
     import_root = next(folder for folder in file.parents if not (folder / "__init__.py").is_file())
@@ -64,9 +66,11 @@ def _iter_instance_folders(root: Path, hidden: Sequence[Path]) -> Iterator[Path]
 
     The project's `.env` file isn't trusted, so it can only select an instance that already exists.
     """
-    dotenv = importlib.import_module("dotenv")
     env_file = root / ".env"
-    variables: dict[str, str | None] = dotenv.dotenv_values(env_file) if env_file.is_file() else {}
+    variables: dict[str, str | None] = {}
+    # The library comes with Dagster, which may be installed only in the project's own environment.
+    if env_file.is_file() and find_spec("dotenv"):
+        variables = importlib.import_module("dotenv").dotenv_values(env_file)
     configured = os.environ.get("DAGSTER_HOME")
     if not (instance := variables.get("DAGSTER_HOME") or configured):
         return

@@ -20,9 +20,17 @@ from comity.node.client import NodeClient, ReadResponse
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.runner_pipe import JobProcess, RunnerSettings
 from comity.protocol.errors import ComityError
-from comity.steps.agent_queries import project_process
 from comity.steps.agent_queries.project_access import plan_project_access
-from comity.steps.agent_queries.project_process import Fetch, HashList, Load, Read, Release, Reply
+from comity.steps.agent_queries.project_process import (
+    MODULE_NAME,
+    Fetch,
+    HashList,
+    Load,
+    Read,
+    Release,
+    Reply,
+    Restart,
+)
 from comity.steps.agent_queries.project_rows import StreamedTable
 from comity.steps.agent_queries.sources import PartitionLookup
 from comity.steps.lifecycle.stored_lists import ListCopy
@@ -163,8 +171,10 @@ class LazyProject:
         access = plan_project_access(self._settings, self._file, self._root, scratch)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
         environment |= {HOME_VARIABLE: self._settings.home, "TMPDIR": str(scratch)}
-        self._process = _ProjectProcess([sys.executable, "-P", "-m", project_process.__name__], environment)
+        self._process = _ProjectProcess([sys.executable, "-P", "-m", MODULE_NAME], environment)
         try:
+            if python := self._settings.project_python:
+                self._call(Restart(python, access, os.getpid()), LOAD_TIMEOUT_S)
             self._call(Load(str(self._file), str(self._root), access, os.getpid()), LOAD_TIMEOUT_S)
         except ProjectProcessError as exc:
             self._load_error = str(exc)
@@ -193,6 +203,8 @@ class LazyProject:
             status = self.close()
             problem = f"did not respond within {timeout_s:g} s" if isinstance(exc, TimeoutError) else ""
             problem = problem or f"failed with exit status {status} ({exc})"
+            if isinstance(message, Load) and self._settings.project_python:
+                problem += f". Check that Comity is installed for {self._settings.project_python}"
             raise ProjectProcessError(f"The project's process {problem}.") from exc
         except BaseException:
             # The process is still waiting for an answer.
@@ -210,6 +222,8 @@ class LazyProject:
         Modules that belong to installed packages are skipped.
         """
         installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+        if self._settings.project_python:
+            installed += (os.path.normpath(f"{self._settings.project_python}/../../lib"),)
         code = {self._file, *(Path(name) for name in names if not name.startswith(installed))}
         yield from (*code, self._root / ".env")
         for folder in {self._root, *(file.parent for file in code)}:

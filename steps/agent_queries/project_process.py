@@ -12,15 +12,17 @@ import sys
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
 from comity.node.client import PartnerAsset, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec
+from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import SealedFileHeader
 from comity.steps.agent_queries.confinement import ProjectAccess, confine_project
 
+MODULE_NAME: Final = "comity.steps.agent_queries.project_process"
 _PROJECT_LOADER: Final = "comity.dagster_bridge.projects.agent_reads:load_confined_project"
 """The import path of the function that loads a project, which only the Dagster integration can do."""
 
@@ -28,6 +30,17 @@ _PROJECT_LOADER: Final = "comity.dagster_bridge.projects.agent_reads:load_confin
 class Load(msgspec.Struct, tag=True):
     file: str
     root: str
+    access: ProjectAccess
+    runner_pid: int
+
+
+class Restart(msgspec.Struct, tag=True):
+    """A request to confine the process, and then to run this module again with the project's own interpreter.
+
+    That interpreter can't be started first, because its environment runs code at startup, through `.pth` files.
+    """
+
+    python: str
     access: ProjectAccess
     runner_pid: int
 
@@ -95,7 +108,7 @@ class _ProjectServer:
 
     def serve(self) -> None:
         while line := self._messages.readline():
-            message = msgspec.json.decode(line, type=Load | Read | HashList | Fetch | Release)
+            message = msgspec.json.decode(line, type=Restart | Load | Read | HashList | Fetch | Release)
             known_modules = set(sys.modules) if isinstance(message, Load) else None
             try:
                 reply = self._handle(message)
@@ -117,7 +130,18 @@ class _ProjectServer:
         self._send(question)
         return msgspec.json.decode(self._messages.readline(), type=answer_type)
 
-    def _handle(self, message: Load | Read | HashList | Fetch | Release) -> Reply:
+    def _restart(self, message: Restart) -> NoReturn:
+        confine_project(message.access, message.runner_pid)
+        if not os.access(message.python, os.X_OK):
+            raise ConfigError(f"Cannot run {message.python}. Correct `python` under [agents] in node.toml.")
+        self._send(Reply())
+        os.dup2(self._messages.fileno(), 0)
+        os.dup2(self._replies.fileno(), 1)
+        os.execv(message.python, [message.python, "-P", "-m", MODULE_NAME])  # noqa: S606  # the process is confined
+
+    def _handle(self, message: Restart | Load | Read | HashList | Fetch | Release) -> Reply:
+        if isinstance(message, Restart):
+            self._restart(message)
         if isinstance(message, Load):
             confine_project(message.access, message.runner_pid)
             self._project = pkgutil.resolve_name(_PROJECT_LOADER)(

@@ -6,10 +6,11 @@ import json
 import os
 import subprocess
 import sys
+import sysconfig
 import time
+import venv
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import pytest
 
 import comity
 from agents import create_agent, create_query_member, update_node_config
+from comity.node.agents import runners
 from comity.node.agents.private_paths import list_private_paths
 from comity.node.client import PermittedOutput, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec, RunnerSettings
@@ -39,8 +41,7 @@ from sealed_study import RELEASED
 from shared_study import create_shared_study
 from study_coalitions import build_policy_toml, run_study_harness
 
-pytestmark = pytest.mark.slow
-needs_landlock = pytest.mark.skipif(not get_landlock_version(), reason="requires Landlock")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not get_landlock_version(), reason="requires Landlock")]
 
 VALUES = """
 import decimal
@@ -163,6 +164,30 @@ if __name__ == "__main__":
     for key in "ab":
         job.execute_in_process(instance=instance, asset_selection=[sites.key], partition_key=key)
 """
+SMALL_PIPELINE = """
+import dagster as dg
+import pandas as pd
+
+from comity.dagster_bridge import GovernedFilesIOManager, govern
+
+
+@dg.asset
+def visits():
+    return pd.DataFrame({"n": [1, 2]})
+
+
+defs = govern(dg.Definitions([visits], resources={"io_manager": GovernedFilesIOManager(base=DATA)}))
+if __name__ == "__main__":
+    defs.resolve_implicit_global_asset_job_def().execute_in_process(instance=dg.DagsterInstance.get())
+"""
+STARTUP_PROBE = """
+import os, pathlib
+
+try:
+    pathlib.Path(os.environ["COMITY_HOME"], "marker").touch()
+except (OSError, KeyError):
+    pass
+"""
 
 
 class Projects:
@@ -186,6 +211,15 @@ class Projects:
         self._stack.callback(project.close)
         return project
 
+    def materialize_visits(self) -> Path:
+        """Write and run a project with one asset, and return the directory of its data."""
+        data = self.file.with_name("stored")
+        self.file.write_text(f"DATA = {str(data)!r}\n{SMALL_PIPELINE}")
+        (self._scratch / "dagster.yaml").write_text("telemetry: {enabled: false}")
+        variables = {"COMITY_HOME": str(self.member.home), "DAGSTER_HOME": str(self._scratch)}
+        subprocess.run([sys.executable, self.file], env=build_clean_environment(**variables), check=True)
+        return data
+
 
 @pytest.fixture
 def projects(tmp_path: Path) -> Iterator[Projects]:
@@ -198,7 +232,6 @@ def build_lookup(name: str, *, admitted: bool = True, **fields: Any) -> Partitio
     return PartitionLookup(table, "", "staged", lambda *_: ReadResponse(admitted), **fields)
 
 
-@needs_landlock
 def test_project_cannot_reach_the_node(
     projects: Projects, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -355,12 +388,43 @@ def test_agent_reads_a_partners_asset_from_the_projects_exchange(tmp_path: Path)
         assert result.get("rows") == [[len(rows)]], str(agent.list_tool_calls()[0])
 
 
-def test_doctor_warns_without_landlock(projects: Projects, monkeypatch: pytest.MonkeyPatch) -> None:
-    home = NodeDirectory(projects.member.home)
-    context = DoctorContext(home, SystemClock(), os.environ)
-    context.config = replace(read_config(home.config), agents_data=("data", "/srv/definitions.py"))
-    for version, expected_paths in ((0, ["/srv/definitions.py"]), (9, [])):
-        monkeypatch.setattr(doctor_machine, "get_landlock_version", lambda version=version: version)
-        assert [
-            finding.about for finding in doctor_machine.check_project_confinement(context)
-        ] == expected_paths
+def test_projects_interpreter_is_confined_before_it_starts(projects: Projects) -> None:
+    member = projects.member
+    projects.materialize_visits()
+    # The project imports a module that only its own environment has, and that module also runs at startup.
+    environment = projects.file.with_name("environment")
+    venv.create(environment, symlinks=True)
+    (packages,) = environment.glob("lib/*/site-packages")
+    (packages / "startup_probe.py").write_text(STARTUP_PROBE)
+    (packages / "startup.pth").write_text(
+        f"import site, startup_probe; site.addsitedir({sysconfig.get_path('purelib')!r})"
+    )
+    projects.file.write_text(f"import startup_probe\n{projects.file.read_text()}")
+    update_node_config(member, agents_data=(str(projects.file),), agents_python="../environment/bin/python")
+    projects.harness.restart(member)
+    agent = create_agent(member)
+
+    result = agent.call_tool("query", sql="SELECT sum(n) FROM visits")
+
+    assert result.get("rows") == [[3]], str(agent.list_tool_calls()[0])
+    assert not (member.home / "marker").exists()
+
+
+def test_project_is_refused_without_landlock(projects: Projects, monkeypatch: pytest.MonkeyPatch) -> None:
+    member = projects.member
+    data = projects.materialize_visits()
+    for module in (doctor_machine, runners):
+        monkeypatch.setattr(module, "get_landlock_version", lambda: 0)
+    agent = None
+    # The refusal says to replace the project's file with its data directory.
+    for location, code, problems in ((projects.file, "agents_off", ["wrong"]), (data, None, [])):
+        update_node_config(member, agents_data=(str(location),))
+        projects.harness.restart(member)
+        agent = agent or create_agent(member)
+        context = DoctorContext(NodeDirectory(member.home), SystemClock(), os.environ)
+        context.config = read_config(context.home.config)
+
+        result = agent.call_tool("query", sql="SELECT sum(n) FROM visits")
+
+        assert (result.get("code"), result.get("rows")) == (code, None if code else [[3]])
+        assert [finding.verdict for finding in doctor_machine.check_project_confinement(context)] == problems
