@@ -594,11 +594,10 @@ class Config:
     agents_python: Annotated[
         _PathText,
         (
-            "The Python interpreter that reads data for agents. Set this if your project's packages aren't"
-            " installed in the node's environment. It runs with access to the node directory, so the project's"
-            " authors must not be able to change that environment or any directory on its import path."
+            "The Python interpreter that loads the Dagster projects in `data`, in a confined process. Set this if"
+            " your project's packages aren't installed in the node's environment. Comity must be installed in both."
         ),
-        _ExampleValue("/opt/comity-agents/bin/python"),
+        _ExampleValue("/srv/project/.venv/bin/python"),
     ] = ""
     agents_seconds: Annotated[
         int,
@@ -640,11 +639,6 @@ class Config:
         "The node also searches the directories configured under `[agents]`.",
         _ExampleValue(("/srv/data",)),
     ] = ()
-    results_python: Annotated[
-        _PathText,
-        "The Python interpreter that reads results for approvers. Defaults to `python` under `[agents]`.",
-        _ExampleValue("/srv/project/.venv/bin/python"),
-    ] = ""
     results_seconds: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=3_600)] | None,
         TomlFormat("an integer from 1 to 3600"),
@@ -720,6 +714,7 @@ class Config:
 _TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results", "wait", "witness", "workers")
 _NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
 DELETED_SETTINGS: Final[Mapping[str, str]] = {
+    "results.python": "the node reads results for approvers with its own interpreter",
     "stop_on_opt_out_loss": "a step always fails if its opt-out list has an unconfirmed loss",
     "require_published_rules": "a step always fails if unpublished policy changes would withhold more of its output",
 }
