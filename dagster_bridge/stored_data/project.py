@@ -33,7 +33,7 @@ from comity.dagster_bridge.introspection.column_facts import (
 from comity.dagster_bridge.introspection.dbt_tables import DbtTables
 from comity.dagster_bridge.introspection.declared_table import DeclaredTable
 from comity.dagster_bridge.introspection.descriptions import read_asset_description
-from comity.dagster_bridge.introspection.export_detection import collect_export_hints
+from comity.dagster_bridge.introspection.export_detection import collect_export_hints, get_dbt_manifest
 from comity.dagster_bridge.introspection.instance import find_finished_runs, open_project_instance
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
 from comity.dagster_bridge.io_managers.governed_io_manager import PREVIEW
@@ -185,6 +185,9 @@ class DagsterProject(StoredProject):
     def read_description(self, name: str) -> AssetDescription | None:
         node = self._nodes[name]
         return None if STUB_KEY in node.metadata else read_asset_description(node)
+
+    def get_dbt_manifest(self, name: str) -> Mapping[str, Any]:
+        return get_dbt_manifest(self._nodes[name].metadata)
 
     def hash_model_code(self, name: str) -> str:
         return hash_dbt_model_code(self._nodes[name].metadata)

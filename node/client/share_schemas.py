@@ -45,7 +45,7 @@ class ShareRequest:
     to: list[str] = field(default_factory=list[str])
     """The recipients. If empty, all current members or, with `stop`, all recipients."""
     stop: bool = False
-    may_widen: bool = True
+    may_widen: bool = False
     """If false, the node refuses with `share_would_widen` instead of widening an existing share to all members."""
 
 

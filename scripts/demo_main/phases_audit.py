@@ -37,7 +37,7 @@ def run_audit(stage: DemoState) -> None:
         "audit", "An auditor requests a report of all the institute's decisions and verifies it offline"
     ):
         summary = _generate_report(stage, cast.institute.home, "audit")
-        result = _verify_as_auditor(stage, stage.results / "audit")
+        result = _verify_as_auditor(stage, stage.results / "audit", "--accept", "enforced,whole")
         verification = json.loads(result.output or "{}")
         totals = ", ".join(f"{count} {outcome}" for outcome, count in summary["totals"].items())
         story.print_message(f"Report rows by outcome: {totals}")

@@ -132,6 +132,10 @@ class _StoredDbtProject(StoredProject):
     def read_description(self, name: str) -> AssetDescription | None:
         return self._project.read_description(name) if name in self._project.models else None
 
+    def get_dbt_manifest(self, name: str) -> Mapping[str, Any]:
+        del name
+        return self._project.manifest
+
     def hash_model_code(self, name: str) -> str:
         return hash_model_code(self._project.manifest, self._project.ids[name])
 

@@ -20,7 +20,7 @@ from comity.node.client.version_responses import SkippedAsset, UnrecordedTable
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import unescape_asset_names
-from comity.steps.dbt.live_tables import LiveTable
+from comity.steps.dbt.live_tables import LiveTable, ModelAsset
 from comity.steps.lifecycle.errors import DENIAL_ERRORS
 from comity.steps.stored_data.project import SelectedAsset, SelectedPartition, StoredProject
 from comity.steps.stored_data.upstream_classes import list_with_ancestors
@@ -104,13 +104,30 @@ class ExportTables:
             if response.error and not response.is_missing:
                 why = f"The schema was not searched for unrecorded tables. {response.error}"
                 self._skipped.append(SkippedAsset(asset=schema.name, partitions=0, why=why))
-            relations = {replace(schema, identifier=name): names for name, names in response.tables.items()}
+            internal = self._list_internal_tables(schema, assets)
+            relations = {
+                replace(schema, identifier=name): names
+                for name, names in response.tables.items()
+                if name.casefold() not in internal
+            }
             unrecorded = {each: names for each, names in relations.items() if each.key not in recorded}
             sensitive = self._find_sensitive_columns(assets, set[str]().union(*unrecorded.values()))
             for relation, names in sorted(unrecorded.items(), key=lambda entry: entry[0].name):
                 if columns := [name for name in names if name.casefold() in sensitive]:
                     found.append(UnrecordedTable(table=relation.name, columns=columns))
         return found
+
+    def _list_internal_tables(self, schema: Relation, exports: Collection[str]) -> set[str]:
+        """Return the case-folded names of the project's sources and models, if `schema` is the target's default."""
+        models = self._project.dbt.assets
+        defaults = {name: model.node for name, model in models.items() if not _has_custom_schema(model)}
+        tables = set[str]()
+        for name in defaults.keys() & exports:
+            for source in self._project.get_dbt_manifest(name).get("sources", {}).values():
+                if str(source["schema"]).casefold() == schema.schema.casefold():
+                    tables.add(str(source["identifier"]).casefold())
+            tables.update(str(node.get("alias")).casefold() for node in defaults.values())
+        return tables
 
     def _find_sensitive_columns(self, assets: Collection[str], columns: set[str]) -> set[str]:
         """Return case-folded names that are classified, or that the exports mask or derive from classified columns."""
@@ -151,6 +168,11 @@ def _matches(term: str, asset: str, model: str = "") -> bool:
     """Check whether a term of the selection matches an asset's name, or the name in its model's unique ID."""
     names = (asset, unescape_asset_names(asset), *model.split(".")[2:3])
     return any(fnmatchcase(name, term.strip().removeprefix("+")) for name in names)
+
+
+def _has_custom_schema(model: ModelAsset) -> bool:
+    config = model.node.get("config", {})
+    return bool(config.get("schema") or config.get("target_schema"))
 
 
 def _describe_former_asset(export: RememberedExport) -> SelectedAsset:

@@ -6,11 +6,11 @@ import contextlib
 import os
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -210,6 +210,10 @@ class StoredProject(ABC):
     @abstractmethod
     def read_description(self, name: str) -> AssetDescription | None:
         """Return an asset's description, or `None` if the project only refers to the asset."""
+
+    @abstractmethod
+    def get_dbt_manifest(self, name: str) -> Mapping[str, Any]:
+        """Return the manifest of a model's dbt project."""
 
     @abstractmethod
     def hash_model_code(self, name: str) -> str:

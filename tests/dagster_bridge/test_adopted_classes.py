@@ -72,7 +72,7 @@ class Project:
         """Adopt without the open export in the project, as if it were in another code location."""
         file = self.file.with_name("adopted_upstream.py")
         file.write_text(self.file.read_text().replace(", export]", "]"))
-        return self.node.comity("adopt", selection, "--file", file)
+        return self.node.comity("adopt", selection, "--file", file, "--allow-skip")
 
     def export_columns(self):
         assert self.run("export").success
@@ -109,7 +109,7 @@ def test_python_asset_with_unknown_classes_is_adopted_only_behind_an_allowlist(p
     project.create_coalition(export_entry=entry)
     with ungoverned_tests():
         assert project.run().success
-    report = project.node.comity("adopt", "*", "--file", project.file)
+    report = project.node.comity("adopt", "*", "--file", project.file, "--allow-skip")
     assert [entry["asset"] for entry in report["adopted"]] == adopted
     if not entry:
         assert project.run("renamed", "cleaned").success

@@ -32,7 +32,7 @@ async def test_deleted_refusal_is_detected_only_against_earlier_report(temp_dir)
         )
         copy_without_intent(node.home.path, copy, bytes.fromhex(refused.intent))
     assert run_comity("audit", "--out", later, "--home", copy, "--json").json["totals"] == {"execute": 1}
-    assert run_comity("verify", later, "--json").json["missing"] == []
+    assert run_comity("verify", later, "--json", status=4).json["missing"] == []
     missing = run_comity("verify", later, "--after", earlier, "--json", status=1).json["missing"]
     ((refusal,),) = execute_sql(node.home.store, "SELECT id FROM records WHERE kind = 'refusal'")
     assert any(refusal.hex() in entry for entry in missing), missing

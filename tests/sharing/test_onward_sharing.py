@@ -192,17 +192,11 @@ def test_restriction_follows_owners_current_recipient_list(study_harness):
         (("--to", SOUTH), False),
         (("--to", SOUTH, "--stop"), True),
         (("--stop",), True),
-        ((), False),
+        (("--yes",), False),
     ):
         study.north.comity("share", "released", *options)
         study.institute.bridge.list_partner_assets()
         assert bool(list_obstacles(study, version)) == is_blocked
-
-
-def test_sharing_again_without_recipients_warns_that_the_restriction_is_gone(study_harness):
-    study, _ = start(study_harness)
-    outputs = [study.north.run_for_output("share", "released") for _ in range(2)]
-    assert ["removed the restriction" in " ".join(output.split()) for output in outputs] == [True, False]
 
 
 def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(study_harness):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 
 import msgspec
 import pytest
@@ -79,7 +80,7 @@ def fail_with(error):
 def test_each_change_is_signed_once_and_names_nobody(north):
     update(north, "lists/once", INSTITUTE)
     update(north, "lists/once", INSTITUTE)
-    update(north, "lists/once")
+    update(north, "lists/once", may_widen=True)
     update(north, "lists/once", SOUTH, stop=True)
     update(north, "lists/once", SOUTH)
     assert read_grants(north, "lists/once") == {INSTITUTE: ["added"], SOUTH: ["added", "removed", "added"]}
@@ -135,9 +136,20 @@ def test_share_of_an_earlier_release_predates_the_records(harness, north):
     assert read_grants(north, "lists/old") == {INSTITUTE: None, SOUTH: ["added"]}
 
 
-def test_widening_needs_confirmation_only_in_a_terminal(north, monkeypatch):
-    update(north, "lists/new", may_widen=False)
-    update(north, "lists/new", may_widen=False)
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_script_widens_a_share_only_with_the_printed_command(north, options):
+    asset = f"lists/script{len(options)}"
+    north.comity("share", asset, "--to", INSTITUTE)
+    result = run_comity("share", asset, *options, "--home", north.home, status=None)
+    assert result.status
+    assert read_grants(north, asset).keys() == {INSTITUTE}
+    run_comity(*shlex.split(result.errors.split("`")[1])[1:], "--home", north.home)
+    assert read_grants(north, asset).keys() == {INSTITUTE, SOUTH}
+
+
+def test_widening_prompts_in_a_terminal(north, monkeypatch):
+    update(north, "lists/new")
+    update(north, "lists/new")
     questions = []
 
     def decline(question):
@@ -145,10 +157,7 @@ def test_widening_needs_confirmation_only_in_a_terminal(north, monkeypatch):
         raise ConfigError("Declined.")
 
     monkeypatch.setattr(share_command, "require_confirmation", decline)
-    for asset in ("lists/script", "lists/terminal"):
-        update(north, asset, INSTITUTE)
-    north.run_for_output("share", "lists/script")
-    assert read_grants(north, "lists/script").keys() == {INSTITUTE, SOUTH}
+    update(north, "lists/terminal", INSTITUTE)
     monkeypatch.setattr(share_command, "_is_terminal", lambda: True)
     north.run_for_output("share", "lists/terminal", status=2)
     assert read_grants(north, "lists/terminal").keys() == {INSTITUTE}

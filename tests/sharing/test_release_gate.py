@@ -69,7 +69,7 @@ def test_bad_files_are_rejected_and_partner_keeps_previous_version(study_harness
     assert study.read().equals(GOOD)
 
     study.north.comity("share", "released", "--stop")
-    study.north.comity("share", "released")
+    study.north.comity("share", "released", "--yes")
     assert (study.list_shared_generations(), get_status(study)[0]) == ([], None)
 
 
@@ -190,7 +190,7 @@ def test_exports_without_listed_columns_are_checked(study_harness):
     file = to_parquet(GOOD.assign(email=ADDRESS))
     codes = []
     for name in ("any", "dropped", "released"):
-        study.north.comity("share", name)
+        study.north.comity("share", name, "--yes")
         codes.append(get_error_code(lambda asset: DirectWrite(study.north.bridge, asset).upload(file), name))
     assert codes == ["personal_kept", "staged_column_not_permitted", "export_unlisted"]
     assert study.list_shared_generations() == []

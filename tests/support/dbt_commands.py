@@ -52,7 +52,7 @@ class DbtCommand:
 def read_report_statuses(node, folder: Path):
     """Write and verify an audit report, and return the status and the stop causes in each asset's last row."""
     node.comity("audit", "--out", folder)
-    run_comity("verify", folder, "--roots", node.home / "roots.toml", status=0)
+    run_comity("verify", folder, "--roots", node.home / "roots.toml", "--accept", "enforced,whole", status=0)
     with (folder / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
         return {
             row["asset"].partition("/")[2]: (row["status"], row["stop_causes"])

@@ -72,6 +72,8 @@ def verify_vector(folder, vector):
         "--fingerprint",
         vector["fingerprint"],
         *args,
+        "--accept",
+        "enforced,whole",
         "--json",
         status=None,
     )

@@ -68,7 +68,7 @@ class StoppedClinic:
         summary = run_comity(
             "audit", "--home", self.home.path, "--out", out, "--json", *arguments, status=status
         ).json
-        checked = run_comity("verify", out, "--json", status=status).json
+        checked = run_comity("verify", out, "--accept", "enforced,whole", "--json", status=status).json
         assert [
             key
             for key in ("missing", "enforced", "timeline", "log", "headline")

@@ -17,6 +17,7 @@ import typer
 
 from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, print_membership_changes
 from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import NEGATIVE, UNMET, USAGE
 from comity.node.cli.terminal.formatting import format_asset_partition, format_count, shorten_id
 from comity.node.cli.terminal.options import JsonOption, declare_argument, declare_option
 from comity.node.cli.terminal.output import Console, print_output
@@ -72,10 +73,14 @@ RequireOption = Annotated[
     list[str] | None,
     declare_option(
         "PARTS",
-        "Comma-separated list of the summary checks that the report must pass: `enforced` (the rules were"
-        " enforced), `whole` (the history is complete), or `witnessed` (others confirm the history). The command"
-        " exits with status 1 if any of them fails.",
+        "Comma-separated list of the summary checks that the report must pass. `enforced` (the rules were enforced)"
+        " and `whole` (the history is complete) are required by default, and you can add `witnessed` (others"
+        " confirm the history). With this option, unsigned files and reports from before 0.4.0 fail too.",
     ),
+]
+AcceptOption = Annotated[
+    list[str] | None,
+    declare_option("PARTS", "Comma-separated list of the summary checks that may fail, such as `enforced`."),
 ]
 WitnessOption = Annotated[
     list[str] | None,
@@ -94,7 +99,11 @@ WitnessOption = Annotated[
     "comity verify vendor.bundle --data vendor.csv --fingerprint FINGERPRINT",
     "comity verify wards.proof --fingerprint FINGERPRINT --json",
     "comity verify november --fingerprint FINGERPRINT",
-    "comity verify december.zip --after november.zip --require enforced,whole,witnessed",
+    "comity verify december.zip --after november.zip --require witnessed",
+    statuses=(
+        f"[bold]Exit status:[/bold] 0 verified; {NEGATIVE} altered or not authentic; {USAGE} invalid option or file;"
+        f" {UNMET} authentic report with a failed summary check."
+    ),
 )
 def verify(
     bundle: Annotated[
@@ -120,6 +129,7 @@ def verify(
     ] = None,
     witness: WitnessOption = None,
     require: RequireOption = None,
+    accept: AcceptOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Verify a bundle or report offline, without a node.
@@ -133,7 +143,8 @@ def verify(
     checks the file's columns, row count, and masks. It lists what it didn't check, such as opt-outs.
 
     For an audit report, the command also regenerates the HTML page and tables from the signed records, and
-    checks that they match the ones in the report.
+    checks that they match the ones in the report. If the report is authentic, but doesn't prove that the rules
+    were enforced and that the history is complete, the command exits with status 4, unless you pass --accept.
 
     If verification fails, the command prints the affected record and the reason, and exits with status 1.
 
@@ -144,9 +155,9 @@ def verify(
     from comity.node.audit.zip_extraction import extract_if_zipped
 
     with extract_if_zipped(bundle) as unpacked_path:
-        if not unpacked_path.is_dir() and (after or witness or require):
+        if not unpacked_path.is_dir() and (after or witness or require or accept):
             raise ConfigError(
-                f"--after, --witness, and --require apply only to reports, and {bundle} is not a report"
+                f"--after, --witness, --require, and --accept apply only to reports, and {bundle} is not a report"
                 " directory."
             )
         if unpacked_path.is_dir() and data is not None:
@@ -166,7 +177,9 @@ def verify(
                 )
 
                 is_pinned = fingerprint is not None or unpacked_path.resolve() not in path.resolve().parents
-                requirements = ReportRequirements.from_options(after, witness or (), require or ())
+                requirements = ReportRequirements.from_options(
+                    after, witness or (), require or (), accept or ()
+                )
                 verify_report_directory(
                     unpacked_path, pinned_roots, requirements, is_pinned=is_pinned, as_json=as_json
                 )

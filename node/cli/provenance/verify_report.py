@@ -1,6 +1,6 @@
 """Implements `comity verify` for a directory written by `comity audit` or `comity usage`.
 
-This includes the `--after`, `--witness`, and `--require` options.
+This includes the `--after`, `--witness`, `--require`, and `--accept` options.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from comity.node.cli.provenance.report_output import (
     print_status_totals,
     print_verdict,
 )
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import NEGATIVE, UNMET
 from comity.node.cli.terminal.formatting import format_count, format_time
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.cli.terminal.progress import show_progress
@@ -52,31 +52,37 @@ _PAGE_UNVERIFIED_WARNING: Final = (
     " may be missing. Request a new report."
 )
 
+_DEFAULT_PARTS: Final = ("enforced", "whole")
 _OS_METADATA_FILES: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|desktop\.ini)\Z")
 
 
 @dataclass(frozen=True, slots=True)
 class ReportRequirements:
-    """The extra checks on an audit report that `comity verify` runs for `--after`, `--witness`, and `--require`."""
+    """The options of `comity verify` that add checks on an audit report, or accept the failure of a summary check."""
 
     after: Path | None
     witnesses: list[Verifier]
     parts: list[str]
+    accepted: list[str]
 
     @classmethod
     def from_options(
-        cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]
+        cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str], accepted: Sequence[str]
     ) -> ReportRequirements:
-        parts = list(dict.fromkeys(part.strip() for text in required for part in text.split(",")))
-        if unknown := [part for part in parts if part not in get_args(HeadlineQuestion)]:
-            raise ConfigError(
-                f"Invalid --require value {unknown[0]!r:.80}. Valid values are:"
-                f" {', '.join(get_args(HeadlineQuestion))}."
-            )
         try:
-            return cls(after, [parse_verifier(text.strip()) for text in witnesses], parts)
+            verifiers = [parse_verifier(text.strip()) for text in witnesses]
         except DecodeError as exc:
             raise ConfigError(f"Invalid --witness key: {exc}") from exc
+        return cls(after, verifiers, _parse_parts("--require", required), _parse_parts("--accept", accepted))
+
+
+def _parse_parts(option: str, values: Sequence[str]) -> list[str]:
+    parts = list(dict.fromkeys(part.strip() for text in values for part in text.split(",")))
+    if unknown := [part for part in parts if part not in get_args(HeadlineQuestion)]:
+        raise ConfigError(
+            f"Invalid {option} value {unknown[0]!r:.80}. Valid values are: {', '.join(get_args(HeadlineQuestion))}."
+        )
+    return parts
 
 
 def verify_report_directory(
@@ -102,10 +108,11 @@ def verify_report_directory(
     answers = (
         headline.answers if headline and checked_report and checked_report.audit.has_frozen_wording else ()
     )
-    met = {answer.part for answer in answers if answer.is_yes}
+    required = {*_DEFAULT_PARTS, *requirements.parts}.difference(requirements.accepted)
+    failed = [answer.part for answer in answers if answer.part in required and not answer.is_yes]
     # A reader could mistake an unsigned file for a part of the report.
     unsigned_files = [name for name in unlisted if not _OS_METADATA_FILES.search(name)]
-    unmet = [part for part in requirements.parts if unsigned_files or part not in met]
+    unverifiable = requirements.parts if unsigned_files or not answers else []
     value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
     value |= {
         "made": statement.made,
@@ -116,7 +123,7 @@ def verify_report_directory(
         "coalition": roots.coalition.hex(),
         "coalition_name": roots.name,
         "unlisted": unlisted,
-        "unmet": unmet,
+        "unmet": list(dict.fromkeys([*unverifiable, *failed])),
     }
     if checked_report is not None:
         value |= _convert_report_to_dict(checked_report) | {
@@ -141,19 +148,24 @@ def verify_report_directory(
             _print_verification_details(out, checked_report)
         for name in unlisted[:PRINTED_FINDINGS_MAX]:
             out.print(f"Note: {name} is not covered by the signature.")
-        if unmet:
+        if unverifiable:
             hint = (
-                " Remove the unsigned files."
+                "Remove the unsigned files."
                 if unsigned_files
-                else ""
-                if answers
-                else " This option requires a report whose HTML page can be verified."
+                else "This option requires a report whose HTML page can be verified."
             )
-            out.print(f"--require conditions not met: {', '.join(unmet)}.{hint}")
+            out.print(f"--require conditions not met: {', '.join(unverifiable)}. {hint}")
+        elif failed and not value.get("missing_count"):
+            out.print(
+                f"The report is authentic, but these summary checks fail: {', '.join(failed)}. To accept that, run"
+                f" the command again with `--accept {','.join(failed)}`."
+            )
 
     print_output(value, as_json, print_result)
-    if value.get("missing_count") or unmet:
+    if value.get("missing_count") or unverifiable:
         raise typer.Exit(NEGATIVE)
+    if failed:
+        raise typer.Exit(UNMET)
 
 
 def _check_witnesses_and_continuity(

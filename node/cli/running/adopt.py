@@ -60,10 +60,10 @@ def adopt(
     fail_on_skip: Annotated[
         bool,
         declare_flag(
-            "--fail-on-skip",
-            "Exit with 1 if a governed asset's data can't be adopted, as when an export violates the policy.",
+            "--fail-on-skip/--allow-skip",
+            "Whether to exit with 1 if a governed asset's data can't be adopted, as when it violates the policy.",
         ),
-    ] = False,
+    ] = True,
 ) -> None:
     """Register existing data in the lineage so that governed steps can read it.
 
@@ -88,14 +88,16 @@ def adopt(
         "wait_s": float(wait),
     }
     report: AdoptionReport = run_entry_point("run", options)
-    print_output(report, at.as_json, lambda out: _print_adoption_report(out, report))
+    print_output(
+        report, at.as_json, lambda out: _print_adoption_report(out, report, fail_on_skip=fail_on_skip)
+    )
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
     if report["outcome"] == "refuse" or (fail_on_skip and report.get("not_adoptable")):
         raise typer.Exit(NEGATIVE)
 
 
-def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
+def _print_adoption_report(out: Console, report: AdoptionReport, *, fail_on_skip: bool) -> None:
     rows = [
         (
             escape_inline(row["asset"]),
@@ -119,4 +121,10 @@ def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
             " that Python code renamed has no class, and neither has one that a macro renamed in a model that Comity"
             " has never traced, so an export could include it. Classify any such column in the policy, or"
             " materialize these assets again."
+        )
+    failed = report.get("not_adoptable")
+    if failed and fail_on_skip and report["outcome"] not in ("defer", "held", "refuse"):
+        out.print(
+            f"The data of {format_truncated_list(failed)} could not be adopted, and may violate the policy. Follow the"
+            " advice in the table, or to exit with status 0 anyway, run the command again with `--allow-skip`."
         )

@@ -52,16 +52,17 @@ def inspect(
     fail_on_unrecorded: Annotated[
         bool,
         declare_flag(
-            "--fail-on-unrecorded",
-            "Also exit with 1 if a dbt export's schema has an unrecorded table or view with personal columns.",
+            "--fail-on-unrecorded/--allow-unrecorded",
+            "Whether to exit with 1 if a dbt export's schema has an unrecorded table or view with personal columns.",
         ),
-    ] = False,
+    ] = True,
 ) -> None:
     """Check that stored data still matches its records and complies with the current policy.
 
     Each asset gets one of five results: it matches its record, its columns match (the content was not compared),
     it changed outside Comity, it violates the current policy, or it could not be read. The command exits with 1
-    for the last three. No data is modified, and nothing is signed.
+    for the last three. No data is modified, and nothing is signed. After the command has found a change, steps that
+    compare no content hash can't read that asset until you rebuild or adopt it.
 
     Under Dagster, set DAGSTER_HOME to the same value
     that your runs use. The command also works on a worker, for the assets that
@@ -111,8 +112,9 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
     for table in report["unrecorded_tables"]:
         out.print(
             escape_inline(
-                f"Warning: {table['table']} is in an export's schema, has no record, and has classified columns"
-                f" ({format_truncated_list(table['columns'])}). Drop it, or move it to a private schema."
+                f"{table['table']} is in an export's schema, has no record, and has classified columns"
+                f" ({format_truncated_list(table['columns'])}). Drop it, or move it to a private schema. If the"
+                " export's readers can't read it, pass `--allow-unrecorded`."
             )
         )
     for entry in report["assets"]:

@@ -74,7 +74,8 @@ def share(
     ] = False,
     partition: PartitionsOption = None,
     yes: Annotated[
-        bool, declare_flag("--yes", "Widen a share to all members without prompting for confirmation.")
+        bool,
+        declare_flag("--yes", "Widen an existing share to all members. A script must pass this to do so."),
     ] = False,
 ) -> None:
     """Share an asset with partners through your node, or list shares and what partners have fetched.
@@ -88,7 +89,7 @@ def share(
 
     If you choose specific recipients with --to, they need your consent before they send the data, or anything
     derived from it, to other members. The recipients' own nodes enforce this restriction. To lift it, share
-    the asset again without --to. In a terminal, this asks for confirmation.
+    the asset again without --to, and confirm at the prompt or with --yes.
 
     The node signs each change of recipients in its log. It must be running.
     """
@@ -102,16 +103,14 @@ def share(
     client = NodeClient.from_directory(at.load_signing_context().home.path, "operator").with_coalition(
         at.coalition
     )
-    before = share_client.list_shares(client) if asset and not (to or stop or partition) else []
     if partition:
         states = _update_partitions(client, PartitionShareRequest(asset, partition, stop))
     elif asset:
-        may_widen = yes or at.as_json or not _is_terminal()
-        states = _update_share(client, ShareRequest(asset, to or [], stop, may_widen))
+        request = ShareRequest(asset, to or [], stop, may_widen=yes)
+        states = _update_share(client, request, can_prompt=_is_terminal() and not at.as_json)
     else:
         states = share_client.list_shares(client)
     lines = [line for state in states for line in ("", *_format_share(state))][1:]
-    lines += _format_lifted_restrictions(before, states)
     if stop:
         lines.append("Partners keep any data that they have already fetched.")
     empty_message = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
@@ -123,13 +122,13 @@ def _is_terminal() -> bool:
     return sys.stdin.isatty() and sys.stdout.isatty()
 
 
-def _update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:
+def _update_share(client: NodeClient, request: ShareRequest, *, can_prompt: bool) -> list[ShareState]:
     from comity.node.client import NodeError, share_client
 
     try:
         return share_client.update_share(client, request)
     except NodeError as exc:
-        if exc.code != "share_would_widen":
+        if exc.code != "share_would_widen" or not can_prompt:
             raise
         require_confirmation(f"{exc.message} Continue?")
     return share_client.update_share(client, replace(request, may_widen=True))
@@ -147,18 +146,6 @@ def _update_partitions(client: NodeClient, request: PartitionShareRequest) -> li
             "--partition requires a node that runs Comity 0.7.0 or later. Nothing was changed. Upgrade and"
             " restart the node, and run the command again."
         ) from exc
-
-
-def _format_lifted_restrictions(before: list[ShareState], after: list[ShareState]) -> Iterator[str]:
-    """Warn if a command without options, which is easily mistaken for a status query, has widened a share."""
-    unrestricted = {(state.asset, state.coalition) for state in after if not state.is_restricted}
-    for state in before:
-        if state.is_restricted and state.recipients and (state.asset, state.coalition) in unrestricted:
-            members = ", ".join(recipient.member for recipient in state.recipients)
-            yield (
-                f"Warning: This command removed the restriction to {members}, so all members of {state.coalition} are"
-                " now recipients, and may pass the data on. To view shares without changing them, omit the asset."
-            )
 
 
 def _format_stopped_partitions(state: ShareState) -> Iterator[str]:

@@ -30,6 +30,8 @@ USAGE: Final = 2
 """An option, file, or setting is invalid."""
 UNREACHABLE: Final = 3
 """The node is not responding."""
+UNMET: Final = 4
+"""An audit report is authentic, but one of its required summary checks fails."""
 DEFERRED: Final = 75
 """The decision is still pending. In `sysexits.h`, 75 means a temporary failure."""
 INTERRUPTED: Final = 130
@@ -57,6 +59,10 @@ EXIT_STATUS_MEANINGS: Final = {
             " organization key is unavailable, failed, or timed out. For `comity launch`, the Dagster"
             " webserver is not responding."
         ),
+    ),
+    UNMET: (
+        "authentic report with a failed summary check",
+        "`comity verify` found that an audit report doesn't prove enforcement or a complete history.",
     ),
     DEFERRED: (
         "decision pending",

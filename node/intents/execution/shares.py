@@ -143,12 +143,18 @@ def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest
 
 
 def _build_widening_error(core: CoalitionCore, share: Share) -> RequestRefusedError:
+    name = format_local_asset_name(core, share.asset)
     text = (
-        f"This would share {format_local_asset_name(core, share.asset)} with all members of {core.name}:"
+        f"This would share {name} with all members of {core.name}:"
         f" {', '.join(share.to)}. They could fetch any versions that the node already stores, and the share"
         " would not restrict onward sharing."
     )
-    return RequestRefusedError("share_would_widen", text)
+    hint = (
+        "Nothing was changed. To widen the share, run"
+        f" `comity share {quote_for_shell(name)} --coalition {quote_for_shell(core.name)} --yes`."
+        " To list your shares, omit the asset."
+    )
+    return RequestRefusedError("share_would_widen", text, hint=hint)
 
 
 def save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, apply_before_saving: bool) -> None:

@@ -74,7 +74,7 @@ def test_report_states_its_level_of_proof(clinic: StoppedClinic, temp_dir: Path)
         False,
         False,
     )
-    assert run_comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
+    assert run_comity("verify", folder, "--after", clinic.first, "--json", status=4).json["continues"]
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,10 @@ def test_records_logged_after_later_cosignature_are_flagged_as_late(
     folder, summary = copy.audit()
     assert clinic.refusal in [entry["record"] for entry in summary["log"]["late"] if entry["own"]]
     assert any("added to the log late" in exception for exception in summary["log"]["exceptions"])
-    assert "whose key you specified" in run_comity("verify", folder, "--witness", EXTERNAL_WITNESS).output
+    assert (
+        "whose key you specified"
+        in run_comity("verify", folder, "--witness", EXTERNAL_WITNESS, status=4).output
+    )
     # A second leaf of a record counts at its first place. The epoch states a time two minutes back.
     duplicate_leaf_sql = (
         "INSERT INTO leaves SELECT (SELECT count(*) FROM leaves), id FROM records WHERE kind = 'epoch'"
@@ -360,7 +363,7 @@ def test_report_from_older_store_states_that_it_has_no_log(clinic: StoppedClinic
     downgrade_store(copy.home.store, 5)
     folder, summary = copy.audit()
     assert (summary["rows"], summary["enforced"], summary["log"]["logs"]) == (3, False, [])
-    assert "has no log" in run_comity("verify", folder).output
+    assert "has no log" in run_comity("verify", folder, status=4).output
     assert "has no log" in run_comity("verify", clinic.first, "--after", folder, status=2).errors
 
 

@@ -38,7 +38,7 @@ ALL = ("--require", "enforced,whole,witnessed")
 
 def list_unmet_requirements(folder, *arguments):
     result = run_comity("verify", folder, *ALL, "--json", *arguments, status=None)
-    assert result.status == bool(result.json["unmet"])
+    assert result.status == (1 if result.json["missing"] else 4 if result.json["unmet"] else 0)
     return result.json["unmet"]
 
 
@@ -54,6 +54,19 @@ def test_witnessed_report_meets_all_requirements_as_folder_or_zip(clinic, temp_d
     run_comity(
         "verify", clinic.first / "statement.bundle", "--roots", clinic.first / "roots.toml", *ALL, status=2
     )
+
+
+def test_authentic_report_without_enforcement_fails_until_the_printed_option_is_passed(clinic, temp_dir):
+    copy = clinic.copy(temp_dir)
+    run_comity("audit-mode", "start", "plain/a", "--home", copy.home.path)
+    folder, _ = copy.audit()
+    assert run_comity("verify", folder, "--json", status=4).json["unmet"] == ["enforced"]
+    run_comity("verify", folder, "--accept", "whole", status=4)
+    option = run_comity("verify", folder, status=4).output.split("`")[-2].split()
+    run_comity("verify", folder, *option)
+    run_comity("verify", folder, "--require", "enforced,whole", *option)
+    (folder / "decisions.csv").write_text("altered")
+    run_comity("verify", folder, *option, status=1)
 
 
 def test_single_member_report_has_no_warning_and_trusts_only_specified_witness():
@@ -177,7 +190,7 @@ def test_rows_missing_from_log_fail_completeness(clinic, temp_dir, monkeypatch):
     monkeypatch.setattr("comity.node.audit.store_gaps.StoreCoverage.add_finding", lambda *_: None)
     folder, _ = copy.audit()
     monkeypatch.undo()
-    assert "are missing from this log" in run_comity("verify", folder, "--require", "whole", status=1).output
+    assert "are missing from this log" in run_comity("verify", folder, "--require", "whole", status=4).output
 
 
 def test_extra_html_file_fails_requirements_but_ds_store_does_not(clinic, temp_dir):

@@ -158,11 +158,11 @@ async def test_report_supports_filters_names_and_templates(stopped_month, temp_d
     ):
         folder, _ = await m.generate_report(*arguments)
         assert list_outcomes(folder) == expected, arguments
-        run_comity("verify", folder)
+        run_comity("verify", folder, status=4 if "2020-01-31" in arguments else 0)
     unnamed, _ = await m.generate_report("--no-bundles")
     # Bare letters would also match the Base64 of keys and signatures.
     assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
-    assert run_comity("verify", unnamed, "--json").json["rows_unproved"] == 14
+    assert run_comity("verify", unnamed, "--json", status=4).json["rows_unproved"] == 14
     page = (named_report / "report.html").read_text()
     assert "person/anna" in page
     assert "&lt;script&gt;no" in page
@@ -308,7 +308,12 @@ async def test_long_or_broken_lineage_does_not_affect_proofs_of_other_rows(
     assert run_comity("verify", folder, "--json").json["rows_unproved"] == 0
     monkeypatch.setattr(bundling, "BUNDLE_RECORDS_MAX", 70)
     folder, summary = await m.generate_report()
-    assert 0 < summary["rows_unproved"] == run_comity("verify", folder, "--json").json["rows_unproved"] < 8
+    assert (
+        0
+        < summary["rows_unproved"]
+        == run_comity("verify", folder, "--json", status=4).json["rows_unproved"]
+        < 8
+    )
     monkeypatch.undo()
     delete_records(
         m.north,

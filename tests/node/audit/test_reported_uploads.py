@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("report_deliveries")]
 
 def write_report(member, folder, *options):
     member.comity("audit", "--out", folder, *options)
-    assert run_comity("verify", folder, "--json").json["page_checked"]
+    assert run_comity("verify", folder, "--accept", "enforced,whole", "--json").json["page_checked"]
     return read_decision_rows(folder)
 
 
@@ -172,7 +172,7 @@ def test_report_that_hides_an_upload_is_not_whole(exports, temp_dir):
     tampered_report = write_report_without_deliveries(exports.north, temp_dir / "hidden")
     run_comity("verify", tampered_report, status=1)
     resign_report(tampered_report, SimpleNamespace(home=NodeDirectory(exports.north.home)), with_page=True)
-    assert not run_comity("verify", tampered_report, "--json").json["headline"]["whole"]
+    assert not run_comity("verify", tampered_report, "--json", status=4).json["headline"]["whole"]
 
 
 def test_filtered_report_has_only_its_own_destinations(exports, temp_dir):
@@ -237,7 +237,7 @@ def test_restore_from_before_the_upload_leaves_it_unconfirmed_in_an_incomplete_r
     assert summarize(write_report(north, harness.directory / "report")) == [
         ("sent", "execute", "not confirmed", "")
     ]
-    run_comity("verify", harness.directory / "report", "--require", "whole", status=1)
+    run_comity("verify", harness.directory / "report", "--require", "whole", status=4)
 
 
 def test_rows_of_the_same_second_are_in_the_order_of_their_records(harness, north, monkeypatch):

@@ -185,4 +185,4 @@ async def test_only_writer_can_attest_that_version_was_viewed_or_held_back(temp_
     assert {record.id.hex() for record in records} & {
         row["record"] for row in read_decision_rows(report)
     } == {records[0].id.hex()}
-    assert run_comity("verify", report, "--json").json["rows_unproved"] == 0
+    assert run_comity("verify", report, "--json", status=4).json["rows_unproved"] == 0

@@ -76,7 +76,7 @@ def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, tem
     earlier = days.short
     for arguments in ((), ("--no-bundles",), ("--outcome", "refuse"), ("--since", "2020-01-01")):
         folder, report = copy.audit("--after", earlier, *arguments)
-        assert run_comity("verify", folder, "--after", earlier, "--json").json["continues"]
+        assert run_comity("verify", folder, "--after", earlier, "--json", status=4).json["continues"]
         assert "Audit mode was turned on" in str(report["headline"]["reasons"]["enforced"])
         earlier = folder
 

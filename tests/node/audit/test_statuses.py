@@ -172,5 +172,7 @@ async def test_stop_long_after_its_permit_belongs_to_the_later_period(temp_dir, 
     # The permit's header is outside the report, so the hidden stop is a gap, which the page fails to mention.
     tampered_report = write_report_without_stops(node, temp_dir / "hidden", *options)
     run_comity("verify", tampered_report, status=1)
-    checked = run_comity("verify", resign_report(tampered_report, node, with_page=True), "--json").json
+    checked = run_comity(
+        "verify", resign_report(tampered_report, node, with_page=True), "--json", status=4
+    ).json
     assert not checked["headline"]["whole"]

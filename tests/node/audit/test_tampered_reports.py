@@ -40,7 +40,7 @@ def reports():
 def read_verified_facts(folder, *, with_page):
     """None if the report fails. The period is the operator's choice, and so is the number of withheld rows."""
     result = run_comity("verify", folder, *ALL, "--json", status=None)
-    assert result.status in (0, 1, 2)
+    assert result.status in (0, 1, 2, 4)
     if result.status:
         return None
     rows = [row | {"rows_withheld": 0} for row in read_decision_rows(folder)]
@@ -122,7 +122,7 @@ def test_row_without_proof_is_marked_unverified_and_fails_completeness(reports, 
     false_fields = {"outcome": "execute", "bundle": "", "own_word": unproved_text, "text": "All is well."}
     rows = [row | false_fields if row["outcome"] == "refuse" else row for row in read_decision_rows(report)]
     folder = with_rows(report, north, temp_dir / "report", rows)
-    assert run_comity("verify", folder, *ALL, "--json", status=1).json["unmet"] == ["whole"]
+    assert run_comity("verify", folder, *ALL, "--json", status=4).json["unmet"] == ["whole"]
     assert "Reported by the operator (unverified):</b> All is well." in (folder / "report.html").read_text()
 
 
@@ -165,7 +165,7 @@ def test_rejects_wording_from_another_format(reports, temp_dir, monkeypatch, wri
     monkeypatch.setattr("comity.node.audit.statement.CURRENT_FORMAT", written)
     for name, options in (("rows", ()), ("empty", ("--until", "2020-01-01"))):
         run_comity("audit", "--home", north.home.path, "--out", temp_dir / name, *options)
-        checked = run_comity("verify", temp_dir / name, "--json").json
+        checked = run_comity("verify", temp_dir / name, "--accept", "enforced,whole", "--json").json
         assert (checked["form"], checked["page_checked"], checked["reworded"]) == (written, True, [])
         relabeled_report = tamper_and_resign_report(
             temp_dir / name, north, "statement.json", f'"v": {written}', f'"v": {claimed}'

@@ -188,7 +188,7 @@ def test_table_written_after_backup_must_be_rematerialized(study_harness: StudyH
     assert north.read("secret_patients").admitted
     report = study_harness.directory / "report"
     assert "was restored" in north.run_for_output("audit", "--coalition", "home", "--out", report)
-    assert "was restored" in run_comity("verify", report).output
+    assert "was restored" in run_comity("verify", report, status=4).output
 
 
 def assert_revoked_while_study_is_unavailable(

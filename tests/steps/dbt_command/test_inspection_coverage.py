@@ -69,7 +69,7 @@ def test_former_export_tables_are_inspected_until_they_are_dropped(shop):
         "create view copy as select 1 as id, 'a' as work_email; create table regions as select 1 as id"
     )
 
-    assets, report = inspect(shop, 0)
+    assets, report = inspect(shop, 0, "*", "--allow-unrecorded")
     assert assets.keys() == {"customers", "feed", "history", "repeat_buyers"}
     assert {name: (entry["leftover_tables"], entry["current_status"]) for name, entry in assets.items()} == {
         "customers": ([], "matches"),
@@ -78,7 +78,7 @@ def test_former_export_tables_are_inspected_until_they_are_dropped(shop):
         "repeat_buyers": (["shop.main.repeat_buyers"], "matches"),
     }
     assert report["unrecorded_tables"] == [{"table": "shop.main.copy", "columns": ["work_email"]}]
-    inspect(shop, 1, "feed", "--fail-on-unrecorded")
+    inspect(shop, 1, "feed")
 
     shop.query("update feed set email = 'a@example.org'; delete from repeat_buyers; delete from history")
     assert shop.inspect(1) == {
@@ -131,11 +131,32 @@ def test_only_views_are_warned_about_sources_in_audit_mode(shop):
     assert list_warned() == []
 
 
-def test_adoption_fails_on_a_violating_export_only_on_request(shop):
+def test_adoption_fails_on_a_violating_export_unless_the_printed_option_is_passed(shop):
     shop.start()
     shop.query("create table repeat_buyers as select 1 as id, 'a@example.org' as email")
     options = ("*", "--dbt", shop.folder)
-    assert shop.node.comity("adopt", *options)["not_adoptable"] == ["repeat_buyers"]
-    shop.node.comity("adopt", *options, "--fail-on-skip", status=1)
+    assert shop.node.comity("adopt", *options, "--fail-on-skip", status=1)["not_adoptable"] == [
+        "repeat_buyers"
+    ]
+    option = shop.node.run_for_output("adopt", *options, status=1).split("`")[-2]
+    shop.node.comity("adopt", *options, option)
     shop.query("alter table repeat_buyers drop column email")
-    shop.node.comity("adopt", *options, "--fail-on-skip")
+    shop.node.comity("adopt", *options)
+
+
+def test_first_adoption_and_inspection_pass_with_sources_in_the_default_schema(shop):
+    shop.start(policy=build_policy_toml({"*/repeat_buyers": MASKED, "*/customers": "internal"}, more=CLASSES))
+    sources = [{"name": "app", "schema": "main", "tables": [{"name": "users"}]}]
+    (shop.folder / "models/app.yml").write_text(json.dumps({"version": 2, "sources": sources}))
+    shop.write(staged="select * from {{ source('app', 'users') }}", unbuilt=select("customers"))
+    shop.query(
+        "create table users as select 1 as id, 'a@example.org' as email; create view staged as from users"
+    )
+    shop.dbt("build", "-s", "+repeat_buyers").expect(0)
+    shop.node.comity("adopt", "*", "--dbt", shop.folder)
+    assert inspect(shop, 0)[1]["unrecorded_tables"] == []
+
+    shop.query("create table copy as from users")
+    output = shop.node.run_for_output("inspect", "*", "--dbt", shop.folder, status=1)
+    _, report = inspect(shop, 0, "*", output.split("`")[-2])
+    assert [table["table"] for table in report["unrecorded_tables"]] == ["shop.main.copy"]

@@ -32,7 +32,7 @@ def project(shop):
 
 
 def adopt(shop):
-    report = shop.node.comity("adopt", "*", "--dbt", shop.folder)
+    report = shop.node.comity("adopt", "*", "--dbt", shop.folder, "--allow-skip")
     return {entry["asset"] for entry in report["adopted"]}
 
 

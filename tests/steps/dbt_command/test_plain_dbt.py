@@ -268,7 +268,7 @@ def test_existing_project_goes_from_audit_mode_through_review_and_adoption(shop,
     policy.write_text(policy.read_text().replace(entry, f'{entry}\nkeep = ["id", "region"]'))
     node.comity("policy", "publish", "--yes")
     node.comity("audit-mode", "end", "*/**")
-    report = node.comity("adopt", "+repeat_buyers")
+    report = node.comity("adopt", "+repeat_buyers", status=1)
     assert [[entry["asset"] for entry in report[part]] for part in ("adopted", "left_out")] == [
         ["customers"],
         ["repeat_buyers"],

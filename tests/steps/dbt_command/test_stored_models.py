@@ -37,7 +37,7 @@ def test_inspection_finds_view_in_place_of_table_and_suggests_the_same_target(sh
     assert shlex.split(output.partition("comity adopt")[2])[:5] == ["exports/partner_feed", *options]
     report = shop.node.comity("inspect", "partner_*", *options, status=1)
     assert list_assets(report, "left_out") == ["raw/events"]
-    report = shop.node.comity("adopt", "exports/partner_feed", *options)
+    report = shop.node.comity("adopt", "exports/partner_feed", *options, status=1)
     assert "exports/partner_feed" in list_assets(report, "left_out")
 
 
@@ -47,7 +47,7 @@ def test_record_of_one_target_does_not_stand_in_for_another(shop):
     shop.start()
     shop.dbt("build", "--target", "dev").expect(0)
     shop.query("create schema prod; create table prod.customers as from dev.customers")
-    report = shop.node.comity("adopt", "customers", "--dbt", shop.folder)
+    report = shop.node.comity("adopt", "customers", "--dbt", shop.folder, status=1)
     assert (report["known"], list_assets(report, "left_out")) == (0, ["customers"])
 
     shop.dbt("build").expect(0)
@@ -108,7 +108,7 @@ def test_unreadable_model_cannot_shed_its_protections_through_adoption(shop):
 
     (shop.folder / "shop.duckdb").write_text("damaged")
     shop.write(unbuilt="select 1 as id")
-    assert shop.node.comity("adopt", "unbuilt", "--dbt", shop.folder)["adopted"] == []
+    assert shop.node.comity("adopt", "unbuilt", "--dbt", shop.folder, status=1)["adopted"] == []
 
 
 def test_table_that_changes_during_the_vote_is_not_adopted(shop, monkeypatch):
@@ -123,5 +123,5 @@ def test_table_that_changes_during_the_vote_is_not_adopted(shop, monkeypatch):
         return request_decision(*arguments)
 
     monkeypatch.setattr(adoption, "request_decision", change_table_and_request_decision)
-    report = shop.node.comity("adopt", "customers", "--dbt", shop.folder)
+    report = shop.node.comity("adopt", "customers", "--dbt", shop.folder, status=1)
     assert (report["outcome"], report["adopted"]) == ("execute", [])
