@@ -15,7 +15,14 @@ REPLACED: Final = ""
 SUPERSEDED: Final = "superseded"
 """The only code in a `FailureRequest` when a step abandons its intent and continues under a second one."""
 
-ContactKind: TypeAlias = Literal["e-mail addresses", "telephone numbers", "IBANs", "card numbers"]
+ContactKind: TypeAlias = Literal[
+    "e-mail addresses",
+    "telephone numbers",
+    "IBANs",
+    "card numbers",
+    "Social Security numbers",
+    "protected JSON keys",
+]
 ShapeType: TypeAlias = Literal["text", "whole", "fraction", "time", "boolean", "nested", "other"]
 
 FINDINGS_MAX: Final = 1_000

@@ -1,22 +1,24 @@
 """Blocks an export that has no allowlist, allowlists a personal column, or contains contact data.
 
-Contact data means email addresses, phone numbers, IBANs, and card numbers. Every store and engine builds these errors
-here. They report column names and counts, but never a value. Importing this module imports no table library.
+Contact data means email addresses, phone numbers, IBANs, card numbers, and US Social Security numbers. The scan also
+finds JSON keys that are named like protected columns. Every store and engine builds these errors here. They report
+column names and counts, but never a value. Importing this module imports no table library.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
 from comity.node.client.export_schemas import ALL_WITHHELD_FIX, REVIEW_COMMAND
 from comity.node.client.flag_names import is_contact_flag_name
-from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import COARSER, ROW_FILTERS, expand_class_to_columns
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
-from comity.steps.enforcement.column_names import resolve_column_obligations
+from comity.steps.enforcement.column_names import find_replaced_columns, resolve_column_obligations
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 if TYPE_CHECKING:
@@ -48,6 +50,11 @@ _KIND_NAMES: Final = {
     "telephone numbers": ("phone number", "phone numbers"),
     "IBANs": ("IBAN", "IBANs"),
     "card numbers": ("card number", "card numbers"),
+    "Social Security numbers": ("Social Security number", "Social Security numbers"),
+    "protected JSON keys": (
+        "JSON key that is named like a classified or withheld column",
+        "JSON keys that are named like classified or withheld columns",
+    ),
 }
 """The singular and plural display names of each `ContactKind`, whose values are part of the node's API."""
 
@@ -190,6 +197,20 @@ def get_columns_to_scan(names: Iterable[str], permitted: PermittedOutput) -> lis
     return [name for name in allowed if name not in skipped]
 
 
+def filter_protected_keys(
+    keys: set[str], permitted: PermittedOutput, withheld: Sequence[str] = ()
+) -> set[str]:
+    """Return the JSON keys that are named like a withheld or replaced column, or a classified one that isn't allowed.
+
+    Args:
+        withheld: the names of the table's other columns that were removed or replaced.
+    """
+    names = [*withheld, *permitted.ended, *(permitted.export.withhold if permitted.export else ())]
+    hashes = bytes.fromhex(permitted.withheld_keys + (permitted.classified_keys or ""))
+    classified = keys.difference(drop_withheld_columns(keys, hashes, permitted.columns))
+    return classified.union(filter_listed_columns(keys, names), find_replaced_columns(keys, permitted))
+
+
 def get_harmless_values(permitted: PermittedOutput) -> list[str]:
     return permitted.export.harmless if permitted.export is not None else []
 
@@ -210,12 +231,21 @@ def require_no_pii(findings: ContactFindings, permitted: PermittedOutput) -> Non
         for name, kinds in findings.items()
     }
     hint = ' To exempt individual values, use `harmless = ["VALUE"]`.'
+    if any("protected JSON keys" in kinds for kinds in findings.values()):
+        hint = " To export the other JSON fields, extract them into their own columns."
     if flags := list(filter(is_contact_flag_name, reasons)):
         hint += (
             " A column whose name looks like a flag is scanned even if it is listed under `plain`, so"
             " rename it or use `keep_personal`."
         )
     raise build_personal_data_error(reasons, permitted, hint, always_searched=flags)
+
+
+def require_no_protected_keys(findings: ContactFindings, permitted: PermittedOutput) -> None:
+    """Like `require_no_pii`, but for JSON keys only. Other findings depend on `harmless`, which predictions lack."""
+    for name, kinds in findings.items():
+        if count := kinds.get("protected JSON keys"):
+            require_no_pii({name: {"protected JSON keys": count}}, permitted)
 
 
 def _require_no_pii_in_column_names(names: Sequence[str], permitted: PermittedOutput) -> None:
@@ -243,7 +273,10 @@ class ExportPiiScanner:
 
         self.names = get_columns_to_scan(names, permitted)
         self._permitted = permitted
-        self._searches = {name: PiiScanner(get_harmless_values(permitted)) for name in self.names}
+        filter_keys = partial(filter_protected_keys, permitted=permitted)
+        self._searches = {
+            name: PiiScanner(get_harmless_values(permitted), filter_keys) for name in self.names
+        }
 
     def add_batch(self, table: Table) -> None:
         for name in self.names:

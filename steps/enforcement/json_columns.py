@@ -12,8 +12,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from comity.node.client import PermittedOutput
-from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
-from comity.steps.enforcement.column_names import find_replaced_columns
+from comity.steps.enforcement.export_checks import filter_protected_keys
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.column_values import iter_leaf_arrays
 from comity.steps.tables.duckdb_types import read_type_markers
@@ -47,8 +46,8 @@ def is_permitted_json(
         except (ValueError, RecursionError, pa.ArrowException):
             # PostgreSQL's composite, hstore, and XML values are marked like JSON.
             return False
-        if _has_protected_key(
-            [key.encode(errors="replace").decode() for key in keys if key], permitted, withheld
+        if filter_protected_keys(
+            {key.encode(errors="replace").decode() for key in keys if key}, permitted, withheld
         ):
             return False
     return True
@@ -69,13 +68,3 @@ def _collect_keys(text: str, keys: set[str]) -> None:
         elif isinstance(value, str) and "{" in value:
             with suppress(ValueError):
                 _collect_keys(value, keys)
-
-
-def _has_protected_key(keys: list[str], permitted: PermittedOutput, withheld: Sequence[str]) -> bool:
-    names = [*withheld, *permitted.ended, *(permitted.export.withhold if permitted.export else ())]
-    hashes = bytes.fromhex(permitted.withheld_keys + (permitted.classified_keys or ""))
-    return bool(
-        filter_listed_columns(keys, names)
-        or drop_withheld_columns(keys, hashes, permitted.columns) != keys
-        or find_replaced_columns(keys, permitted)
-    )

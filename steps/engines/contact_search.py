@@ -5,15 +5,19 @@ A single SQL scan selects candidate values, which are then verified in Python.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from comity.node.client.column_schemas import ContactKind
 from comity.steps.engines.engine_base import Engine
-from comity.steps.tables.contact_patterns import ANY_CANDIDATE_PATTERN
+from comity.steps.tables.contact_patterns import ANY_CANDIDATE_PATTERN, JSON_CANDIDATE_PATTERN
 
 
 def scan_rows_for_pii(
-    engine: Engine, rows: str, names: Sequence[str], harmless: Collection[str] = ()
+    engine: Engine,
+    rows: str,
+    names: Sequence[str],
+    harmless: Collection[str] = (),
+    filter_keys: Callable[[set[str]], set[str]] | None = None,
 ) -> dict[str, dict[ContactKind, int]] | None:
     """Scan columns for PII with `PiiScanner`, and return the findings for each column that has any.
 
@@ -21,6 +25,7 @@ def scan_rows_for_pii(
 
     Args:
         names: The columns to scan, spelled as the engine spells them.
+        filter_keys: As in `PiiScanner`. Policies identify names by their hashes, so all JSON text is fetched.
 
     Raises:
         `EngineFailedError`: if the query fails. The error message contains no data value.
@@ -40,20 +45,25 @@ def scan_rows_for_pii(
             return {}
         from comity.steps.tables.contact_values import PiiScanner
 
-        searches = {name: PiiScanner(harmless) for name in searched}
-        for batch in engine.iter_text_batches(_build_candidate_query(engine, rows, list(searched.values()))):
+        searches = {name: PiiScanner(harmless, filter_keys) for name in searched}
+        pattern = (
+            f"{ANY_CANDIDATE_PATTERN}|{JSON_CANDIDATE_PATTERN}" if filter_keys else ANY_CANDIDATE_PATTERN
+        )
+        for batch in engine.iter_text_batches(
+            _build_candidate_query(engine, rows, list(searched.values()), pattern)
+        ):
             for search, cells in zip(searches.values(), batch, strict=True):
                 search.add(cells)
     return {name: findings for name, search in searches.items() if (findings := search.count_findings())}
 
 
-def _build_candidate_query(engine: Engine, rows: str, texts: Sequence[str]) -> str:
+def _build_candidate_query(engine: Engine, rows: str, texts: Sequence[str], pattern: str) -> str:
     """Build a query that evaluates the SQL expressions in `texts` and returns only values that may contain PII.
 
     The query has one column for each expression. A value that can't contain PII is replaced with null, so that it never
     leaves the database.
     """
-    conditions = [engine.build_regex_match_sql(text, ANY_CANDIDATE_PATTERN) for text in texts]
+    conditions = [engine.build_regex_match_sql(text, pattern) for text in texts]
     if len(texts) > 1:
         texts = [
             f"case when {condition} then {text} end"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput
@@ -23,7 +24,12 @@ from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, 
 from comity.protocol.serialization.encoding import pack
 from comity.steps.enforcement.checking import RowOrigin, TableToCheck
 from comity.steps.enforcement.column_names import match_known_names
-from comity.steps.enforcement.export_checks import ContactFindings, get_columns_to_scan, get_harmless_values
+from comity.steps.enforcement.export_checks import (
+    ContactFindings,
+    filter_protected_keys,
+    get_columns_to_scan,
+    get_harmless_values,
+)
 from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR, find_unrestrictable_columns
 from comity.steps.enforcement.obligations import CountObligation, build_invalid_column_error
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
@@ -79,10 +85,12 @@ class EngineRows(TableToCheck):
         from comity.steps.engines.contact_search import scan_rows_for_pii
 
         names = get_columns_to_scan(self.get_allowed_columns(permitted), permitted)
+        if not names:
+            return {}
+        filter_keys = partial(filter_protected_keys, permitted=permitted)
         return (
-            (scan_rows_for_pii(self.engine, self.source, names, get_harmless_values(permitted)) or {})
-            if names
-            else {}
+            scan_rows_for_pii(self.engine, self.source, names, get_harmless_values(permitted), filter_keys)
+            or {}
         )
 
     def require_columns_absent(self, names: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""Finds email addresses, IBANs, and international phone numbers in text.
+"""Finds email addresses, IBANs, international phone numbers, US Social Security numbers, and JSON keys in text.
 
 This module also defines the regular expressions that preselect candidate rows. The validation libraries are imported
 only when there is a candidate. Each finder yields values in the format that `normalize_contact_value` returns.
@@ -53,6 +53,7 @@ CANDIDATE_PATTERNS: Final[Mapping[ContactKind, str]] = {
         + f"|[A-Z]{{2}}([0-9]{{2}}[ .-]| [0-9]{{2}})({_GAP}*[0-9A-Za-z]){{11}})"
     ),
     "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{2}[ -]?[0-9]{7}|[ .-]+[0-9]{3,6}[ .-]+[0-9]{3})",
+    "Social Security numbers": "[0-9]{3}[ -][0-9]{2}[ -][0-9]{4}|[sS][sS][nN]|[sS][oO][cC][iI][aA][lL].?[sS][eE][cC]",
 }
 """A prefilter for each kind of contact data. Every normalized row that contains that kind matches the pattern, in RE2,
 Java, PostgreSQL, and Snowflake.
@@ -65,6 +66,8 @@ ANY_CANDIDATE_PATTERN: Final = "|".join(
 """A prefilter for all kinds. Database engines don't normalize text, so it also matches every row that
 `normalize_typography` would change.
 """
+JSON_CANDIDATE_PATTERN: Final = "[{]"
+"""A prefilter for text that may contain a JSON key."""
 LOOKALIKE_PATTERNS: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9][^@]*|[0-9]+x\.(png|jpe?g|gif|svg|webp)([?,)][^@]*)?)$",
     "telephone numbers": r"^[^+]*\+[0-9]{5,}\.[0-9][^+]*$",
@@ -154,6 +157,23 @@ _LINE_BREAK: Final = re.compile(r" *[\t-\r][\t-\r ]*")
 _HEX: Final = re.compile(r"[0-9A-F]+")
 _AS_DIGITS: Final = str.maketrans({letter: str(int(letter, 36)) for letter in ascii_uppercase})
 _IBAN_MODULUS: Final = 97
+
+_SSN: Final = re.compile(
+    r"(?<![0-9a-z])(?<![0-9][.-])(?<![0-9a-z]-)\d{3}-\d\d-\d{4}(?![0-9a-z]|-[0-9a-z]|\.\d)"
+    r"|(?<![0-9a-z+])(?<![0-9)][ .,-])\d{3} \d\d \d{4}(?![0-9a-z]|[ .,-]\d)"
+    r"|(?:(?<![a-z])ssn|social[ _-]?security[ _-]?(?:number|no)?)(?: is)?[ \\\"':=#._-]{0,8}"
+    r"(\d{3}[ .-]?\d\d[ .-]?\d{4})(?!\d)",
+    re.IGNORECASE | re.ASCII,
+)
+"""Matches digits that are grouped as 3-2-4 and aren't part of a longer ID. Nine bare digits could be any ID, so they
+match only after a label.
+"""
+_UNISSUED_SSN: Final = re.compile(r"000|666|9|...00|.....0000")
+
+_JSON_KEY: Final = re.compile(r"""[{,]\s*+\\*+(?:"([^"\0]*+)"|'([^'\0]*+)')\s*+:(?!\s*+(?:null|None)\b)""")
+"""Matches a key whose value isn't null. Searching instead of parsing also finds the keys of a document that is
+truncated, embedded in other text, or printed by Python.
+"""
 
 
 def normalize_typography(text: str) -> str:
@@ -348,8 +368,21 @@ def _is_valid_iban(number: str) -> bool:
     return number[2:].isdigit()
 
 
+def _find_social_security_numbers(text: str) -> Iterator[str]:
+    for match in _SSN.finditer(text):
+        number = normalize_contact_value(match[1] or match[0])
+        if not _UNISSUED_SSN.match(number):
+            yield number
+
+
+def find_json_keys(text: str) -> set[str]:
+    """Return the keys of all JSON objects in a string, at any depth, including those in JSON strings."""
+    return {(double or single).rstrip("\\") for double, single in set(_JSON_KEY.findall(text))} - {""}
+
+
 FINDERS: Final[Mapping[ContactKind, Callable[[str], Iterator[str]]]] = {
     "e-mail addresses": _find_email_addresses,
     "telephone numbers": _find_telephone_numbers,
     "IBANs": _find_ibans,
+    "Social Security numbers": _find_social_security_numbers,
 }

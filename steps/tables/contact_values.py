@@ -1,7 +1,8 @@
 """Scans columns for contact and account data, and classifies individual values by their format.
 
-Contact and account data means email addresses, phone numbers, IBANs, and card numbers. `steps/tables/text_bytes.py`
-extracts the snippets that might contain such data, and `steps/tables/contact_patterns.py` parses only those snippets.
+Contact and account data means email addresses, phone numbers, IBANs, card numbers, and US Social Security numbers.
+`steps/tables/text_bytes.py` extracts the snippets that might contain such data, and `steps/tables/contact_patterns.py`
+parses only those snippets.
 
 Importing this module imports pyarrow.
 """
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any, Final
@@ -33,8 +34,10 @@ from comity.steps.tables.contact_patterns import (
     ANY_CANDIDATE_PATTERN,
     CANDIDATE_PATTERNS,
     FINDERS,
+    JSON_CANDIDATE_PATTERN,
     LOOKALIKE_PATTERNS,
     ROW_SEPARATOR,
+    find_json_keys,
     normalize_contact_value,
 )
 from comity.steps.tables.text_bytes import TextBytes
@@ -47,6 +50,7 @@ _SNIPPET_EXTRACTORS: Final = {
     "e-mail addresses": TextBytes.extract_email_candidates,
     "telephone numbers": TextBytes.extract_phone_candidates,
     "IBANs": TextBytes.extract_iban_candidates,
+    "Social Security numbers": TextBytes.extract_ssn_candidates,
 }
 _ADDRESS: Final = re.compile(r"[^@\s]{1,64}@(?:[\w-]{1,63}\.){1,8}[^\W\d_]{2,63}")
 _SEPARATORS: Final = ' \t\r\n,;:<>()[]{}"|'
@@ -64,15 +68,20 @@ _IBAN_MODULUS: Final = 97
 
 
 class PiiScanner:
-    """A scanner that finds email addresses, phone numbers, IBANs, and card numbers in one column.
+    """A scanner that finds contact and account data, and protected JSON keys, in one column.
 
     The result doesn't depend on the order of the rows or on how they are batched.
 
     Args:
         harmless: values to ignore. They are compared case-insensitively, and separators in numbers are ignored.
+        filter_keys: returns those of the given JSON keys that are protected. Without it, keys aren't checked.
     """
 
-    def __init__(self, harmless: Collection[str] = ()) -> None:
+    def __init__(
+        self, harmless: Collection[str] = (), filter_keys: Callable[[set[str]], set[str]] | None = None
+    ) -> None:
+        self._filter_keys = filter_keys
+        self._keys: set[str] = set()
         self._harmless = frozenset(map(normalize_contact_value, harmless))
         self._values: dict[ContactKind, set[str]] = {kind: set() for kind in FINDERS}
         self._cards = CardNumberCounter(self._harmless)
@@ -85,18 +94,28 @@ class PiiScanner:
             if leaf.type not in (pa.string(), pa.large_string()):
                 cells = _filter_valid_utf8(cells)
             for rows in _iter_blocks(cells):
-                self._search(TextBytes(rows))
+                text = TextBytes(rows)
+                self._search(text)
+                if b"{" in text.data:
+                    self._search_keys(rows)
 
     @property
     def has_certain_findings(self) -> bool:
         """Whether there is a finding that later rows can't change. Card numbers count only as a share of all rows."""
-        return any(self._values.values())
+        return any(self._values.values()) or bool(self._keys)
 
     def count_findings(self) -> dict[ContactKind, int]:
         """Return the number of distinct values found for each kind of contact data, capped at `FINDINGS_MAX`."""
         counts: dict[ContactKind, int] = {kind: len(values) for kind, values in self._values.items()}
         counts["card numbers"] = self._cards.count()
+        counts["protected JSON keys"] = len(self._keys)
         return {kind: min(count, FINDINGS_MAX) for kind, count in counts.items() if count}
+
+    def _search_keys(self, rows: Any) -> None:
+        if self._filter_keys is None or len(self._keys) >= FINDINGS_MAX:
+            return
+        documents = pc.unique(rows.filter(pc.match_substring_regex(rows, JSON_CANDIDATE_PATTERN)))
+        self._keys |= self._filter_keys(find_json_keys(TextBytes(documents).data.decode(errors="replace")))
 
     def _search(self, text: TextBytes) -> None:
         self._cards.add(text)
@@ -142,7 +161,8 @@ def _join_candidates(snippets: Any, kind: ContactKind) -> str:
     if not len(snippets):
         return ""
     snippets = pc.unique(snippets)
-    snippets = snippets.filter(pc.invert(pc.match_substring_regex(snippets, LOOKALIKE_PATTERNS[kind])))
+    if lookalike := LOOKALIKE_PATTERNS.get(kind):
+        snippets = snippets.filter(pc.invert(pc.match_substring_regex(snippets, lookalike)))
     lines: list[bytes] = snippets.filter(
         pc.match_substring_regex(snippets, CANDIDATE_PATTERNS[kind])
     ).to_pylist()
@@ -156,7 +176,8 @@ def _filter_valid_utf8(cells: Any) -> Any:
     """
     with suppress(pa.ArrowInvalid):
         return cells.cast(pa.large_string()).cast(pa.large_binary())
-    candidates: list[bytes] = cells.filter(pc.match_substring_regex(cells, ANY_CANDIDATE_PATTERN)).to_pylist()
+    pattern = f"{ANY_CANDIDATE_PATTERN}|{JSON_CANDIDATE_PATTERN}"
+    candidates: list[bytes] = cells.filter(pc.match_substring_regex(cells, pattern)).to_pylist()
     texts = [cell for cell in candidates if cell.decode(errors="ignore").encode() == cell]
     return pa.chunked_array([texts], pa.large_binary())
 

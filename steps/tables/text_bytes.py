@@ -101,6 +101,20 @@ class TextBytes:
             ]
         return self._extract_words(positions, with_groups=True, joined=positions + len("DE"), multiline=True)
 
+    def extract_ssn_candidates(self) -> Any:
+        """Return the rows that may contain a US Social Security number, because they have its layout or its label."""
+        is_gap = (self.chars == ord("-")) | (self.chars == _SPACE)
+        digits = ((distance, self.digit) for distance in (0, 1, 2, 4, 5, 7, 8, 9, 10))
+        positions = self.find_positions((3, is_gap), (6, is_gap), *digits)
+        lower = self.chars | _SPACE
+        is_s = lower == ord("s")
+        for second, third in (b"sn", b"oc"):
+            labels = self.find_positions((0, is_s), (1, lower == second), (2, lower == third))
+            positions = np.concatenate([positions, labels])
+        if not len(positions):
+            return pa.array([], pa.large_binary())
+        return self._split_around(np.sort(positions), self.chars == ord(ROW_SEPARATOR))
+
     def _extract_words(
         self, positions: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False
     ) -> Any:
@@ -123,6 +137,10 @@ class TextBytes:
             is_end &= ~(is_near & (_is_whitespace(self.chars) if multiline else self.chars == _SPACE))
         if joined is not None:
             is_end[joined] &= self.chars[joined] != _SPACE
+        return self._split_around(positions, is_end)
+
+    def _split_around(self, positions: Any, is_end: Any) -> Any:
+        """Split the text at the bytes in the mask `is_end`, and return the parts that contain the sorted positions."""
         ends: Any = np.flatnonzero(is_end)
         after: Any = ends.searchsorted(positions)
         after = after[np.diff(after, prepend=0) > 0]

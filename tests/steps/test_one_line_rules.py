@@ -336,7 +336,7 @@ MISTAKES = [
     (
         '= "outgoing"',
         '= "internal"',
-        "export will lose a protection: Comity will no longer drop patient_id, \\*email.*\n.*--accept-loss",
+        "export will lose a protection: Comity will no longer drop patient_id, \\*email.*\\n.*--accept-loss",
     ),
     ('"*/export"', '"*/exprot"', "export will lose"),
     ('"*email", ', "", "will lose a protection: Comity will no longer drop \\*email"),

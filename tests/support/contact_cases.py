@@ -7,7 +7,16 @@ MAIL = "e-mail addresses"
 PHONE = "telephone numbers"
 IBAN = "IBANs"
 CARD = "card numbers"
+SSN = "Social Security numbers"
 FINDINGS = {
+    "536-22-8726": SSN,
+    "her number is 219-09-9999.": SSN,
+    "7,457-55-5462,12": SSN,
+    "078 05 1120": SSN,
+    "612\u201134\u20115678": SSN,
+    "SSN: 536228727": SSN,
+    "SSN-536-22-8728": SSN,
+    r'{"social_security_number": "536228729"}': SSN,
     "ada@mail.example": MAIL,
     "Write to <O'Neil+x@sub.mail.example>.": MAIL,
     "jörg@müller.example": MAIL,
@@ -77,6 +86,13 @@ FINDINGS = {
     "1\u20112223003122003222": CARD,
 }
 CLEAN = (
+    "536228726",
+    "000-12-3456 666-12-3456 912-34-5678 536-00-8726 536-22-0000",
+    "SKU-536-22-8726",
+    "536-22-8726-01",
+    "1536-22-8726",
+    "12 536 22 8726",
+    "ISSN 123456789",
     "offset+493012345678",
     "total+34 612 345 678",
     "day+1 2024-05-17 12:00",
