@@ -417,7 +417,7 @@ def test_project_is_refused_without_landlock(projects: Projects, monkeypatch: py
         monkeypatch.setattr(module, "get_landlock_version", lambda: 0)
     agent = None
     # The refusal says to replace the project's file with its data directory.
-    for location, code, problems in ((projects.file, "agents_off", ["wrong"]), (data, None, [])):
+    for location, code, problems in ((projects.file, "agents_off", ["wrong"]), (data, "", [])):
         update_node_config(member, agents_data=(str(location),))
         projects.harness.restart(member)
         agent = agent or create_agent(member)
@@ -426,5 +426,5 @@ def test_project_is_refused_without_landlock(projects: Projects, monkeypatch: py
 
         result = agent.call_tool("query", sql="SELECT sum(n) FROM visits")
 
-        assert (result.get("code"), result.get("rows")) == (code, None if code else [[3]])
+        assert (result.get("code"), result.get("rows")) == (code, [] if code else [[3]])
         assert [finding.verdict for finding in doctor_machine.check_project_confinement(context)] == problems
