@@ -77,7 +77,7 @@ async def test_audit_mode_walkthrough_ends_in_enforcement(
         for command in (
             "audit-mode start '*/**'",
             "audit-mode end '*/**'",
-            "adopt '*' --file definitions.py",
+            "adopt '*' --file definitions.py --allow-skip",
         ):
             await typed(f"comity {command}")
         assert "overwritten" not in await typed("comity why patients")

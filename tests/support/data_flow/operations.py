@@ -977,6 +977,8 @@ class Operations:
         later = run_comity(
             "verify",
             short_report,
+            "--accept",
+            "enforced,whole",
             "--after",
             folder,
             "--witness",
