@@ -436,6 +436,10 @@ def report_audit_mode_output(
         if output is not None and (names := _list_column_names(described)):
             shapes = [] if is_duckdb_relation(described) else compute_column_shapes(described)
             send_audit_column_report(client, request, ReturnedColumns(output.asset, names, shapes))
+        if output is not None:
+            from comity.steps.lifecycle.predicted_scans import predict_key_refusal
+
+            predict_key_refusal(_select_report_client(client), request, output.asset, described)
 
 
 def _select_report_client(client: NodeClient) -> NodeClient:
