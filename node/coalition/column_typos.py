@@ -143,6 +143,12 @@ def find_misspelled_columns(source: PolicySource, known: Iterable[KnownColumns])
     ]
 
 
+def is_protection_misspelled(typo: FileWarning) -> bool:
+    """Check whether a warning from `find_misspelled_columns` means that a column stays unprotected."""
+    key = typo["message"].partition(": ")[0]
+    return key.rpartition(".")[2] in (*_PROTECTIVE_SETTINGS, "min_group") or "column_classes" in key
+
+
 def omit_reported_typos(typos: Iterable[FileWarning], earlier: Iterable[FileWarning]) -> list[FileWarning]:
     """Return the warnings from `find_misspelled_columns` whose mistake no earlier warning reports."""
     # A message consists of a key, such as `assets[2].mask`, and the problem.

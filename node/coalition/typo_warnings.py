@@ -47,9 +47,6 @@ class AssetTypoDetector:
         exact = (asset, f"*/{AssetName.from_id(asset).path}")
         return any(entry.pattern in exact for entry in self._policy.assets)
 
-    def iter_warnings(self, asset: str) -> Iterator[str]:
-        return (typo.message for typo in self.iter_typos(asset))
-
     def iter_typos(self, asset: str) -> Iterator[AssetTypo]:
         for typed, intended in self._iter_corrections(asset):
             matched_entry = self._policy.find_entry(asset)

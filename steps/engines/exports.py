@@ -9,8 +9,9 @@ from typing import TypeAlias
 from comity.node.client import PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.steps.enforcement.export_checks import get_asset_path, get_columns_to_scan
-from comity.steps.enforcement.obligations import needs_pii_scan
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, needs_pii_scan
 from comity.steps.engines.engine_base import Engine
+from comity.steps.tables.formats import build_unwritable_error
 
 ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 
@@ -60,6 +61,23 @@ def has_text_to_scan(engine: Engine, rows: str, permitted: PermittedOutput) -> b
         engine.build_text_extraction_sql(engine.quote_identifier(name), types[name])
         for name in get_columns_to_scan(types, permitted)
     )
+
+
+def require_scan_support(engine: Engine, names: list[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if an export with an allowlist needs a PII scan that the adapter can't run."""
+    if engine.can_search or not permitted.has_allowlist:
+        return
+    from comity.node.client.flag_names import is_contact_flag_name
+    from comity.protocol.serialization.toml_values import format_toml_value
+
+    # The policy can't exempt a flag such as `has_email`.
+    columns = tuple(name for name in get_columns_to_scan(names, permitted) if not is_contact_flag_name(name))
+    if columns:
+        raise build_unwritable_error(
+            NOT_ENFORCEABLE,
+            f"Comity cannot scan the export for PII in {engine.dialect}. If you are sure that these columns contain"
+            f" none, add them to the export's entry, and publish the policy: `plain = {format_toml_value(columns)}`.",
+        )
 
 
 def build_skipped_scan_warnings(engine: Engine, names: list[str], permitted: PermittedOutput) -> list[str]:

@@ -31,7 +31,7 @@ from comity.steps.enforcement.obligations import (
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contents import EngineRows, measure_rows, require_digest_setting_allowed
 from comity.steps.engines.engine_base import PARTIAL_LIST, Engine, EngineFailedError
-from comity.steps.engines.exports import build_skipped_scan_warnings, has_text_to_scan
+from comity.steps.engines.exports import build_skipped_scan_warnings, has_text_to_scan, require_scan_support
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.query_parsing import list_table_names, to_read_only_subquery
 from comity.steps.engines.restricting import RestrictedQuery, build_withheld_report, restrict_query
@@ -118,6 +118,7 @@ def publish_query(
             staged = _stage_permitted_rows(target, name, restricted_query, needs_check=bool(needs_check))
             checked = EngineRows(engine, staged, "restricted", "The query result")
             columns = require_within_permit(checked, permit)
+            require_scan_support(engine, list(columns), permit)
             require_no_pii(checked.scan_for_pii(permit), permit)
             where = _build_replacement_condition(target, staged, permit, partitions)
             subjects = {

@@ -1,7 +1,9 @@
-"""Tests that a step stops if a typo or an old edition would leave data unprotected, and that the printed fix works."""
+"""Tests that a typo, an old edition, or a missing scan stops a step, and that the printed fix works."""
 
 import re
 import shlex
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pandas as pd
@@ -109,3 +111,34 @@ def test_copy_of_withheld_column_is_refused_until_the_coalition_is_upgraded(harn
     member.comity("coalition", "join", "next.toml")
     export()
     assert list(pd.read_parquet("data/out.parquet")) == ["days"]
+
+
+@pytest.mark.slow
+def test_export_that_cannot_be_scanned_is_refused_until_its_columns_are_plain(harness, north):
+    table = comity.Table("vendor_export", lambda: closing(sqlite3.connect("tables.db")))
+
+    def export():
+        with comity.step(outputs=[comity.Asset("vendor_export", table=table)], **_CODE) as step:
+            step.write("vendor_export", comity.Query("select 3 as days"))
+
+    with pytest.raises(comity.WriteRefused) as refusal:
+        export()
+    with closing(sqlite3.connect("tables.db")) as database:
+        assert database.execute("select name from sqlite_master").fetchall() == []
+        line = re.search("`(plain = .*?)`", str(refusal.value))[1]
+        harness.change_policy("home", [north], POLICY.replace('keep = ["days"]', f'keep = ["days"]\n{line}'))
+        export()
+        assert database.execute("select * from vendor_export").fetchall() == [(3,)]
+
+
+@pytest.mark.slow
+def test_yes_does_not_publish_a_misspelled_drop(harness, north):
+    run_source_step("people", PEOPLE)
+    entry = '[[assets]]\npattern = "*/people"\ndata_class = "internal"\ndrop = ["nikcname"]\n[[assets]]'
+    text = POLICY.replace("[[assets]]", entry, 1)
+    file = harness.write_policy_files("home", text) / "policy.toml"
+    publish = ("policy", "publish", "--policy", file, "--yes")
+    intended = re.search(r"did you mean (\w+)\?", north.run_for_output(*publish, status=2))[1]
+    assert north.comity("coalition", "show")["epoch"] == 0
+    file.write_text(text.replace("nikcname", intended))
+    assert north.comity(*publish)["in_force"]
