@@ -1,14 +1,15 @@
-"""Checks a Dagster step's exports, warns about direct writes, and reports export columns to the node.
+"""Checks a Dagster step's exports and direct writes, and reports export columns to the node.
 
 This covers exports whose function returns no table, dbt models, and steps in audit mode.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache, partial
+from pathlib import Path
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
@@ -27,17 +28,24 @@ from comity.dagster_bridge.introspection.internals import (
     StepExecutionContext,
     get_op_function,
 )
-from comity.dagster_bridge.introspection.return_types import iter_step_producers
+from comity.dagster_bridge.introspection.return_types import (
+    STATUS_VALUE_TYPES,
+    AssetProducer,
+    iter_step_producers,
+)
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
 from comity.node.client import NodeClient, StepRequest, StepResponse
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import defer_column_reports
 from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
 from comity.steps.lifecycle.exports import (
+    OutputCode,
+    StepExports,
     build_audit_mode_export,
     report_audit_mode_output,
     send_audit_column_report,
 )
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non_table_return
 
 if TYPE_CHECKING:
@@ -78,47 +86,54 @@ def check_non_tabular_export(
             )
 
 
-def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, signs: ExportHints) -> None:
-    """Warn if an op's code appears to write or upload data directly, bypassing the permit.
-
-    An export that returns no table is exempt, because sending data is its purpose.
-    """
+def check_direct_writes(step: GovernedStep, context: StepExecutionContext, signs: ExportHints) -> None:
+    """Refuse an op whose code would write or upload protected data directly, bypassing the permit."""
     for _, key in step.get_op_outputs(context):
         if under_permit := step.get_output_permit(context, key):
             step.exports.warn_if_location_suggests_export(
                 under_permit.permitted, suggest_export_in_step(context, key)
             )
-            if step.dbt is not None:
-                from comity.steps.dbt.file_writes import warn_about_dbt_writes
+    step.exports.check_direct_writes(step.response, _describe_output_code(context, signs))
 
-                metadata = get_asset_metadata(context, key)
-                warn_about_dbt_writes(
-                    step.exports,
-                    under_permit.permitted,
-                    get_dbt_manifest(metadata),
-                    get_dbt_node(metadata),
-                    is_unread=key in signs.terminal_assets,
-                )
-    if step.dbt is not None:
-        return
+
+def _describe_output_code(context: StepExecutionContext, signs: ExportHints) -> Iterator[OutputCode]:
     scan = cache(partial(_scan_op_for_writes, context))
+
+    def scan_export(producer: AssetProducer) -> list[DirectWrite]:
+        # An export that returns no table is exempt, because sending data is its purpose.
+        return [] if issubclass(producer.infer_value_type(), NON_DATA_TYPES) else scan(is_export=True)
+
+    def scan_other(key: dg.AssetKey) -> list[DirectWrite]:
+        return signs.select_outside_writes(key, scan())
+
     for producer in iter_step_producers(context):
-        under_permit = step.get_output_permit(context, producer.key)
-        if under_permit is None:
-            continue
-        if under_permit.permitted.export is None:
-            manager = signs.managers.get(producer.key, "")
-            is_unread = producer.key in signs.terminal_assets
-            step.exports.warn_if_undeclared_export(under_permit.permitted, scan, manager, is_unread=is_unread)
-        elif not issubclass(producer.infer_value_type(), NON_DATA_TYPES):
-            step.exports.warn_about_direct_writes(under_permit.permitted, scan)
+        key = producer.key
+        name = get_step_asset_id(context, key)
+        metadata = get_asset_metadata(context, key)
+        if model := get_dbt_node(metadata):
+            from comity.steps.dbt.file_writes import describe_model_code
+
+            is_unread = key in signs.terminal_assets
+            yield describe_model_code(name, get_dbt_manifest(metadata), model, is_unread=is_unread)
+        else:
+            yield OutputCode(name, partial(scan_export, producer), partial(scan_other, key))
 
 
-def _scan_op_for_writes(context: StepExecutionContext) -> list[DirectWrite]:
-    # Most steps never scan, and compiling the scanner's patterns is slow.
+def _scan_op_for_writes(context: StepExecutionContext, *, is_export: bool = False) -> list[DirectWrite]:
+    # Compiling the scanner's patterns is slow, and steps under an open policy rarely need them.
     from comity.steps.evidence.direct_writes import find_direct_writes
 
-    return find_direct_writes(get_op_function(context.op_def))
+    return find_direct_writes(get_op_function(context.op_def), is_export=is_export)
+
+
+def check_written_result(step: GovernedStep | AuditModeStep, name: str, value: object) -> None:
+    """Refuse a result with personal columns if its asset is internal only by default, and is stored elsewhere."""
+    if (
+        step.exports is not None
+        and value is not NoValueSentinel
+        and not isinstance(value, STATUS_VALUE_TYPES)
+    ):
+        step.exports.check_written_result(step.response, name, lambda: value)
 
 
 @dataclass(slots=True)
@@ -128,9 +143,15 @@ class AuditModeStep:
     client: NodeClient
     request: StepRequest
     response: StepResponse
+    exports: StepExports | None = None
     _dbt: DbtModels | None = None
 
+    def predict_direct_writes(self, context: StepExecutionContext, signs: ExportHints, project: Path) -> None:
+        self.exports = StepExports(RetryingClient(self.client, 0.0), self.request, project)
+        self.exports.check_direct_writes(self.response, _describe_output_code(context, signs))
+
     def inspect_output(self, name: str, value: object) -> None:
+        check_written_result(self, name, value)
         if self._dbt is not None:
             from comity.steps.dbt.predicted_refusals import RefusalReporter
 
@@ -169,3 +190,6 @@ class AuditModeStep:
                 manifest = get_dbt_manifest(get_asset_metadata(context, key)) or manifest
             RefusalReporter(self.client, self.request, self._dbt).add_permits_to_plan(manifest)
         return self._dbt
+
+
+warn_about_direct_writes = check_direct_writes

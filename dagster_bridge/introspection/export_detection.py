@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
@@ -20,6 +20,9 @@ from comity.node.client.export_detection import (
     suggest_export,
 )
 from comity.protocol.serialization.name_escaping import escape_asset_name
+
+if TYPE_CHECKING:
+    from comity.steps.evidence.direct_writes import DirectWrite
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _LOCATION_SETTINGS: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
@@ -67,7 +70,7 @@ def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> s
 
 @dataclass(frozen=True, slots=True)
 class ExportHints:
-    """Weak evidence that a project's assets are exported, which can cause a warning but never blocks a step.
+    """Weak evidence that a project's assets are exported. It blocks only a step with personal data and no entry.
 
     Attributes:
         terminal_assets: the assets that no other asset reads. If such an asset writes a file, the file is presumably
@@ -83,6 +86,16 @@ class ExportHints:
     def has_reader(self, name: str) -> bool:
         """Check whether another asset in the code location reads the asset called `name`."""
         return escape_asset_name(name) in self.consumed_assets
+
+    def select_outside_writes(self, key: dg.AssetKey, writes: Iterable[DirectWrite]) -> list[DirectWrite]:
+        """Return the writes that suggest that an asset is sent elsewhere, including that of its IO manager.
+
+        If another asset reads this one, only uploads count, because a local file may be meant for that reader.
+        """
+        from comity.steps.evidence.direct_writes import DirectWrite
+
+        selected = [write for write in writes if write.is_upload or key in self.terminal_assets]
+        return [*selected, DirectWrite(self.managers[key], "", 0)] if key in self.managers else selected
 
 
 def collect_export_hints(definitions: dg.Definitions) -> ExportHints:

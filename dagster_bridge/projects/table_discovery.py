@@ -21,6 +21,7 @@ from comity.dagster_bridge.introspection.column_facts import (
     get_schema_columns,
 )
 from comity.dagster_bridge.introspection.export_detection import (
+    collect_export_hints,
     describe_io_manager,
     get_dbt_manifest,
     get_dbt_node,
@@ -37,6 +38,7 @@ from comity.steps.dbt.discovery import (
     list_selected_columns,
 )
 from comity.steps.dbt.file_writes import find_dbt_writes
+from comity.steps.evidence.direct_writes import find_direct_writes
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES
 from comity.steps.project_stores.stored_content import DATA
 
@@ -62,8 +64,14 @@ def discover_tables(
     graph = definitions.resolve_asset_graph()
     tables = dict[str, ProjectAsset]()
     shared_resources: Mapping[str, Any] = definitions.resources or {}
+    hints = collect_export_hints(definitions)
     for assets in iter_executable_assets(definitions):
         code = _scan_code_for_columns(assets)
+        writes = [
+            write
+            for op in assets.node_def.iterate_op_defs()
+            for write in find_direct_writes(get_op_function(op))
+        ]
         manifests = [manifest for spec in assets.specs if (manifest := get_dbt_manifest(spec.metadata))]
         exposures = find_dbt_exposures(manifests[0]) if manifests else {}
         for output, key in assets.keys_by_output_name.items():
@@ -93,6 +101,9 @@ def discover_tables(
                 has_location=DBT_ID in node.metadata or DATA in node.metadata,
                 exposures=exposures.get(model.get("unique_id", ""), {}),
                 package=get_dbt_package(get_dbt_manifest(node.metadata), model),
+                direct_writes=[]
+                if model
+                else [write.call for write in hints.select_outside_writes(key, writes)],
             )
     return [tables[path] for path in sorted(tables)]
 

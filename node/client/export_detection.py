@@ -57,6 +57,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         has_location: whether the asset is a dbt node, or declares where it stores its data.
         exposures: the dbt exposures that read the asset, each with whether it seems to be outside the organization.
         package: the installed dbt package that defines the model, or empty for the project's own assets.
+        direct_writes: the calls or IO manager through which a Python asset appears to send its data elsewhere.
     """
 
     asset: str
@@ -77,6 +78,7 @@ class ProjectAsset(msgspec.Struct, frozen=True):
     has_location: bool = False
     exposures: Mapping[str, bool] = {}
     package: str = ""
+    direct_writes: Sequence[str] = ()
 
     @property
     def all_columns(self) -> Sequence[str]:
@@ -117,10 +119,22 @@ def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str
     return ""
 
 
+def find_direct_writers(tables: Sequence[ProjectAsset]) -> dict[str, list[str]]:
+    """Return the assets that need their own entry if they have personal data, each with how it writes data."""
+    read = {parent for table in tables for parent in table.parents if parent != table.asset}
+    writers: dict[str, list[str]] = {}
+    for table in tables:
+        # Downstream models read an external model's file, but not a file that a hook writes.
+        files = [call for call in table.file_writes if call != "external" or table.asset not in read]
+        if calls := list(dict.fromkeys((*table.direct_writes, *files))):
+            writers[table.asset] = calls
+    return writers
+
+
 def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
     """Return the keys of the IO managers that write to a remote service, where other parties might read the data.
 
-    Such an IO manager is only weak evidence of an export, enough to justify a warning. An IO manager is left out of the
+    Such an IO manager is only weak evidence of an export, which an exact entry overrides. It is left out of the
     result if it stores more than half of the project's assets.
 
     `stores` has one item per asset. Each item lists the key, class, and locations of that asset's IO manager.

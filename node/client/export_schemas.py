@@ -108,6 +108,8 @@ class UpstreamAllowance:
     withheld: list[str]
     allowed: list[str]
     """The export's other allowlisted columns."""
+    lacks_entry: bool = False
+    """Whether the output has no entry of its own in the coalition. If so, losing a column fails the step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +150,32 @@ class ReturnedColumns:
         If not, this object contains only what the node knows about the asset's downstream readers.
         """
         return bool(self.columns or self.sign or self.is_unseen) or self.reader == "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class DirectWriteRequest:
+    """Asks whether an asset that appears to write or upload data directly needs a policy entry of its own."""
+
+    asset: str
+    inputs: list[str]
+    columns: list[str]
+    """The asset's columns, as far as they are known, and the columns that they are derived from."""
+    only_columns: bool = False
+    """Whether only `columns` are written, as by an IO manager. Otherwise, the step may write any of its inputs."""
+    environment: str = ""
+    """The environment in which the step runs. Empty for production."""
+
+
+@dataclass(frozen=True, slots=True)
+class DirectWriteResponse:
+    """The personal data that a direct write could send. Every field is empty if the asset needs no entry."""
+
+    columns: list[str] = field(default_factory=list[str])
+    """The asset's own personal columns."""
+    inputs: list[str] = field(default_factory=list[str])
+    """The inputs that have personal columns."""
+    renamed: dict[str, str] = field(default_factory=dict[str, str])
+    """The names of closed exports, each mapped to the asset or input that has the same columns and inputs."""
 
 
 _MOVED_NAMES: Final = ("ColumnState", "ExportColumn", "Exports", "ExportsResponse", "ExportState")

@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from comity.node.client.expiry_schemas import ExpiringItem
     from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
     from comity.node.client.export_responses import ExportsResponse
-    from comity.node.client.export_schemas import ReturnedColumns
+    from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
     from comity.node.client.governance_responses import (
         AuditModeReport,
         Coalition,
@@ -400,6 +400,12 @@ class NodeClient:
         from comity.node.client.column_schemas import ColumnClassesResponse
 
         return self._post("/v1/column-classes", form, ColumnClassesResponse)
+
+    def check_direct_write(self, request: DirectWriteRequest) -> DirectWriteResponse:
+        """Look up the personal data that an asset without its own policy entry could write or upload directly."""
+        from comity.node.client.export_schemas import DirectWriteResponse
+
+        return self._post("/v1/direct-writes", request, DirectWriteResponse)
 
     def find_relations(self, form: RelationsRequest) -> RelationsResponse:
         """Look up where dbt models were built, and how those relations were protected."""

@@ -375,7 +375,7 @@ class PermittedOutput:
     export: ExportTerms | None = None
     """Additional terms for an output that is exported from the organization."""
     allowed_upstream: list[UpstreamAllowance] = field(default_factory=list[UpstreamAllowance], compare=False)
-    """The columns that are withheld although an input's allowlist has them. This is used only in messages."""
+    """The columns that are withheld although an input's allowlist has them."""
     classified_keys: str | None = field(default=None, compare=False, repr=False)
     """If `columns` is not empty, the hex keys of the column names and patterns that have a class in the inputs or the
     policy. Null if they are unknown.
@@ -536,6 +536,8 @@ class StepResponse:
     """Always empty, because a step is refused if it relies on a filter list whose record predates a restore."""
     filter_lists: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
+    is_closed: bool = False
+    """Whether the step is permitted and one of the node's coalitions has a closed policy."""
 
     @property
     def writes_filter_list(self) -> bool:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import ast
 import os
-from collections.abc import Iterator, Mapping
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -18,6 +21,8 @@ FOLDERS_MAX: Final = 500
 FILE_BYTES_MAX: Final = 1_048_576
 """The maximum size of a script to parse. A larger file is assumed not to be handwritten."""
 _NAME_CHARS_MAX: Final = 64
+_UPLOAD_CALL: Final = re.compile(r"upload(_(file|fileobj|part|blob|from_\w+))?|put(_(object|file))?")
+"""Matches the calls that a step's own scan reports as uploads (see `steps/evidence/write_call_patterns.py`)."""
 _SKIPPED_FOLDERS: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
 
 
@@ -26,9 +31,9 @@ def find_script_outputs(folder: Path) -> list[ProjectAsset]:
 
     Each output includes the string literals that appear in its `with` block.
     """
-    tables = {
-        table.asset: table for path in _iter_python_files(folder) for table in _parse_step_outputs(path)
-    }
+    paths = list(_iter_python_files(folder))
+    get_definitions = cache(partial(_index_definitions, paths))
+    tables = {table.asset: table for path in paths for table in _parse_step_outputs(path, get_definitions)}
     return [
         tables[name]
         for name in sorted(tables)
@@ -49,12 +54,48 @@ def _iter_python_files(folder: Path) -> Iterator[Path]:
                 yield from (directory / name for name in sorted(files) if name.endswith(".py"))
 
 
-def _parse_step_outputs(path: Path) -> Iterator[ProjectAsset]:
+def _parse_file(path: Path, keywords: tuple[bytes, ...]) -> list[ast.AST]:
+    """Return all AST nodes of a file, or an empty list if it can't be parsed or contains none of the keywords."""
     try:
         source = path.read_bytes() if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX else b""
-        nodes = list(ast.walk(ast.parse(source if b"comity" in source else b"")))
+        return list(ast.walk(ast.parse(source))) if any(word in source for word in keywords) else []
     except (OSError, SyntaxError, ValueError, RecursionError):
-        return
+        return []
+
+
+def _index_definitions(paths: list[Path]) -> dict[str, set[str]]:
+    """Return the names that each of a project's functions, classes, and import aliases refers to."""
+    definitions = defaultdict[str, set[str]](set)
+    for path in paths:
+        for node in _parse_file(path, (b"def ", b"import ")):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+                definitions[node.name] |= _collect_names(node)
+            elif isinstance(node, ast.alias) and node.asname:
+                definitions[node.asname].add(node.name)
+    return definitions
+
+
+def _collect_names(tree: ast.AST) -> set[str]:
+    nodes = list(ast.walk(tree))
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    return attributes | {node.id for node in nodes if isinstance(node, ast.Name)}
+
+
+def _find_uploads(block: ast.With, definitions: Mapping[str, set[str]]) -> list[str]:
+    """Return the upload calls that a block may reach. Nothing is imported, so helpers are matched by name alone."""
+    names = _collect_names(block)
+    queue = list(names)
+    for name in queue:
+        found = definitions.get(name, set()) - names
+        names |= found
+        queue += found
+    return sorted(filter(_UPLOAD_CALL.fullmatch, names))
+
+
+def _parse_step_outputs(
+    path: Path, get_definitions: Callable[[], Mapping[str, set[str]]]
+) -> Iterator[ProjectAsset]:
+    nodes = _parse_file(path, (b"comity",))
     assignments = (node for node in nodes if isinstance(node, ast.Assign))
     values = {
         name.id: node.value for node in assignments for name in node.targets if isinstance(name, ast.Name)
@@ -75,7 +116,10 @@ def _parse_step_outputs(path: Path) -> Iterator[ProjectAsset]:
                     }
                     for asset in assets_by_keyword.get("outputs", ()):
                         yield ProjectAsset(
-                            asset, mentioned=mentioned, parents=assets_by_keyword.get("inputs", ())
+                            asset,
+                            mentioned=mentioned,
+                            parents=assets_by_keyword.get("inputs", ()),
+                            direct_writes=_find_uploads(block, get_definitions()),
                         )
                 case _:
                     pass

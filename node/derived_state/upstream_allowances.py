@@ -1,7 +1,7 @@
 """Finds the columns that a coalition allows in an export, but withholds from an asset that reads the export.
 
 An asset without a policy entry inherits the class `outgoing` from an export, but doesn't inherit `keep_personal`. Steps
-use this information to explain what happened. It never changes a permit.
+use this information to fail instead of losing the column. It never changes a permit.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import replace
 from comity.node.client.export_schemas import UpstreamAllowance
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.exports import has_exact_entry
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
@@ -40,7 +41,12 @@ def add_upstream_allowances(
         if withheld := personal.difference(output.filter_allowed_columns(personal)):
             listed = {unescape_column_name(name) for export in exports for name in export.columns}
             allowances[group.asset] = [
-                UpstreamAllowance(core.name, sorted(withheld), sorted(listed - withheld))
+                UpstreamAllowance(
+                    core.name,
+                    sorted(withheld),
+                    sorted(listed - withheld),
+                    lacks_entry=not has_exact_entry(core, group.asset),
+                )
             ]
     return [
         replace(output, allowed_upstream=allowances[output.asset]) if output.asset in allowances else output

@@ -1,17 +1,14 @@
-"""Finds the dbt models that write files, which a permit doesn't restrict, and warns about them."""
+"""Finds the dbt models that write files, which a permit doesn't restrict."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from comity.node.client import PermittedOutput
 from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_source
-
-if TYPE_CHECKING:
-    from comity.steps.lifecycle.exports import StepExports
+from comity.steps.lifecycle.exports import OutputCode
 
 _WRITES_FILE: Final = re.compile(
     r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
@@ -58,16 +55,41 @@ def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
         yield macro.get("macro_sql", "")
 
 
-def warn_about_dbt_writes(
-    exports: StepExports, output: PermittedOutput, manifest: Any, model: Any, *, is_unread: bool
-) -> None:
-    if output.export is not None:
-        exports.warn_about_direct_writes(
-            output, partial(find_dbt_writes, manifest, model, is_restricted=True)
-        )
-    elif exports.is_closed:
+def describe_model_code(name: str, manifest: Any, model: Any, *, is_unread: bool) -> OutputCode:
+    """Describe a dbt model for `StepExports.check_direct_writes`."""
+    scan_export = partial(find_dbt_writes, manifest, model, is_restricted=True)
+
+    def scan_other() -> list[DirectWrite]:
         # Downstream models read an external model's file, but not a file that a hook writes.
-        writes = [
-            write for write in find_dbt_writes(manifest, model) if is_unread or write.call != "external"
-        ]
-        exports.warn_if_undeclared_export(output, lambda: writes, is_unread=True)
+        return [write for write in find_dbt_writes(manifest, model) if is_unread or write.call != "external"]
+
+    def list_columns() -> tuple[list[str], bool]:
+        # Upstream models may be built in the same step, so the node may have no record of their columns yet.
+        writes_own_table = not scan_export()
+        columns = _list_model_columns(manifest, model, with_parents=not writes_own_table)
+        return sorted(columns - {"*"}), writes_own_table and "*" not in columns
+
+    return OutputCode(name, scan_export, scan_other, list_columns)
+
+
+def _list_model_columns(manifest: Any, model: Any, *, with_parents: bool) -> set[str]:
+    """Return a model's columns. If it selects `*`, the result includes `*` and the columns of its parents."""
+    from comity.steps.dbt.discovery import list_selected_columns
+
+    tables = {**manifest.get("sources", {}), **manifest.get("nodes", {})}
+    columns = set[str]()
+    queue = [model]
+    seen = set[str]()
+    for table in queue:
+        documented = list(table.get("columns", ()))
+        selected = list_selected_columns(manifest, table, {}, documented) or ["*", *documented]
+        columns.update(selected)
+        if "*" in selected or (with_parents and table is model):
+            parents = set(table.get("depends_on", {}).get("nodes", ())) - seen
+            seen |= parents
+            queue += (tables[parent] for parent in parents if parent in tables)
+    return columns
+
+
+def warn_about_dbt_writes(*_: object, **__: object) -> None:
+    """Do nothing. `describe_model_code` replaces this function."""

@@ -1,7 +1,7 @@
 """Finds the calls through which a step's code writes or uploads data directly.
 
 The scan inspects the syntax of the step and of the functions that it calls. It runs no project code and imports no
-modules. The result is only a warning and proves nothing.
+modules. It recognizes only common calls, so an empty result proves nothing.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 from types import FrameType, FunctionType
 from typing import Any, Final
 
@@ -28,6 +29,9 @@ FUNCTIONS_MAX: Final = 200
 _AST_CACHE_SIZE: Final = 32
 """The number of parsed files that are cached for later steps."""
 _STANDARD_LIBRARY: Final = f"{sysconfig.get_path('stdlib')}/"
+_UPLOAD_PREFIXES: Final = ("upload", "put")
+"""The name prefixes of calls that send a file to another service."""
+_WRITTEN_OUTPUTS: Final = ("WrittenFile", "WrittenTable")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +39,27 @@ class DirectWrite:
     call: str
     """The name of the call, such as `to_csv`, or `COPY` for SQL."""
     path: str
+    """The file with the call, or an empty string if `call` is the key of an IO manager."""
     line: int
     """The line number, or 0 if it is unknown."""
 
+    @property
+    def is_upload(self) -> bool:
+        return self.call.startswith(_UPLOAD_PREFIXES)
 
-def find_direct_writes(function: Callable[..., object]) -> list[DirectWrite]:
+    def describe(self) -> str:
+        if not self.path:
+            return f"the IO manager {self.call}"
+        return f"{self.call} in {Path(self.path).name}{f':{self.line}' if self.line else ''}"
+
+
+def find_direct_writes(function: Callable[..., object], *, is_export: bool = False) -> list[DirectWrite]:
     """Find the calls that write data, searching a function and any project code that the function uses.
 
-    The list is empty if the function's source isn't available.
+    The list is empty if the function's source isn't available. With `is_export`, the list omits writes that the permit
+    covers: those in a `save` function, and those whose result is passed to Comity as a `WrittenFile` or `WrittenTable`.
     """
-    scanner = _WriteScanner()
+    scanner = _WriteScanner(is_export=is_export)
     with suppress(Exception):
         # The innermost function belongs to the project, even if the project is an installed package.
         *_, (innermost, _) = iter_wrapped_functions(function, None)
@@ -53,9 +68,9 @@ def find_direct_writes(function: Callable[..., object]) -> list[DirectWrite]:
     return scanner.finish_scan()
 
 
-def find_direct_writes_in_block(frame: FrameType) -> list[DirectWrite]:
+def find_direct_writes_in_block(frame: FrameType, *, is_export: bool = False) -> list[DirectWrite]:
     """Return the calls that write data in the `with` block that a frame is entering, and in the code that it uses."""
-    scanner = _WriteScanner(_get_top_level_package(frame.f_globals))
+    scanner = _WriteScanner(_get_top_level_package(frame.f_globals), is_export=is_export)
     with suppress(Exception):
         path = frame.f_code.co_filename
         line = frame.f_lineno
@@ -76,8 +91,10 @@ def find_writes_in_source(source: str, path: str) -> list[DirectWrite]:
 
 
 class _WriteScanner:
-    def __init__(self, package: str = "") -> None:
+    def __init__(self, package: str = "", *, is_export: bool = False) -> None:
         self.package = package
+        self._is_export = is_export
+        self._written_outputs = 0
         self._writes: dict[DirectWrite, None] = {}
         self._seen: set[tuple[FunctionType, int]] = set()
         self._queue: deque[tuple[FunctionType, object]] = deque()
@@ -86,6 +103,9 @@ class _WriteScanner:
         while self._queue:
             with suppress(Exception):
                 self._scan_function(*self._queue.popleft())
+        uploads = [write for write in self._writes if write.is_upload]
+        if self._is_export and len(self._writes) - len(uploads) <= self._written_outputs:
+            return uploads
         return list(self._writes)
 
     def enqueue_project_functions(self, value: object, owner: object) -> bool:
@@ -136,6 +156,8 @@ class _WriteScanner:
     def scan_nodes(self, path: str, parts: Sequence[ast.AST], namespace: dict[str, Any]) -> None:
         nodes = [node for part in parts for node in ast.walk(part)]
         resolver = NameResolver(namespace, nodes)
+        if self._is_export:
+            nodes = _omit_save_functions(nodes)
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         writes: list[DirectWrite] = []
         for node in nodes:
@@ -164,7 +186,21 @@ class _WriteScanner:
         if isinstance(call.func, ast.Name) and type(callee) is FunctionType:
             # The function may have been imported under an alias.
             name = callee.__name__
+        if name in _WRITTEN_OUTPUTS:
+            self._written_outputs += 1
         return identify_write_call(call, name, resolver.describe_origin)
+
+
+def _omit_save_functions(nodes: list[ast.AST]) -> list[ast.AST]:
+    """Omit the `save` argument of each `comity.Asset`, which receives the table only after it has been restricted."""
+    omitted = set[ast.AST]()
+    for node in nodes:
+        match node:
+            case ast.Call(func=ast.Attribute(attr="Asset") | ast.Name(id="Asset"), keywords=keywords):
+                omitted.update(*(ast.walk(keyword) for keyword in keywords if keyword.arg == "save"))
+            case _:
+                pass
+    return [node for node in nodes if node not in omitted]
 
 
 def _get_top_level_package(namespace: Mapping[str, object]) -> str:

@@ -1,8 +1,8 @@
 """Handles the parts of a step's lifecycle that are specific to exports.
 
-This module reports an export's columns for `comity policy review`, and warns if its code writes or uploads data
-directly. It also decides whether an export may produce a result that Comity can't inspect. The checks on an export's
-table are in `steps/enforcement/export_checks.py`.
+This module reports an export's columns for `comity policy review`, and stops a step whose code would write or upload
+protected data directly. It also decides whether an export may produce a result that Comity can't inspect. The checks on
+an export's table are in `steps/enforcement/export_checks.py`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,18 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from comity.node.client import CodedReason, NodeClient, NodeError, PermittedOutput, StepRequest, StepResponse
+from comity.node.client import (
+    CodedReason,
+    NodeClient,
+    NodeError,
+    PermittedOutput,
+    RefusalRequest,
+    StepRequest,
+    StepResponse,
+)
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_detection import suggest_export
-from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms, ReturnedColumns
+from comity.node.client.export_schemas import DirectWriteRequest, ExportTerms, ReturnedColumns
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
@@ -35,16 +43,28 @@ from comity.steps.enforcement.export_checks import get_asset_path, looks_like_em
 from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX
 from comity.steps.engines.exports import ColumnReporter
 from comity.steps.engines.table import Query
+from comity.steps.lifecycle.errors import WriteRefused, translate_node_error
 from comity.steps.node_access.node_location import read_project_policies
 from comity.steps.node_access.retrying_client import RetryingClient, with_worker_retries
-from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.evidence.direct_writes import DirectWrite
 
 _UNINSPECTED_TERMS: Final = ExportTerms("open", is_unseen=True)
-_UPLOAD_CALL_PREFIXES: Final = ("upload", "put")
-"""The name prefixes of calls that send a file to another service."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutputCode:
+    """How to find out whether the code of one of a step's outputs writes or uploads data directly."""
+
+    name: str
+    scan_export: Callable[[], Sequence[DirectWrite]]
+    """Returns the writes that bypass the permit if the output is an export."""
+    scan_other: Callable[[], Sequence[DirectWrite]]
+    """Returns the writes that suggest that any other output is sent elsewhere."""
+    list_columns: Callable[[], tuple[list[str], bool]] = lambda: ([], False)
+    """Returns the output's known columns and their sources, and whether the writes can contain only those."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +87,10 @@ class StepExports:
         self._project = project
         self._local_settings: dict[str, _LocalPolicySettings] = {}
         self._own_writes: dict[str, list[str]] = {}
+        self._undecided_writes: dict[str, tuple[PermittedOutput, list[DirectWrite]]] = {}
         self._reported_columns: dict[str, ReturnedColumns] = {}
         self._uninspected: set[str] = set()
+        self._warned: set[str] = set()
 
     def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
         """Return a copy of an export's permit, adjusted with information that only the step's process has.
@@ -120,57 +142,122 @@ class StepExports:
 
     # Steps that send data directly
 
-    def warn_about_direct_writes(
-        self, output: PermittedOutput, scan: Callable[[], Sequence[DirectWrite]]
-    ) -> None:
-        """Warn about calls in an export's code that write or upload data, unless its policy entry accepts them."""
-        if output.export is None or output.asset in self._own_writes:
-            return
-        call_sites, line = self._find_unaccepted_writes(output, map(_format_call_site, scan()))
-        if call_sites:
-            self._client.warn(
-                f"The code for {get_asset_path(output)} appears to write or upload data directly: {call_sites}. Comity"
-                " restricts only the table that the step returns, so any file written this way still"
-                " contains all columns. Move the call into a second `outgoing` asset that reads"
-                f" {get_asset_path(output)}. If the call does not send any of this data, add `{line}` to the"
-                " asset's policy entry."
-            )
+    def check_direct_writes(self, response: StepResponse, outputs: Iterable[OutputCode]) -> None:
+        """Stop a step before its code can write or upload protected data. In audit mode, only predict the refusal.
 
-    def warn_if_undeclared_export(
-        self,
-        output: PermittedOutput,
-        scan: Callable[[], Sequence[DirectWrite]],
-        manager: str = "",
-        *,
-        is_unread: bool = False,
-    ) -> None:
-        """Under a closed policy, warn if an asset that is not an export appears to send its data elsewhere.
-
-        Args:
-            manager: The key of the asset's IO manager. Pass it only if other parties may be able to read the data that
-                this IO manager stores.
-            is_unread: Whether no downstream asset reads this asset. If true, any direct write triggers the warning. If
-                false, only uploads do, because the code may write local files for the downstream asset.
+        Raises:
+            `WriteRefused`: if an export's code has a write that `own_writes` doesn't accept, or if an output that is
+                internal only by default has such a write and personal data.
         """
-        if output.export is not None or output.asset in self._own_writes:
+        is_closed = response.is_closed or self.is_closed
+        permits = response.outputs
+        if response.in_audit_mode:
+            outputs = [
+                code
+                for code in outputs
+                if (is_closed and code.scan_other()) or (response.exports and code.scan_export())
+            ]
+            permits = predict_permits(self._client, self._request) if outputs else []
+        by_name = {AssetName.from_id(output.asset).path: output for output in permits}
+        causes: list[CodedReason] = []
+        for code in outputs:
+            output = by_name.get(escape_asset_name(code.name))
+            if (
+                output is None
+                or output.mode not in ("execute", "restrict")
+                or output.asset in self._own_writes
+            ):
+                continue
+            if output.export is not None:
+                if writes := self._find_unaccepted_writes(output, code.scan_export()):
+                    causes += self._check_export_writes(response, output, writes)
+            elif is_closed and (writes := self._find_unaccepted_writes(output, code.scan_other())):
+                # An IO manager stores only the result, so it is checked once the result's columns are known.
+                self._undecided_writes[escape_asset_name(code.name)] = output, writes
+                if any(write.path for write in writes):
+                    causes += self._check_undeclared_writes(response, output, writes, *code.list_columns())
+        self._refuse(response, causes)
+
+    def check_written_result(self, response: StepResponse, name: str, value: Callable[[], object]) -> None:
+        """Repeat the check of an output's direct writes with the columns of its result, before that is stored."""
+        if escape_asset_name(name) not in self._undecided_writes:
             return
-        if not self.is_closed:
-            return
-        writes = [
-            _format_call_site(write)
-            for write in scan()
-            if is_unread or write.call.startswith(_UPLOAD_CALL_PREFIXES)
-        ]
-        call_sites, line = self._find_unaccepted_writes(
-            output, [*writes, *([(manager, f"the IO manager {manager}")] if manager else ())]
+        output, writes = self._undecided_writes[escape_asset_name(name)]
+        columns: list[str] = []
+        # The value's own class may raise any exception.
+        with contextlib.suppress(Exception):
+            columns = [column for column in _list_column_names(value()) if not looks_like_email(column)]
+        if columns:
+            self.report_columns(ReturnedColumns(output.asset, columns))
+        columns += [copy.source for copy in response.column_copies if copy.asset == output.asset]
+        only_columns = bool(columns) and not any(write.path for write in writes)
+        self._refuse(response, self._check_undeclared_writes(response, output, writes, columns, only_columns))
+
+    def _find_unaccepted_writes(
+        self, output: PermittedOutput, writes: Iterable[DirectWrite]
+    ) -> list[DirectWrite]:
+        """Return the writes that aren't listed in the policy's `own_writes`, and remember them for the review."""
+        accepted = self._get_local_settings(output.asset).own_writes
+        others = [write for write in writes if write.call not in accepted]
+        self._own_writes[output.asset] = [write.describe() for write in others]
+        return others
+
+    def _check_export_writes(
+        self, response: StepResponse, output: PermittedOutput, writes: list[DirectWrite]
+    ) -> list[CodedReason]:
+        from comity.steps.lifecycle.direct_write_messages import explain_export_writes
+
+        export = cast("ExportTerms", output.export)
+        if export.kind == "open" and export.is_whole and not output.obligations:
+            return []
+        # An upload step needs no allowlist. It is checked again if it turns out to return a table.
+        if export.kind == "unlisted" and self._request.inputs:
+            reads_only_exports = response.in_audit_mode or not self._list_non_closed_inputs(response)
+            if reads_only_exports and export.is_whole and not output.obligations:
+                return []
+        return [explain_export_writes(output, writes, self._get_local_settings(output.asset).own_writes)]
+
+    def _check_undeclared_writes(
+        self,
+        response: StepResponse,
+        output: PermittedOutput,
+        writes: list[DirectWrite],
+        columns: list[str],
+        only_columns: bool,  # noqa: FBT001
+    ) -> list[CodedReason]:
+        from comity.steps.lifecycle.direct_write_messages import (
+            explain_undeclared_writes,
+            format_write_warning,
         )
-        if call_sites:
-            self._client.warn(
-                f"{get_asset_path(output)} is not declared as an export, but it appears to write or upload data"
-                f" elsewhere: {call_sites}. All of its columns could be exposed that way. If the data goes to a"
-                ' third party, add a policy entry for the asset with data_class = "outgoing". Otherwise,'
-                f" add `{line}` to the entry that covers it."
-            )
+
+        inputs = {entry.asset for entry in self._request.inputs}
+        for spec in self._request.outputs:
+            if escape_asset_name(spec.asset) == AssetName.from_id(output.asset).path:
+                inputs = inputs if spec.reads is None else set(spec.reads)
+                columns = [*columns, *(spec.columns or ())]
+                for note in spec.column_notes:
+                    columns += note.sources
+                break
+        request = DirectWriteRequest(output.asset, sorted(inputs), columns, only_columns, response.apart)
+        try:
+            found = self._client.check_direct_write(request)
+        except NodeError as exc:
+            if response.in_audit_mode:
+                return []
+            raise translate_node_error(WriteRefused, f"Cannot check {get_asset_path(output)}", exc) from exc
+        if found.columns or found.inputs:
+            return [explain_undeclared_writes(output, writes, found)]
+        if self.is_closed and output.asset not in self._warned:
+            self._warned.add(output.asset)
+            accepted = self._get_local_settings(output.asset).own_writes
+            self._client.warn(format_write_warning(output, writes, accepted))
+        return []
+
+    def _refuse(self, response: StepResponse, causes: list[CodedReason]) -> None:
+        if causes and not response.in_audit_mode:
+            raise WriteRefused("\n\n".join(cause.message for cause in causes), causes, response)
+        for cause in causes:
+            report_predicted_refusal(self._client, self._request, cause)
 
     def warn_if_location_suggests_export(self, output: PermittedOutput, reason: str) -> None:
         """Warn if an asset's location suggests that it is an export, but the policy doesn't treat it as one.
@@ -190,25 +277,6 @@ class StepExports:
                 ' as one. Add an entry for it with data_class = "outgoing" or "internal", and publish'
                 " the policy."
             )
-
-    def _find_unaccepted_writes(
-        self, output: PermittedOutput, writes: Iterable[tuple[str, str]]
-    ) -> tuple[str, str]:
-        """Find the calls in an asset's code that write data directly and aren't listed in the policy's `own_writes`.
-
-        Returns:
-            The locations of those calls as one string, and the `own_writes` line that would accept all of them. Both
-                are empty if there are no such calls.
-        """
-        accepted = self._get_local_settings(output.asset).own_writes
-        others = [(call, call_site) for call, call_site in writes if call not in accepted]
-        self._own_writes[output.asset] = call_sites = [call_site for _, call_site in others]
-        if not call_sites:
-            return "", ""
-        from comity.protocol.serialization.toml_values import quote_toml_string
-
-        calls = ", ".join(map(quote_toml_string, dict.fromkeys((*accepted, *(call for call, _ in others)))))
-        return ", ".join(call_sites[:ERROR_COLUMNS_MAX]), f"own_writes = [{calls}]"
 
     def require_uninspected_export_allowed(
         self, output: PermittedOutput, response: StepResponse, what: str
@@ -289,19 +357,6 @@ class StepExports:
         )
         send_column_report(self._client, self._request, self._reported_columns[returned.asset])
 
-    def report_exposure(self, output: PermittedOutput, columns: list[str], reason: str) -> None:
-        """Report a model that an external dbt exposure reads, and warn unless a policy entry says that it is internal.
-
-        Unlike the signs in a step's request, this one never blocks the model.
-        """
-        returned = ReturnedColumns(output.asset, columns, sign=reason)
-        if send_column_report(self._client, self._request, returned).columns:
-            self._client.warn(
-                f"{get_asset_path(output)} looks like an export ({reason}), but has no policy entry of its own, so no"
-                ' allowlist protects it. Add an entry for it with data_class = "outgoing" or "internal", or run'
-                f" `{REVIEW_COMMAND}`."
-            )
-
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
         """Report the column names of an output that no other asset reads, for use by `comity policy review`.
 
@@ -343,9 +398,23 @@ class StepExports:
                 self.report_columns(replace(returned, personal=personal))
 
 
-def _format_call_site(write: DirectWrite) -> tuple[str, str]:
-    line = f":{write.line}" if write.line else ""
-    return write.call, f"{write.call} in {Path(write.path).name}{line}"
+def predict_permits(client: NodeClient, request: StepRequest) -> list[PermittedOutput]:
+    """Return the outputs that a step in audit mode would be permitted, or an empty list if the node doesn't respond."""
+    try:
+        response = _select_report_client(client).explain(request, in_audit_mode=True)
+    except NodeError:
+        return []
+    # An output that would wait, for example for an approval, gets the same restrictions once it may run.
+    return [output for lifted in reversed(response.lifted) for output in lifted] + response.outputs
+
+
+def report_predicted_refusal(client: NodeClient, request: StepRequest, cause: CodedReason) -> None:
+    """Add a refusal to the audit mode results of the asset in the cause's parameters."""
+    assets = [str(cause.parameters["asset"])]
+    with contextlib.suppress(NodeError):
+        _select_report_client(client).report_predicted_refusal(
+            RefusalRequest(request.run, request.step, assets, cause.message, [cause.code])
+        )
 
 
 def report_table_columns(
@@ -419,8 +488,8 @@ def report_audit_mode_output(
 ) -> None:
     """In audit mode, report to the node which columns of an output look like PII.
 
-    If the output is an export, also report all of its columns. This function never stops the step, and never consumes a
-    value that can be read only once, such as a stream.
+    Also report the names of all of its columns, with their profiles if the output is an export. This function never
+    stops the step, and never consumes a value that can be read only once, such as a stream.
     """
     with contextlib.suppress(Exception):
         from comity.steps.tables.column_shapes import compute_column_shapes
@@ -433,13 +502,35 @@ def report_audit_mode_output(
                 ContactColumns(escape_asset_name(name), columns)
             )
         output = build_audit_mode_export(response, name)
-        if output is not None and (names := _list_column_names(described)):
+        names = _list_column_names(described)
+        # A partner's asset starts with the partner's domain.
+        if names and any("." in entry.asset.partition("/")[0] for entry in request.inputs):
+            _predict_lost_columns(client, request, name, names)
+        if output is not None and names:
             shapes = [] if is_duckdb_relation(described) else compute_column_shapes(described)
             send_audit_column_report(client, request, ReturnedColumns(output.asset, names, shapes))
+        elif names:
+            names = [column for column in names if not looks_like_email(column)]
+            _select_report_client(client).report_returned_columns(
+                ReturnedColumns(escape_asset_name(name), names)
+            )
         if output is not None:
             from comity.steps.lifecycle.predicted_scans import predict_key_refusal
 
             predict_key_refusal(_select_report_client(client), request, output.asset, described)
+
+
+def _predict_lost_columns(client: NodeClient, request: StepRequest, name: str, columns: list[str]) -> None:
+    """Report the refusal of an asset that would lose a column that one of its inputs may export."""
+    from comity.steps.enforcement.allowance_advice import require_upstream_columns_kept
+
+    for output in predict_permits(client, request):
+        if AssetName.from_id(output.asset).path == escape_asset_name(name):
+            try:
+                require_upstream_columns_kept(output, columns)
+            except UnwritableError as exc:
+                report_predicted_refusal(client, request, exc.cause)
+                return
 
 
 def _select_report_client(client: NodeClient) -> NodeClient:

@@ -7,7 +7,7 @@ import logging
 import sys
 import time
 import uuid
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial, reduce
 from pathlib import Path
@@ -29,7 +29,7 @@ from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.errors import ConfigError
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.evidence.caller import attach_step_source, measure_running_code
-from comity.steps.evidence.direct_writes import find_direct_writes_in_block
+from comity.steps.evidence.direct_writes import DirectWrite, find_direct_writes_in_block
 from comity.steps.evidence.measurement import NOTEBOOK_CELLS, CodeMeasurement, measure_context
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.default_store import StoreOrPath, resolve_store_option
@@ -43,7 +43,7 @@ from comity.steps.lifecycle.errors import (
     build_store_error,
     translate_store_errors,
 )
-from comity.steps.lifecycle.exports import report_audit_mode_output
+from comity.steps.lifecycle.exports import OutputCode, report_audit_mode_output
 from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.saved_output import mark_errors_after_append
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -357,6 +357,7 @@ class Step:
         has_read_all = len(self._columns_read) == len({source.asset.name for source in self._inputs})
         input_columns = set[str]().union(*self._columns_read.values()) if has_read_all else None
         location.asset.validate_column_annotations(find_column_names(table), input_columns)
+        self._lifecycle.exports.check_written_result(self._lifecycle.response, location.name, lambda: table)
         with _translate_errors(WriteRefused, f"{asset} was not written", self._lifecycle):
             location.discard_output()
             location.write(self._lifecycle, location.validate_output_value(table))
@@ -589,6 +590,7 @@ def run_governed_block(
                 lifecycle.response,
             )
         permitted = lifecycle.require_all_outputs_permitted()
+        _check_direct_writes(lifecycle, scan)
         for location in outputs:
             with _translate_errors(WriteRefused, f"Cannot materialize {location.name}", lifecycle):
                 location.require_writable(lifecycle)
@@ -601,9 +603,6 @@ def run_governed_block(
                 with _translate_errors(WriteRefused, f"Cannot materialize {location.name}", lifecycle):
                     location.begin_output(lifecycle)
         lifecycle.client.enable_retries(log.warning)
-        for output in permitted:
-            lifecycle.exports.warn_about_direct_writes(output, scan)
-            lifecycle.exports.warn_if_undeclared_export(output, scan)
         yield block
         with mark_errors_after_append(lifecycle):
             block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
@@ -624,6 +623,16 @@ def run_governed_block(
         raise
     finally:
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def _check_direct_writes(lifecycle: StepLifecycle, scan: Callable[..., list[DirectWrite]]) -> None:
+    def find_uploads() -> list[DirectWrite]:
+        # A script has no asset graph, so a local file may be meant for a later step.
+        return [write for write in scan() if write.is_upload]
+
+    names = dict.fromkeys(output.asset for output in lifecycle.request.outputs)
+    outputs = [OutputCode(name, partial(scan, is_export=True), find_uploads) for name in names]
+    lifecycle.exports.check_direct_writes(lifecycle.response, outputs)
 
 
 def _request_permit(

@@ -49,6 +49,7 @@ from comity.node.derived_state.step_responses import (
     explain_execution_mode_choice,
 )
 from comity.node.derived_state.undeclared_columns import annotate_omitted_columns
+from comity.node.derived_state.upstream_allowances import add_upstream_allowances
 from comity.node.intents.deciding.joint_decision import (
     OutputKey,
     deduplicate_by_json,
@@ -398,7 +399,9 @@ def _build_explain_response(
         outcome=outcome,
         outputs=annotate_omitted_columns(
             core,
-            _predict_permitted_outputs(context, evaluation),
+            add_upstream_allowances(
+                core, context.intent.body, _predict_permitted_outputs(context, evaluation)
+            ),
             context.intent.body.classes,
             _predict_claims(evaluation),
             {},

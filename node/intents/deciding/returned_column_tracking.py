@@ -52,7 +52,10 @@ def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> Re
     asset = resolve_asset_id(core, request.asset)
     if not matches_type(asset, AssetId):
         raise RequestRefusedError("form_invalid", f"Invalid asset name {request.asset!r:.80}.", 422)
-    if not is_possible_export(core, asset, request.sign):
+    is_candidate = is_possible_export(core, asset, request.sign)
+    # These results get no record, so the check of a later direct write relies on their reported columns.
+    is_unrecorded = bool(request.own_writes) or core.read_audit_mode().covers(asset)
+    if not is_candidate and not (is_unrecorded and has_closed_policy(core)):
         return ReturnedColumns(asset, [])
     names = [name for name in request.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]
     earlier = find_returned_columns(core, asset)
@@ -85,6 +88,8 @@ def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> Re
         ],
     )
     _save_returned_columns(core, returned_columns)
+    if not is_candidate:
+        return ReturnedColumns(asset, [])
     return ReturnedColumns(asset, names, warnings=check_reported_columns_classified(core, returned_columns))
 
 

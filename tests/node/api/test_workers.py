@@ -46,7 +46,7 @@ from comity.node.client import (
 )
 from comity.node.client.adoption_schemas import AdoptionCandidate, LatestRecord, ProjectGraph
 from comity.node.client.column_schemas import ColumnClassesRequest, ContactColumns
-from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.export_schemas import DirectWriteRequest, ReturnedColumns
 from comity.node.client.governance_schemas import DeletionRequest, ReleaseRequest
 from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.relation_schemas import RelationsRequest
@@ -185,6 +185,7 @@ def build_out_of_scope_calls(
         "/v1/steps/{intent}/columns": lambda client: client.get_compared_columns(intent),
         "/v1/contact-columns": lambda client: client.report_contact_columns(ContactColumns("plain/b", {})),
         "/v1/column-classes": lambda client: client.find_column_classes(ColumnClassesRequest("plain/b", [])),
+        "/v1/direct-writes": lambda client: client.check_direct_write(DirectWriteRequest("plain/b", [], [])),
         "/v1/returned-columns": lambda client: client.report_returned_columns(ReturnedColumns("plain/b", [])),
         "/v1/failures": lambda client: client.report_failure(FailureRequest(intent, "run-1")),
         "/v1/publications": lambda client: client.record_publication(

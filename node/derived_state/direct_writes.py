@@ -1,0 +1,108 @@
+"""Finds the personal data that an asset could write or upload directly, although no policy entry has classified it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
+from comity.node.client.problems import RequestRefusedError
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.exports import get_column_allowlist, has_exact_entry
+from comity.node.derived_state.returned_columns import find_returned_columns, load_all_returned_columns
+from comity.node.derived_state.unclassified_assets import (
+    find_personal_columns,
+    find_reported_personal_columns,
+    is_internal_by_default,
+)
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.serialization.identifiers import PRODUCTION, AssetId, matches_type
+from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.verified import VerifiedRecord
+
+
+def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest) -> DirectWriteResponse:
+    """Return the personal columns and inputs of an asset that is internal only by default.
+
+    Raises:
+        `RequestRefusedError`: `form_invalid` if the asset name is invalid.
+    """
+    asset = resolve_asset_id(core, request.asset)
+    if not matches_type(asset, AssetId):
+        raise RequestRefusedError("form_invalid", f"Invalid asset name {request.asset!r:.80}.", 422)
+    if not is_internal_by_default(core, asset):
+        return DirectWriteResponse()
+    environment = request.environment or PRODUCTION
+    sources = sorted({resolve_asset_id(core, name) for name in request.inputs} - {asset})
+    by_input = {source: _collect_personal_columns(core, source, environment) for source in sources}
+
+    # A column is personal if the policy classifies its name, or if an input has a personal column of that name.
+    reported = ReturnedColumns(asset, request.columns, inputs=sources)
+    columns = set(find_reported_personal_columns(core, reported))
+    columns.update(filter_listed_columns(request.columns, set[str]().union(*by_input.values())))
+
+    # The step's own code can write anything that it reads, or that it returned in its previous run.
+    inputs: list[str] = []
+    if not request.only_columns:
+        inputs = [source for source in sources if by_input[source]]
+        columns |= _collect_personal_columns(core, asset, environment)
+    if not columns and not inputs:
+        return DirectWriteResponse()
+    candidates = [reported, *(_describe_stored_table(core, source, environment) for source in inputs)]
+    names = [format_local_asset_name(core, source) for source in inputs]
+    return DirectWriteResponse(sorted(columns), names, _find_renamed_exports(core, candidates))
+
+
+def _iter_versions(
+    core: CoalitionCore, asset: str, environment: str
+) -> Iterator[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
+    """Yield an asset's latest versions in all coalitions, skipping partitions with the same columns and classes."""
+    for coalition in core.coalitions.list_active_cores():
+        heads = [head.actuation for head in list_effective_heads(coalition, asset, realm=environment)]
+        seen = set[object]()
+        for version in coalition.record_set.get_all(heads, MaterializationRecord):
+            state = version.header.governance
+            kind = (version.body.content.columns, state.column_classes if state else None)
+            if kind not in seen:
+                seen.add(kind)
+                yield coalition, version
+
+
+def _collect_personal_columns(core: CoalitionCore, asset: str, environment: str) -> set[str]:
+    """Return the personal columns in an asset's latest versions, or in a result that has no record."""
+    columns = set[str]()
+    for coalition, version in _iter_versions(core, asset, environment):
+        columns.update(find_personal_columns(coalition, version))
+    reported = find_returned_columns(core, asset)
+    if reported is not None and (reported.own_writes or core.read_audit_mode().covers(asset)):
+        names = find_reported_personal_columns(core, reported)
+        allowlist = get_column_allowlist(core, asset)
+        columns.update(names if allowlist is None else filter_listed_columns(names, allowlist))
+    return columns
+
+
+def _describe_stored_table(core: CoalitionCore, asset: str, environment: str) -> ReturnedColumns:
+    for coalition, version in _iter_versions(core, asset, environment):
+        inputs = coalition.record_set.get_all(version.body.inputs, MaterializationRecord)
+        columns = list(map(unescape_column_name, version.body.content.columns))
+        return ReturnedColumns(asset, columns, inputs=[source.body.asset for source in inputs])
+    return ReturnedColumns(asset, [])
+
+
+def _find_renamed_exports(core: CoalitionCore, tables: list[ReturnedColumns]) -> dict[str, str]:
+    """Pair each table that has no entry with the only closed export that had the same columns and inputs, if any."""
+    earlier = [reported for _, reported in load_all_returned_columns(core).values()]
+    renamed: dict[str, str] = {}
+    for table in tables:
+        matches = [
+            old.asset
+            for old in earlier
+            if (set(old.columns), set(old.inputs)) == (set(table.columns), set(table.inputs))
+            and has_exact_entry(core, old.asset)
+            and get_column_allowlist(core, old.asset)
+        ]
+        if len(matches) == 1 and table.columns and is_internal_by_default(core, table.asset):
+            renamed[format_local_asset_name(core, matches[0])] = format_local_asset_name(core, table.asset)
+    return renamed

@@ -1,0 +1,84 @@
+"""Explains why a step that writes or uploads data directly is refused, and how to resolve that.
+
+No entry that these messages print for pasting lets a withheld column through.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.export_schemas import REVIEW_COMMAND, DirectWriteResponse
+from comity.node.client.problems import format_truncated_list
+from comity.protocol.serialization.toml_values import quote_toml_string
+from comity.steps.enforcement.export_checks import format_column_names, get_asset_path
+from comity.steps.evidence.direct_writes import DirectWrite
+
+
+def _format_call_sites(writes: Sequence[DirectWrite]) -> str:
+    return format_truncated_list([write.describe() for write in writes])
+
+
+def _format_setting(writes: Sequence[DirectWrite], accepted: Sequence[str]) -> str:
+    calls = dict.fromkeys((*accepted, *(write.call for write in writes)))
+    return f"own_writes = [{', '.join(map(quote_toml_string, calls))}]"
+
+
+def _format_pattern(name: str) -> str:
+    return f"pattern = {quote_toml_string(f'*/{name}')}"
+
+
+def explain_export_writes(
+    output: PermittedOutput, writes: Sequence[DirectWrite], accepted: Sequence[str]
+) -> CodedReason:
+    name = get_asset_path(output)
+    message = (
+        f"The code for {name} appears to write or upload data directly: {_format_call_sites(writes)}. The step was"
+        " stopped, because Comity restricts only the table that it returns, so the call could send withheld data."
+        f" Remove the call, or move it into a second `outgoing` asset that reads {name} and returns nothing. Only if"
+        f" the call can't send a withheld value, add `{_format_setting(writes, accepted)}` to the asset's entry in the"
+        " project's policy file instead."
+    )
+    return CodedReason("export_unseen", {"asset": output.asset}, message=message)
+
+
+def explain_undeclared_writes(
+    output: PermittedOutput, writes: Sequence[DirectWrite], found: DirectWriteResponse
+) -> CodedReason:
+    name = get_asset_path(output)
+    data = (
+        f"reads personal columns from {format_truncated_list(found.inputs)}"
+        if found.inputs
+        else f"has personal columns ({format_column_names(found.columns)})"
+    )
+    problem = (
+        f"{name} {data}, and appears to write or upload data elsewhere: {_format_call_sites(writes)}. The step was"
+        " stopped, because the asset has no policy entry of its own, so no allowlist protects that data."
+    )
+    internal = 'Only if the data stays in your organization, give the asset an entry with the class "internal" instead.'
+    if found.renamed:
+        old, new = min(found.renamed.items())
+        fix = (
+            f"{new} has the same columns and inputs as the export {old}. If you renamed that export, change"
+            f" `{_format_pattern(old)}` to `{_format_pattern(new)}` in the policy, run `comity policy publish`, and"
+            f" materialize {new} again. Otherwise, run `{REVIEW_COMMAND}` to classify {name}."
+        )
+    else:
+        fix = (
+            "If you renamed an export, update the pattern of its entry. Otherwise, add this entry above the"
+            f" wildcard entries, and run `comity policy publish`:\n\n[[assets]]\n{_format_pattern(name)}\n"
+            f'data_class = "outgoing"\n\nThe asset can then send only allowlisted columns. {internal}'
+        )
+    return CodedReason("export_unplaced", {"asset": output.asset}, message=f"{problem} {fix}")
+
+
+def format_write_warning(
+    output: PermittedOutput, writes: Sequence[DirectWrite], accepted: Sequence[str]
+) -> str:
+    """Format the warning for an asset that isn't known to have personal data, or that has its own `internal` entry."""
+    return (
+        f"{get_asset_path(output)} is not declared as an export, but it appears to write or upload data"
+        f" elsewhere: {_format_call_sites(writes)}. If the data goes to a third party, give the asset a policy entry"
+        f' with data_class = "outgoing". Otherwise, add `{_format_setting(writes, accepted)}` to an entry for just'
+        " this asset."
+    )
