@@ -337,9 +337,9 @@ class Gate:
             if cached.dbt is None and cached.audit_step is not None and is_in_this_environment(command[0]):
                 cached.dbt = cached.audit_step.plan_dbt_reports(context, tables)
                 if cached.dbt is not None:
-                    cached.dbt.load_roles_in_audit_mode(
-                        cached.audit_step.client, list_dbt_ids(self.options.definitions)
-                    )
+                    defined = list_dbt_ids(self.options.definitions)
+                    preview = self.resolve_options(context).preview
+                    cached.dbt.load_relations_in_audit_mode(cached.audit_step.client, defined, preview)
             if guard is None and not (cached.dbt and cached.dbt.ids):
                 return command
             cached.dbt = cached.dbt or DbtModels({})

@@ -479,6 +479,7 @@ class GovernedStep(StepLifecycle):
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
             self.dbt.load_relations(self, self._list_dbt_ids())
+            self.dbt.mark_approved(self.response.approved)
             self.dbt.fetch_lineage(self.client, self.request)
             self._describe_view_outputs(context, keys)
             if self.unbound.reads != "allow" and (lost := self._find_lost_writes(context)):

@@ -152,6 +152,16 @@ def collect_requested_approval_classes(core: CoalitionCore, intent: VerifiedReco
     return frozenset(classes)
 
 
+def list_outputs_needing_approval(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
+    """Return the assets for which any vote on an intent has asked for an approval, even one that was since given."""
+    assets = set[str]()
+    for vote in filter_by_body_type(Vote, core.record_set.list_by_subject(intent.id)):
+        for group, evaluation in zip(intent.body.classes, vote.body.judgements, strict=False):
+            if any(need.code == "approval" for need in evaluation.outcome.needs):
+                assets.add(group.asset)
+    return sorted(assets)
+
+
 def get_required_approval_classes(needs: Iterable[ReasonEntry]) -> frozenset[str]:
     """Return the authority classes whose approval is still missing, given an intent's unmet requirements."""
     return frozenset(str(need["parameters"].get("class")) for need in needs if need["code"] == "approval")

@@ -41,7 +41,11 @@ from comity.node.derived_state.automation_credentials import is_isolated_environ
 from comity.node.derived_state.cause_display import select_causes_to_display
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
 from comity.node.derived_state.code_reviews import ASSETS_LISTED_MAX, add_review_details_to_needs
-from comity.node.derived_state.declined_approvals import build_decline_causes, list_declined_approvals
+from comity.node.derived_state.declined_approvals import (
+    build_decline_causes,
+    list_declined_approvals,
+    list_outputs_needing_approval,
+)
 from comity.node.derived_state.evidence import needs_fresh_evidence
 from comity.node.derived_state.exports import add_node_details_to_exports, build_export_terms
 from comity.node.derived_state.intent_status import get_strictest_vote_outcome
@@ -198,6 +202,7 @@ def _build_permitted_response(
         permit=permit.id.hex(),
         expires=permit.body.expires,
         holds_sources=_depends_on_code_reviews(core, permit.body),
+        approved=list_outputs_needing_approval(core, tracked.intent),
         causes=causes,
         left_waiting=[]
         if covers_all_outputs

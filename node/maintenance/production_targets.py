@@ -19,7 +19,7 @@ _DEVELOPMENT: Final = re.compile(
 
 
 def propose_production_targets(profiles: Sequence[tuple[str, Sequence[str]]]) -> tuple[list[str], bool]:
-    """Return the targets to list, and whether the project can keep running as it does with the setting enabled.
+    """Return the targets to list, and whether the current target of every profile is among them.
 
     `profiles` has the current target and all target names of each profile. Unrecognized names, such as those of
     tenants, are listed. The list is empty unless there are both development and production targets.
@@ -33,7 +33,7 @@ def propose_production_targets(profiles: Sequence[tuple[str, Sequence[str]]]) ->
     return targets, all(current in targets for current, _ in profiles)
 
 
-def write_production_targets(config: Path, targets: Sequence[str], *, is_active: bool) -> None:
+def write_production_targets(config: Path, targets: Sequence[str], *, is_active: bool = True) -> None:
     """Replace the commented-out example in a newly generated `node.toml`."""
     line = f"{'' if is_active else '# '}production_targets = {format_toml_value(tuple(targets))}"
     text = re.sub(r"(?m)^# production_targets = .*", lambda _: line, config.read_text(encoding="utf-8"))

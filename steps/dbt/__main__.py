@@ -30,6 +30,7 @@ from comity.steps.dbt.internals import (
 from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
+from comity.steps.dbt.model_variables import find_unapproved_variables
 from comity.steps.dbt.plan import DbtPlan, read_plan
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 
@@ -52,6 +53,7 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
         nonlocal tracer, undeclared
         tracer = ModelTracer(plan, manifest)
         undeclared = UndeclaredExports(plan, manifest)
+        plan.stopped.update(find_unapproved_variables(plan, manifest))
         return explain_guarded_selection(plan.guard, manifest, selected) if plan.guard is not None else ""
 
     def report_model(model: DbtModel) -> None:

@@ -37,6 +37,7 @@ from comity.steps.dbt.lost_classes import (
 )
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
+from comity.steps.dbt.model_variables import find_unapproved_variables
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.relation_rules import RelationRules
@@ -146,6 +147,7 @@ class PermitEnforcer:
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
+        self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
             if model in self._states:
                 self._states[model].failure_tables[:] = tables

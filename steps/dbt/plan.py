@@ -73,6 +73,7 @@ class DbtPlan:
         channel: The socket at which a Dagster step accepts requests for follow-up decisions, if there is one.
         predicted: With `in_audit_mode`, the permit that each model would get, keyed by unique ID.
         roles: Whether each of the project's models is an export, keyed by unique ID.
+        approved: Under Dagster, the unique IDs of the models that need an approval.
     """
 
     models: dict[str, PermittedOutput]
@@ -95,6 +96,7 @@ class DbtPlan:
     channel: str = ""
     predicted: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
     roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])
+    approved: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,8 @@ from comity.node.client import (
     RefusalRequest,
     StepRequest,
 )
+from comity.node.client.command_schemas import ExplainResponse
+from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.sql_tracing.dbt_dialects import ColumnKind
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.node.sql_tracing.dbt_support import Operation, explain_withheld_key
@@ -29,6 +31,7 @@ from comity.steps.dbt.constraints import require_constraints_met
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.restricting import (
     has_restrictions,
     plan_model_restriction,
@@ -97,6 +100,8 @@ class RefusalReporter:
         response = self._client.explain(self._request, in_audit_mode=True)
         # A model that would wait, for example for an approval, gets the same restrictions once it may run.
         outputs = [output for lifted in reversed(response.lifted) for output in lifted] + response.outputs
+        if self._request.orchestrator != DBT_ORCHESTRATOR:
+            self._models.mark_approved(_list_assets_needing_approval(response))
         return {AssetName.from_id(output.asset).path: output for output in outputs}, response.way
 
     def _send(self, name: str, cause: CodedReason | None) -> None:
@@ -106,6 +111,14 @@ class RefusalReporter:
             )
             with suppress(NodeError):
                 self._client.report_predicted_refusal(request)
+
+
+def _list_assets_needing_approval(response: ExplainResponse) -> set[str]:
+    assets = set[str]()
+    for needs, outputs in zip(response.lifts, response.lifted, strict=False):
+        if any(need.code == "approval" for need in needs):
+            assets.update(output.asset for output in outputs)
+    return assets.difference(output.asset for output in response.outputs)
 
 
 def _find_withholding_problem(
@@ -153,6 +166,10 @@ def predict_refusal(plan: DbtPlan, undeclared: UndeclaredExports, model: DbtMode
     permitted = plan.predicted.get(model.id)
     if permitted is None:
         return None
+    if cause := RelationRules(plan.relations).find_target_problem(model.relation.target):
+        return cause
+    if cause := plan.stopped.get(model.id):
+        return cause
     for model_class in (_BuiltModel, _StoredModel):
         try:
             _check_model(plan, undeclared, model_class(model.adapter, model.node, model.context), permitted)

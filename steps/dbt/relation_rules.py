@@ -120,7 +120,8 @@ class RelationRules:
             return None
         message = (
             f"The dbt target {target!r} is not in the node's production_targets ({', '.join(self._targets)}), so its"
-            " tables can't be recorded as production data. To build them in a preview, set COMITY_PREVIEW=NAME (under"
+            f" tables can't be recorded as production data. To build production, pass `--target {self._targets[0]}`."
+            " To build a preview, set COMITY_PREVIEW=NAME (under"
             " Dagster, with govern(defs, preview_writes='allow')). For development, set COMITY_LOCAL=1. If this is"
             " a production target, add it to production_targets in node.toml, and restart the node."
         )

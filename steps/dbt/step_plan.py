@@ -130,11 +130,15 @@ class StepPlan:
             is_preview=bool(step.response.apart),
         )
 
-    def load_roles_in_audit_mode(self, client: NodeClient, defined: Mapping[str, str]) -> None:
-        """Add the plan's `roles`, without waiting for the node. `defined` is as in `load_relations`."""
+    def load_relations_in_audit_mode(
+        self, client: NodeClient, defined: Mapping[str, str], preview: str
+    ) -> None:
+        """Load the part of `load_relations` that predictions need, without waiting for the node."""
         with suppress(NodeError):
-            known = fetch_relations(RetryingClient(client, 0.0), RelationsRequest(defined=list(defined)))
-            self.plan = replace(self.plan, roles={defined[name]: role for name, role in known.roles.items()})
+            request = RelationsRequest(realm=preview, defined=list(defined))
+            known = fetch_relations(RetryingClient(client, 0.0), request)
+            roles = {defined[name]: role for name, role in known.roles.items()}
+            self.plan = replace(self.plan, relations=replace(known, roles={}), roles=roles)
 
     def fetch_lineage(self, client: NodeClient, request: StepRequest) -> None:
         self.load_lineage(request, fetch_model_lineage(client, list(self.ids)))
@@ -209,6 +213,11 @@ class StepPlan:
             if self._server is None:
                 self._server = FollowUpServer(str(self._folder / "step"), partial(self.follow_up, step, log))
                 self.plan = replace(self.plan, channel=self._server.path)
+
+    def mark_approved(self, assets: Iterable[str]) -> None:
+        """Make dbt refuse these assets if they read environment variables, which the step's approval doesn't cover."""
+        names = {AssetName.from_id(asset).path for asset in assets}
+        self.plan = replace(self.plan, approved=[model for name, model in self.ids.items() if name in names])
 
     def require_full_refresh(self, names: Iterable[str]) -> None:
         """Make dbt refuse to keep the existing rows of these models, whose records were lost in a restore."""

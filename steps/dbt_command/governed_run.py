@@ -126,7 +126,8 @@ class GovernedRun:
         self._models.set_audit_plan(filter(None, exports))
         if step.response.in_audit_mode:
             self._models.load_lineage(step.request, self._task.lineage)
-            self._models.load_roles_in_audit_mode(step.client, self._task.project.models)
+            preview = find_preview(self._options.credential)
+            self._models.load_relations_in_audit_mode(step.client, self._task.project.models, preview)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
                 self._task.project.manifest

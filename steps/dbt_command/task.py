@@ -15,9 +15,9 @@ from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
+from comity.steps.dbt.model_variables import read_model_variables
 from comity.steps.dbt.relation_content import hash_model_table, hash_source_table
 from comity.steps.dbt.relations import identify_relation
-from comity.steps.dbt_command.model_variables import read_model_variables
 from comity.steps.dbt_command.project import DbtProject
 from comity.steps.storage.interfaces import MeasuredVersion
 

@@ -51,16 +51,16 @@ class Shop:
     def dbt(self, *arguments, **variables):
         return DbtCommand(self.folder, *arguments, COMITY_HOME=str(self.node.home), **variables)
 
-    def govern(self, definitions):
+    def govern(self, definitions, **options):
         """Govern Dagster definitions of this project, and return the job that materializes their assets."""
-        governed = govern(definitions, home=self.node.home, code_root=self.folder, purpose="study")
+        governed = govern(definitions, home=self.node.home, code_root=self.folder, purpose="study", **options)
         return governed.resolve_implicit_global_asset_job_def()
 
-    def materialize(self, *command):
+    def materialize(self, *command, **options):
         """Run a dbt command as a governed Dagster step, and return the result of the run."""
         run_dbt([DBT, "parse", "--quiet"], self.folder).check_returncode()
         definitions = build_dbt_definitions(self.folder / "target/manifest.json", *command)
-        return self.govern(definitions).execute_in_process(raise_on_error=False)
+        return self.govern(definitions, **options).execute_in_process(raise_on_error=False)
 
     def query(self, sql, file="shop"):
         with duckdb.connect(self.folder / f"{file}.duckdb") as database:

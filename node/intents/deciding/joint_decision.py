@@ -125,6 +125,7 @@ def combine_coalition_decisions(decisions: Sequence[CoalitionDecision], *, by_as
         attest=not is_permitted and any(response.attest for response in responses),
         records_unbound=all(response.records_unbound for response in responses),
         holds_sources=any(response.holds_sources for response in responses),
+        approved=sorted({asset for response in responses for asset in response.approved}),
     )
 
 

@@ -136,7 +136,7 @@ def test_generated_policy_applies_source_classes(tmp_path, is_closed):
 
 
 @pytest.mark.parametrize(
-    ("current", "names", "targets", "is_active"),
+    ("current", "names", "targets", "is_current"),
     [
         ("prod", "dev ci prod pre-prod", "prod", True),
         ("dev", "dev prod", "prod", False),
@@ -147,12 +147,12 @@ def test_generated_policy_applies_source_classes(tmp_path, is_closed):
         ("dev", "dev products", "", False),
     ],
 )
-def test_proposes_production_targets(tmp_path, current, names, targets, is_active):
-    assert propose_production_targets([(current, names.split())]) == (targets.split(), is_active)
+def test_proposes_production_targets(tmp_path, current, names, targets, is_current):
+    assert propose_production_targets([(current, names.split())]) == (targets.split(), is_current)
     file = tmp_path / "node.toml"
     write_config(file, Config("a.example", "spiffe://a.example/node/n1"))
-    write_production_targets(file, targets.split(), is_active=is_active)
-    assert list(read_config(file).production_targets) == (targets.split() if is_active else [])
+    write_production_targets(file, targets.split())
+    assert list(read_config(file).production_targets) == targets.split()
 
 
 def test_graph_without_sources_has_no_classified_source():

@@ -7,6 +7,12 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from comity.node.client import CodedReason
+from comity.node.client.problems import format_truncated_list
+from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.steps.dbt.plan import GOVERNED_VARIABLE, DbtPlan
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+
 _ENV_VAR_CALL: Final = re.compile(r"""\benv_var\s*\(\s*(?:var\s*=\s*)?\\*['"]([^'"\\]+)""")
 _SECRET_NAME: Final = re.compile(
     r"SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|(API|ACCESS|PRIVATE|ENCRYPTION|SIGNING|HMAC)_?KEY"
@@ -38,6 +44,22 @@ def read_model_variables(manifest: Any, models: Iterable[str]) -> dict[str, str]
             pending += node.depends_on.macros
             pending += filter(lambda parent: _is_compiled_in(manifest, parent), node.depends_on_nodes)
     return {name: os.environ[name] for name in names if name in os.environ and not _SECRET_NAME.search(name)}
+
+
+def find_unapproved_variables(plan: DbtPlan, manifest: Any) -> dict[str, CodedReason]:
+    """Return a cause for each of the plan's `approved` models that depends on the environment, keyed by unique ID."""
+    causes: dict[str, CodedReason] = {}
+    for model in plan.approved:
+        # The approval also covers the step's models that this one is built from.
+        built = {*plan.models, *plan.predicted}.intersection(find_dbt_ancestors(manifest.flat_graph, [model]))
+        if names := sorted(read_model_variables(manifest, built).keys() - {GOVERNED_VARIABLE}):
+            text = (
+                f"{model} needs approval, but it or one of its inputs reads environment variables"
+                f" that an approval under Dagster can't cover: {format_truncated_list(names)}. Replace `env_var` with"
+                " `var`, and pass each value from the run's configuration with `--vars`."
+            )
+            causes[model] = CodedReason(NOT_ENFORCEABLE, message=text)
+    return causes
 
 
 def _is_compiled_in(manifest: Any, name: str) -> bool:
