@@ -1,4 +1,4 @@
-"""Finds the step outputs that would overwrite production data if run in a preview or on a local node.
+"""Finds the step outputs that would overwrite production data in a preview, on a local node, or under `comity dev`.
 
 The check happens before the step runs, and `govern(defs, preview_writes="allow")` turns it off. Two kinds of output are
 safe:
@@ -135,7 +135,7 @@ def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, wri
         context.log.warning("Comity: %s", review_warning)
     if not node.ruled or writes == "allow":
         return
-    writer = _describe_unsafe_writer(context, node)
+    writer = _describe_unsafe_writer(context, str(node.data_dir))
     if writer:
         raise StepRefused(
             f"Step {context.step.key} is running on a development machine, but {writer} could overwrite"
@@ -145,14 +145,24 @@ def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, wri
         )
 
 
-def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> str:
+def check_step_in_trial(context: StepExecutionContext, folder: str) -> None:
+    """Raise `StepRefused` if a step under `comity dev` could write anywhere but `folder` or the Dagster instance."""
+    if writer := _describe_unsafe_writer(context, folder):
+        raise StepRefused(
+            f"Step {context.step.key} runs under `comity dev`, but {writer} could overwrite your real data. If that"
+            " is harmless, or the project uses separate storage here, run `comity dev` with `--preview-writes allow`.",
+            [CodedReason("preview_not_apart", {"realm": LOCAL_ENVIRONMENT})],
+        )
+
+
+def _describe_unsafe_writer(context: StepExecutionContext, folder: str) -> str:
     """Return a phrase, such as "its function", for the part of a step that could overwrite production data.
 
     Returns an empty string if the step is safe, or if it only runs asset checks or observes source assets. The
     following are unsafe:
 
     - Any IO manager other than Dagster's file and in-memory IO managers.
-    - A file IO manager that stores an asset outside both the node's directory and the Dagster instance's directory.
+    - A file IO manager that stores an asset outside both `folder` and the Dagster instance's directory.
     - A function that returns no value, and so presumably writes data directly.
     """
     outputs = [output for output in context.step.step_outputs if output.properties.asset_check_key is None]
@@ -162,9 +172,12 @@ def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> s
         return ""
     # `dg.materialize` uses different IO managers from those in the definitions. Its default stores values in the
     # instance.
-    isolated_folders = {"", str(node.data_dir), context.instance.storage_directory()}
+    isolated_folders = {"", folder, context.instance.storage_directory()}
     for output in outputs:
         manager = get_output_manager(context, output.name)
+        # A directory that an earlier release of `comity dev` created still uses Comity's own IO manager.
+        if isinstance(manager, VerifyingIOManager) and getattr(manager, "base", None) == folder:
+            continue
         is_isolated = output.properties.asset_key is None or get_base_path(manager) in isolated_folders
         if manager is not None and not (is_run_scoped_manager(manager) and is_isolated):
             return f"its IO manager ({type(manager).__name__})"

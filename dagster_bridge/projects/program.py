@@ -32,12 +32,17 @@ import dagster as dg
 import msgspec
 
 from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY
-from comity.dagster_bridge.gate.gate import find_gate_options
+from comity.dagster_bridge.gate.gate import Gate, find_gate_options
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, adapt_for_trial_run
 from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY
-from comity.dagster_bridge.introspection.internals import iter_executable_assets, iter_ops, remove_gate
+from comity.dagster_bridge.introspection.internals import (
+    get_op_gate,
+    iter_executable_assets,
+    iter_ops,
+    remove_gate,
+)
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.projects.loading import (
     load_project,
@@ -75,17 +80,25 @@ _INPUT_BYTES: Final = 4_096
 
 
 def load_governed_project(
-    *, home: str, base: str, purpose: str, unbound: str = "refuse", outside: str = "", **project: Any
+    *,
+    home: str,
+    base: str,
+    purpose: str,
+    unbound: str = "refuse",
+    outside: str = "",
+    preview_writes: str = "refuse",
+    **project: Any,
 ) -> dg.Definitions:
     """Load a project's definitions and govern them for a `comity dev` trial run.
 
     `comity dev` generates a Dagster code location that calls this function. The project's own `io_manager` is replaced,
-    so that the trial run's results never overwrite real data.
+    and steps that write elsewhere are refused, so that the trial run's results never overwrite real data.
 
     Args:
         base: The directory for the results.
         unbound: Set to `allow` to let steps read and write data that Comity can't verify (see `govern`).
         outside: The domain name to prefix to the IDs of assets that the project reads but doesn't materialize.
+        preview_writes: Set to `allow` to let steps write elsewhere, as they also may if the project's `govern` says so.
         project: The arguments for `comity.dagster_bridge.projects.loading.load_project`.
 
     Raises:
@@ -97,7 +110,7 @@ def load_governed_project(
     # The project may already be governed by another node, which must not be contacted here.
     for op in iter_ops(definitions):
         remove_gate(op)
-    return govern(
+    governed = govern(
         adapt_for_trial_run(
             definitions, _build_trial_io_manager(base, home), outside, (IO_MANAGER, TRIAL_RESOURCE_KEY)
         ),
@@ -108,6 +121,11 @@ def load_governed_project(
         unbound_reads="allow" if unbound == "allow" else "declared",
         unbound_writes="allow" if unbound == "allow" else "recorded",
     )
+    if preview_writes != "allow" and (options is None or options.unbound.previews != "allow"):
+        for op in iter_ops(governed):
+            if isinstance(gate := get_op_gate(op), Gate):
+                gate.trial_folder = base
+    return governed
 
 
 def _build_trial_io_manager(base: str, home: str) -> object:
@@ -161,7 +179,7 @@ def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
     Besides its name, each asset has these two keys:
 
     - `unbound`: why the asset's record will have no content hash, or an empty string if it will have one.
-    - `stored_by`: the function or resource that will write the asset to its real location, even under `comity dev`.
+    - `stored_by`: the function or resource that would write the asset to its real location, if it is allowed to.
       Empty if the asset is written to the separate storage that `comity dev` provides.
     """
     graph = definitions.resolve_asset_graph()

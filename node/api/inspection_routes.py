@@ -29,7 +29,7 @@ reader_routes = create_role_routes("reader")
 
 @routes.post("/inspections", InspectionsResponse)
 async def report_inspections(at: NodeContextParam, body: InspectionsRequest) -> Response:
-    """Report how stored data compared with its records. The node only displays the results."""
+    """Report how stored data compared with its records. A change opens a gap, unless a worker reports it."""
     inspection_results.require_valid_request(body)
     await at.authorize_request(body)
     realm, reporter = (body.realm or at.worker.realm, at.worker.name) if at.worker else (body.realm, "")

@@ -80,7 +80,7 @@ from comity.node.coalition.expiring_items import list_expiring_items
 from comity.node.core.agent_sql import fetch_statement_field
 from comity.node.core.core import CoalitionCore
 from comity.node.core.evidence_fetching import fetch_missing_evidence
-from comity.node.derived_state import record_lookup
+from comity.node.derived_state import enforced_exports, record_lookup
 from comity.node.views import api_listings, intents_and_decisions
 from comity.node.views import evaluation_traces as workings
 from comity.node.views import lineage as ancestry
@@ -431,6 +431,12 @@ async def get_export_summary(at: CoalitionContextParam) -> Response:
     return build_json_response(
         await run_generator_incrementally(at.service, collect_exports_with_warnings(at.core))
     )
+
+
+@routes.get("/enforced-exports", list[str])
+async def list_enforced_exports(at: NodeContextParam) -> Response:
+    """List the IDs of your organization's exports that have a record."""
+    return await at.call_and_respond(enforced_exports.list_enforced_exports, at.core)
 
 
 @routes.get("/endings", list[ExpiringItem])

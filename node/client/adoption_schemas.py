@@ -176,11 +176,13 @@ class InspectionResult:
     """What the inspection couldn't check, such as list filters and sealed data."""
     columns: list[str] = field(default_factory=list[str])
     """The stored columns that contain values but that the policy withholds."""
+    is_overwritten: bool = False
+    """Whether the recorded table itself has changed, or can't be shown to be unchanged and violates the policy."""
 
 
 @dataclass(frozen=True, slots=True)
 class InspectionsRequest:
-    """The results of inspecting up to 1,000 partitions. The node displays them, and decides nothing from them."""
+    """The results of inspecting up to 1,000 partitions. A worker's results are only displayed."""
 
     results: list[InspectionResult]
     realm: str = ""

@@ -11,8 +11,8 @@ from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export
 from comity.node.messages.escaping import quote_for_shell
 
-GapReason: TypeAlias = GapKind | Literal["unrecorded_write"]
-"""Released clients reject unknown kinds of gap, so `unrecorded_write` is reported with the kind `lost_write`."""
+GapReason: TypeAlias = GapKind | Literal["unrecorded_write", "failed_inspection"]
+"""Released clients reject unknown kinds of gap, so the last two are reported as `lost_write` and `hash_mismatch`."""
 
 EXPORT_AGAIN_ADVICE: Final = (
     "To send a new version, run `comity export` again. Comity can't recall a file that was sent."
@@ -22,6 +22,7 @@ _OVERWRITE_PHRASES: Final[dict[GapReason, str]] = {
     "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
     "unrecorded_write": "was overwritten by a step whose result could not be recorded",
     "hash_mismatch": "differs from its latest record, which predates a node restore or an unfinished build",
+    "failed_inspection": "differed from its record or from the policy when it was last inspected",
     "view_source": "has changed since the view was recorded, or has no record",
 }
 
@@ -83,6 +84,10 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
         advice = (
             f"Materialize {label} again. If another run has already started it, wait for that run instead."
         )
+    elif kind == "failed_inspection":
+        message = f"{label} {_OVERWRITE_PHRASES[kind]}."
+        advice = f"Materialize {label} again. If the change was intended, run `comity adopt {quote_for_shell(name)}`."
+        kind = "hash_mismatch"
     elif kind == "unfinished_start":
         message = f"A step started to write {label} after its latest record, and has recorded no result."
         advice = f"If that step is no longer running, materialize {label} again."

@@ -1,8 +1,8 @@
 """Reads and counts the results of `comity inspect`, which `node/intents/execution/inspection_results.py` stores.
 
-A result is a pipeline's unsigned claim. It is displayed, and can remove a table from the list that agents see. It never
-opens or closes a gap, so that a worker can neither block nor launder an asset. It applies until its partition gets
-another version.
+A result is a pipeline's unsigned claim. It is displayed, and can remove a table from the list that agents see. Only a
+program on the node's machine can open a gap with a result, or close that gap again, so that a worker can neither block
+nor launder an asset. A result applies until its partition gets another version.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTIO
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.export_entries import is_retired
-from comity.node.derived_state.versions import list_latest_versions
+from comity.node.derived_state.versions import Version, list_latest_versions
 from comity.node.store.head_names import build_head_name
 from comity.node.store.rows import DAY_S
 from comity.node.store.state_rows import InspectionRow
@@ -48,6 +48,7 @@ class InspectionDetails:
     reason: str = ""
     unchecked: list[str] = field(default_factory=list[str])
     columns: list[str] = field(default_factory=list[str])
+    opens_gap: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,15 @@ def find_inspection(core: CoalitionCore, asset: str, partition: str, realm: str)
     """Return the result for a partition's latest version, or for the partition itself if it has no record."""
     row = _find_worst_row(core, asset, partition, realm)
     return _convert_row(row) if row is not None and _is_about_latest_version(core, asset, row) else None
+
+
+def was_found_overwritten(core: CoalitionCore, version: Version) -> bool:
+    """Check whether an inspection on the node's machine has found that a version's data was overwritten."""
+    body = version.body
+    row = _find_worst_row(core, body.asset, body.partition, version.header.realm)
+    if row is None or row.generation != body.generation:
+        return False
+    return msgspec.json.decode(row.details, type=InspectionDetails).opens_gap
 
 
 def find_asset_inspection(core: CoalitionCore, asset: str, realm: str) -> AssetInspection | None:

@@ -29,6 +29,7 @@ from comity.node.derived_state.gap_descriptions import (
     describe_unreadable_facts,
     describe_view_gap,
 )
+from comity.node.derived_state.inspections import was_found_overwritten
 from comity.node.derived_state.unfinished_starts import has_unfinished_start
 from comity.node.derived_state.versions import (
     Version,
@@ -189,6 +190,8 @@ def _iter_overwrites(core: CoalitionCore, version: Version, known: KnownWrites) 
         yield "lost_write"
     if slot in known.hash_mismatches:
         yield "hash_mismatch"
+    elif was_found_overwritten(core, version):
+        yield "failed_inspection"
 
 
 def _was_in_audit_mode(core: CoalitionCore, version: Version) -> bool:

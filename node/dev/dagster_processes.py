@@ -147,6 +147,7 @@ class ProjectOptions:
     run: Mapping[str, str] | None
     port: int
     unbound: Literal["refuse", "allow"]
+    preview_writes: Literal["refuse", "allow"] = "refuse"
 
 
 def start_project_process(processes: DevProcesses, options: ProjectOptions) -> ChildProcess:
@@ -169,6 +170,7 @@ def start_project_process(processes: DevProcesses, options: ProjectOptions) -> C
         "base": str(folder.assets),
         "purpose": PURPOSE,
         "unbound": options.unbound,
+        "preview_writes": options.preview_writes,
         "outside": OUTSIDE_DOMAIN if has_outside else "",
     }
     write_file(folder.location, _LOCATION_TEMPLATE.format(project | trial).encode())

@@ -115,7 +115,9 @@ def _iter_version_warnings(
         )
         yield _build_warning("older_delivery", asset, partition, message, EXPORT_AGAIN_ADVICE)
     for gap in find_record_gaps(core, version, only_blocking=True):
-        yield _build_warning("gap", asset, partition, gap.message, gap.advice)
+        # Without a step's evidence, only a failed inspection opens this kind of gap.
+        if gap.kind != "hash_mismatch":
+            yield _build_warning("gap", asset, partition, gap.message, gap.advice)
     active = core.coalitions.list_active_cores() if checks_policy else ()
     reasons = (
         explain_stricter_rules(coalition, record)

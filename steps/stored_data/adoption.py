@@ -301,8 +301,11 @@ class _Adoption:
             check_provable_obligations(selected.stored.check, output)
         except UnwritableError as exc:
             if exc.cause.code != NOT_ENFORCEABLE:
-                self.violations.append(selected.describe_violation(exc, output))
-                return self.violations[-1].reason
+                result = selected.describe_violation(exc, output)
+                if selected.stored.has_other_table:
+                    result = replace(result, is_overwritten=False)
+                self.violations.append(result)
+                return result.reason
         return ""
 
     def _record(

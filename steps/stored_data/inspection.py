@@ -1,7 +1,7 @@
 """Implements `comity inspect`, which compares stored data with its records and with the current policy.
 
 This is the read-only half of adoption. The node evaluates the policy locally and nothing is signed, so partners don't
-vote. The node displays the results, but decides nothing from them.
+vote. The node displays the results, and treats a change as a gap in the asset's record.
 """
 
 from __future__ import annotations
@@ -261,7 +261,8 @@ def _compare_and_check(
     if status not in FAILED_INSPECTIONS and (lists := _list_unapplied_filters(record, permitted)):
         reason = f"It was recorded without {lists[0]}, which the current policy requires."
         return replace(result, status="violates", reason=reason)
-    return replace(result, status=status, reason=reason, unchecked=unchecked)
+    is_overwritten = status == "changed" and not is_hook_write and selected.may_be_overwritten()
+    return replace(result, status=status, reason=reason, unchecked=unchecked, is_overwritten=is_overwritten)
 
 
 def _list_unapplied_filters(record: LatestRecord, permitted: PermittedOutput | None) -> list[str]:

@@ -135,9 +135,16 @@ class SelectedPartition:
         reason = error.problem
         if len(columns) > 1:
             reason += f" Withheld columns with values: {format_column_names(columns)}."
-        return InspectionResult(
-            self.asset.name, "violates", self.partition, self.record.actuation, reason=reason, columns=columns
-        )
+        result = InspectionResult(self.asset.name, "violates", self.partition, self.record.actuation, reason)
+        return replace(result, columns=columns, is_overwritten=self.may_be_overwritten())
+
+    def may_be_overwritten(self) -> bool:
+        """Check whether a failed check is about the recorded table, and not about rows that are known to be intact."""
+        stored = self.stored
+        if stored.is_record_out_of_reach or stored.matches(self.record) or stored.is_compacted(self.record):
+            return False
+        # If two tables were checked, only a hash shows which of them has changed.
+        return not stored.has_other_table or stored.is_comparable(self.record)
 
     @contextlib.contextmanager
     def catch_read_errors(self) -> Generator[None]:

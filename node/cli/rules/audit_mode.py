@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.formatting import format_count, format_time
@@ -23,19 +23,22 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, print_output, print_warnings, show_lines
 from comity.node.client.problems import format_truncated_list
 from comity.node.clock import DAY_S
-from comity.node.messages.escaping import escape_inline
+from comity.node.messages.escaping import escape_inline, quote_for_shell
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern, unescape_asset_names
 
 if TYPE_CHECKING:
+    from comity.node.client.audit_mode_file import AuditModePatterns
     from comity.node.client.governance_responses import AuditModeEntry, AuditModeReport, ClassificationGap
+    from comity.node.core.core import CoalitionCore
     from comity.node.signing.context import SigningContext
 
 app = create_command_group(
     "audit-mode", "Run assets without enforcement, and report what the policy would change."
 )
 
+_T = TypeVar("_T")
 _OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The order of outcomes in the report. Assets for which the policy would change something come first."""
 _GROUPING_KEY: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
@@ -45,6 +48,10 @@ _NEXT_STEPS: Final = (
     "Data written in audit mode is unrestricted, and has no record. In a Dagster or dbt project, run"
     " `comity policy review` to settle each export's columns and `comity adopt '*'` to record the data that complies."
     " Then materialize the assets that it skips."
+)
+_SKIPPED_EXPORTS_NOTE: Final = (
+    "Exports that have a record are still enforced. A step that writes one is enforced for all of its outputs, and"
+    " can't read data that was written in audit mode. To let these exports be written without any protection, run:"
 )
 _DOCTOR_HINT: Final = "To diagnose the problem, run `comity node doctor`."
 NODE_WAIT_S: Final = 30.0
@@ -73,6 +80,8 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     The node records how it would have decided each step. The change takes effect immediately, without a
     restart. The node signs a record of the change, which appears in `comity audit` reports. Partners do not
     see these steps, and their outputs have no lineage.
+
+    A wildcard skips the exports that are already enforced and have a record. To include one, pass its name.
     """
     _switch_audit_mode(at, patterns, enable=True)
 
@@ -104,16 +113,23 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
     ]
     for pattern in full_patterns:
         setting = setting.with_included(pattern) if enable else setting.with_excluded(pattern)
+    skipped = _list_skipped_exports(signing, full_patterns, previous_setting) if enable else []
+    for asset in skipped:
+        setting = setting.with_excluded(asset)
     if setting != previous_setting:
         write_audit_mode_file(home, setting)
     problem = _sign_change(signing) if home.governed.exists() else ""
     governed_file = read_governed_file(home)
-    warnings = [
-        f"No policy covers {unescape_asset_names(name)}. Check that the name is correct."
+    uncovered = [
+        name
         for name in full_patterns
         if governed_file
         and "*" not in name
         and not any(matches_pattern(covered, name) for covered in governed_file.get("patterns", ()))
+    ]
+    warnings = [
+        f"No policy covers {unescape_asset_names(name)}. Check that the name is correct."
+        for name in uncovered
     ]
     # Another command may have changed the setting in the meantime. A node that runs an earlier release doesn't sign the
     # setting.
@@ -129,10 +145,7 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
         )
         if enable:
             write_audit_mode_file(home, previous_setting)
-            raise ConfigError(
-                "Audit mode was not enabled, because the node cannot sign the change:"
-                f" {problem.removesuffix('.')}. {_DOCTOR_HINT}"
-            )
+            raise _build_start_error(problem)
         warnings.append(
             "The policy is now enforced, but the node cannot sign the change yet:"
             f" {problem.removesuffix('.')}. {_DOCTOR_HINT}"
@@ -141,12 +154,61 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
         warnings.append(
             "Audit mode will not take effect until the restored node has started and signed the change."
         )
+    # After a typo, the asset that the user meant would stay unprotected.
+    unknown = [unescape_asset_names(name) for name in uncovered if not previous_setting.covers(name)]
+    if unknown and not enable and setting.patterns:
+        raise ConfigError(
+            f"No policy covers {format_truncated_list(unknown)}, which wasn't in audit mode either. Correct the name."
+            f" {_describe_audit_mode_setting(list(setting.patterns))}"
+        )
     print_warnings(warnings, strict=False)
     value = {"patterns": list(setting.patterns), "warnings": warnings}
     lines = [_describe_audit_mode_setting(value["patterns"])]
+    if skipped:
+        names = " ".join(quote_for_shell(unescape_asset_names(asset)) for asset in skipped)
+        lines += [_SKIPPED_EXPORTS_NOTE, f"  comity audit-mode start {names}"]
     if not enable and setting != previous_setting:
         lines.append(_NEXT_STEPS)
     show_lines(value, at.as_json, *lines)
+
+
+def _build_start_error(problem: str) -> ConfigError:
+    return ConfigError(
+        f"Audit mode was not enabled, because the node cannot sign the change: {problem.removesuffix('.')}."
+        f" {_DOCTOR_HINT}"
+    )
+
+
+def _list_skipped_exports(
+    signing: SigningContext, patterns: list[str], previous: AuditModePatterns
+) -> list[str]:
+    """Return the enforced exports with a record that only a wildcard in their path would put in audit mode."""
+    from comity.node.node_dir.restore_history import read_restores
+
+    wildcards = [pattern for pattern in patterns if "*" in pattern.partition("/")[2]]
+    has_records = signing.home.governed.exists() or bool(read_restores(signing.home))
+    if not wildcards or not has_records:
+        return []
+
+    def list_offline(core: CoalitionCore) -> list[str]:
+        from comity.node.derived_state.enforced_exports import list_enforced_exports
+
+        return list_enforced_exports(core)
+
+    try:
+        exports = _call_node(
+            signing, lambda: signing.create_reader_client().list_enforced_exports(), list_offline
+        )
+    except ComityError as exc:
+        raise _build_start_error(str(exc)) from exc
+    names = set(patterns).difference(wildcards)
+    return [
+        asset
+        for asset in exports
+        if any(matches_pattern(pattern, asset) for pattern in wildcards)
+        and not any(matches_pattern(name, asset) for name in names)
+        and not previous.covers(asset)
+    ]
 
 
 def _sign_change(signing: SigningContext) -> str:
@@ -154,6 +216,17 @@ def _sign_change(signing: SigningContext) -> str:
 
     Return the error message if signing isn't possible, or an empty string on success.
     """
+    try:
+        _call_node(signing, lambda: signing.create_bridge_client().get_governed_assets(), lambda _: None)
+    except ComityError as exc:
+        return str(exc)
+    return ""
+
+
+def _call_node(
+    signing: SigningContext, online: Callable[[], _T], offline: Callable[[CoalitionCore], _T]
+) -> _T:
+    """Call `online`, or open the node and call `offline` if it is stopped. Wait while it is starting or stopping."""
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError
 
@@ -161,20 +234,18 @@ def _sign_change(signing: SigningContext) -> str:
     while True:
         try:
             try:
-                signing.create_bridge_client().get_governed_assets()
+                return online()
             except NodeStartingError:
                 raise
             except NodeNotRunningError:
                 from comity.node.offline_signing import open_stopped_node
 
-                with open_stopped_node(signing.home):
-                    pass
-        except ComityError as exc:
-            if not isinstance(exc, NodeStartingError | StoreInUseError) or time.monotonic() > deadline:
-                return str(exc)
+                with open_stopped_node(signing.home) as cores:
+                    return offline(next(iter(cores.values())))
+        except (NodeStartingError, StoreInUseError):
+            if time.monotonic() > deadline:
+                raise
             time.sleep(POLL_INTERVAL_S)
-        else:
-            return ""
 
 
 def _describe_audit_mode_setting(patterns: list[str]) -> str:

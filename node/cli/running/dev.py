@@ -5,7 +5,6 @@ The coalition can optionally govern a Dagster project.
 
 from __future__ import annotations
 
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -75,6 +74,13 @@ UnboundOption = Annotated[
         )
     ),
 ]
+PreviewWritesOption = Annotated[
+    Literal["refuse", "allow"],
+    typer.Option(
+        "--preview-writes",
+        help="With `allow`, other IO managers, and functions that write data directly, may overwrite your real data.",
+    ),
+]
 
 
 @register_command(
@@ -94,6 +100,7 @@ def dev(
     partition: PartitionOption = "",
     port: PortOption = 3000,
     unbound: UnboundOption = "refuse",
+    preview_writes: PreviewWritesOption = "refuse",
     as_json: JsonOption = False,
 ) -> None:
     """Try Comity locally with a disposable three-member coalition. Press Ctrl-C to stop it.
@@ -108,8 +115,8 @@ def dev(
     you pass --once or --materialize, the command also starts the Dagster webserver and daemon on 127.0.0.1.
 
     With --dagster, assets that use the project's default `io_manager` resource are stored in the directory
-    that `comity dev` creates, instead of in their usual location. All other resources, including other IO
-    managers, still write to their usual locations.
+    that `comity dev` creates, instead of in their usual location. Steps that use another IO manager, or that
+    return no value, are refused unless you pass --preview-writes allow. Other resources work as usual.
 
     Do not use this coalition for anything real. All three keys are stored in one directory under one user, so
     anyone who can read it can act as all three members, and the members are not protected from each other.
@@ -126,7 +133,7 @@ def dev(
     started_at = time.time()
     from comity.node.dev.folder import prepare_dev_folder
 
-    work = _parse_project_options(dagster, once, materialize, partition, port, unbound)
+    work = _parse_project_options(dagster, once, materialize, partition, port, unbound, preview_writes)
     _DevSession(prepare_dev_folder(keep), work, as_json, started_at).run()
 
 
@@ -137,6 +144,7 @@ def _parse_project_options(
     partition: str,
     port: int,
     unbound: Literal["refuse", "allow"],
+    preview_writes: Literal["refuse", "allow"],
 ) -> ProjectOptions | None:
     from comity.node.dev.coalition_setup import require_free_port
     from comity.node.dev.dagster_processes import ProjectOptions
@@ -158,7 +166,7 @@ def _parse_project_options(
         require_free_port(port, "use --port to choose a different port")
     require_dagster_packages(webserver=not is_single_run)
     run = {"job": once, "select": materialize or "*", "partition": partition}
-    return ProjectOptions(project, run if is_single_run else None, port, unbound)
+    return ProjectOptions(project, run if is_single_run else None, port, unbound, preview_writes)
 
 
 @dataclass
@@ -250,10 +258,6 @@ class _DevSession:
             file = create_dev_coalition(folder)
         # Report errors in the project, or in the requested job or selection, before any node starts.
         project = read_program_response(self.project_process) if self.project_process is not None else None
-        if project is not None and not self.as_json:
-            overwrites_real_data = warn_about_real_stores(Console(), project)
-            if overwrites_real_data and self.is_single_run and sys.stdin.isatty():
-                typer.confirm("Continue?", abort=True)
         self._print_progress("Starting three nodes")
         processes.start_nodes()
         processes.wait_until_voting()
@@ -379,28 +383,6 @@ def _print_suggested_commands(out: Console, setup: dict[str, Any]) -> None:
     out.print(f"The rules are in {setup['folder']}/site. See docs/dev.md for next steps.")
     cleanup_action = "keep the directory" if setup["kept"] else "delete the directory"
     out.print(f"Press Ctrl-C to stop the nodes and {cleanup_action}.")
-
-
-def warn_about_real_stores(out: Console, project: Any) -> bool:
-    """Warn about assets that would overwrite the project's real data, and return whether there are any.
-
-    If `comity dev` was asked to perform a single run, only the assets selected for that run are considered.
-    """
-    stored = [
-        row
-        for row in project["assets"]
-        if row["stored_by"] and row["asset"] in project.get("selected", (row["asset"],))
-    ]
-    if not stored:
-        return False
-    out.print("Warning: materializing these assets in this trial will overwrite your project's real data:")
-    for asset in stored:
-        out.print(f"  {asset['asset']}: stored by {asset['stored_by']}")
-    out.print(
-        "  To avoid this, stop this command. Then select different assets, or configure a separate store"
-        " for the trial."
-    )
-    return True
 
 
 def _print_project_summary(out: Console, project: Any) -> None:

@@ -10,7 +10,11 @@ import msgspec
 
 from comity.node.client.adoption_schemas import InspectionResult, InspectionsRequest, InspectionsResponse
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
+from comity.node.client.stored_data_schemas import (
+    FAILED_INSPECTIONS,
+    PARTITIONS_PER_REQUEST_MAX,
+    PartitionName,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
@@ -19,6 +23,7 @@ from comity.node.derived_state.inspections import (
     STATUSES_BY_RANK,
     UNRECORDED_RESULT_LIFETIME_S,
     InspectionDetails,
+    was_found_overwritten,
 )
 from comity.node.derived_state.unfinished_starts import iter_unfinished_starts
 from comity.node.derived_state.versions import Version, list_intent_execution_records, list_latest_versions
@@ -131,8 +136,15 @@ def _save_result(
         return False, writing
     name = build_head_name(asset, realm)
     rank = STATUSES_BY_RANK.index(result.status)
-    details = msgspec.json.encode(_build_details(result))
+    details = msgspec.json.encode(_build_details(result, opens_gap=result.is_overwritten and not reporter))
+    can_replace_gap = not reporter and (result.is_overwritten or result.status not in FAILED_INSPECTIONS)
     for coalition in coalitions:
+        if (
+            not can_replace_gap
+            and coalition in versions
+            and was_found_overwritten(coalition, versions[coalition])
+        ):
+            continue
         heads = coalition.store.list_heads(name, partition, coalition=coalition.coalition)
         head = heads[0].generation if heads else 0
         coalition.store.save(
@@ -155,11 +167,12 @@ def _iter_writing_runs(
             yield start.body.run.run
 
 
-def _build_details(result: InspectionResult) -> InspectionDetails:
+def _build_details(result: InspectionResult, *, opens_gap: bool) -> InspectionDetails:
     return InspectionDetails(
         _sanitize(result.reason, REASON_CHARS_MAX),
         _sanitize_entries(result.unchecked),
         _sanitize_entries(result.columns),
+        opens_gap,
     )
 
 

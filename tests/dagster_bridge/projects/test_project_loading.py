@@ -165,6 +165,8 @@ defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(
     write_project(tmp_path / "own" / "table.parquet.comity", "")
     resources = load_project(node, tmp_path, file=tmp_path / "r.py").resources or {}
     assert isinstance(resources["io_manager"], GovernedFilesIOManager)
+    job = load_project(node, tmp_path, file=tmp_path / "r.py").resolve_implicit_global_asset_job_def()
+    assert job.execute_in_process().success
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
@@ -178,7 +180,9 @@ class Real(dg.ConfigurableIOManager):
 def observed(): return dg.DataVersion("1")
 
 @dg.asset(deps=["only_named"])
-def reads(observed, source, spec): assert (observed, source, spec) == ("observed", "source", "spec")
+def reads(observed, source, spec):
+    assert (observed, source, spec) == ("observed", "source", "spec")
+    return 1
 
 defs = dg.Definitions(
     [table, reads, observed, dg.SourceAsset("source"), dg.AssetSpec("spec")], resources={{"io_manager": Real()}}
@@ -198,7 +202,9 @@ def test_already_governed_project_runs_against_dev_node(node: FakeNode, tmp_path
 from comity.dagster_bridge import govern, partner_assets
 
 @dg.asset(ins={{"south": dg.AssetIn(["south.example", "released"])}})
-def pooled(table, south): assert list(south) == ["days"]
+def pooled(table, south):
+    assert list(south) == ["days"]
+    return south
 
 defs = govern(dg.Definitions([table, pooled, *partner_assets()]), purpose="analytics")
 """
@@ -227,12 +233,31 @@ defs = dg.Definitions([table, written, elsewhere], resources={{"warehouse": dg.m
         "written": True,
         "elsewhere": False,
     }
-    # Their data go to the real place, so people are told before anything runs.
     assert {asset["asset"]: asset["stored_by"] for asset in description["assets"]} == {
         "table": "",
         "written": "its function",
         "elsewhere": "the resource warehouse",
     }
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_other_io_managers_write_only_if_the_project_allows_it(
+    node: FakeNode, tmp_path: Path, *, is_allowed: bool
+) -> None:
+    real = tmp_path / "real"
+    text = f"""{ASSET}
+from comity.dagster_bridge import govern
+
+@dg.asset(io_manager_key="warehouse")
+def elsewhere(table): return table
+
+defs = dg.Definitions([table, elsewhere], resources={{"warehouse": dg.FilesystemIOManager(base_dir={str(real)!r})}})
+defs = govern(defs, preview_writes={"allow" if is_allowed else "refuse"!r})
+"""
+    definitions = load_project(node, tmp_path, file=write_project(tmp_path / "o.py", text))
+    result = definitions.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
+    assert (tmp_path / "own" / "table").is_file()
+    assert result.success == (real / "elsewhere").exists() == is_allowed
 
 
 def test_run_once_executes_job_or_selection(
@@ -243,7 +268,7 @@ def test_run_once_executes_job_or_selection(
     text = f"""{ASSET}
 @dg.asset
 def fails(table: pd.DataFrame) -> pd.DataFrame:
-    raise ValueError("a mistake")
+    return int("a mistake")
 
 @dg.asset
 def never(fails: pd.DataFrame) -> pd.DataFrame: ...

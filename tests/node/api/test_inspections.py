@@ -83,3 +83,25 @@ async def test_worker_reports_only_within_its_scope(temp_dir: Path) -> None:
         assert (
             await report_as_worker(InspectionResult("plain/a", "violates", actuation="x")) == "form_invalid"
         )
+
+
+@pytest.mark.slow
+async def test_worker_neither_opens_nor_closes_a_gap(temp_dir: Path) -> None:
+    async with run_worker_host(temp_dir) as host:
+        worker = StoredDataClient(NodeClient.from_worker_access(await host.issue("etl", "plain/a")))
+        version = await write_version(host.node, "plain/a")
+        changed = InspectionResult("plain/a", "changed", actuation=version, is_overwritten=True)
+        matches = InspectionResult("plain/a", "matches", actuation=version)
+
+        async def has_gap() -> bool:
+            return bool(
+                (await host.node.call_api(lambda client: client.get_explanation("plain/a"), "reader"))["gaps"]
+            )
+
+        await trio.to_thread.run_sync(worker.report_inspections, [changed])
+        assert not await has_gap()
+        await report_inspection(host.node, changed)
+        await trio.to_thread.run_sync(worker.report_inspections, [matches])
+        assert await has_gap()
+        await report_inspection(host.node, matches)
+        assert not await has_gap()

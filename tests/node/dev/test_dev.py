@@ -18,8 +18,6 @@ from typing import Any
 
 import pytest
 
-from comity.node.cli.running.dev import warn_about_real_stores
-from comity.node.cli.terminal.output import Console
 from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
 from command_line import run_comity
@@ -188,7 +186,9 @@ def test_dagster_project_is_governed_without_editing_its_files(temp_dir: Path) -
     project = temp_dir / "project" / "definitions.py"
     project.parent.mkdir()
     project.write_text(PROJECT)
-    with closing(DevProcess(temp_dir, "--dagster", project.parent, "--materialize", "*")) as run:
+    with closing(
+        DevProcess(temp_dir, "--dagster", project.parent, "--materialize", "*", "--preview-writes", "allow")
+    ) as run:
         ready = run.line()
         assert ready["ready"] is True
         end = run.line()
@@ -217,28 +217,23 @@ def test_dagster_project_is_governed_without_editing_its_files(temp_dir: Path) -
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-def test_prompts_on_terminal_before_overwriting_real_data(temp_dir: Path) -> None:
+def test_real_data_is_overwritten_only_with_the_printed_option(temp_dir: Path) -> None:
     pytest.importorskip("dagster")
     real_dir = temp_dir / "real"
     (temp_dir / "definitions.py").write_text(
         "import pathlib\nimport dagster as dg\n\n@dg.asset\ndef sold() -> None:\n"
         f"    pathlib.Path({str(real_dir)!r}).touch()\n"
     )
-    person, terminal = os.openpty()
-    try:
-        os.write(person, b"n\n")
-        arguments = ["dev", "--dagster", str(temp_dir), "--materialize", "*"]
-        process = ComityProcess(
-            arguments, build_clean_environment(TMPDIR=str(temp_dir)), stdin=terminal, stdout=PIPE, stderr=PIPE
-        )
-        output, errors = process.communicate(timeout=READY_S)
-    finally:
-        os.close(person)
-        os.close(terminal)
-    assert "sold: stored by its function" in output, errors
-    assert (process.returncode, "Continue?" in output) == (1, True)
-    assert not real_dir.exists()
-    assert list(temp_dir.glob("comity-dev-*")) == []
+    arguments = ("--dagster", temp_dir, "--materialize", "*")
+    with closing(DevProcess(temp_dir, *arguments)) as run:
+        assert run.line()["ready"] is True
+        (outcome,) = run.line()["run"]["outcomes"]
+        assert run.process.wait(END_S) == 1
+    assert (outcome["causes"], real_dir.exists()) == (["preview_not_apart"], False)
+    with closing(DevProcess(temp_dir, *arguments, *outcome["message"].split("`")[5].split())) as run:
+        assert run.line()["ready"] is True
+        assert run.line()["run"]["success"]
+    assert real_dir.exists()
 
 
 @pytest.mark.slow
@@ -252,7 +247,17 @@ def test_interrupted_run_exits_with_status_130(temp_dir: Path) -> None:
         f"    pathlib.Path({str(started_marker)!r}).touch()\n    time.sleep({READY_S})\n"
     )
     with closing(
-        DevProcess(temp_dir, "--dagster", project, "--materialize", "*", "--unbound", "allow")
+        DevProcess(
+            temp_dir,
+            "--dagster",
+            project,
+            "--materialize",
+            "*",
+            "--unbound",
+            "allow",
+            "--preview-writes",
+            "allow",
+        )
     ) as run:
         assert run.line()["ready"] is True
         wait = PollTimer(READY_S)
@@ -385,20 +390,6 @@ def test_error_names_missing_dependency(monkeypatch: pytest.MonkeyPatch) -> None
     assert "dagster-webserver" in get_error_message("--dagster", "a_module", "--port", port)
     hide_modules("dagster")
     assert "comity[dagster]" in get_error_message("--dagster", "a_module", "--materialize", "*")
-
-
-def test_warns_about_selected_assets_that_write_to_real_stores(capsys: pytest.CaptureFixture[str]) -> None:
-    local_asset = {"asset": "kept", "stored_by": ""}
-    warn_about_real_stores(Console(), {"assets": [local_asset]})
-    assert capsys.readouterr().out == ""
-    warehouse_asset = {"asset": "sold", "stored_by": "the resource warehouse"}
-    assert not warn_about_real_stores(
-        Console(), {"assets": [local_asset, warehouse_asset], "selected": ["kept"]}
-    )
-    assert warn_about_real_stores(Console(), {"assets": [local_asset, warehouse_asset], "selected": ["sold"]})
-    output = capsys.readouterr().out
-    assert "  sold: stored by the resource warehouse\n" in output
-    assert "kept" not in output
 
 
 def test_help_explains_limitations_and_next_steps() -> None:
