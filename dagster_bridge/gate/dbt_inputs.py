@@ -51,7 +51,8 @@ def verify_dbt_inputs(
         tables = DbtTables(definitions, stack, context)
         uploaded = list_uploaded_inputs(step, context, keys)
         models = {tables.assets[key].name: tables.assets[key] for key in keys if key in tables.assets}
-        inspection = _InputInspection(step, tables, context.log)
+        uploaded_models = {name for name, asset in models.items() if asset.spec.key in uploaded}
+        inspection = _InputInspection(step, tables, context.log, uploaded_models)
         names = [
             PartitionName(spec.asset, spec.partition) for spec in step.request.inputs if spec.asset in models
         ]
@@ -63,7 +64,7 @@ def verify_dbt_inputs(
             is_suspect = relation is not None and not recorded.can_describe(
                 get_manifest_relation(asset, relation.warehouse)
             )
-            if asset.spec.key in uploaded or is_suspect:
+            if recorded.asset in uploaded_models or is_suspect:
                 inspection.inspect_input(asset, recorded)
 
 
@@ -72,6 +73,7 @@ class _InputInspection:
     step: StepLifecycle
     tables: DbtTables
     log: dg.DagsterLogManager
+    uploaded: Collection[str]
     warnings: set[str] = field(default_factory=set[str])
     visited: set[dg.AssetKey] = field(default_factory=set[dg.AssetKey])
 
@@ -150,6 +152,9 @@ class _InputInspection:
             )
         if recorded.is_elsewhere(table.relation):
             has_lists = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
+            # The node compares only the latest record with the lists.
+            if has_lists and recorded.asset in self.uploaded:
+                raise self._build_mismatch(table, recorded, "may have been filtered with an older list.")
             caveat = ", but it may have been filtered with an older list" if has_lists else ""
             self._warn(
                 f"{describe_other_relation(recorded, table.relation)} The second table passed its check{caveat}."

@@ -6,14 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 import dagster as dg
 import duckdb
+import pandas as pd
 import pytest
 from dagster_dbt import DbtCliResource, dbt_assets
 from dagster_dbt.core import resource
 
+import comity
 from comity.dagster_bridge import govern
 from dbt_commands import read_report_statuses
 from dbt_locations import DBT, use_forked_dbt, write_project
 from dbt_processes import run_dbt
+from script_clinic import run_source_step
 from stored_projects import open_project
 
 pytestmark = [
@@ -324,3 +327,21 @@ def test_inspection_accepts_a_hook_and_covers_a_deleted_export(shop):
     shop.query("update prod_agency.feed set name = 'Ann'; delete from prod.people where id = 1")
     statuses = shop.project.inspect_statuses()
     assert (statuses["people"], statuses["agency/feed"]) == ("changed", "violates")
+
+
+def test_upload_refuses_table_that_was_filtered_with_an_older_list(shop):
+    def opt_out(*ids):
+        listed = comity.Asset("optouts", subject="id")
+        run_source_step(
+            listed, pd.DataFrame({"id": ids}), home=shop.project.node.home, store=shop.folder / "lists"
+        )
+
+    shop.set_policy(**{"agency/feed": f'{EXPORT}without_listed = {{ id = "optouts" }}\n'})
+    opt_out(9)
+    assert shop.run("people", "agency/feed"), shop.log
+    opt_out(9, 2)
+    assert shop.run("people", "agency/feed", target="dev"), shop.log
+    assert (shop.run("send"), shop.sent) == (False, None)
+    assert shop.list_refusal_codes("send") == {"relation_mismatch"}
+    assert shop.run("agency/feed"), shop.log
+    assert (shop.run("send"), shop.sent) == (True, MASKED_ROWS[:1]), shop.log
