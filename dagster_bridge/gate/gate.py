@@ -48,7 +48,11 @@ from comity.dagster_bridge.gate.failures import (
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_metadata import find_withheld_columns
 from comity.dagster_bridge.gate.output_stores import UnhashedDataOptions
-from comity.dagster_bridge.gate.preview_writes import check_step_on_local_node, iter_unisolated_outputs
+from comity.dagster_bridge.gate.preview_writes import (
+    check_step_in_trial,
+    check_step_on_local_node,
+    iter_unisolated_outputs,
+)
 from comity.dagster_bridge.gate.result_inspector import StepResultInspector
 from comity.dagster_bridge.introspection.asset_sources import SourceLoaders, load_asset_sources
 from comity.dagster_bridge.introspection.descriptions import read_asset_description
@@ -209,6 +213,8 @@ class Gate:
     ) -> None:
         validate_wait_max(options.wait_max_s)
         self.options = options
+        self.trial_folder = ""
+        """Under `comity dev`, the directory to which steps must confine their outputs, if they must."""
         self._pause = pause
         self._clock = clock
         self._client: NodeClient | None = None
@@ -461,6 +467,8 @@ class Gate:
                     context.log.warning(_ALLOW_IGNORED, options.preview.removeprefix(PREVIEW_PREFIX))
                 if isinstance(options.home, LocalNode):
                     check_step_on_local_node(context, options.home, options.unbound.previews)
+                elif self.trial_folder:
+                    check_step_in_trial(context, self.trial_folder)
                 facts = self._collect_step_facts(context)
                 if facts is not None:
                     cached.declared_inputs = facts.input_assets

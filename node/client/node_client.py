@@ -385,6 +385,10 @@ class NodeClient:
 
         return self._get("/v1/exports", ExportsResponse)
 
+    def list_enforced_exports(self) -> list[str]:
+        """List the IDs of your organization's exports that have a record."""
+        return self._get("/v1/enforced-exports", list[str])
+
     def get_stored_data_status(self) -> StoredDataStatus:
         """Summarize the inspection results, and the records that may no longer describe the stored data."""
         return self._request_json("/v1/stored-data")

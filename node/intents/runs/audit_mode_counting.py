@@ -35,7 +35,10 @@ from comity.node.derived_state.audit_mode_outcomes import (
     decode_audit_mode_outcome,
 )
 from comity.node.derived_state.cause_display import rank_causes_by_outcome
+from comity.node.derived_state.gap_descriptions import describe_gap
+from comity.node.derived_state.inspections import was_found_overwritten
 from comity.node.derived_state.returned_columns import find_returned_columns
+from comity.node.derived_state.versions import list_latest_versions
 from comity.node.intents.deciding.explanations import (
     build_hypothetical_context,
     collect_audit_mode_inputs,
@@ -290,6 +293,7 @@ def _collect_findings_by_asset(
     missing = find_missing_input_partitions(core, replace(request, inputs=others))
     assumed_inputs = {**dict.fromkeys(missing), **audit_mode_inputs}
     common_findings = [_build_missing_input_finding(core, request, *min(missing.items()))] if missing else []
+    common_findings += islice(_iter_overwritten_input_findings(core, replace(request, inputs=others)), 1)
     findings_by_asset: dict[str, list[AuditModeOutcome]] = {}
     try:
         findings_by_asset = _evaluate_assets(
@@ -365,6 +369,18 @@ def _build_missing_input_finding(
         return AuditModeOutcome("defer", cause)
     realm = predict_environment(core, request.credential, request.ticket)
     return AuditModeOutcome("defer", cause, hint=format_missing_input_hint(core, asset, realm))
+
+
+def _iter_overwritten_input_findings(core: CoalitionCore, request: StepRequest) -> Iterator[AuditModeOutcome]:
+    """Yield a refusal for each input that an inspection has found overwritten, which no hash can verify either."""
+    realm = predict_environment(core, request.credential, request.ticket)
+    for entry in request.inputs:
+        asset = resolve_asset_id(core, entry.asset)
+        for coalition, version in list_latest_versions(core, asset, entry.partition, realm)[:1]:
+            if was_found_overwritten(coalition, version):
+                gap = describe_gap(coalition, version, "failed_inspection")
+                cause = CodedReason("content_changed", {"asset": asset}, message=format_clause(gap.message))
+                yield AuditModeOutcome("refuse", cause, hint=format_clause(gap.advice))
 
 
 def _add_versioned_store_hints(

@@ -157,6 +157,7 @@ READER = [
         "/metrics",
         "/v1/status",
         "/v1/stored-data",
+        "/v1/enforced-exports",
         "/v1/coalition",
         "/v1/memberships",
         "/v1/shares",
