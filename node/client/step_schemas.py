@@ -538,6 +538,8 @@ class StepResponse:
     """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
     is_closed: bool = False
     """Whether the step is permitted and one of the node's coalitions has a closed policy."""
+    approved: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of a permitted step's outputs that needed an approval."""
 
     @property
     def writes_filter_list(self) -> bool:

@@ -198,18 +198,16 @@ def _save_production_targets(home: NodeDirectory, targets: dict[str, Any]) -> No
     from comity.node.maintenance.production_targets import write_production_targets
 
     if targets["names"]:
-        write_production_targets(home.config, targets["names"], is_active=targets["in_use"])
+        write_production_targets(home.config, targets["names"])
 
 
 def _print_production_targets(out: Console, home: NodeDirectory, targets: dict[str, Any]) -> None:
     names = ", ".join(targets["names"])
     setting = f"`production_targets` in {home.config}"
-    if targets["in_use"]:
+    if names:
         out.print(
             f"dbt builds with a target other than {names} must be previews. To change this, edit {setting}."
         )
-    elif names:
-        out.print(f"Every dbt target counts as production. To accept only {names}, uncomment {setting}.")
 
 
 def _print_setup_summary(
