@@ -35,8 +35,9 @@ from comity.dagster_bridge.gate.copy_detection import check_output_for_copies, r
 from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY, EngineTables
 from comity.dagster_bridge.gate.exports import (
     AuditModeStep,
+    check_direct_writes,
     check_non_tabular_export,
-    warn_about_direct_writes,
+    check_written_result,
 )
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
@@ -245,7 +246,7 @@ class Gate:
             step.begin(context)
             if step.has_permit:
                 reload_graph_inputs(step, context)
-                warn_about_direct_writes(step, context, self.options.weak_signs)
+                check_direct_writes(step, context, self.options.weak_signs)
         elif is_in_test_mode():
             log_ungoverned_step(context)
         if "dagster_dbt/select" in context.op_def.tags and not is_in_test_mode(context):
@@ -254,6 +255,8 @@ class Gate:
             get_client = self.get_waiting_client if step is None else lambda: step.client
             warn_about_ineffective_declarations(context, get_client, self.options.weak_signs)
         audit_step = self.get_audit_mode_step(context)
+        if audit_step is not None:
+            audit_step.predict_direct_writes(context, self.options.weak_signs, self.options.code.root)
         return StepResultInspector(
             context, step, self.is_any_governed, audit_step.client if audit_step else None
         )
@@ -295,6 +298,7 @@ class Gate:
         check_non_tabular_export(step, context, key, output.value)
         outcome_before = step.response.outcome
         output = check_output_for_copies(step, context, key, output)
+        check_written_result(step, get_step_asset_id(context, key), output.value)
         if step.response.outcome != outcome_before:
             _downgrade_run_outcome(context, step.response.outcome)
         return output

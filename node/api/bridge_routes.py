@@ -39,7 +39,7 @@ from comity.node.client.column_schemas import (
 )
 from comity.node.client.command_schemas import ExplainResponse, PartnerAsset
 from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
-from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
 from comity.node.client.governance_schemas import (
     DeletionRequest,
     DeletionResponse,
@@ -82,6 +82,7 @@ from comity.node.derived_state import published_assets
 from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
+from comity.node.derived_state.direct_writes import find_exposed_personal_data
 from comity.node.derived_state.record_gaps import remember_view
 from comity.node.derived_state.renamed_shares import list_missing_own_entries
 from comity.node.derived_state.shares import list_sharing_coalitions
@@ -297,6 +298,13 @@ async def report_returned_columns(at: NodeContextParam, body: ReturnedColumns) -
     """Report the columns that a step returned for an export."""
     await at.authorize_assets(body.asset)
     return await at.call_and_respond(record_returned_columns, at.core, body)
+
+
+@routes.post("/direct-writes", DirectWriteResponse)
+async def check_direct_write(at: NodeContextParam, body: DirectWriteRequest) -> Response:
+    """Look up the personal data that an asset without its own policy entry could write or upload directly."""
+    await at.authorize_assets(body.asset)
+    return await at.call_and_respond(find_exposed_personal_data, at.core, body)
 
 
 @routes.post("/column-classes", ColumnClassesResponse)

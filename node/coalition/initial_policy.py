@@ -22,7 +22,12 @@ from textwrap import fill
 from typing import Any, Final
 
 from comity.attestation.policy.lint import collect_names_in_rules
-from comity.node.client.export_detection import ProjectAsset, find_remote_io_managers, suggest_export
+from comity.node.client.export_detection import (
+    ProjectAsset,
+    find_direct_writers,
+    find_remote_io_managers,
+    suggest_export,
+)
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
@@ -143,6 +148,7 @@ class AssetProposal:
             instead of in each entry.
         local_names: the ambiguous column names, such as `name`, that are personal in this asset and downstream of it,
             but not in every asset.
+        writes_directly: whether the asset needs an entry because it appears to write or upload data elsewhere.
     """
 
     table: ProjectAsset
@@ -154,6 +160,7 @@ class AssetProposal:
     downstream_exports: tuple[str, ...] = ()
     is_closed: bool = False
     local_names: tuple[str, ...] = ()
+    writes_directly: bool = False
 
     @classmethod
     def from_asset(
@@ -205,7 +212,7 @@ class AssetProposal:
             return "outgoing"
         if self.is_exempt_package_model:
             return EXCEPTION if suggest_export(self.table.asset) else "internal"
-        return UNREVIEWED if self.is_closed else "internal"
+        return UNREVIEWED if self.is_closed and not self.writes_directly else "internal"
 
     @property
     def drops_all_columns(self) -> bool:
@@ -435,6 +442,23 @@ def _mark_upload_steps(proposals: Sequence[AssetProposal]) -> Iterator[AssetProp
             yield proposal
 
 
+def _mark_direct_writers(proposals: Sequence[AssetProposal]) -> Iterator[AssetProposal]:
+    """Yield the proposals, marking the assets that a wildcard entry would refuse if they had personal columns."""
+    writers = find_direct_writers([proposal.table for proposal in proposals])
+    exports = {proposal.table.asset for proposal in proposals if proposal.export_reason}
+    for proposal in proposals:
+        table = proposal.table
+        # An `internal` entry would let a reader of exports send everything once they are renamed.
+        reads_only_exports = bool(table.parents) and exports.issuperset(table.parents)
+        if table.asset not in writers or proposal.export_reason or reads_only_exports:
+            yield proposal
+            continue
+        reason = f"it appears to write or upload data: {', '.join(writers[table.asset])}"
+        yield replace(
+            proposal, possible_export_reason=proposal.possible_export_reason or reason, writes_directly=True
+        )
+
+
 def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]:
     """Trace personal columns through the asset graph to the exports that they may reach.
 
@@ -534,7 +558,9 @@ def generate_policy_files(
     remote_managers = find_remote_io_managers([table.store for table in tables])
     proposals = [AssetProposal.from_asset(table, remote_managers, is_closed=is_closed) for table in tables]
     proposals = list(_assign_local_names(proposals))
-    proposals = _trace_to_exports(list(_mark_upload_steps(proposals)) if is_closed else proposals)
+    proposals = _trace_to_exports(
+        list(_mark_direct_writers(list(_mark_upload_steps(proposals)))) if is_closed else proposals
+    )
     notable = [
         p for p in proposals if p.personal or p.local_names or p.export_reason or p.possible_export_reason
     ]
@@ -588,7 +614,11 @@ def _format_entries(
     """Format a policy's entries: first the assets that need review, then future exports, and then all other assets."""
     if is_closed:
         # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
-        notable = [p for p in notable if p.is_outgoing or p.local_names or p.is_exempt_package_model]
+        notable = [
+            p
+            for p in notable
+            if p.is_outgoing or p.local_names or p.is_exempt_package_model or p.writes_directly
+        ]
     covered = {proposal.table.asset for proposal in notable}
     outside = set(external).difference(written)
     outgoing = {proposal.table.asset for proposal in notable if proposal.is_outgoing}
@@ -673,7 +703,8 @@ def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> 
     """
     is_closed = bool(policy.closed)
     _, notable = generate_policy_files(tables, (), is_closed=is_closed)
-    proposals = {proposal.table.asset: proposal for proposal in notable}
+    # A writer that an existing policy lacks may be a renamed export, so don't suggest that it is internal.
+    proposals = {proposal.table.asset: replace(proposal, writes_directly=False) for proposal in notable}
     paths = [(AssetName.from_id(entry.pattern).path, entry) for entry in policy.list_entries()]
     entry_paths = {path for path, _ in paths}
     wildcard_entries = [(f"*/{path}", entry) for path, entry in paths if "*" in path]

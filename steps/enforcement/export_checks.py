@@ -119,8 +119,15 @@ def require_allowlist(permitted: PermittedOutput, names: Sequence[str] = ()) -> 
 
 
 def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if an export has no allowlist, or if the table has an allowlisted personal column."""
+    """Raise `UnwritableError` if an export has no allowlist, or if the table has an allowlisted personal column.
+
+    It is also raised if an asset without its own entry would lose a column that an input's allowlist has.
+    """
     require_allowlist(permitted, names)
+    if permitted.allowed_upstream:
+        from comity.steps.enforcement.allowance_advice import require_upstream_columns_kept
+
+        require_upstream_columns_kept(permitted, names)
     _require_no_pii_in_column_names(names, permitted)
     origins = permitted.export.personal if permitted.export is not None else {}
     reasons: dict[str, str] = {}

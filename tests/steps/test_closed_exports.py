@@ -25,8 +25,6 @@ from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.enforcement.export_checks import find_undecided_columns
-from comity.steps.lifecycle import exports
-from comity.steps.node_access.node_location import read_project_policies
 from command_line import run_comity as command
 from dagster_runs import get_step_failure
 from study_coalitions import (
@@ -370,13 +368,13 @@ def test_unread_asset_with_personal_columns_is_listed(node):
     assert f"{NORTH}/people" not in unread
 
 
-def test_step_that_writes_file_directly_logs_warning(node, tmp_path, caplog):
-    with open_step(node, outputs=["wards"], store=node.home / "data") as block:
+def test_export_that_writes_file_directly_is_refused(node, tmp_path):
+    with (
+        pytest.raises(comity.WriteRefused, match=r"to_csv in test_closed_exports.py:\d+"),
+        open_step(node, outputs=["wards"], store=node.home / "data"),
+    ):
         PEOPLE.to_csv(tmp_path / "all.csv")
-        block.write("wards", PEOPLE)
-    assert re.search(
-        r"wards appears to write or upload data directly: to_csv in test_closed_exports.py:\d+", caplog.text
-    )
+    assert not (tmp_path / "all.csv").exists()
 
 
 def run_upload(node, source, sent, *, annotated=True, name="upload", **options):
@@ -433,53 +431,6 @@ class S3Files(dg.ConfigurableIOManager):
         if context.asset_key.path == ["copied"]:
             return PEOPLE
         raise FileNotFoundError
-
-
-def test_undeclared_export_warns_if_its_external_write_has_no_reader(node, tmp_path):
-    (tmp_path / "comity").mkdir()
-    (tmp_path / "pyproject.toml").touch()
-
-    @dg.asset
-    def between() -> pd.DataFrame:
-        PEOPLE.to_csv(tmp_path / "between.csv")
-        return PEOPLE
-
-    @dg.asset
-    def sheet(copied: pd.DataFrame) -> None:
-        copied.to_csv(tmp_path / "sheet.csv")
-
-    @dg.asset(io_manager_key="bucket")
-    def copied(between: pd.DataFrame) -> pd.DataFrame:
-        return between
-
-    def collect_warnings(policy_text):
-        (tmp_path / "comity/policy.toml").write_text(policy_text)
-        assets = [between, sheet, copied]
-        resources = {"bucket": S3Files()}
-        govern(
-            dg.Definitions(assets=assets, resources=resources),
-            home=node.home,
-            code_root=CODE,
-            purpose="study",
-        )
-        with dg.DagsterInstance.ephemeral() as instance, pytest.MonkeyPatch.context() as patch:
-            patch.setattr(exports, "read_project_policies", lambda _: read_project_policies(tmp_path))
-            result = dg.materialize(assets, resources=resources, instance=instance)
-            lines = (entry.user_message for entry in instance.all_logs(result.run_id))
-            return sorted(line for line in lines if "is not declared as an export" in line)
-
-    bucket_warning, file_warning = collect_warnings(build_closed_policy(ENTRIES))
-    assert re.search(
-        r"copied is not declared as an export, .*: the IO manager bucket\..*`own_writes = \[\"bucket\"\]`",
-        bucket_warning,
-    )
-    assert re.search(
-        r"sheet is not declared as an export, .*: to_csv in test_closed_exports.py:\d+\.", file_warning
-    )
-    assert not collect_warnings(
-        build_closed_policy(ENTRIES | {"**": 'internal\nown_writes = ["to_csv", "bucket"]'})
-    )
-    assert not collect_warnings(build_policy_toml({"*/**": "internal"}))
 
 
 def test_export_reruns_after_receiver_removes_file(node):

@@ -283,14 +283,22 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
     definitions = dbt_locations.build_dbt_definitions(dbt_locations.write_project(out / "dbt", files))
     traced = trace_columns(definitions, discover_tables(definitions))
     assert {tuple(table.selected) for table in traced} == {("email", "ward")}
+    with pytest.raises(dg.Failure) as caught:
+        project.materialize(list(definitions.assets), definitions.resources)
+    assert sorted(re.findall(r'pattern = "\*/(\w+)"', str(caught.value))) == ["by_macro", "printer"]
+    assert re.findall(r"The code for (\w+) appears to write", str(caught.value)) == ["leaky"]
+    assert not list(out.glob("*.csv"))
+
+    entries = {"*/by_macro": "internal", "*/printer": "internal", **ENTRIES}
+    project.publish(entries | {"*/leaky": 'outgoing\nkeep = ["ward"]\nown_writes = ["COPY"]'})
+    definitions = dbt_locations.build_dbt_definitions(dbt_locations.write_project(out / "dbt", files))
     log = project.materialize(list(definitions.assets), definitions.resources)
     assert sorted(re.findall(r"(\w+) is not declared as an export, but it appears to write", log)) == [
         "by_macro",
         "printer",
         "settled",
     ]
-    assert re.findall(r"The code for (\w+) appears to write", log) == ["leaky"]
-    assert re.findall(r"are unclassified: ([^.]+)", log) == ["by_macro, printer, renamed"]
+    assert find_unclassified(log) == ["renamed"]
     assert (out / "listed.csv").read_text() == "ward\na\n"
 
 

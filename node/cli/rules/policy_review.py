@@ -27,6 +27,7 @@ from comity.node.cli.rules.policy_publishing import (
     with_default_coalition,
 )
 from comity.node.cli.rules.policy_review_dbt import find_dbt_project, list_build_problems
+from comity.node.cli.rules.policy_review_writers import WRITER_REASON_PREFIX, add_direct_writers
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.invocation import get_running_command, list_active_coalition_files
@@ -154,6 +155,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     if member and source.policy.closed and not (has_partners and other_coalitions):
         elsewhere = {export.asset for _, export in other_coalitions}
         exports = _add_export_neighbors(exports, source.policy, assets, project, member, elsewhere)
+    exports = add_direct_writers(exports, signing, path, policy, assets) if check or not yes else exports
     exports = _drop_assets_with_entries(_add_exposed_models(exports), policy)
     reviews = _build_export_reviews(exports, policy)
     for coalition, export in other_coalitions:
@@ -217,7 +219,7 @@ def _publish_unless_remote(at: SigningOptions, path: Path, *, yes: bool, accept_
 
 def _is_only_exposed(export: ExportState) -> bool:
     return export.kind == "unplaced" and export.sign.startswith(
-        (EXPOSURE_REASON_PREFIX, NEIGHBOR_REASON_PREFIX)
+        (EXPOSURE_REASON_PREFIX, NEIGHBOR_REASON_PREFIX, WRITER_REASON_PREFIX)
     )
 
 

@@ -576,8 +576,16 @@ def test_invitee_restores_group_by_key_by_following_messages(
             block.write("totals", rows.groupby("email", as_index=False).days.sum())
         return list(pd.read_parquet(invitee.folder / "data/totals.parquet"))
 
-    assert aggregate() == ["days"]
-    (warning,) = (message for message in caplog.messages if "INCOMPLETE" in message)
+    invitee.type_command("comity audit-mode start totals")
+    assert aggregate() == ["email", "days"]
+    assert "export_unplaced" in invitee.type_command("comity audit-mode report --json --coalition study")
+    invitee.type_command("comity audit-mode end totals")
+    (invitee.folder / "data/totals.parquet").unlink()
+    with pytest.raises(WriteRefused) as caught:
+        aggregate()
+    assert caught.value.codes == ["export_unplaced"]
+    assert not (invitee.folder / "data/totals.parquet").exists()
+    warning = str(caught.value)
     review_command, publish_command = re.findall("`(comity policy .*?)`", warning)
     (name,) = re.findall(r"comity/\S+\.toml", warning)
     (entry,) = re.findall(r"\n\[\[assets\]\].*?\n\n", warning, re.DOTALL)
@@ -593,7 +601,7 @@ def test_invitee_restores_group_by_key_by_following_messages(
     owner.run_suggested_signing(invitee.type_command(f"{publish_command} --yes"), invitee)
     owner.export("partner_export")
     assert aggregate() == ["email", "days"]
-    assert "INCOMPLETE" not in caplog.text
+    assert "withholds" not in caplog.text
 
     # The owner's file is now outdated. It gains the invitee's entry, and so does a file that is created anew.
     assert "totals" not in (owner.folder / name).read_text()
