@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -11,7 +12,7 @@ from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
 from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.dbt.file_writes import warn_about_dbt_writes
+from comity.steps.dbt.file_writes import describe_model_code
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.hook_effects import report_hook_effects, watch_hooks
 from comity.steps.dbt.internals import (
@@ -58,6 +59,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     if outputs:
         for name, output in outputs.items():
             _check_model(task, step, name, output)
+        check_model_writes(task, step, outputs)
         _collect_input_facts(task, step, models)
         _compare_filter_lists(task, step)
         step.start(
@@ -77,6 +79,18 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     watch_hooks(models.plan, partial(report_hook_effects, step, models.plan))
 
 
+def check_model_writes(task: DbtTask, step: StepLifecycle, names: Iterable[str]) -> None:
+    """Refuse models that would write protected data to files. In audit mode, only predict the refusal."""
+    project = task.project
+    outputs = [
+        describe_model_code(
+            name, project.manifest, project.get_node(name), is_unread=name not in project.read_assets
+        )
+        for name in names
+    ]
+    step.exports.check_direct_writes(step.response, outputs)
+
+
 def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:
     """Refuse a permit that dbt can't comply with, and warn about a model that seems to send its data elsewhere."""
     project = task.project
@@ -90,9 +104,6 @@ def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: Permitte
         name, group=project.get_group(name), folder=get_dbt_folder(node), schema=get_dbt_schema(node)
     )
     step.exports.warn_if_location_suggests_export(output, reason)
-    warn_about_dbt_writes(
-        step.exports, output, project.manifest, node, is_unread=name not in project.read_assets
-    )
     if project.is_view(name):
         step.view_outputs[output.asset] = project.parents[name]
 

@@ -21,7 +21,7 @@ from comity.steps.dbt.predicted_refusals import RefusalReporter
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
-from comity.steps.dbt_command.builds import build_refusal, record_model, start_models
+from comity.steps.dbt_command.builds import build_refusal, check_model_writes, record_model, start_models
 from comity.steps.dbt_command.data_tests import DataTestReporter
 from comity.steps.dbt_command.decision import (
     CommandOptions,
@@ -129,6 +129,7 @@ class GovernedRun:
             preview = find_preview(self._options.credential)
             self._models.load_relations_in_audit_mode(step.client, self._task.project.models, preview)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
+            check_model_writes(self._task, step, self._models.ids)
             RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
                 self._task.project.manifest
             )
