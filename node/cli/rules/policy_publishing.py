@@ -42,6 +42,7 @@ from comity.node.client.local_node import POLICY_FILE, find_local_node_for_code
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition_file
+from comity.node.coalition.column_typos import is_protection_misspelled
 from comity.node.coalition.epoch_signing import sign_draft
 from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy, list_draft_changes
 from comity.node.coalition.governance_files import (
@@ -171,7 +172,11 @@ def publish_project_policy(
         _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
     typo_lines = [f"{typo['file']}:{typo['line']}: {typo['message']}; {typo['hint']}" for typo in typos]
     concerns = [*typo_lines, *losses, *concerns]
-    if losses and not accept_loss and (yes or not at.is_interactive):
+    if (
+        (losses or any(map(is_protection_misspelled, typos)))
+        and not accept_loss
+        and (yes or not at.is_interactive)
+    ):
         raise _build_loss_error(at, concerns, policy_paths, taxonomy_file)
     _confirm_despite_warnings(at, concerns, yes=yes or accept_loss)
     value["warnings"] += typos

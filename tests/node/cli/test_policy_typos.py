@@ -182,7 +182,7 @@ def test_lint_and_publish_use_the_columns_that_the_node_knows(monkeypatch):
         monkeypatch.setenv("COMITY_HOME", str(north.home))
         home = ("--home", north.home)
         write_both_policies("city", "notes")
-        run_comity("policy", "publish", "--yes", *home)
+        run_comity("policy", "publish", "--accept-loss", *home)
         run_source_step("people", pd.DataFrame({"city": ["a"], "notes": ["b"], "note": ["c"], "age": [3]}))
         run_copy_step("people", "feed")
         assert lint(*home, status=0) == []
