@@ -46,12 +46,15 @@ def find_stricter_entry(
     others: Sequence[ExportState],
     policy: PolicyEditor,
     existing: Collection[str],
+    *,
+    is_shared: bool,
 ) -> int | None:
     """Return the index of an entry that may have been written for this export, and protects more than `kept` would.
 
     Args:
         kept: the columns that the export's first allowlist would have.
         existing: the assets that are known to still be in the project, so that their entries weren't left behind.
+        is_shared: whether the policy is shared with partners, whose entries match none of our exports.
     """
     own = policy.find_entry(export.asset)
     names = [column.name for column in export.columns]
@@ -60,14 +63,16 @@ def find_stricter_entry(
     for index, entry in enumerate(policy.document.values.get("assets", ())):
         if entry in in_use or not ("keep" in entry or entry["data_class"].startswith(OUTGOING)):
             continue
+        matching = [other for other in others if policy.find_entry(other.asset) == entry]
+        if is_shared and not matching:
+            continue
 
         # Collect the columns that the entry protects, including those that its allowlist omits.
         protected = {name for key in _PROTECTED_COLUMN_SETTINGS for name in entry.get(key, ())}
         allowed = {*entry.get("keep", ()), *entry.get("keep_personal", ())} - {"*"}
-        for other in others:
-            if allowed and policy.find_entry(other.asset) == entry:
-                returned = [column.name for column in other.columns]
-                protected |= set(returned).difference(filter_listed_columns(returned, allowed))
+        if allowed:
+            returned = {column.name for other in matching for column in other.columns}
+            protected |= returned.difference(filter_listed_columns(returned, allowed))
 
         # The entry fits if the export has the ID column of its list filter, or at least half of its columns.
         ids = [name for key in _LIST_FILTERS for name in entry.get(key, ())]

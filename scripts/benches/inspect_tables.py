@@ -89,7 +89,7 @@ def measure_commands(tables: int, rounds: int) -> dict[str, list[float]]:
         (place / "comity/policy.toml").write_text(POLICY, encoding="utf-8")
         run(COMITY, "node", "start", "--detach")
         try:
-            run(COMITY, "policy", "publish", "--yes")
+            run(COMITY, "policy", "publish", "--accept-loss")
             for origin, mode in (("adopted", "plain"), ("written", "governed")):
                 print(f"materializing {tables} tables ({mode})", file=sys.stderr)
                 run(sys.executable, "definitions.py", mode)

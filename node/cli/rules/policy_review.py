@@ -163,7 +163,10 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
         if 1 in (len(coalition.current_members), len(current.current_members)):
             _suggest_from_other_coalition(reviews, export, coalition.name)
     _leave_dbt_keys_undecided(reviews, project)
-    reviews = [_add_rename_advice(review, exports, policy, project, path) for review in reviews]
+    reviews = [
+        _add_rename_advice(review, exports, policy, project, path, is_shared=has_partners)
+        for review in reviews
+    ]
     out = Console()
     if not at.as_json:
         _print_unpublished_decisions(out, reviews, has_partners=has_partners)
@@ -265,7 +268,13 @@ def _leave_dbt_keys_undecided(reviews: list[_ExportReview], project: DbtProject)
 
 
 def _add_rename_advice(
-    review: _ExportReview, exports: ExportsResponse, policy: PolicyEditor, project: DbtProject, path: Path
+    review: _ExportReview,
+    exports: ExportsResponse,
+    policy: PolicyEditor,
+    project: DbtProject,
+    path: Path,
+    *,
+    is_shared: bool,
 ) -> _ExportReview:
     """Point out an entry that is stricter than an export's first allowlist would be, and may have been its own."""
     asset = AssetName.from_id(review.export.asset)
@@ -276,7 +285,9 @@ def _add_rename_advice(
     models = [f"{asset.member}/{table.asset}" for table in project.tables]
     kept = [column.name for column in review.columns if column.decision in ("keep", "plain")]
     existing = models if review.export.asset in models else []
-    position = find_stricter_entry(review.export, kept, exports.exports, policy, existing)
+    position = find_stricter_entry(
+        review.export, kept, exports.exports, policy, existing, is_shared=is_shared
+    )
     if position is None:
         return review
     old = policy.document.values["assets"][position]["pattern"]

@@ -29,7 +29,7 @@ WITHIN_S = 60.0
 LOOKS = ("comity coalition proposals", "comity coalition show", "comity waiting")
 """The answers of these commands depend on the other nodes, so they may take a moment."""
 NEW_POLICY = """\
-you$ comity policy publish --coalition study --policy site/policy.toml --yes
+you$ comity policy publish --coalition study --policy site/policy.toml --accept-loss
 """
 POLICY_BY_BALLOT = """\
 you$ comity coalition show

@@ -101,7 +101,7 @@ def test_publish_shows_table_terms_changes_and_unknown_names():
         def publish_policy(text):
             write_policy(text)
             return run_comity(
-                "policy", "publish", "--policy", "policy.toml", "--yes", "--home", home.path
+                "policy", "publish", "--policy", "policy.toml", "--accept-loss", "--home", home.path
             ).output
 
         assert "+ Queries may group and filter by sex (text; values female, male)." in publish_policy(POLICY)
