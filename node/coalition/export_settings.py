@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from comity.attestation.policy.lint import collect_names_in_rules
 from comity.attestation.policy.releases import is_class_within
+from comity.node.client.export_schemas import OUTGOING
 from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
 from comity.node.coalition.protections import AssetProtections, build_example_asset_ids
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
@@ -50,8 +51,11 @@ def compile_exports(
     """
     classes = {PERSONAL, *collect_names_in_rules(rules, "column class")}
     compiled: list[AssetRule] = []
-    for position, (entry, asset) in enumerate(zip(policy_file.assets, assets, strict=True)):
-        is_closed = any(is_class_within(entry.data_class, name) for name in policy_file.closed)
+    for position, (written, asset) in enumerate(zip(policy_file.assets, assets, strict=True)):
+        is_closed = any(is_class_within(written.data_class, name) for name in policy_file.closed)
+        # Only an export definition can exempt a column from the PII scan. This one allows every column, as before.
+        is_open = written.keep is None and not is_closed and is_class_within(written.data_class, OUTGOING)
+        entry = replace(written, keep=(WILDCARD,)) if is_open and written.plain else written
         _require_effective_settings(document, position, entry)
         _require_consistent_settings(document, position, entry)
         if entry.keep is None and not is_closed:

@@ -37,7 +37,7 @@ from comity.node.coalition.personal_column_names import (
     is_ambiguous_name,
     is_person_table,
 )
-from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
+from comity.node.coalition.policy_templates import AGENT_RULE, TAXONOMY_TEMPLATE
 from comity.node.coalition.source_classes import (
     format_class_lists,
     format_class_rules,
@@ -565,7 +565,7 @@ def generate_policy_files(
         p for p in proposals if p.personal or p.local_names or p.export_reason or p.possible_export_reason
     ]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
-    rules = [BASE_RULES, PERSONAL_RULE, format_class_rules(source_classes or ())]
+    rules = [BASE_RULES, PERSONAL_RULE, AGENT_RULE, format_class_rules(source_classes or ())]
     if any(table.external_effect for table in tables):
         rules.append(_EXTERNAL_EFFECT_RULE)
         sentences.append('irreversible = "A step that can\'t be undone requires approval."')

@@ -83,6 +83,12 @@ CLOSED_POLICY_TEMPLATE: Final = POLICY_TEMPLATE.replace(
     'closed = ["outgoing"]\n'
     "# The data classes whose tables are encrypted.",
 )
+AGENT_RULE: Final = """
+// Withhold personal columns from AI agents, in every asset. See docs/agents.md.
+@id("agents-no-personal") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource is Column)
+when { principal.kind == "agent" && resource.column_class == "personal" };
+"""
 RULES_TEMPLATE: Final = """\
 // The policy's Cedar rules (see docs/spec/policy.md). Anything that no `permit` rule allows is refused.
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);

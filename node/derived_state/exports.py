@@ -259,16 +259,18 @@ def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
     if not terms:
         return None
     first = min(terms, key=lambda export: EXPORT_KINDS.index(export.kind))
+    # An open entry has no settings for the PII scan, so it leaves the exemptions to the other policies.
+    deciding = [export for export in terms if export.kind != "open"] or terms
     unscanned = first.unsearched
-    for export in (export for export in terms if export.is_scanned_for_pii):
+    for export in (export for export in deciding if export.is_scanned_for_pii):
         unscanned = filter_listed_columns(unscanned, export.unsearched)
     return replace(
         first,
         personal={name: origin for export in terms for name, origin in export.personal.items()},
         unsearched=unscanned,
         decided={review: names for export in terms for review, names in export.decided.items()},
-        shared_in=[name for export in terms for name in export.shared_in],
-        handled={key: names for export in terms for key, names in export.handled.items()},
+        shared_in=[name for export in deciding for name in export.shared_in],
+        handled={key: names for export in deciding for key, names in export.handled.items()},
         is_whole=all(export.is_whole for export in terms),
         withhold=sorted({name for export in terms for name in export.withhold}),
     )

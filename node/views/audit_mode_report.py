@@ -39,7 +39,7 @@ from comity.node.derived_state.audit_mode_outcomes import (
 )
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.code_reviews import validate_credential_chain
-from comity.node.derived_state.exports import build_review_command, get_column_allowlist
+from comity.node.derived_state.exports import build_review_command, get_column_allowlist, get_export_kind
 from comity.node.derived_state.returned_columns import find_returned_columns
 from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.escaping import quote_for_shell
@@ -152,7 +152,10 @@ def _iter_classification_gaps(
         if state is not None and state.column_classes:
             yield build_propagation_gap_notice(asset, state.column_classes[0].origin or "its inputs")
         contacts = _find_unclassified_personal_columns(core, governance, asset, observation)
-        yield from find_unclassified_columns(classified, asset, observation.unclassed, contacts)
+        for gap in find_unclassified_columns(classified, asset, observation.unclassed, contacts):
+            if contacts and get_export_kind(governance, asset) in ("any", "open"):
+                gap["message"] += ". The PII scan would refuse this export"
+            yield gap
 
 
 def _find_unclassified_personal_columns(

@@ -49,7 +49,7 @@ def _describe_scans(media_type: str) -> str:
         return "Comity did not count its rows or scan them for PII."
     if "pii" in scans[1].split("+"):
         return "Comity scanned its values for PII."
-    return "Comity did not scan its values for PII, which it does only for unmasked text in closed exports."
+    return "Comity did not scan its values for PII, which it does only for unmasked text in exports."
 
 
 def is_engine_table(media_type: str) -> bool:

@@ -167,6 +167,12 @@ def has_output_constraints(permitted: PermittedOutput) -> bool:
     return is_withholding_data(permitted) or bool(permitted.columns) or needs_pii_scan(permitted)
 
 
+def requires_table(permitted: PermittedOutput) -> bool:
+    """Check whether a permit rules out data that isn't a table. An open export is scanned only if it is a table."""
+    is_open = permitted.export is not None and permitted.export.kind == "open"
+    return is_withholding_data(permitted) or (needs_pii_scan(permitted) and not is_open)
+
+
 def needs_pii_scan(permitted: PermittedOutput) -> bool:
     """Check whether an output's text must be searched for email addresses and phone, bank account, or card numbers."""
     return permitted.export is not None and permitted.export.is_scanned_for_pii

@@ -205,13 +205,14 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
 def _restrict_preserving_type(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Apply a permit to a value, and return the result in the value's original Python type.
 
-    If the permit has no obligations and withholds no columns, the result contains the value unchanged.
+    If the permit withholds nothing and needs no PII scan, the result contains the value unchanged.
     """
     names = (find_column_names(value) if permitted.columns or permitted.has_allowlist else None) or []
     forbidden_columns = sorted(
         set(names).difference(permitted.filter_allowed_columns(names)), key=names.index
     )
-    if not forbidden_columns and not is_withholding_data(permitted):
+    is_scanned = needs_pii_scan(permitted) and original_types.can_restrict_type(type(value), permitted)
+    if not (forbidden_columns or is_withholding_data(permitted) or is_scanned):
         return RestrictedTable(None, (), (), value)
     validate_export_columns(names, permitted)
     if not original_types.can_restrict_type(type(value), permitted):

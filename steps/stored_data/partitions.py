@@ -16,8 +16,7 @@ from comity.steps.enforcement.existing_data import require_no_pseudonyms
 from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR
 from comity.steps.enforcement.obligations import (
     NOT_ENFORCEABLE,
-    is_withholding_data,
-    needs_pii_scan,
+    requires_table,
 )
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
@@ -146,7 +145,7 @@ class StoredPartition:
         Raises:
             `UnwritableError`: if the data violates the permit, or with `NOT_ENFORCEABLE` if that can't be ruled out.
         """
-        if is_withholding_data(permitted) or needs_pii_scan(permitted):
+        if requires_table(permitted):
             raise build_unwritable_error(
                 NOT_ENFORCEABLE,
                 f"Comity cannot read the data as a table, so it cannot check it against the policy."

@@ -140,7 +140,7 @@ def test_first_example_masks_the_export_under_the_quickstarts_closed_policy(temp
                 continue
             if step.command.startswith("comity policy publish"):
                 apply_documented_entry(PAGE, temp_dir / "comity/policy.toml")
-            terminal.type(step.command.replace("--closed", "--closed --listen 127.0.0.1:0"))
+            terminal.type(step.command.replace("comity init ", "comity init --listen 127.0.0.1:0 "))
             if step.command.startswith("dagster asset materialize"):
                 break
     finally:

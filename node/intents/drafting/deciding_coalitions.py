@@ -23,6 +23,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.class_carriers import is_carrying_classes
 from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.intents.drafting.chosen_versions import resolve_chosen_versions
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
@@ -259,9 +260,10 @@ def _find_governing_coalitions(
 ) -> set[CoalitionCore]:
     """Return the coalitions that govern one output of a step.
 
-    A coalition governs the output in either of these cases:
+    A coalition governs the output in any of these cases:
 
     - The coalition's policy covers the output, or an asset that the output is derived from.
+    - An input has inherited column classes in that coalition, which has no other members.
     - In that coalition, the output asset's writer is a partner rather than this organization.
     """
     return {
@@ -269,6 +271,7 @@ def _find_governing_coalitions(
         for core in cores
         if any(map(require_governance(core).is_governed, (asset, *output.inputs, *output.parents)))
         or core.record_set.epoch.find_asset_writer(asset) not in (None, core.identity.member)
+        or any(is_carrying_classes(core, name) for name in output.inputs)
     }
 
 

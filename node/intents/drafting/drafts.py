@@ -31,6 +31,7 @@ from comity.node.core.crossings import list_linked_intents
 from comity.node.core.heads import get_highest_generations, get_previous_versions, list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_credential_environment
+from comity.node.derived_state.class_carriers import is_carrying_classes
 from comity.node.derived_state.evidence import collect_source_digests
 from comity.node.derived_state.exports import get_column_allowlist
 from comity.node.derived_state.record_limits import require_output_count, require_within_limits
@@ -148,7 +149,7 @@ def is_about_existing_data(request: StepRequest) -> bool:
 
 
 def is_governed(core: CoalitionCore, request: StepRequest) -> bool:
-    """Check whether a signed policy covers any output or input of a step.
+    """Check whether a signed policy covers any output or input of a step, or an input has inherited column classes.
 
     A step that would materialize another member's asset is always governed, because only an asset's writer may
     materialize it.
@@ -166,12 +167,10 @@ def is_governed(core: CoalitionCore, request: StepRequest) -> bool:
         core.record_set.epoch.find_asset_writer(name) not in (None, core.identity.member) for name in outputs
     ):
         return True
-    return any(
-        map(
-            governance.is_governed,
-            [*outputs, *(resolve_asset_id(core, entry.asset) for entry in request.inputs)],
-        )
-    )
+    inputs = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
+    if any(map(governance.is_governed, [*outputs, *inputs])):
+        return True
+    return any(is_carrying_classes(core, asset) for asset in inputs)
 
 
 def require_coalitions_available(core: CoalitionCore, request: StepRequest) -> None:

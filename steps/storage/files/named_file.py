@@ -9,7 +9,7 @@ from typing import ClassVar, Self
 
 from comity.node.client import PermittedOutput
 from comity.node.client.step_schemas import DatasetLocation
-from comity.steps.enforcement.obligations import has_output_constraints
+from comity.steps.enforcement.obligations import requires_table
 from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder
@@ -73,7 +73,7 @@ class NamedBytesStorage(NamedTableStorage):
 
 def require_unrestricted_permit(permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the permit restricts a non-table output, since only tables can be restricted."""
-    if has_output_constraints(permitted):
+    if requires_table(permitted) or permitted.columns:
         message = (
             f"The permit for {permitted.asset} restricts its data or requires a table, but the output is not"
             " a table. Comity can enforce such a permit only on tables."

@@ -16,7 +16,6 @@ import pytest
 
 from comity.node.client import NodeClient, RoleForbiddenError, read_worker_access
 from comity.node.client.agent_schemas import TOOLS
-from doc_policy_rules import publish_rule
 from example_project import read_example_definitions
 from in_process_nodes import create_short_temp_dir
 from organizations import find_free_ports
@@ -117,18 +116,16 @@ def test_agent_guide_works_as_documented() -> None:
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
     with create_short_temp_dir() as directory, closing(QuickTerminal(directory)) as terminal:
         (rule,) = re.findall(r"^```cedar\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-        classes, settings = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+        (settings,) = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
         (directory / "definitions.py").write_text(read_example_definitions())
         terminal.type("export COMITY_HOME=$PWD/node DAGSTER_HOME=$PWD")
-        terminal.type("comity init clinic.example --open --listen 127.0.0.1:0")
+        terminal.type("comity init clinic.example --listen 127.0.0.1:0")
         with (directory / "node/node.toml").open("a") as file:
             file.write(
                 settings.replace("/path/to/project", str(directory)).replace("127.0.0.1:8411", address)
             )
-        policy = directory / "comity/policy.toml"
-        policy.write_text(policy.read_text() + classes)
+        assert rule in (directory / "comity/policy.cedar").read_text()
         terminal.type("comity node start")
-        publish_rule(terminal.type, directory, rule)
         terminal.type("dagster asset materialize -f definitions.py --select patients")
         for step in iter_page_steps(PAGE):
             if not isinstance(step, DocumentedCommand):

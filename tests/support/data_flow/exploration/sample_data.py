@@ -65,6 +65,8 @@ def build_source_row(combination: Combination, person: int, region: str) -> dict
     has_id = person != PERSON_WITHOUT_ID or combination.ids in ("text", "integer", "padded", "large")
     row = build_person_row(person) | {
         "pid": get_person_id(combination, person) if has_id else None,
+        # The PII scan doesn't recognize this address, so it can't hide a restriction that fails.
+        "email": f"mail{person}zq@example",
         "surname": f"surname{person}zq",
         "diagnosis": f"diagnosis{person}zq",
         "born": date(1961 + person, 3, 12),
