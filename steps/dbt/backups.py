@@ -155,6 +155,19 @@ def _add_suffix(name: str, suffix: str) -> str:
     return name.encode()[: POSTGRESQL_NAME_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix
 
 
+def require_private_backups(model: DbtModel) -> None:
+    """Raise `UnwritableError` if a PostgreSQL role has been granted access to a backup of an export's schema."""
+    for backup in list_backups(model) if model.dialect == "postgres" else ():
+        if backup.readers:
+            table = model.engine.quote_table_name(tuple(backup.name.split(".", 1)))
+            raise build_unwritable_error(
+                NOT_ENFORCEABLE,
+                f"{backup.name} is a backup of withheld data, and other roles can read it.",
+                f"Run `revoke all on {table} from {', '.join(backup.readers)}`, and exclude it from any hook that"
+                " grants access.",
+            )
+
+
 def list_backups(model: DbtModel) -> list[Backup]:
     """List the backups of any model in this model's schema, where earlier releases put them, and its backup schema."""
     node = model.node

@@ -21,7 +21,7 @@ from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt import error_hints
-from comity.steps.dbt.backups import list_backups
+from comity.steps.dbt.backups import list_backups, require_private_backups
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
@@ -287,6 +287,8 @@ class PermitEnforcer:
             # This makes `comity policy review` list the model.
             self._states[model.id].returned = ReturnedColumns(permitted.asset, [], sign=reason)
         self._undeclared_exports.require_no_exposure(model, permitted)
+        if permitted.export is not None:
+            require_private_backups(model)
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
         require_pii_scan(model, permitted, permitted.columns, self._self_test)

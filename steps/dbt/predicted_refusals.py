@@ -27,6 +27,7 @@ from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.node.sql_tracing.dbt_support import Operation, explain_withheld_key
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plain_sql import PlainSql
@@ -193,6 +194,7 @@ def _check_model(
         if permitted.export is not None:
             names = list(model.engine.get_column_types(model.stored_rows))
             require_allowlist(permitted, names)
+            require_private_backups(model)
             require_pii_scan(model, permitted, names, _SkippedSelfTest())
         require_supported_permit(model, permitted)
         if has_restrictions(permitted):

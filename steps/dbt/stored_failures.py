@@ -13,6 +13,7 @@ from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.problems import format_truncated_list
 from comity.steps.node_access.retrying_client import RetryingClient
 
+ELEMENTARY_MODEL: Final = "model.elementary.test_result_rows"
 ELEMENTARY_TABLE: Final = "Elementary's test_result_rows table"
 """The entry in a model's list of failure tables that stands for the samples that the Elementary package stores."""
 
@@ -33,7 +34,7 @@ def find_failure_tables(manifest: Any) -> dict[str, list[str]]:
 
 def _read_elementary_variables(manifest: Any) -> dict[str, Any] | None:
     """Return the project's variables if Elementary wraps its tests, or else `None`."""
-    if "model.elementary.test_result_rows" not in manifest.nodes:
+    if ELEMENTARY_MODEL not in manifest.nodes:
         return None
     flags = import_module("dbt.flags").get_flags()
     has_override = any(

@@ -17,12 +17,14 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.stored_failures import ELEMENTARY_MODEL, ELEMENTARY_TABLE, find_failure_tables
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 from comity.steps.tables.formats import UnwritableError
 
 _FAILURES_FIX: Final = "Set `schema: test_failures` in the test's config."
+_SAMPLES_FIX: Final = "Set `test_sample_row_count: 0` under `vars` in dbt_project.yml."
 
 
 class UndeclaredExports:
@@ -34,6 +36,9 @@ class UndeclaredExports:
         self._without_personal = set[str]()
         """The models that this command has found to have no personal columns."""
         self._storing_tests = defaultdict[str, list[Any]](list)
+        self._samples: Any = manifest.nodes.get(ELEMENTARY_MODEL) if manifest is not None else None
+        failure_tables = find_failure_tables(manifest) if self._samples is not None else {}
+        self._sampled = {model for model, tables in failure_tables.items() if ELEMENTARY_TABLE in tables}
         groups = defaultdict[tuple[str, str], list[str]](list)
         for node in manifest.nodes.values() if manifest is not None else ():
             if node.resource_type == "test" and node.should_store_failures:
@@ -69,7 +74,8 @@ class UndeclaredExports:
         tests = [
             test for test in self._storing_tests[model.id] if self._is_in_export_schema(test, model.adapter)
         ]
-        if not (is_misplaced or tests):
+        is_sampled = model.id in self._sampled and self._is_in_export_schema(self._samples, model.adapter)
+        if not (is_misplaced or tests or is_sampled):
             return
         if not (finding := _describe_personal_columns(model, permitted)):
             self._without_personal.add(model.id)
@@ -79,8 +85,8 @@ class UndeclaredExports:
                 permitted, f"it {finding}, and is among the exports in {model.node.schema}"
             )
         text = (
-            f"The model {finding}, and the test {tests[0].name} stores its failing rows among the exports in"
-            f" {tests[0].schema}, where no policy covers them. {_FAILURES_FIX}"
+            f"The model {finding}, and {f'the test {tests[0].name}' if tests else 'Elementary'} stores failing rows"
+            f" among the exports, where no policy covers them. {_FAILURES_FIX if tests else _SAMPLES_FIX}"
         )
         raise UnwritableError(CodedReason(NOT_ENFORCEABLE, message=text))
 

@@ -167,6 +167,10 @@ def test_build_reports_the_effects_of_its_hooks_on_postgresql(shop, postgresql):
     assert run_query("table main.run_log") == [(1,), (2,)]
     assert inspect_assets(shop, 1)["run_log"]["status"] == "matches"
 
+    refused = shop.dbt("build").expect(1, repeat_buyers="error", report="success")
+    run_query(refused.messages["repeat_buyers"].split("`")[1])
+    shop.dbt("build").expect(0)
+
 
 def test_duckdb_backup_is_reported_without_failing(shop):
     shop.start()

@@ -40,3 +40,20 @@ def test_samples_of_failing_rows_cause_one_warning_until_they_are_turned_off(sho
     assert shop.dbt("build").expect(0).output.count("test_sample_row_count") == 1
     output = shop.dbt("build", "--vars", "{test_sample_row_count: 0}").expect(0).output
     assert "test_sample_row_count" not in output
+
+
+def test_samples_of_failing_rows_are_refused_in_a_schema_of_exports(shop):
+    entries = {"*/agency/feed": 'outgoing\nkeep = ["id"]', "*/**": "internal"}
+    shop.start(policy=build_policy_toml(entries, more='[column_classes]\npersonal = ["email"]\n'))
+    install_package(shop)
+    file = shop.folder / "dbt_project.yml"
+    flag = "require_explicit_package_overrides_for_builtin_materializations: false"
+    text = file.read_text().replace("flags:", f"flags:\n  {flag}")
+    file.write_text(text.replace("models:", "models:\n  elementary: {+schema: agency}"))
+    shop.write(feed=select("customers", schema="agency"))
+
+    refused = shop.dbt("build").expect(1, repeat_buyers="error", feed="success")
+
+    setting = refused.messages["repeat_buyers"].split("`")[1]
+    file.write_text(f"{file.read_text()}vars:\n  {setting}\n")
+    shop.dbt("build").expect(0)
