@@ -33,8 +33,8 @@ def propose_production_targets(profiles: Sequence[tuple[str, Sequence[str]]]) ->
     return targets, all(current in targets for current, _ in profiles)
 
 
-def write_production_targets(config: Path, targets: Sequence[str], *, is_active: bool = True) -> None:
+def write_production_targets(config: Path, targets: Sequence[str]) -> None:
     """Replace the commented-out example in a newly generated `node.toml`."""
-    line = f"{'' if is_active else '# '}production_targets = {format_toml_value(tuple(targets))}"
+    line = f"production_targets = {format_toml_value(tuple(targets))}"
     text = re.sub(r"(?m)^# production_targets = .*", lambda _: line, config.read_text(encoding="utf-8"))
     write_file(config, text.encode(), replace=True)

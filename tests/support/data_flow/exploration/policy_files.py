@@ -99,8 +99,10 @@ def _build_policy(
         is_fixed = layout.combination.first_restrictions == layout.combination.restrictions
         upstream = LIST_FILTERS | ({"pseudonymize"} if is_fixed else set())
         entry += format_settings(restrictions & upstream)
-    if layout.combination.lineage == "hidden":
+    if "history" in layout.upstream_roles:
+        # It shares the export's schema, so it needs an entry of its own.
         entry += f'[[assets]]\npattern = "*/{layout.get_asset("history")}"\ndata_class = "internal"\n'
+    if layout.combination.lineage == "hidden":
         entry += 'column_classes = { contact = ["email"] }\n'
     rules = CLASS_RULE if "class_rule" in restrictions else ""
     for role in sorted(filters) if layout.combination.filters_agents else ():
