@@ -151,13 +151,10 @@ class _InputInspection:
                 f"{name} contains the previous version of {recorded.asset}, as it does after a blue/green swap."
             )
         if recorded.is_elsewhere(table.relation):
-            has_lists = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
-            # The node compares only the latest record with the lists.
-            if has_lists and recorded.asset in self.uploaded:
+            if any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions):
                 raise self._build_mismatch(table, recorded, "may have been filtered with an older list.")
-            caveat = ", but it may have been filtered with an older list" if has_lists else ""
             self._warn(
-                f"{describe_other_relation(recorded, table.relation)} The second table passed its check{caveat}."
+                f"{describe_other_relation(recorded, table.relation)} The second table passed its check."
             )
         if unchecked:
             self._warn(f"No content hash verifies {name}, and its rows can't prove {', '.join(unchecked)}.")

@@ -43,6 +43,7 @@ class Shop:
         self.log = ""
         self.sent = None
         self.partitions = None
+        self.opt_outs = []
         project.build_definitions = self.build_definitions
         self.query("create table raw as from (values (1, 'Ann', 'a'), (2, 'Bo', 'b')) t(id, name, note)")
         path = str(project.data / "shop.duckdb")
@@ -77,6 +78,10 @@ class Shop:
         def send() -> None:
             self.sent = self.query("from prod_agency.feed order by id")
 
+        @dg.asset(metadata={"comity/subject": "id"})
+        def opt_outs() -> pd.DataFrame:
+            return pd.DataFrame({"id": self.opt_outs})
+
         @dg.op
         def run_command(dbt: DbtCliResource):
             with ThreadPoolExecutor() as pool:
@@ -87,7 +92,8 @@ class Shop:
             run_command()
 
         resources = {"dbt": DbtCliResource(self.folder, dbt_executable=DBT, target=self.target)}
-        defs = dg.Definitions([models, send], jobs=[plain], resources=resources)
+        assets = [models, send, opt_outs] if self.opt_outs else [models, send]
+        defs = dg.Definitions(assets, jobs=[plain], resources=resources)
         project = self.project
         return govern(
             defs, home=project.node.home, code_root=project.file.parent, purpose="study", **project.options
@@ -167,6 +173,22 @@ def test_build_with_another_target_does_not_stand_in_for_production(shop):
     assert shop.run("agency/feed", target="dev"), shop.log
     assert shop.list_input_generations("agency/feed") == [1]
     assert (shop.run("send"), shop.sent) == (True, MASKED_ROWS), shop.log
+
+
+def test_upload_is_refused_if_its_table_may_predate_an_opt_out(shop):
+    shop.set_policy(**{"agency/feed": EXPORT + 'without_listed = { id = "opt_outs" }'})
+    shop.opt_outs.append(9)
+    assert shop.run("opt_outs"), shop.log
+    assert shop.run("people", "agency/feed"), shop.log
+    shop.opt_outs.append(2)
+    assert shop.run("opt_outs"), shop.log
+    assert shop.run("people", "agency/feed", target="dev"), shop.log
+
+    assert (shop.run("send"), shop.sent) == (False, None)
+    assert "older list" in shop.log
+
+    assert shop.run("people", "agency/feed", "send"), shop.log
+    assert shop.sent == MASKED_ROWS[:1]
 
 
 def test_partitioned_model_cites_only_the_partition_that_its_target_last_built(shop):
