@@ -350,7 +350,7 @@ def _needs_allowlist(core: CoalitionCore, asset: str) -> bool:
     returned = find_returned_columns(core, asset)
     if returned is None or not returned.columns:
         return False
-    # An exposure causes only a warning.
+    # A model that an exposure reads needs an entry, which may be `internal`.
     sign = "" if returned.sign.startswith(EXPOSURE_REASON_PREFIX) else returned.sign
     return get_column_allowlist(core, asset, sign) == ()
 

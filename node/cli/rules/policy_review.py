@@ -338,7 +338,7 @@ def _limit_unattended_reviews(
 
 
 def _add_exposed_models(exports: ExportsResponse) -> ExportsResponse:
-    """Treat the models that exposures read as unclassified. Nothing blocks them yet, so `--yes` must not either."""
+    """Treat the models that exposures read as unclassified. Only a person can decide whether they are exports."""
     unclassified = dict(exports.unclassified)
     for export in filter(_is_only_exposed, exports.exports):
         unclassified[export.asset] = [column.name for column in export.columns if column.is_personal]
