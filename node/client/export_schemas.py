@@ -97,7 +97,7 @@ class ExportTerms:
 
     @property
     def is_scanned_for_pii(self) -> bool:
-        return self.kind in ("listed", "any")
+        return self.kind in ("listed", "any", "open") and not self.is_unseen
 
 
 @dataclass(frozen=True, slots=True)

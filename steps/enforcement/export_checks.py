@@ -180,6 +180,16 @@ def build_personal_data_error(
         " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
         f' `{quote_toml_string(names[0])} = "hidden"` inside its braces. Then run `comity policy publish{option}`.'
     )
+    if permitted.export is not None and permitted.export.kind == "open":
+        problem = f"The export would contain personal data: {reasons_text}."
+        exemption = (
+            f" If the data is not personal, add `plain = [{', '.join(plain)}]` instead." if plain else ""
+        )
+        text = (
+            f"Add `drop = {toml_list}` to the policy entry for {get_asset_path(permitted)}{where}, and run `comity"
+            f" policy publish{option}`.{exemption} If the personal data may be exported, list all columns under"
+            f" `keep`, and add `keep_personal = {toml_list}`.{extra_hint}"
+        )
     for coalition in others:
         text += (
             f" The policy of {coalition} needs the same change, so also run `comity policy publish"

@@ -224,6 +224,13 @@ def issue(
         bool, declare_flag("--publish", "With --out, also publish the credential through the local node.")
     ] = False,
     strict: StrictOption = False,
+    allow_personal: Annotated[
+        bool,
+        declare_flag(
+            "--allow-personal",
+            "Issue an agent's credential even if no rule withholds personal columns from agents.",
+        ),
+    ] = False,
     yes: Annotated[
         bool, declare_flag("--yes", "With --previous: confirm that the new credential may allow more.")
     ] = False,
@@ -239,6 +246,7 @@ def issue(
     specify an authority class, purpose, or asset that the published taxonomy and policies don't cover, the
     command prints a warning, and that value has no effect.
     """
+    from comity.node.signing.agent_rule import require_agent_rule
     from comity.node.signing.credentials import (
         CredentialOptions,
         list_dropped_limits,
@@ -246,6 +254,8 @@ def issue(
     )
 
     signing = at.load_signing_context().with_record_coalition(under or previous)
+    if kind == "agent" and not allow_personal:
+        require_agent_rule(signing)
     options = CredentialOptions(
         subject=subject,
         kind=kind,
