@@ -358,7 +358,7 @@ def test_fresh_nodes_invite_and_join(pod: LocalPod, api: KubernetesApi) -> None:
         pod.run(upgrade, "comity node status --until all --within 90")
         trust_dagster(pod, api)
         assert run_step(pod) == "notes"
-        pod.run(f"{publish} --coalition study --policy comity/study.toml --yes")
+        pod.run(f"{publish} --coalition study --policy comity/study.toml --accept-loss")
 
 
 def test_chart_takes_over_the_manifests_volume(pod: LocalPod) -> None:

@@ -541,7 +541,7 @@ def test_publishing_shows_limits_and_needs_consent_to_loosen_them(
     filtered = 'without_listed = { patient_id = "people" }'
     file = tmp_path / "policy.toml"
     clinic = create_clinic(study_harness)
-    publish("", "--yes")
+    publish("", "--accept-loss")
     write_list(clinic, range(20))
     assert "max_age" in publish('max_age = "1s"')
     assert "max_age: 1s" in clinic.run_for_output("coalition", "show")

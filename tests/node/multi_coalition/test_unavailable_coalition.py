@@ -277,4 +277,7 @@ def test_default_coalition_depends_on_the_kind_of_unavailable_coalition(study_ha
         "coalition", "invite", "--expect-key", "00" * 32, status=2
     )
     site = study_harness.write_policy_files("home", build_policy_toml({"*/**": "internal"}))
-    assert north.comity("policy", "publish", "--policy", site / "policy.toml", "--yes")["coalition"] == "home"
+    assert (
+        north.comity("policy", "publish", "--policy", site / "policy.toml", "--accept-loss")["coalition"]
+        == "home"
+    )
