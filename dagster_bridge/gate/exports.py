@@ -190,6 +190,3 @@ class AuditModeStep:
                 manifest = get_dbt_manifest(get_asset_metadata(context, key)) or manifest
             RefusalReporter(self.client, self.request, self._dbt).add_permits_to_plan(manifest)
         return self._dbt
-
-
-warn_about_direct_writes = check_direct_writes

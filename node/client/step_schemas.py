@@ -537,7 +537,7 @@ class StepResponse:
     filter_lists: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
     is_closed: bool = False
-    """Whether the step is permitted and one of the node's coalitions has a closed policy."""
+    """For a step that is permitted or in audit mode, whether one of the node's coalitions has a closed policy."""
     approved: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of a permitted step's outputs that needed an approval."""
 

@@ -109,8 +109,8 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         harmless: Specific addresses or numbers that the PII scan should ignore in allowlisted text columns, such as
             `["help@shop.example"]`. Steps read this setting directly from the file, and it is never published.
         own_writes: The functions that the asset's code may call to write or upload data directly, such as `["to_csv"]`,
-            or the key of the asset's IO manager. Steps read this setting directly from the file, and don't warn about
-            these writes.
+            or the key of the asset's IO manager. Steps read this setting directly from the file, and neither refuse
+            nor warn about these writes.
         declared_recipient: Who receives this export, such as `"Mailer Inc. (newsletter)"`. The web UI and audit reports
             show it as the policy's claim, and it doesn't affect any decision. Only a policy that isn't shared with
             partners can set it.

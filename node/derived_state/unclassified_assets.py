@@ -26,6 +26,10 @@ from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
+def is_any_policy_closed(core: CoalitionCore) -> bool:
+    return any(map(has_closed_policy, core.coalitions.list_active_cores()))
+
+
 def is_internal_by_default(core: CoalitionCore, asset: str) -> bool:
     """Check whether an asset is internal only by default under a closed policy.
 

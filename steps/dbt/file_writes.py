@@ -89,7 +89,3 @@ def _list_model_columns(manifest: Any, model: Any, *, with_parents: bool) -> set
             seen |= parents
             queue += (tables[parent] for parent in parents if parent in tables)
     return columns
-
-
-def warn_about_dbt_writes(*_: object, **__: object) -> None:
-    """Do nothing. `describe_model_code` replaces this function."""

@@ -59,13 +59,14 @@ def explain_undeclared_writes(
     if found.renamed:
         old, new = min(found.renamed.items())
         fix = (
-            f"{new} has the same columns and inputs as the export {old}. If you renamed that export, change"
-            f" `{_format_pattern(old)}` to `{_format_pattern(new)}` in the policy, run `comity policy publish`, and"
-            f" materialize {new} again. Otherwise, run `{REVIEW_COMMAND}` to classify {name}."
+            f"{new} has the same columns and inputs as the export {old}. If you renamed that export, duplicate its"
+            f" policy entry, and change `{_format_pattern(old)}` to `{_format_pattern(new)}` in the copy. Then run"
+            f" `comity policy publish`, and materialize {new} again. Otherwise, run `{REVIEW_COMMAND}` to classify"
+            f" {name}."
         )
     else:
         fix = (
-            "If you renamed an export, update the pattern of its entry. Otherwise, add this entry above the"
+            "If you renamed an export, copy its entry under the new name. Otherwise, add this entry above the"
             f" wildcard entries, and run `comity policy publish`:\n\n[[assets]]\n{_format_pattern(name)}\n"
             f'data_class = "outgoing"\n\nThe asset can then send only allowlisted columns. {internal}'
         )

@@ -55,7 +55,7 @@ from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.derived_state import step_responses
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import is_isolated_environment
-from comity.node.derived_state.exports import has_closed_policy, is_export, list_closed_input_assets
+from comity.node.derived_state.exports import is_export, list_closed_input_assets
 from comity.node.derived_state.filter_lists import list_policy_filter_lists
 from comity.node.derived_state.record_gaps import list_assets_with_gap
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
@@ -63,6 +63,7 @@ from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, 
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.step_lists import list_possible_lists
 from comity.node.derived_state.stopped_inputs import list_stopped_partitions
+from comity.node.derived_state.unclassified_assets import is_any_policy_closed
 from comity.node.intents.deciding import intent_submission, joint_decision
 from comity.node.intents.deciding.follow_up_intents import register_second_intent, resume_second_intent_drafts
 from comity.node.intents.deciding.joint_decision import (
@@ -287,7 +288,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         shared=_list_shared_outputs(combined, responses[0].core),
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
         export_inputs=sorted(asset for asset, core in input_assets.items() if is_export(core, asset)),
-        is_closed=any(map(has_closed_policy, responses[0].core.coalitions.list_active_cores())),
+        is_closed=is_any_policy_closed(responses[0].core),
         checks_evidence=True,
         filter_lists=list_possible_lists(step),
         stopped_inputs=list_stopped_partitions(responses[0].core, input_assets),

@@ -17,13 +17,13 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.exports import (
     get_export_kind,
-    has_closed_policy,
     has_exact_entry,
     is_likely_export_without_entry,
 )
 from comity.node.derived_state.returned_columns import find_returned_columns
 from comity.node.derived_state.unclassified_assets import (
     check_reported_columns_classified,
+    is_any_policy_closed,
     is_internal_by_default,
     may_be_unclassified,
 )
@@ -55,7 +55,7 @@ def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> Re
     is_candidate = is_possible_export(core, asset, request.sign)
     # These results get no record, so the check of a later direct write relies on their reported columns.
     is_unrecorded = bool(request.own_writes) or core.read_audit_mode().covers(asset)
-    if not is_candidate and not (is_unrecorded and has_closed_policy(core)):
+    if not is_candidate and not (is_unrecorded and is_any_policy_closed(core)):
         return ReturnedColumns(asset, [])
     names = [name for name in request.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]
     earlier = find_returned_columns(core, asset)
@@ -106,7 +106,7 @@ def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None
     When the node later records a new version of the asset, it can look up this answer instead of searching for
     downstream steps.
     """
-    if not request.outputs or not any(map(has_closed_policy, core.coalitions.list_active_cores())):
+    if not request.outputs or not is_any_policy_closed(core):
         return
     outputs = {output.asset: output.has_reader for output in request.outputs}
     readers: dict[str, ReaderStatus] = {}
