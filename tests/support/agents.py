@@ -125,6 +125,8 @@ class CredentialHolder:
         subject_options = ("--subject", self.name, "--kind", self.name.partition("/")[0])
         public = ("--public", self.key.with_suffix(".pub.json"))
         classes = () if "--class" in options else ("--class", "data-steward")
+        # Each test has its own rules about what agents may read.
+        options += ("--allow-personal",)
         result = self.member.comity(
             "credential",
             "issue",

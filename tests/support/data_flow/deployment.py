@@ -155,7 +155,7 @@ class Deployment:
             issue = ("credential", "issue", "--coalition", coalition, "--class", "data-steward", "--subject")
             for member in self._list_members(coalition):
                 self.comity(*issue, "automation/dagster", "--kind", "automation", "--node-key", member=member)
-            key = ["--public", self.directory / "agent.pub.json", "--read", "**"]
+            key = ["--public", self.directory / "agent.pub.json", "--read", "**", "--allow-personal"]
             for asset in self.agent_assets:
                 key += ["--asset", asset]
             self.comity(*issue, "agent/a1", "--kind", "agent", *key)
