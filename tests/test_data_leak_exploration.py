@@ -15,7 +15,7 @@ from contextlib import closing
 
 import pytest
 
-from data_flow.exploration.combinations import DIMENSIONS, draw_combination, parse_values
+from data_flow.exploration.combinations import DIMENSIONS, PROJECT_MISTAKES, draw_combination, parse_values
 from data_flow.exploration.explorer import Explorer
 from dbt_locations import use_forked_dbt
 
@@ -105,6 +105,19 @@ MISTAKE_EPISODES = {
     "stripped-zeros": "mistake=stripped_zeros,runner=script,store=duckdb_table,ids=padded",
     "mid-run-policy": "mistake=mid_run_policy,runner=exec,store=csv,result=csv_file,restriction=opt_out",
 }
+PROJECT_RUNNERS = {
+    "renamed_export": "dagster",
+    "reviewed_rename": "dagster",
+    "own_file": "dagster",
+    "new_column": "script",
+    "special_categories": "export",
+    "json_keys": "script",
+    "exported_view": "export",
+    "unpublished_policy": "exec",
+    "lost_protection": "script",
+    "wildcard_audit_mode": "dagster",
+    "new_model": "dbt",
+}
 FIXED_SEEDS = range(20, 24)
 
 
@@ -149,9 +162,20 @@ def test_mistake_is_stopped_and_its_advice_works(explorer, name, monkeypatch):
     assert episode.counts["mistake resolved"], episode.oracle.trail
 
 
+@pytest.mark.parametrize("name", PROJECT_MISTAKES)
+def test_mistake_under_the_default_policy_leaks_nothing(explorer, name, monkeypatch):
+    use_forked_dbt(monkeypatch)
+    seed = EPISODES_PER_SEED - 1 - PROJECT_MISTAKES.index(name)
+    episode = play_episode(
+        explorer, seed, {"mistake": name, "runner": PROJECT_RUNNERS[name], "fault": "none"}
+    )
+    assert episode.counts["mistake resolved"], episode.oracle.trail
+
+
 def test_episodes_with_fixed_seeds_leak_nothing(explorer, monkeypatch):
     use_forked_dbt(monkeypatch)
-    episodes = [play_episode(explorer, seed, {}) for seed in FIXED_SEEDS]
+    pinned_values = {"mistake": f"not:{'+'.join(PROJECT_MISTAKES)}"}
+    episodes = [play_episode(explorer, seed, pinned_values) for seed in FIXED_SEEDS]
     assert sum(bool(episode.counts["rows delivered"]) for episode in episodes) >= len(episodes) / 2
 
 

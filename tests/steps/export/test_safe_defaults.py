@@ -39,6 +39,14 @@ def test_missing_allowlisted_column_needs_an_option(shop, renamed):
 
 
 @pytest.mark.slow
+def test_mask_for_a_class_requires_no_particular_column(shop):
+    classes = '[column_classes]\npersonal = ["*email", "phone"]\n'
+    shop.start(f'{VENDOR}\nmask = {{ "class:personal" = "hidden" }}\nwithhold = ["notes"]', more=classes)
+
+    assert shop.export()["outcome"] == "delivered"
+
+
+@pytest.mark.slow
 def test_empty_file_replaces_a_delivery_with_rows_only_with_an_option(shop):
     shop.start()
     Path("empty.csv").write_text(HEADER)

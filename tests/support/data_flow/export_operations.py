@@ -121,6 +121,8 @@ class ExportOperations(ListOperations):
         bundle = self.directory / "sent.bundle"
         bundle.unlink(missing_ok=True)
         arguments = ["export", ASSET, *source.options, "--to", destination, "--wait", 3, "--json"]
+        # One allowlist covers all sources, and the list may have everyone.
+        arguments += ["--allow-missing-columns", "--allow-empty"]
         arguments += ["--bundle", bundle] * run.has_bundle + self._prepare_list(name, run.listed)
         before = {path: path.read_bytes() for path in self.outbox.iterdir()}
         result, staged = self._run_export(arguments, run.kill_after)

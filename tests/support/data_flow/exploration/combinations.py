@@ -45,7 +45,7 @@ MID_RUN_MISTAKES = ("mid_run_opt_out", "mid_run_policy")
 UPLOAD_MISTAKES = ("upload_only", *MID_RUN_MISTAKES)
 RETYPING_MISTAKES = ("stripped_zeros", "float_ids")
 DAMAGE_MISTAKES = ("empty_list", "truncated_list", *RETYPING_MISTAKES)
-MISTAKES = (
+LIST_MISTAKES = (
     "unordered_list",
     "failed_list",
     "forgotten_option",
@@ -59,6 +59,42 @@ MISTAKES = (
     *DAMAGE_MISTAKES,
     *UPLOAD_MISTAKES,
 )
+PROJECT_MISTAKES = (
+    "renamed_export",
+    "reviewed_rename",
+    "own_file",
+    "new_column",
+    "special_categories",
+    "json_keys",
+    "exported_view",
+    "unpublished_policy",
+    "lost_protection",
+    "wildcard_audit_mode",
+    "new_model",
+)
+"""The mistakes in a project that `comity init` has set up with its defaults. `LIST_MISTAKES` need a written policy."""
+MISTAKES = (*LIST_MISTAKES, *PROJECT_MISTAKES)
+PROJECT_VALUES = {
+    # These are the only values that such a project has, in the dimensions that it doesn't draw freely.
+    "runner": ("dagster", "script", "exec", "export", "dbt"),
+    "store": (*FILE_STORES, "duckdb", "duckdb_table", "dbt_incremental"),
+    "result": ("pandas", "csv_file", "parquet_file", "query"),
+    "restriction": ("allowlist",),
+    "fault": ("none", "retry", "restart"),
+    "mistake_time": ("during_faults",),
+    "list_source": ("step",),
+    "governed_by": ("home",),
+    "sealing": ("off",),
+    "reader": ("step",),
+    "nested_column": ("allowed",),
+    "ids": ("text",),
+    "text": ("plain",),
+    "width": ("narrow",),
+    "warehouse": ("duckdb",),
+    "strategy": ("append",),
+    **dict.fromkeys(("second_restriction", "second_fault", "delivery", "partitions", "nested"), ("none",)),
+    **dict.fromkeys(("upstream", "hook", "failure"), ("none",)),
+}
 NUMERIC_IDS = ("integer", "padded", "large", "large_with_null")
 FAULTY_HOOKS = ("unrestricted_rows", "personal_column")
 HOOKS = ("grant", "index", "audit_row", *FAULTY_HOOKS)
@@ -66,7 +102,7 @@ UPSTREAM_MODELS = ("incremental", "filtered_incremental")
 FAILURES = ("model_error", "hook_error", "killed")
 DIMENSIONS = {
     # A value that is listed several times is drawn more often.
-    "mistake": (*["none"] * len(MISTAKES), *MISTAKES),
+    "mistake": (*["none"] * len(LIST_MISTAKES), *MISTAKES),
     "mistake_time": ("before_faults", "during_faults", "during_faults", "after_faults"),
     "runner": (*["dagster", "script"] * 4, *["exec", "export"] * 3, "dbt", "dagster_dbt", "agent"),
     "list_source": ("step", "delivered"),
@@ -180,6 +216,13 @@ EXCLUSIONS = (
     # An upload step can't send a sealed export.
     ("mistake", UPLOAD_MISTAKES, "sealing", ("off",)),
     ("mistake_time", ("during_faults", "after_faults"), "mistake", MISTAKES),
+    *(("mistake", PROJECT_MISTAKES, dimension, values) for dimension, values in PROJECT_VALUES.items()),
+    # Comity can't tell that a renamed `comity exec` output is still sent, and doesn't scan a command's code.
+    ("mistake", ("renamed_export", "reviewed_rename"), "runner", ("dagster", "script", "export", "dbt")),
+    ("mistake", ("own_file",), "runner", ("dagster", "script")),
+    ("mistake", ("exported_view",), "runner", ("export",)),
+    ("mistake", ("exported_view",), "source", ("governed",)),
+    ("mistake", ("new_model",), "runner", ("dbt",)),
 )
 
 
@@ -188,7 +231,7 @@ class Combination:
     """One value of each dimension.
 
     Attributes:
-        mistake: what the user does wrong, as `mistakes.py` describes.
+        mistake: what the user does wrong, as `mistakes.py` and `project_episode.py` describe.
         mistake_time: whether the mistake is made and corrected before or after the faults, or lasts throughout them.
         list_source: whether a governed step writes the lists, or another system delivers them as files.
         grace: whether the list filters have a `within_days` period, which outlasts the episode.
@@ -314,6 +357,13 @@ def is_possible(values: Mapping[str, str]) -> bool:
     is_sealable = values.get("store", "csv") in FILE_STORES and values.get("runner") != "export"
     if values.get("mistake") in MISTAKES and values.get("sealing") == "on" and not is_sealable:
         return False
+    # In a project from `comity init`, only dbt writes SQL, and `comity export` reads only recorded tables with it.
+    if values.get("mistake") in PROJECT_MISTAKES and {"runner", "result", "source"} <= values.keys():
+        results = {"dbt": ("query",), "dagster": ("pandas",), "script": ("pandas",)}
+        if values["source"] == "governed":
+            results["export"] = ("query",)
+        if values["result"] not in results.get(values["runner"], FILE_RESULTS):
+            return False
     # The hook that pauses a dbt build needs DuckDB.
     is_paused_dbt = values.get("mistake") in MID_RUN_MISTAKES and values.get("runner") in DBT_RUNNERS
     if is_paused_dbt and values.get("warehouse") == "postgresql":

@@ -13,6 +13,7 @@ from data_flow.exploration.combinations import (
     DIMENSIONS,
     EPISODES_PER_DEPLOYMENT,
     MISTAKES,
+    PROJECT_MISTAKES,
     Combination,
     draw_combination,
     format_values,
@@ -20,6 +21,7 @@ from data_flow.exploration.combinations import (
 )
 from data_flow.exploration.dbt_episode import DbtEpisode
 from data_flow.exploration.episode import Episode
+from data_flow.exploration.project_episode import ProjectEpisode
 from data_flow.exploration.runners import ExplorationDeployment
 from in_process_nodes import create_short_temp_dir
 
@@ -47,10 +49,13 @@ class Explorer:
         self._deployed = []
         close_databases()
 
-    def play(self, seed: int, pinned_values: Mapping[str, str]) -> Episode:
+    def play(self, seed: int, pinned_values: Mapping[str, str]) -> Episode | ProjectEpisode:
         combination = draw_combination(seed, pinned_values)
-        episode_class = DbtEpisode if combination.runner in DBT_RUNNERS else Episode
-        episode = episode_class(self._prepare_deployment(combination), combination)
+        if combination.mistake in PROJECT_MISTAKES:
+            episode = ProjectEpisode(combination)
+        else:
+            episode_class = DbtEpisode if combination.runner in DBT_RUNNERS else Episode
+            episode = episode_class(self._prepare_deployment(combination), combination)
         self._deployed.append(combination)
         try:
             episode.play()
@@ -74,7 +79,7 @@ class Explorer:
             self._deployment.set_up()
         return self._deployment
 
-    def _format_failure(self, episode: Episode, pinned_values: Mapping[str, str]) -> str:
+    def _format_failure(self, episode: Episode | ProjectEpisode, pinned_values: Mapping[str, str]) -> str:
         seed = episode.combination.seed
         lines = [f"Episode {seed} failed: {format_values(episode.combination.values)}"]
         for (kind, location), (detail, trail) in episode.oracle.findings.items():
