@@ -88,7 +88,7 @@ from comity.node.derived_state.renamed_shares import list_missing_own_entries
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.source_lookup import find_recorded_sources
 from comity.node.derived_state.table_reads import find_undeclared_assets
-from comity.node.derived_state.unclassified_assets import check_new_version_classified
+from comity.node.derived_state.unclassified_assets import check_new_version_classified, is_any_policy_closed
 from comity.node.intents.deciding.explanations import add_candidate_input_partitions, explain_step
 from comity.node.intents.deciding.export_checks import (
     block_ungoverned_exports,
@@ -249,8 +249,14 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
     except Exception as exc:  # noqa: BLE001  # no error may stop a step that is only in audit mode
         log.warning("observation_failed", step=step_request.step, detail=str(exc))
     exports = await at.service.call(list_possible_exports, core, step_request)
+    is_closed = await at.service.call(is_any_policy_closed, core)
     return StepResponse(
-        intent="", outcome="ungoverned", governed_inputs=[], in_audit_mode=True, exports=exports
+        intent="",
+        outcome="ungoverned",
+        governed_inputs=[],
+        in_audit_mode=True,
+        exports=exports,
+        is_closed=is_closed,
     )
 
 
