@@ -51,8 +51,7 @@ def verify_dbt_inputs(
         tables = DbtTables(definitions, stack, context)
         uploaded = list_uploaded_inputs(step, context, keys)
         models = {tables.assets[key].name: tables.assets[key] for key in keys if key in tables.assets}
-        uploaded_models = {name for name, asset in models.items() if asset.spec.key in uploaded}
-        inspection = _InputInspection(step, tables, context.log, uploaded_models)
+        inspection = _InputInspection(step, tables, context.log)
         names = [
             PartitionName(spec.asset, spec.partition) for spec in step.request.inputs if spec.asset in models
         ]
@@ -64,7 +63,7 @@ def verify_dbt_inputs(
             is_suspect = relation is not None and not recorded.can_describe(
                 get_manifest_relation(asset, relation.warehouse)
             )
-            if recorded.asset in uploaded_models or is_suspect:
+            if asset.spec.key in uploaded or is_suspect:
                 inspection.inspect_input(asset, recorded)
 
 
@@ -73,7 +72,6 @@ class _InputInspection:
     step: StepLifecycle
     tables: DbtTables
     log: dg.DagsterLogManager
-    uploaded: Collection[str]
     warnings: set[str] = field(default_factory=set[str])
     visited: set[dg.AssetKey] = field(default_factory=set[dg.AssetKey])
 
@@ -142,16 +140,20 @@ class _InputInspection:
             return True
         if not is_described and (unchecked or earlier):
             raise self._build_mismatch(table, recorded, "has no equivalent record.")
-        if not is_match and expected and table.description.is_table:
-            if digest != recorded.previous_digest:
-                raise self._report(
-                    recorded, "changed", f"The content hash of {name} differs from its record."
-                )
-            self._warn(
-                f"{name} contains the previous version of {recorded.asset}, as it does after a blue/green swap."
-            )
+        is_other_content = not is_match and bool(expected) and table.description.is_table
+        if is_other_content and digest != recorded.previous_digest:
+            raise self._report(recorded, "changed", f"The content hash of {name} differs from its record.")
+
+        # The node compares only the latest record with the lists.
+        has_lists = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
+        if is_other_content:
+            text = f"{name} contains the previous version of {recorded.asset}, as it does after a blue/green swap."
+            if has_lists:
+                text += f" It may have been filtered with an older list. Materialize {recorded.asset} again."
+                raise self._build_error("relation_mismatch", recorded, text)
+            self._warn(text)
         if recorded.is_elsewhere(table.relation):
-            if any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions):
+            if has_lists:
                 raise self._build_mismatch(table, recorded, "may have been filtered with an older list.")
             self._warn(
                 f"{describe_other_relation(recorded, table.relation)} The second table passed its check."

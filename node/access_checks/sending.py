@@ -192,6 +192,11 @@ def _build_former_export_error(core: CoalitionCore, table: str) -> RequestRefuse
 
 def _build_lost_list_error(core: CoalitionCore, table: str, lost: AppliedList) -> RequestRefusedError:
     name = format_local_asset_name(core, table)
+    if lost.renamed_from:
+        old = format_local_asset_name(core, lost.renamed_from)
+        message = f"{name} has no list filter, and seems to be the filtered export {old} under a new name."
+        hint = f"If {old} was renamed, change the pattern of its policy entry. Otherwise, give {name} its own entry."
+        return RequestRefusedError(STALE_LIST, message, 409, hint)
     source = format_local_asset_name(core, lost.table)
     message = (
         f"{name} was filtered with the list {format_local_asset_name(core, lost.asset)} through {source}, but is no"

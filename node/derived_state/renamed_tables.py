@@ -6,6 +6,7 @@ again. The old table's next version therefore clears the suspicion.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import cache
 from typing import Final
 
@@ -35,15 +36,33 @@ class RenamedTables:
         first = self._find_first_version(core, table)
         if first is None:
             return []
-        return [old.body.asset for old in filtered if _is_replaced_by(core, old, first)]
+        replaced = [old.body.asset for old in filtered if _is_replaced_by(core, old, first)]
+        return [asset for asset in replaced if not is_export(core, asset)]
+
+
+def list_earlier_export_names(core: CoalitionCore, export: str, columns: Collection[str]) -> list[str]:
+    """Return the IDs of the filtered exports that resemble a new export which has only a wildcard's allowlist.
+
+    An export may be sent as soon as it is written, so it is compared before its first version.
+    """
+    cores = core.coalitions.list_active_cores()
+    if any(has_exact_entry(each, export) or _find_first_version(each, export) for each in cores):
+        return []
+    names: list[str] = []
+    for each in cores:
+        similar = [
+            old.body.asset for old in _list_filtered_versions(each) if _has_similar_columns(old, columns)
+        ]
+        names += [asset for asset in similar if is_export(each, asset)]
+    return names
 
 
 def _list_filtered_versions(core: CoalitionCore) -> list[Version]:
-    """Return the most recently written version of each internal table that has its own entry with a list filter."""
+    """Return the most recently written version of each table that has its own entry with a list filter."""
     versions: list[Version] = []
     for table in list_filtered_assets(core):
         heads = [head.actuation for head in list_effective_heads(core, table)]
-        if heads and not is_export(core, table):
+        if heads:
             newest = max(heads, key=core.store.get_row_number)
             versions += core.record_set.get_all([newest], MaterializationRecord)
     return versions
@@ -60,10 +79,13 @@ def _find_first_version(core: CoalitionCore, table: str) -> Version | None:
     return None
 
 
+def _has_similar_columns(version: Version, columns: Collection[str]) -> bool:
+    own = set(version.body.content.columns)
+    return 2 * len(own.intersection(columns)) > len(own.union(columns))
+
+
 def _is_replaced_by(core: CoalitionCore, old: Version, new: Version) -> bool:
-    old_columns = set(old.body.content.columns)
-    new_columns = set(new.body.content.columns)
-    if 2 * len(old_columns & new_columns) <= len(old_columns | new_columns):
+    if not _has_similar_columns(old, new.body.content.columns):
         return False
     if core.store.get_row_number(old.id) >= core.store.get_row_number(new.id):
         return False

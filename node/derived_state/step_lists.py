@@ -17,6 +17,7 @@ from comity.node.derived_state.filter_lists import (
     get_filter_list_ids,
     list_lists_in_use,
 )
+from comity.node.derived_state.renamed_tables import list_earlier_export_names
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
@@ -170,7 +171,7 @@ class StepLists:
     def find_lost_list(self, table: str) -> AppliedList | None:
         """Return a list that filtered an export's latest version upstream, but that its new rows would miss.
 
-        That happens if the filtered table is renamed, and its policy entry isn't.
+        That happens if the filtered table, or the export itself, is renamed, and its policy entry isn't.
         """
         reached: set[AppliedList] = set()
         for source, _ in self._trace_parents(table):
@@ -182,6 +183,12 @@ class StepLists:
                 version = core.record_set.get(head.actuation, MaterializationRecord)
                 if version is not None and (lost := self._find_lost_list_of(core, version, reached)):
                     return lost
+        reached_lists = {each.asset for each in reached}
+        for earlier in list_earlier_export_names(self._core, table, self._outputs[table].columns):
+            obligations = find_current_list_obligations(self._core, earlier)
+            for applied in sorted(find_own_lists(self._core, table, obligations, ())):
+                if applied.asset not in reached_lists:
+                    return replace(applied, is_missing=True, renamed_from=earlier)
         return None
 
     def _find_lost_list_of(

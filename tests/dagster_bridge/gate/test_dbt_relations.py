@@ -191,6 +191,23 @@ def test_upload_is_refused_if_its_table_may_predate_an_opt_out(shop):
     assert shop.sent == MASKED_ROWS[:1]
 
 
+def test_upload_is_refused_after_a_swap_restores_the_rows_from_before_an_opt_out(shop):
+    shop.set_policy(**{"agency/feed": EXPORT + 'without_listed = { id = "opt_outs" }'})
+    shop.opt_outs.append(9)
+    assert shop.run("opt_outs"), shop.log
+    assert shop.run("people", "agency/feed"), shop.log
+    shop.query("create table earlier as from prod_agency.feed")
+    shop.opt_outs.append(2)
+    assert shop.run("opt_outs"), shop.log
+    assert shop.run("agency/feed"), shop.log
+    shop.query("create or replace table prod_agency.feed as from earlier")
+
+    assert (shop.run("send"), shop.sent) == (False, None)
+    assert "relation_mismatch" in shop.list_refusal_codes("agency/feed") | shop.list_refusal_codes("send")
+    assert shop.run("agency/feed", "send"), shop.log
+    assert shop.sent == MASKED_ROWS[:1]
+
+
 def test_partitioned_model_cites_only_the_partition_that_its_target_last_built(shop):
     shop.partitions = dg.StaticPartitionsDefinition(["a", "b"])
     shop.set_policy()

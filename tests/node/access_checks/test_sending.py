@@ -554,3 +554,15 @@ def test_step_that_is_killed_while_it_writes_the_list_stops_its_exports(shop, mo
     assert shop.upload("feed") == STALE
     shop.write_list(1, 2)
     assert shop.write("feed") == [3, 4]
+
+
+def test_export_that_is_renamed_into_a_wildcard_entry_does_not_lose_its_filter(shop):
+    wildcard = {"vendor/*": EXPORT}
+    shop.start(**wildcard)
+    assert shop.write("vendor/first") == [1, 2, 3, 4]
+    shop.write("feed")
+    assert list_codes(shop.write, "vendor/feed") == STALE
+    assert shop.write("vendor/first") == [1, 2, 3, 4]
+    shop.change_policy(**{"vendor/feed": f"{EXPORT}\n{OPT_OUTS}", "vendor/other": EXPORT}, **wildcard)
+    assert shop.write("vendor/feed") == [2, 3, 4]
+    assert shop.write("vendor/other") == [1, 2, 3, 4]
