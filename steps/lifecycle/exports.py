@@ -208,8 +208,6 @@ class StepExports:
         from comity.steps.lifecycle.direct_write_messages import explain_export_writes
 
         export = cast("ExportTerms", output.export)
-        if export.kind == "open" and export.is_whole and not output.obligations:
-            return []
         # An upload step needs no allowlist. It is checked again if it turns out to return a table.
         if export.kind == "unlisted" and self._request.inputs:
             reads_only_exports = response.in_audit_mode or not self._list_non_closed_inputs(response)

@@ -57,19 +57,19 @@ def test_suggested_entries_allow_the_column_in_an_upload_and_a_derived_table(
         return rows.assign(weeks=rows.days // 7)
 
     def derive():
-        with dg.DagsterInstance.ephemeral() as instance:
-            assets = [*partner_assets(study.institute.home), derived]
-            resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(tmp_path))}
-            result = materialize(
-                study.institute, *assets, instance=instance, resources=resources, wait_max_s=20.0
-            )
-            warnings = [entry.user_message for entry in instance.all_logs(result.run_id) if entry.level == 30]
-        return sorted(pd.read_pickle(tmp_path / "derived")), "\n".join(warnings)  # noqa: S301
+        assets = [*partner_assets(study.institute.home), derived]
+        resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(tmp_path))}
+        return materialize(study.institute, *assets, resources=resources, wait_max_s=20.0)
 
-    refusal, _ = get_step_failure(materialize(study.north, released, upload, wait_max_s=20.0), "upload")
-    columns, warnings = derive()
-    assert (uploads, columns) == ([], ["days", "weeks"])
-    policy = POLICY + extract_entry(refusal) + extract_entry(warnings)
+    upload_refusal, _ = get_step_failure(
+        materialize(study.north, released, upload, wait_max_s=20.0), "upload"
+    )
+    table_refusal, _ = get_step_failure(derive(), "derived")
+    assert not uploads
+    assert not (tmp_path / "derived").exists()
+    policy = POLICY + extract_entry(upload_refusal) + extract_entry(table_refusal)
     study_harness.change_policy("study", [study.north, study.institute], policy, PERSONAL_RULE)
     assert materialize(study.north, released, upload, wait_max_s=20.0).success
-    assert (sorted(uploads), derive()[0]) == (["days", "name"], ["days", "name", "weeks"])
+    assert derive().success
+    columns = sorted(pd.read_pickle(tmp_path / "derived"))  # noqa: S301
+    assert (sorted(uploads), columns) == (["days", "name"], ["days", "name", "weeks"])
