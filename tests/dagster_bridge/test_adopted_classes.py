@@ -129,7 +129,7 @@ def test_derived_asset_that_audit_mode_rebuilt_is_not_adopted(project):
     project.file.write_text(project.file.read_text().replace('"dagster/column_lineage": lineage', ""))
     project.create_coalition(renamed='drop = ["Diagnosis", "contact"]')
     assert project.run().success
-    project.node.comity("audit-mode", "start", "*/**")
+    project.node.comity("audit-mode", "start", "*/**", "export")
     assert project.run().success
     project.node.comity("audit-mode", "end", "*/**")
 
