@@ -107,6 +107,14 @@ def admit(
     card: Annotated[
         list[Path], declare_argument("CARD", "The public identity file (card.toml) of each new member.")
     ],
+    disclose_records: Annotated[
+        bool,
+        declare_flag(
+            "--disclose-records",
+            "Admit the members to the coalition that `comity init` created, even though they can then read all"
+            " of your internal records.",
+        ),
+    ] = False,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
@@ -116,8 +124,8 @@ def admit(
     sign, or only a quorum if the coalition uses ballots. Running nodes apply the change without a restart.
     The new member then runs `comity coalition join` with a copy of any existing member's coalition.toml.
 
-    A new member can access all of the coalition's records, including those from before it joined. Do not
-    admit partners to your organization's single-member coalition.
+    A new member can access all of the coalition's records, including those from before it joined. The
+    command therefore refuses the single-member coalition that `comity init` created.
     """
     from comity.node.cli.membership.draft_consequences import ALL_RECORDS_WARNING
     from comity.node.coalition.cards import check_card_addresses, read_card, require_distinct_members
@@ -127,8 +135,12 @@ def admit(
     signing = at.load_signing_context()
     cards = [read_card(path) for path in card]
     require_distinct_members(cards)
-    card_issues = check_card_addresses(cards, signing.read_coalition_file().members)
-    if len(signing.read_coalition_file().members) == 1:
+    current = signing.read_coalition_file()
+    card_issues = check_card_addresses(cards, current.members)
+    if len(current.members) == 1:
+        # `comity init` names the internal coalition after its only member.
+        if current.name == signing.read_config().member and not disclose_records:
+            raise ConfigError(f"{ALL_RECORDS_WARNING}. To admit the partner anyway, add --disclose-records.")
         print_warnings([ALL_RECORDS_WARNING], strict=False)
     value = _write_next_epoch_draft(at, signing, out, partial(draft_next_epoch, cards=cards), force=force)
     value["warnings"] = [*card_issues, *value["warnings"]]

@@ -180,7 +180,7 @@ def test_signature_can_be_undone_until_it_is_sent(study_harness: StudyHarness) -
 
 
 @pytest.mark.slow
-def test_init_picks_distinct_addresses_and_admit_warns_about_own_coalition(
+def test_init_picks_distinct_addresses_and_admit_refuses_own_coalition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with create_short_temp_dir() as directory:
@@ -191,11 +191,11 @@ def test_init_picks_distinct_addresses_and_admit_warns_about_own_coalition(
             read_card(directory / NORTH / "card.toml").addresses
             != read_card(directory / SOUTH / "card.toml").addresses
         )
-        result = run_comity("coalition", "admit", directory / SOUTH / "card.toml", "--home", NORTH, "--json")
-        assert (
-            "warning: This is your organization's single-member coalition. Any partner you admit"
-            in result.errors
-        )
+        admit = ("coalition", "admit", directory / SOUTH / "card.toml", "--home", NORTH, "--json")
+        message = run_comity(*admit, status=2).json["error"]["message"]
+        assert not (directory / "next.toml").exists()
+        run_comity(*admit, message.split()[-1].removesuffix("."))
+        assert (directory / "next.toml").exists()
 
 
 def test_read_only_commands_find_only_current_project_local_node(monkeypatch: pytest.MonkeyPatch) -> None:
