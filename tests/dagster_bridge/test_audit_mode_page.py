@@ -75,7 +75,7 @@ async def test_audit_mode_walkthrough_ends_in_enforcement(
 
         # Adopting unchanged data clears the doubt about an adopted source, but must not discard a step's lineage.
         for command in (
-            "audit-mode start '*/**'",
+            "audit-mode start '*/**' partner_export",
             "audit-mode end '*/**'",
             "adopt '*' --file definitions.py --allow-skip",
         ):
