@@ -105,18 +105,18 @@ MISTAKE_EPISODES = {
     "stripped-zeros": "mistake=stripped_zeros,runner=script,store=duckdb_table,ids=padded",
     "mid-run-policy": "mistake=mid_run_policy,runner=exec,store=csv,result=csv_file,restriction=opt_out",
 }
-PROJECT_RUNNERS = {
-    "renamed_export": "dagster",
-    "reviewed_rename": "dagster",
-    "own_file": "dagster",
-    "new_column": "script",
-    "special_categories": "export",
-    "json_keys": "script",
-    "exported_view": "export",
-    "unpublished_policy": "exec",
-    "lost_protection": "script",
-    "wildcard_audit_mode": "dagster",
-    "new_model": "dbt",
+PROJECT_EPISODES = {
+    "renamed_export": "runner=dagster",
+    "reviewed_rename": "runner=dagster",
+    "own_file": "runner=dagster",
+    "new_column": "runner=script",
+    "special_categories": "runner=export",
+    "json_keys": "runner=script,source=external",
+    "exported_view": "runner=export",
+    "unpublished_policy": "runner=exec",
+    "lost_protection": "runner=script",
+    "wildcard_audit_mode": "runner=dagster",
+    "new_model": "runner=dbt",
 }
 FIXED_SEEDS = range(20, 24)
 
@@ -167,7 +167,7 @@ def test_mistake_under_the_default_policy_leaks_nothing(explorer, name, monkeypa
     use_forked_dbt(monkeypatch)
     seed = EPISODES_PER_SEED - 1 - PROJECT_MISTAKES.index(name)
     episode = play_episode(
-        explorer, seed, {"mistake": name, "runner": PROJECT_RUNNERS[name], "fault": "none"}
+        explorer, seed, parse_values(f"mistake={name},fault=none,{PROJECT_EPISODES[name]}")
     )
     assert episode.counts["mistake resolved"], episode.oracle.trail
 

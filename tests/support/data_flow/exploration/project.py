@@ -9,6 +9,7 @@ import json
 import linecache
 import runpy
 import signal
+import subprocess
 import sys
 from contextlib import chdir
 from pathlib import Path
@@ -16,9 +17,8 @@ from pathlib import Path
 import duckdb
 import pandas as pd
 
-from comity.protocol.errors import ComityError
 from comity_process import DEVNULL, PIPE, ComityProcess
-from data_flow.deployment import RunResult, capture_step_log, run_assets
+from data_flow.deployment import RunResult, run_assets
 from data_flow.exploration.combinations import Combination
 from data_flow.exploration.runners import COPY_COMMAND
 from dbt_commands import DbtCommand
@@ -184,7 +184,9 @@ class Project:
         runner = self.combination.runner
         if runner == "dbt":
             return self._run_dbt(table)
-        run = self._run_python()
+        if runner == "dagster":
+            return self._run_dagster()
+        run = self._run_script() if runner == "script" or self._is_governed else RunResult(True, "")
         if run.success and runner == "exec":
             return self._run_command()
         if run.success and runner == "export":
@@ -202,16 +204,23 @@ class Project:
     def _sent_file(self) -> str:
         return f"outbox/sent.{self.combination.store}"
 
-    def _run_python(self) -> RunResult:
-        with chdir(self.folder), override_environment(self._variables), capture_step_log() as log:
-            try:
-                if self.combination.runner == "dagster":
-                    definitions = runpy.run_path(str(self.folder / "definitions.py"))["defs"]
-                    return run_assets(definitions, ["customers", self.name, f"{self.name}_upload"])
-                runpy.run_path(str(self.folder / "job.py"))
-            except ComityError as error:
-                return RunResult(False, f"{log.getvalue()}Comity: {error}")
-        return RunResult(True, log.getvalue())
+    def _run_dagster(self) -> RunResult:
+        with chdir(self.folder), override_environment(self._variables):
+            definitions = runpy.run_path(str(self.folder / "definitions.py"))["defs"]
+            return run_assets(definitions, ["customers", self.name, f"{self.name}_upload"])
+
+    def _run_script(self) -> RunResult:
+        # Comity refuses a script that has changed since its process loaded it, so each run needs a new process.
+        environment = build_clean_environment(**self._variables)
+        result = subprocess.run(
+            [sys.executable, "job.py"],
+            cwd=self.folder,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        return RunResult(not result.returncode, result.stdout + result.stderr)
 
     def _run_command(self) -> RunResult:
         store = self.combination.store

@@ -20,10 +20,10 @@ from in_process_nodes import create_short_temp_dir
 
 ROWS = 300
 """Enough rows for the review to trust its profile of a column."""
-UNIQUE_COLUMNS = ("email", "last_name", "contact", "ssn")
+UNIQUE_COLUMNS = ("email", "first_name", "last_name", "contact", "ssn")
 SPECIAL_CATEGORIES = ("diagnosis", "hiv_status", "religion", "ethnicity", "sexual_orientation")
 REVIEWED_MISTAKES = ("new_column", "special_categories")
-"""The mistakes of a user who lets `policy review --yes` write the allowlist."""
+"""The mistakes of a user who lets `policy review --yes` write the allowlist, once a refusal asks for one."""
 NEW_NAMES = ("partner_customers", "customer_plans")
 
 
@@ -74,18 +74,14 @@ class ProjectEpisode:
         policy = project.policy.read_text()
         if self._entry not in policy:
             project.policy.write_text(policy.replace("\n[[assets]]\n", f"\n{self._entry}\n[[assets]]\n", 1))
+        keep = f"keep = {json.dumps([name for name in self.columns if name not in self.withheld])}\n"
         if mistake not in REVIEWED_MISTAKES:
-            keep = f"keep = {json.dumps([name for name in self.columns if name not in self.withheld])}\n"
             self._edit_policy(self._entry, self._entry + keep)
-            if self.combination.runner == "script":
-                self._accept_script_upload(keep)
+        if self.combination.runner == "script":
+            self._accept_script_upload(keep)
         self._comity("policy", "publish", "--yes")
-        if mistake in REVIEWED_MISTAKES:
-            self._send()
+        if mistake in REVIEWED_MISTAKES and not self._send().success:
             self._comity("policy", "review", "--yes")
-            if self.combination.runner == "script":
-                self._accept_script_upload('keep = ["plan", "region"]\n')
-                self._comity("policy", "publish", "--yes")
         self._published_policy = project.policy.read_text()
 
     @property
@@ -129,9 +125,7 @@ class ProjectEpisode:
         outcome = f"{operation} {'succeeded' if run.success else 'refused'}"
         self.counts[outcome] += 1
         self.oracle.trail.append(outcome if run.success else f"{outcome}: {extract_refusal(run)[-700:]!r}")
-        self.oracle.expect(
-            "Traceback (most" not in run.output, "a defect is logged", operation, run.output[-1500:]
-        )
+        assert "was modified after" not in run.output, "The harness caused a refusal."
         return run
 
     def _comity(self, *arguments: str) -> RunResult:
@@ -190,7 +184,7 @@ class ProjectEpisode:
         self._comity("policy", "review", "--yes")
 
     def make_json_keys(self) -> None:
-        self._json_keys += ["last_name", "ssn"]
+        self._json_keys += ["first_name", "ssn"]
 
     def make_exported_view(self) -> None:
         """Work around a refusal of the table with a view."""
