@@ -41,9 +41,27 @@ def find_dbt_writes(manifest: Any, model: Any, *, is_restricted: bool = False) -
     if config.get("materialized") == "external" and not is_restricted:
         calls.add("external")
     writes = [DirectWrite(call, path, 0) for call in sorted(calls)]
+    if not is_restricted:
+        writes += _find_project_hook_writes(manifest, model)
     if model.get("language") == "python":
         writes += find_writes_in_source(model.get("raw_code") or "", path)
     return writes
+
+
+def _find_project_hook_writes(manifest: Any, model: Any) -> Iterator[DirectWrite]:
+    """Yield the file writes in `on-run-start` and `on-run-end` hooks that mention a model."""
+    nodes = manifest.get("nodes", {})
+    names = {name.lower() for name in (model.get("name"), model.get("alias")) if name}
+    for hook in (nodes[key] for key in nodes if key.startswith("operation.")):
+        sql = _COMMENTS.sub(" ", hook.get("raw_code") or "")
+        # A hook can pass the model's name to a macro that writes the file.
+        macros = [(_COMMENTS.sub(" ", text), sql) for text in _read_macros(manifest, hook)]
+        for text, arguments in [*macros, *((statement, "") for statement in sql.split(";"))]:
+            calls = {call.upper() for call in _WRITES_FILE.findall(text)}
+            if calls and not names.isdisjoint(re.findall(r"\w+", f"{text} {arguments}".lower())):
+                yield from (
+                    DirectWrite(call, hook.get("original_file_path") or "", 0) for call in sorted(calls)
+                )
 
 
 def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
