@@ -31,7 +31,12 @@ from comity.node.derived_state.returned_columns import list_profiled_columns
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_column_key, filter_listed_columns
+from comity.protocol.decision_inputs.column_classes import (
+    PERSONAL,
+    PLAIN,
+    compute_column_key,
+    filter_listed_columns,
+)
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.identifiers import matches_pattern
@@ -172,6 +177,12 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
             if name in settings.export.plain and is_contact_flag_name(unescape_column_name(name)):
                 continue
             unscanned.append(name)
+    if kind == "open" and not all_settings:
+        plain = [
+            {column.name for column in rule.column_classes if column.column_class == PLAIN}
+            for rule in governance.list_asset_rules(group.asset)
+        ]
+        unscanned += plain[0].intersection(*plain)
     return ExportTerms(
         kind,
         _find_withheld_personal_columns(permitted, governance) if group.listed else {},

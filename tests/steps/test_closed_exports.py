@@ -460,7 +460,7 @@ def test_open_export_warns_and_narrower_allowlist_outdates_its_version(caplog):
         harness.create_coalition(
             "home", [north], build_policy_toml({"*/out": "outgoing", "*/**": "internal"}), PERSONAL_RULE
         )
-        assert list(write(north, "out", PEOPLE)) == list(PEOPLE)
+        assert list(write(north, "out", PEOPLE.assign(email="none"))) == list(PEOPLE)
         assert "out is an open export, so every column is exported unless a rule matches it" in caplog.text
         assert "run `comity policy review`" in caplog.text
         harness.change_policy(

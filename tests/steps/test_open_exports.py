@@ -71,6 +71,12 @@ def test_audit_mode_predicts_the_scan_without_enforcing_it(harness):
     assert [gap["asset"] for gap in gaps if "would refuse" in gap["message"]] == [f"{NORTH}/feed"]
 
 
+def test_column_with_the_class_plain_is_not_scanned(harness):
+    policy = build_policy('column_classes = { plain = ["notes"] }')
+    harness.change_policy("home", [harness.node], policy, PERSONAL_RULE)
+    assert write(harness.node, "feed").equals(ORDERS)
+
+
 def test_open_policy_of_another_coalition_does_not_cancel_an_exemption():
     own = ExportTerms("listed", unsearched=["notes"])
     assert merge_export_terms([ExportTerms("open"), own]).unsearched == ["notes"]

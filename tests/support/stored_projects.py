@@ -87,7 +87,11 @@ class Project:
     ) -> None:
         """Create the coalition `home` or change its policy. With `has_default`, other assets are internal."""
         assets = {
-            **{f"*/{name}": entry for name, entry in entries.items()},
+            # The assets write their own fixtures, which Comity would otherwise treat as uploads.
+            **{
+                f"*/{name}": f'{entry}\nown_writes = ["to_csv", "to_parquet"]'
+                for name, entry in entries.items()
+            },
             **({f"{NORTH}/**": "internal"} if self.has_default else {}),
         }
         policy = top_level_settings + build_policy_toml(assets, more=more)

@@ -198,7 +198,7 @@ def test_model_that_a_follow_up_decision_leaves_waiting_is_deferred(shop, monkey
 
 def test_command_that_is_killed_after_a_follow_up_decision_leaves_a_gap_until_its_retry(shop, monkeypatch):
     prepare(shop)
-    shop.write("macros", columns=MACROS.replace("email as contact", "phone as contact"))
+    shop.write("macros", columns=MACROS.replace("email as contact", "region as contact"))
     shop.dbt("build").expect(0)
     shop.write("macros", columns=MACROS)
     shop.node.stop()

@@ -16,7 +16,9 @@ COPY = (
 
 @pytest.mark.parametrize("materialized", ["table", "incremental"])
 def test_hook_cannot_copy_a_withheld_column_under_another_name(shop, materialized):
-    shop.start(policy=build_policy_toml({"*/feed": 'outgoing\ndrop = ["email"]', "*/**": "internal"}))
+    shop.start(
+        policy=build_policy_toml({"*/feed": 'outgoing\ndrop = ["email", "phone"]', "*/**": "internal"})
+    )
     shop.write(feed=select("customers", materialized=materialized, post_hook=STAMP))
     shop.dbt("build", "-s", "+feed").expect(0)
 
