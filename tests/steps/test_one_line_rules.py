@@ -44,7 +44,7 @@ PEOPLE = pd.DataFrame(
     {
         "patient_id": [f"p{n}" for n in range(6)],
         "Email": [f"p{n}@mail.example" for n in range(6)],
-        "work_email": [f"w{n}@mail.example" for n in range(6)],
+        "work_email": [f"w{n}@mail" for n in range(6)],
         "Fälle 2024": [11, 12, 23, 24, 35, 2],
         "ward": list("aaabbc"),
         "gone": [0, 0, 1, 0, 0, 0],
@@ -175,7 +175,7 @@ def test_each_one_line_rule_produces_expected_values(north, reader, restricted):
 
 @pytest.mark.parametrize("line", [MASK, 'pseudonymize = ["class:personal"]'])
 def test_raw_values_in_version_predating_rule_are_unreadable(north, reader, line):
-    publish(north, "", "", POLICY.replace('"*email", ', ""))
+    publish(north, 'column_classes = { plain = ["Email"] }', "", POLICY.replace('"*email", ', ""))
     assert read_export()["Email"] == list(PEOPLE.Email)
     outdated = {
         row["asset"]: row["columns"]
