@@ -1,4 +1,4 @@
-"""Hashes the uploaded exports that a step lists in `deps`, through their IO managers.
+"""Hashes the `deps` of an export or an upload step, through their IO managers.
 
 An upload step returns no table, so its inputs are all that Comity can check. `stored_lists.py` hashes filter lists.
 Other inputs in `deps` are hashed only at a declared location.
@@ -49,7 +49,7 @@ _INCONCLUSIVE_ERRORS: Final = (
 def verify_uploaded_inputs(
     step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> None:
-    """Compare the uploaded exports among `keys` with their records, where they can be hashed.
+    """Compare the inputs among `keys` that the step may send with their records, where they can be hashed.
 
     Raises:
         `ReadRefused`: if an input doesn't match its record, or has a partition with data but no record.
@@ -161,7 +161,7 @@ def list_uploaded_inputs(
     step: StepLifecycle, context: StepExecutionContext, keys: Sequence[dg.AssetKey]
 ) -> list[dg.AssetKey]:
     """List the inputs that the step may send somewhere, whether or not the policy calls the step itself an export."""
-    if _is_closed_upload(step):
+    if _is_closed_upload(step) or _writes_export_table(step, context):
         return list(keys)
     ids = step.response.export_inputs
     names = {*ids, *(AssetName.from_id(asset).path for asset in ids)}
@@ -172,6 +172,13 @@ def list_uploaded_inputs(
 def _is_closed_upload(step: StepLifecycle) -> bool:
     outputs = step.response.outputs
     return bool(outputs) and all(output.has_allowlist and not output.columns for output in outputs)
+
+
+def _writes_export_table(step: StepLifecycle, context: StepExecutionContext) -> bool:
+    """Check whether a step's own code, rather than dbt, writes an export that has an allowlist."""
+    if not any(output.has_allowlist and output.columns for output in step.response.outputs):
+        return False
+    return not any(DBT_ID in get_asset_metadata(context, each.key) for each in iter_step_producers(context))
 
 
 def _stores_tables(context: StepExecutionContext) -> bool:

@@ -56,7 +56,7 @@ class InputVersions:
                 if not recorded.is_elsewhere(
                     resolve_attached_relation(model.adapter, relation, recorded.relation)
                 ):
-                    self._require_filtered_rows(model, parent, relation, recorded)
+                    self._require_recorded_rows(model, parent, relation, recorded)
                     continue
                 problem = describe_other_relation(recorded, relation)
                 if is_deferred and not self._plan.is_preview:
@@ -80,22 +80,23 @@ class InputVersions:
                 self._remember_earlier_versions(model, parent, relation)
         return warnings
 
-    def _require_filtered_rows(
+    def _require_recorded_rows(
         self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation
     ) -> None:
-        """Refuse a parent that a list has filtered, if it has changed since, as it does when plain dbt rebuilds it."""
-        is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
-        is_comparable = recorded.digest and recorded.relation is not None and parent in self._manifest.nodes
-        if not is_filtered or not is_comparable or parent in self._plan.models or self._plan.is_preview:
+        """Refuse a changed parent, such as one that plain dbt has rebuilt, if it is filtered or feeds an export."""
+        node = self._manifest.nodes.get(parent)
+        is_comparable = recorded.digest and recorded.relation is not None and node is not None
+        if not is_comparable or parent in self._plan.models or self._plan.is_preview:
             return
-        if self._hash_table(model.adapter, self._manifest.nodes[parent], relation) not in (
-            "",
-            recorded.digest,
-        ):
-            problem = (
-                f"{recorded.asset} was filtered with a list, but no longer matches its record, so it may contain people"
-                " whom the list excludes."
-            )
+        is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
+        permitted = self._plan.models.get(model.id)
+        is_exported = permitted is not None and permitted.export is not None
+        # A view's rows change with its sources.
+        if not is_filtered and not (is_exported and node.config.materialized != "view"):
+            return
+        if self._hash_table(model.adapter, node, relation) not in ("", recorded.digest):
+            risk = "people whom its list excludes" if is_filtered else "data that its record doesn't describe"
+            problem = f"{recorded.asset} no longer matches its record, so it may contain {risk}."
             raise build_unwritable_error(
                 "content_changed", problem, f"Select {recorded.asset} in the same run."
             )

@@ -29,6 +29,21 @@ def test_upload_with_deps_is_refused_after_its_export_changes(tmp_path, store):
         assert metadata["comity/causes"][0]["code"] == "content_changed"
 
 
+def test_only_an_export_is_refused_if_a_table_in_its_deps_was_edited(tmp_path):
+    with open_project(tmp_path) as project:
+        project.add("visits", pd.DataFrame({"city": ["a", "b"]}))
+        for name in ("export", "report"):
+            project.add(name, pd.DataFrame({"city": ["a", "b"]}), deps=["visits"])
+        project.set_policy({"export": 'outgoing\nkeep = ["city"]'})
+        assert project.run().success
+        project.edit("visits", pd.DataFrame({"city": ["c"]}))
+        _, metadata = get_step_failure(project.run("export"), "export")
+        assert metadata["comity/causes"][0]["code"] == "content_changed"
+        assert project.run("visits", "export", "report").success
+        project.edit("visits", pd.DataFrame({"city": ["c"]}))
+        assert project.run("report").success
+
+
 def test_upload_with_deps_is_refused_if_its_export_is_no_longer_a_table(tmp_path):
     with open_project(tmp_path) as project:
         project.add("export", pd.DataFrame({"city": ["a", "b"]}), "files")
