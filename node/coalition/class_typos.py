@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from difflib import get_close_matches
 from itertools import accumulate
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
 from comity.attestation.policy.lint import collect_names_in_rules
+from comity.node.client.class_names import find_similar_class
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
 from comity.node.coalition.table_terms import DEFAULT_POOLING_ENTRIES
@@ -28,9 +28,6 @@ from comity.protocol.serialization.toml_document import KeyPath
 
 ClassUse: TypeAlias = tuple[KeyPath, str]
 """A class name, with the key of the policy file under which it appears."""
-
-_TYPO_SIMILARITY_MIN: Final = 0.8
-"""The minimum difflib similarity ratio at which a class is considered a misspelling of a class that rules use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,19 +126,6 @@ def find_misspelled_classes(source: PolicySource, others: Sequence[Policy]) -> l
             [name for _, name in (*data.assigned, *columns.assigned)],
         ),
     ]
-
-
-def find_similar_class(name: str, known: Iterable[str]) -> str:
-    """Return the class in `known` that `name` resembles closely enough to be a misspelling, or an empty string."""
-    # `outgoing/sub` is not a misspelling of `outgoing`, and `non_personal` is not a misspelling of `personal`.
-    # Names that differ only by digits or a short tag, as in `tier1` and `tier2`, differ on purpose.
-    candidates = [
-        other
-        for other in sorted(known)
-        if abs(len(other) - len(name)) <= 1
-        and re.findall("[a-z]{3,}", name) != re.findall("[a-z]{3,}", other)
-    ]
-    return "".join(get_close_matches(name, candidates, 1, _TYPO_SIMILARITY_MIN))
 
 
 def _list_ancestors(name: str) -> list[str]:

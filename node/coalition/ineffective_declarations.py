@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.policy.releases import is_class_within
+from comity.node.client.class_names import find_similar_class
 from comity.node.client.dbt_declaration_schemas import DbtDeclaration
 from comity.node.coalition.cedar_patterns import build_entry_condition
-from comity.node.coalition.class_typos import find_similar_class
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.derived_state.export_entries import has_wildcard, is_retired
 from comity.protocol.bodies.governance import Policy
@@ -48,6 +48,17 @@ def list_ruled_classes(policy: Policy) -> set[str]:
     return {*re.findall(r'"(\w+)"', " ".join(clauses)), *re.findall(r"\bclass *= *(\w+)", policy.rules)}
 
 
+def list_known_classes(policy: Policy) -> set[str]:
+    """Return the column classes that are built in, or that a policy assigns or refers to."""
+    known = {
+        PERSONAL,
+        *list_ruled_classes(policy),
+        *(column.column_class for column in policy.column_classes),
+    }
+    known.update(column.column_class for entry in policy.assets for column in entry.list_column_classes())
+    return known
+
+
 class DeclarationChecker:
     """Compares one policy with a dbt project.
 
@@ -74,8 +85,7 @@ class DeclarationChecker:
             (c.column_class, compute_policy_column_key(c.name)) for c in policy.column_classes
         }
         self._ruled = list_ruled_classes(policy)
-        self._known = {PERSONAL, *self._ruled, *(column.column_class for column in policy.column_classes)}
-        self._known.update(c.column_class for entry in policy.assets for c in entry.list_column_classes())
+        self._known = list_known_classes(policy)
 
     def _find_position(self, asset: str) -> int | None:
         return self._index.find_matching_entry(self._index.to_asset_id(asset))

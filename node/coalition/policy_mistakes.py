@@ -14,13 +14,13 @@ from itertools import islice
 from typing import Final
 
 from comity.attestation.policy.releases import is_class_within
+from comity.node.client.class_names import find_similar_class
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.coalition.class_typos import (
     ClassUses,
     collect_column_class_uses,
     collect_data_class_uses,
     find_misspelled_classes,
-    find_similar_class,
 )
 from comity.node.coalition.entry_settings import REPLACEMENT_SETTINGS, EntrySetting
 from comity.node.coalition.governance_files import PolicySource

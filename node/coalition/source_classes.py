@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
+from comity.node.client.class_names import find_similar_class
 from comity.node.client.dbt_declaration_schemas import DbtDeclaration
 from comity.node.client.export_schemas import OUTGOING
-from comity.node.coalition.class_typos import find_similar_class
 from comity.node.coalition.ineffective_declarations import DeclarationChecker, list_ruled_classes
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import (

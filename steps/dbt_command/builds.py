@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -59,7 +58,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     if outputs:
         for name, output in outputs.items():
             _check_model(task, step, name, output)
-        check_model_writes(task, step, outputs)
+        check_model_writes(task, step, models)
         _collect_input_facts(task, step, models)
         _compare_filter_lists(task, step)
         step.start(
@@ -79,16 +78,16 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     watch_hooks(models.plan, partial(report_hook_effects, step, models.plan))
 
 
-def check_model_writes(task: DbtTask, step: StepLifecycle, names: Iterable[str]) -> None:
-    """Refuse models that would write protected data to files. In audit mode, only predict the refusal."""
+def check_model_writes(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
+    """Make dbt refuse models that would write protected data to files. In audit mode, only predict the refusal."""
     project = task.project
     outputs = [
         describe_model_code(
             name, project.manifest, project.get_node(name), is_unread=name not in project.read_assets
         )
-        for name in names
+        for name in models.ids
     ]
-    step.exports.check_direct_writes(step.response, outputs)
+    step.exports.check_direct_writes(step.response, outputs, models.stop_model)
 
 
 def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:

@@ -7,9 +7,12 @@ For these tests it is a minute later, whatever the date is: what waits still wai
 from __future__ import annotations
 
 import json
+import os
 import re
 import runpy
 import sqlite3
+import subprocess
+import sys
 import tarfile
 import time
 from collections.abc import AsyncGenerator, Iterator
@@ -619,8 +622,21 @@ def run_clinic_project(study: Study, *assets: str, **variables: str) -> dict[str
 
 
 def check_adopted_tables(study: Study) -> None:
-    """Read a derived table and a compliant export that 0.6.0 adopted, and then replace them with governed writes."""
+    """Read a derived table and a compliant export that 0.6.0 adopted, after an inspection, and then replace them."""
     assert "not_inspected" in list_warning_codes(study, "ward_export")
+    project = study.folder / "project"
+    with chdir(project):
+        clinic = Pipeline(project / "definitions.py", study.folder)
+        assert not clinic.run("overview").success
+        # These definitions need COMITY_HOME, which `run_comity` unsets.
+        command = [
+            Path(sys.executable).with_name("comity"),
+            "inspect",
+            "ward_export",
+            "--file",
+            "definitions.py",
+        ]
+        subprocess.run(command, env=os.environ | clinic.environment, check=True)
     for rebuilt in ((), ("contacts", "ward_export")):
         assert run_clinic_project(study, *rebuilt, "overview") == study.manifest["tables"]["adopted"]
     assert "not_inspected" not in list_warning_codes(study, "ward_export")

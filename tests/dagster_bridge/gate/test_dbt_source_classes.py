@@ -31,13 +31,15 @@ sources:
       - name: people
         columns:
           - {name: Next Kin, config: {meta: {comity: {data_class: personal}}}}
-          - {name: icd, meta: {comity: {data_class: health}}}
+          - {name: finding, meta: {comity: {data_class: health}}}
+      - name: people_unread
+        columns:
           - {name: plan, meta: {comity: {dataclass: personal}}}
 """
 FILES = {
     "models/sources.yml": SOURCES,
-    "models/staged.sql": """select "Next Kin" as who, icd as code, plan from {{ source('main', 'people') }}""",
-    "models/looped.sql": "select {% for c in 'icd'.split() %} {{ c }} as {{ c }}_z {% endfor %}"
+    "models/staged.sql": """select "Next Kin" as who, finding as code, plan from {{ source('main', 'people') }}""",
+    "models/looped.sql": "select {% for c in 'finding'.split() %} {{ c }} as {{ c }}_z {% endfor %}"
     " from {{ source('main', 'people') }}",
     "models/undeclared.sql": "select {% for c in 'last_name'.split() %} {{ c }} as z_{{ loop.index }} {% endfor %}"
     " from main.staff",
@@ -50,7 +52,9 @@ async def test_source_classes_protect_renamed_columns(tmp_path, temp_dir, monkey
     defs = build_dbt_definitions(write_project(tmp_path, FILES))
     assert list(iter_dbt_targets(defs)) == [("dev", ["dev"])]
     with duckdb.connect(tmp_path / "study.duckdb") as database:
-        database.execute("""create table people as select 'Ada' as "Next Kin", 'J45' as icd, 'a' as plan""")
+        database.execute(
+            """create table people as select 'Ada' as "Next Kin", 'J45' as finding, 'a' as plan"""
+        )
         database.execute("create table staff as select 'Lovelace' as last_name")
     classes = collect_source_classes(read_asset_declarations(*defs.assets))
     files, _ = generate_policy_files(
@@ -65,7 +69,7 @@ async def test_source_classes_protect_renamed_columns(tmp_path, temp_dir, monkey
             dg.DagsterLogManager, "warning", lambda _, text, *args: warnings.append(text % args)
         )
         await materialize_in_thread(list(defs.assets), resources=defs.resources)
-        for asset, column, expected in (("looped", "icd_z", "health"), ("undeclared", "z_1", "personal")):
+        for asset, column, expected in (("looped", "finding_z", "health"), ("undeclared", "z_1", "personal")):
             request = ColumnClassesRequest(asset, [column])
             column_classes = await node.call_api(methodcaller("find_column_classes", request))
             assert column_classes.classes[column] == [expected]

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from api_calls import build_step_request, materialize_output, run_solo_node, submit_step
-from comity.node.client import InputSpec, OutputSpec, StartRequest
+from comity.node.client import InputSpec, NodeError, OutputSpec, StartRequest
 from comity.node.client.adoption_schemas import InspectionResult
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.stored_data_client import StoredDataClient
@@ -74,10 +74,15 @@ async def list_problem_commands(node):
     return [problem["command"] for problem in status["problems"]]
 
 
-async def count_upload_warnings(node, run_id):
+async def find_upload_refusal(node, run_id):
+    """Start a step that may upload the export, and return the error with which the node refuses it, if any."""
     response = await submit(node, "upload", run_id, inputs=[InputSpec("out")])
-    assert response.outcome == "execute"
-    return sum("`comity inspect out`" in warning for warning in response.warnings)
+    request = StartRequest(response.intent, response.outputs[0].asset, may_send=True)
+    try:
+        await node.call_api(lambda client: client.start_output(request))
+    except NodeError as error:
+        return error.code
+    return None
 
 
 async def count_by_status(node):
@@ -92,19 +97,29 @@ async def test_adopted_export_has_a_warning_until_it_passes_an_inspection(node):
     await write(node, "internal", "run-1", **ADOPTION)
     assert await collect_warning_codes(node) == ["not_inspected"]
     assert await list_problem_commands(node) == ["comity inspect out"]
-    assert await count_upload_warnings(node, "run-2") == 1
+    assert await find_upload_refusal(node, "run-2") == "input_without_lineage"
+    await report(node, InspectionResult("out", "unreadable", actuation=version))
+    assert await find_upload_refusal(node, "run-2a") == "input_without_lineage"
 
     await report(node, InspectionResult("out", "violates", "", version, "120 names", columns=["name"]))
     assert await collect_warning_codes(node) == ["inspection_failed"]
     assert (await explain(node, "out"))["gaps"] == []
-    assert await count_upload_warnings(node, "run-3") == 1
+    assert await find_upload_refusal(node, "run-3") == "input_without_lineage"
     assert await count_by_status(node) == {"violates": 1}
     assert "Warning" in (await run(node, "why", "out.name", "--json")).json["answer"]
 
     await report(node, InspectionResult("out", "matches", actuation=version))
     assert await collect_warning_codes(node) == await list_problem_commands(node) == []
-    assert await count_upload_warnings(node, "run-4") == 0
+    assert await find_upload_refusal(node, "run-4") is None
     assert "Inspected less than a minute ago: matches its record." in (await run(node, "why", "out")).output
+
+
+async def test_audit_mode_predicts_the_refused_upload_of_an_uninspected_export(node):
+    await write(node, "out", "run-1", **ADOPTION)
+    await run(node, "audit-mode", "start", "upload")
+    assert (await submit(node, "upload", "run-2", inputs=[InputSpec("out")])).in_audit_mode
+    rows = (await run(node, "audit-mode", "report", "--json")).json["observations"]
+    assert [row["code"] for row in rows if row["outcome"] == "refuse"] == ["input_without_lineage"]
 
 
 async def test_result_stops_applying_when_the_partition_gets_a_newer_version(node):
