@@ -5,11 +5,13 @@ import re
 import dagster as dg
 import pandas as pd
 import pytest
+from dagster_duckdb import DuckDBResource
 
 import comity
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.node.derived_state.exports import merge_export_terms
+from command_line import run_comity
 from dagster_runs import get_step_failure
 from study_coalitions import NORTH, build_policy_toml, run_study_harness
 from warehouse_clinic import materialize_governed, open_step
@@ -61,6 +63,29 @@ def test_open_export_is_scanned_before_the_io_manager_stores_it(harness, tmp_pat
     assert pd.read_pickle(tmp_path / "feed").equals(clean)  # noqa: S301  written by this test
     # Only tables are scanned.
     assert materialize(b"%PDF").success
+
+
+def test_query_of_an_open_export_is_scanned_before_its_table_exists(harness, tmp_path):
+    warehouse = DuckDBResource(database=str(tmp_path / "shop.duckdb"))
+    feed = dg.asset(name="feed")(lambda: comity.Query("select 1 as id, 'jo@mail.example' as notes"))
+    data = {"*": comity.Table("{name}", "warehouse")}
+    result = materialize_governed(harness.node, [feed], resources={"warehouse": warehouse}, data=data)
+    assert "1 email address" in get_step_failure(result, "feed")[0]
+    with warehouse.get_connection() as connection:
+        assert connection.execute("show tables").fetchall() == []
+
+
+def test_command_of_an_open_export_leaves_no_file(harness, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    ORDERS.to_csv("orders.csv", index=False)
+    intent = 'step = "s"\npurpose = "study"\n[outputs.o]\nasset = "feed"\nfile = "feed.csv"\nformat = "csv"'
+    (tmp_path / "intent.toml").write_text(intent)
+    command = ("sh", "-c", 'cp orders.csv "$COMITY_OUTPUT_O"')
+    result = run_comity(
+        "exec", "--home", harness.node.home, "--intent", "intent.toml", "--", *command, status=1
+    )
+    assert "60 email addresses" in result.errors
+    assert not (tmp_path / "feed.csv").exists()
 
 
 def test_audit_mode_predicts_the_scan_without_enforcing_it(harness):

@@ -29,6 +29,7 @@ from comity.steps.enforcement.checking import TableToCheck, require_within_permi
 from comity.steps.enforcement.obligations import (
     has_value_obligations,
     is_withholding_data,
+    needs_pii_scan,
     with_obligations_satisfied,
 )
 from comity.steps.storage.dataset_names import build_file_dataset_name
@@ -322,7 +323,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
                 unrestricted = replace(unrestricted, data=normalize_csv(unrestricted.data, written))
             if permitted is not None and (
-                is_withholding_data(permitted) or (self.restricts_written and permitted.columns)
+                is_withholding_data(permitted)
+                or needs_pii_scan(permitted)
+                or (self.restricts_written and permitted.columns)
             ):
                 return self._enforce_permit(unrestricted, large, permitted, written)
         except UnwritableError as exc:
