@@ -42,6 +42,7 @@ from comity.steps.lifecycle.exports import (
     OutputCode,
     StepExports,
     build_audit_mode_export,
+    predict_unsupported_scan,
     report_audit_mode_output,
     send_audit_column_report,
 )
@@ -93,7 +94,13 @@ def check_direct_writes(step: GovernedStep, context: StepExecutionContext, signs
             step.exports.warn_if_location_suggests_export(
                 under_permit.permitted, suggest_export_in_step(context, key)
             )
-    step.exports.check_direct_writes(step.response, _describe_output_code(context, signs))
+    stop_model = None
+    if step.dbt is not None:
+        from comity.dagster_bridge.introspection.dbt_projects import has_dbt_resource
+
+        # Only a dbt process that Comity starts can refuse a single model.
+        stop_model = step.dbt.stop_model if has_dbt_resource(context) else None
+    step.exports.check_direct_writes(step.response, _describe_output_code(context, signs), stop_model)
 
 
 def _describe_output_code(context: StepExecutionContext, signs: ExportHints) -> Iterator[OutputCode]:
@@ -172,6 +179,7 @@ class AuditModeStep:
         return defer_column_reports(
             build_audit_mode_export(self.response, name),
             partial(send_audit_column_report, self.client, self.request),
+            partial(predict_unsupported_scan, self.client, self.request),
         )
 
     def plan_dbt_reports(self, context: StepExecutionContext, tables: EngineTables) -> DbtModels | None:

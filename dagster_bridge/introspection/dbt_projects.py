@@ -66,6 +66,12 @@ def find_dbt_settings(
     return _read_settings(project, project, default_target) if project is not None else None
 
 
+def has_dbt_resource(context: StepExecutionContext) -> bool:
+    """Check whether a step's op uses a `DbtCliResource`, and not another program such as dbt Cloud."""
+    resources = context.job_def.resource_defs
+    return any(_is_dbt_resource(resources.get(key)) for key in context.op_def.required_resource_keys)
+
+
 def _is_dbt_resource(resource: object) -> bool:
     from dagster_dbt import DbtCliResource
 

@@ -1,15 +1,16 @@
 """The last check before data is sent, for `comity export`, upload steps, exports, and queries.
 
 Sending can't be undone, so the node answers from its state at that moment. It refuses if the rules have become
-stricter, if a list that the rows rely on can't be trusted, or if a list has excluded someone new since the rows were
-filtered. The last condition doesn't apply while a withdrawal period is running.
+stricter, if an export has failed or still needs an inspection, if a list that the rows rely on can't be trusted, or if
+a list has excluded someone new since the rows were filtered. The last condition doesn't apply while a withdrawal
+period is running.
 
 Spec: docs/spec/execution.md section 12.3.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
@@ -23,15 +24,17 @@ from comity.node.access_checks.request import (
 )
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.step_schemas import StartRequest, StepRequest
+from comity.node.client.step_schemas import RefusalRequest, StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import AppliedList, ListTracer
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.gap_descriptions import format_version_label
+from comity.node.derived_state.inspections import find_inspection
 from comity.node.derived_state.step_lists import StepLists
-from comity.node.derived_state.versions import Version, is_sent_by_export, list_latest_versions
+from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export, list_latest_versions
+from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.outcome import Obligation
 
@@ -156,14 +159,39 @@ def require_exports_sendable(
     core: CoalitionCore, home: NodeDirectory, request: StepRequest, realm: str
 ) -> None:
     """Check the exports that a step without governed outputs reads, because it may upload them and has no start."""
+    for asset, partition in _iter_enforced_exports(core, request):
+        versions = list_latest_versions(core, asset, partition, realm)
+        if versions:
+            require_sendable(versions[0][0], home, versions[0][1])
+        elif error := _find_inspection_refusal(core, asset, partition, realm):
+            raise error
+
+
+def predict_inspection_refusal(
+    core: CoalitionCore, request: StepRequest, realm: str
+) -> RefusalRequest | None:
+    """Return the refusal that a step in audit mode would get, because an export that it reads needs an inspection."""
+    assets = {resolve_asset_id(core, output.asset) for output in request.outputs}
+    # A dbt model sends its inputs only if it is an export itself.
+    if request.orchestrator == DBT_ORCHESTRATOR and not any(is_export(core, asset) for asset in assets):
+        return None
+    for asset, partition in _iter_enforced_exports(core, request):
+        if error := _find_inspection_refusal(core, asset, partition, realm):
+            return RefusalRequest(
+                request.run, request.step, sorted(assets), f"{error.message} {error.hint}", [error.code]
+            )
+    return None
+
+
+def _iter_enforced_exports(core: CoalitionCore, request: StepRequest) -> Iterator[tuple[str, str]]:
+    """Yield the ID and partition of each input that the step may upload, and that is an export outside audit mode."""
     # Asset checks and dbt tests must be able to clear an earlier failure, and dbt clones stay in the warehouse.
     if not request.outputs and (request.checks or request.orchestrator == DBT_ORCHESTRATOR):
         return
     for entry in request.inputs:
         asset = resolve_asset_id(core, entry.asset)
         if is_export(core, asset) and not core.read_audit_mode().covers(asset):
-            for coalition, version in list_latest_versions(core, asset, entry.partition, realm)[:1]:
-                require_sendable(coalition, home, version)
+            yield asset, entry.partition
 
 
 def _require_access(core: CoalitionCore, versions: Sequence[CoalitionVersion]) -> None:
@@ -179,6 +207,33 @@ def _require_access(core: CoalitionCore, versions: Sequence[CoalitionVersion]) -
         raise RequestRefusedError(
             code, message, unmet.status, unmet.hint or _advise_rewrite(coalition, version)
         )
+    for _, version in versions:
+        body = version.body
+        if error := _find_inspection_refusal(core, body.asset, body.partition, version.header.realm):
+            raise error
+
+
+def _find_inspection_refusal(
+    core: CoalitionCore, asset: str, partition: str, realm: str
+) -> RequestRefusedError | None:
+    """Refuse an export whose stored rows violated the policy at their inspection, or were adopted without one."""
+    versions = list_latest_versions(core, asset, partition, realm)
+    realm = versions[0][1].header.realm if versions else realm
+    results = (find_inspection(each, asset, partition, realm) for each in core.coalitions.list_active_cores())
+    statuses = {result["status"] for result in results if result is not None}
+    if "violates" in statuses:
+        # The findings aren't quoted, because a worker can list inputs that it may not read.
+        reason = "it violated the policy at its latest inspection"
+        advice = "Materialize it again. To see why, or if you have fixed the data or the policy, run"
+    elif statuses <= {"unreadable"} and any(is_adopted(each, version.body) for each, version in versions):
+        reason = "it was adopted, and no inspection has checked its rows"
+        advice = "To check them, run"
+    else:
+        return None
+    name = format_local_asset_name(core, asset)
+    label = f"{name} (partition {quote_if_needed(partition)})" if partition else name
+    hint = f"{advice} `comity inspect {quote_for_shell(name)}` in the project's directory."
+    return RequestRefusedError(STALE_LIST, f"The export {label} can't be sent, because {reason}.", 409, hint)
 
 
 def _build_former_export_error(core: CoalitionCore, table: str) -> RequestRefusedError:

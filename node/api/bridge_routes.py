@@ -17,7 +17,11 @@ import structlog
 import trio
 from starlette.responses import Response
 
-from comity.node.access_checks.sending import check_step_start, require_exports_sendable
+from comity.node.access_checks.sending import (
+    check_step_start,
+    predict_inspection_refusal,
+    require_exports_sendable,
+)
 from comity.node.api import step_requests as api_steps
 from comity.node.api.context import (
     NodeContextParam,
@@ -132,7 +136,6 @@ from comity.node.node_dir.subject_indexes import require_index_uploaded
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
 from comity.node.views.expiry_warnings import list_expiry_warnings
-from comity.node.views.stored_data import list_input_warnings
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.errors import StoreError
 
@@ -188,9 +191,6 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)
         warnings += iter_open_export_warnings(at.core, body)
-        if body.inputs:
-            realm = predict_environment(at.core, body.credential, body.ticket)
-            warnings += list_input_warnings(at.core, body.inputs, realm)
         return (
             is_audit_mode,
             warnings,
@@ -216,6 +216,10 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
             assets = [str(typo.parameters["asset"])]
             prediction = RefusalRequest(body.run, body.step, assets, typo.message, [typo.code])
             await at.service.call(record_predicted_refusal, at.core, prediction)
+        if body.inputs:
+            realm = await at.service.call(predict_environment, at.core, body.credential, body.ticket)
+            if refusal := await at.service.call(predict_inspection_refusal, at.core, body, realm):
+                await at.service.call(record_predicted_refusal, at.core, refusal)
     else:
         response = await api_steps.submit_and_wait(at.service, config, body, at.workload_name)
         if response.outcome == "ungoverned" and body.inputs:

@@ -26,6 +26,7 @@ from comity.node.client.model_lineage import ModelLineage, ModelLineageRequest
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
+from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.descriptions import save_description
@@ -119,6 +120,8 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         response = await at.service.call(index.describe_outputs, body.outputs)
     roles = await run_generator_incrementally(at.service, _map_incrementally(index.find_role, body.defined))
     response.roles.update(zip(body.defined, roles, strict=True))
+    if body.defined:
+        response.column_classes.extend(await at.service.call(_list_column_classes, at.core))
     targets = at.dependencies.config.production_targets
     if realm == PRODUCTION:
         response.production_targets.extend(targets)
@@ -126,6 +129,16 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         production = RelationIndex(at.core, PRODUCTION)
         response.production_relations.extend(await at.service.call(production.list_relations, targets))
     return build_json_response(replace(response, inputs=list(filter(None, inputs))))
+
+
+def _list_column_classes(core: CoalitionCore) -> list[str]:
+    from comity.node.coalition.ineffective_declarations import list_known_classes
+
+    classes = set[str]()
+    for coalition in core.coalitions.list_active_cores():
+        for bundle in coalition.policies:
+            classes |= list_known_classes(bundle.policy)
+    return sorted(classes)
 
 
 @routes.post("/model-lineage", list[ModelLineage])

@@ -142,3 +142,5 @@ class RelationsResponse:
     """Whether the request is for a preview that has been started, and hasn't ended or expired."""
     roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])
     """Whether each of the request's `defined` assets is an export."""
+    column_classes: list[str] = field(default_factory=list[str])
+    """If the request has `defined` assets, the column classes that the active policies assign or refer to."""

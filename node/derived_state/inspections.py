@@ -1,8 +1,8 @@
 """Reads and counts the results of `comity inspect`, which `node/intents/execution/inspection_results.py` stores.
 
-A result is a pipeline's unsigned claim. It is displayed, and can remove a table from the list that agents see. Only a
-program on the node's machine can open a gap with a result, or close that gap again, so that a worker can neither block
-nor launder an asset. A result applies until its partition gets another version.
+A result is a pipeline's unsigned claim. It is displayed, can remove a table from the list that agents see, and can keep
+an export from being sent. Only a program on the node's machine can open a gap with a result, or close that gap again,
+so that a worker can neither block nor launder other reads. A result applies until its partition gets another version.
 """
 
 from __future__ import annotations

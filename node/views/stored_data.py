@@ -1,6 +1,6 @@
 """Builds the warnings that stored data may differ from its record or from the policy, and summarizes them.
 
-`comity why`, the web UI, the export review, the doctor, and steps' logs get these warnings from here, so that none of
+`comity why`, the web UI, the export review, and the doctor get these warnings from here, so that none of
 them calls a column withheld without the same caveat. Nothing is decided from them. These functions run on the worker
 thread, and the generators yield between batches so that votes don't wait.
 """
@@ -16,7 +16,6 @@ from comity.node.access_checks.list_losses import describe_suspect_export, iter_
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.client.export_responses import ExportsResponse
 from comity.node.client.problems import LISTED_NAMES_MAX
-from comity.node.client.step_schemas import InputSpec
 from comity.node.client.stored_data_responses import (
     GapEntry,
     InspectionEntry,
@@ -27,7 +26,7 @@ from comity.node.client.stored_data_responses import (
 from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
-from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.deliveries import was_requested_by_export
 from comity.node.derived_state.exports import is_export
@@ -50,7 +49,6 @@ from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_domain_assets
 from comity.node.views.exports import list_exports
 from comity.protocol.errors import ConfigError
-from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.name_escaping import AssetName
 
 EXPORT_PARTITIONS_MAX: Final = 400
@@ -59,8 +57,6 @@ versions are checked, because they are the first to be affected by audit mode, a
 """
 ASSET_PARTITIONS_MAX: Final = 10
 """The same limit for an asset that isn't an export."""
-STEP_INPUTS_MAX: Final = 100
-"""The number of a step's input partitions that are checked in detail, so that the step's request stays quick."""
 VERSIONS_PER_BATCH: Final = 10
 """The number of an asset's versions that are checked before yielding, which takes about a hundredth of a second."""
 
@@ -204,55 +200,6 @@ def _format_label(core: CoalitionCore, asset: str, partition: str) -> str:
 
 def _format_inspect_command(core: CoalitionCore, asset: str) -> str:
     return f"comity inspect {quote_for_shell(format_local_asset_name(core, asset))}"
-
-
-# A step's inputs
-
-
-def list_input_warnings(core: CoalitionCore, inputs: Sequence[InputSpec], realm: str) -> list[str]:
-    """Warn a step, such as an upload, about inputs that violate the policy or are uninspected adopted exports.
-
-    The warnings don't quote the inspection's findings, because a worker can list inputs that it may not read.
-    """
-    partitions = defaultdict[str, list[str]](list)
-    for entry in inputs[:INTENT_PARTITIONS_MAX]:
-        partitions[entry.asset].append(entry.partition)
-    warnings: list[str] = []
-    for name, keys in partitions.items():
-        asset = resolve_asset_id(core, name)
-        if violation := _describe_violating_input(core, asset, keys, realm):
-            warnings.append(violation)
-        elif is_export(core, asset):
-            versions = (
-                pair
-                for key in keys[:STEP_INPUTS_MAX]
-                for pair in list_latest_versions(core, asset, key, realm)[:1]
-            )
-            if found := next(
-                (warning for pair in versions for warning in _warn_if_not_inspected(*pair)), None
-            ):
-                warnings.append(f"{found['message']} {found['advice']}")
-    return warnings
-
-
-def _describe_violating_input(core: CoalitionCore, asset: str, partitions: Sequence[str], realm: str) -> str:
-    for coalition in core.coalitions.list_active_cores():
-        inspection = find_asset_inspection(coalition, asset, realm)
-        if inspection is None or inspection["worst"]["status"] != "violates":
-            continue
-        worst = inspection["worst"]["partition"]
-        candidates = list(partitions[:STEP_INPUTS_MAX])
-        if worst in partitions:
-            candidates.insert(0, worst)
-        for partition in candidates:
-            result = find_inspection(coalition, asset, partition, realm)
-            if result is not None and result["status"] == "violates":
-                return (
-                    f"This step reads {_format_label(core, asset, partition)}, which violated the policy when it was"
-                    f" inspected {format_age(result['at'], core.clock.now())}. For details, run"
-                    f" `{_format_inspect_command(core, asset)}`."
-                )
-    return ""
 
 
 # Whole assets

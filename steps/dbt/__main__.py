@@ -28,6 +28,7 @@ from comity.steps.dbt.internals import (
     run_with_dbt_project,
 )
 from comity.steps.dbt.interrupts import interrupt_once
+from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.model_variables import find_unapproved_variables
@@ -54,6 +55,7 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
         tracer = ModelTracer(plan, manifest)
         undeclared = UndeclaredExports(plan, manifest)
         plan.stopped.update(find_unapproved_variables(plan, manifest))
+        plan.stopped.update(find_mistyped_classes(plan, manifest))
         return explain_guarded_selection(plan.guard, manifest, selected) if plan.guard is not None else ""
 
     def report_model(model: DbtModel) -> None:

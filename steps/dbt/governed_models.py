@@ -35,6 +35,7 @@ from comity.steps.dbt.lost_classes import (
     require_classified_older_rows,
     withhold_derived_columns,
 )
+from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.model_variables import find_unapproved_variables
@@ -148,6 +149,7 @@ class PermitEnforcer:
         self._inputs = InputVersions(self._plan, manifest)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
+        self._plan.stopped.update(find_mistyped_classes(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
             if model in self._states:
                 self._states[model].failure_tables[:] = tables

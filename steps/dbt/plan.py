@@ -59,8 +59,7 @@ class DbtPlan:
         sources: The code files that the intent lists for each model, keyed by dbt's unique ID.
         in_audit_mode: Whether dbt builds as it would without Comity. In that case, Comity only reports the columns of
             each model in `models`.
-        stopped: The exports whose allowlist has only columns with personal data, keyed by unique ID. These exports have
-            no permit, and make the run fail.
+        stopped: Why each of these models is refused before dbt builds it, keyed by unique ID. They make the run fail.
         with_lost_rows: The unique IDs of the models whose existing rows may have classes that a node restore lost.
         relations: What the node remembers about earlier builds.
         inputs: Where each partition of the step's input models was built, keyed by unique ID.

@@ -44,7 +44,7 @@ from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.enforcement.column_names import find_allowed_columns
-from comity.steps.enforcement.export_checks import require_allowlist, require_no_protected_keys
+from comity.steps.enforcement.export_checks import require_allowlist, require_no_keys_or_ssns
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.contents import EngineRows
 from comity.steps.lifecycle.exports import send_audit_column_report
@@ -202,4 +202,4 @@ def _check_model(
             require_constraints_met(model, sorted(withholding.query_columns), withholding.columns, ())
         if permitted.export is not None and model.is_local:
             rows = EngineRows(model.engine, model.stored_rows, "restricted")
-            require_no_protected_keys(rows.scan_for_pii(permitted), permitted)
+            require_no_keys_or_ssns(rows.scan_for_pii(permitted), permitted)

@@ -9,7 +9,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from comity.node.client import PermittedOutput
-from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.bodies.engine_media_types import (
     VIEW_SUFFIX,
@@ -17,7 +16,6 @@ from comity.protocol.bodies.engine_media_types import (
     format_scans_parameter,
     is_engine_table,
 )
-from comity.protocol.serialization.toml_values import format_toml_value
 from comity.steps.dbt.built_relation import BuiltRelation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
@@ -25,11 +23,9 @@ from comity.steps.dbt.relation_content import measure_relation
 from comity.steps.dbt.relation_rules import describe_build
 from comity.steps.dbt.self_test import HASH, SEARCH, SelfTest
 from comity.steps.enforcement.column_names import find_allowed_columns
-from comity.steps.enforcement.export_checks import get_columns_to_scan
-from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, needs_pii_scan
-from comity.steps.engines.exports import has_text_to_scan
+from comity.steps.enforcement.obligations import needs_pii_scan
+from comity.steps.engines.exports import has_text_to_scan, require_scan_support
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
-from comity.steps.tables.formats import build_unwritable_error
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,15 +59,8 @@ def require_pii_scan(
 ) -> None:
     """Raise `UnwritableError` if any of an export's columns (`names`) needs a PII scan that can't run."""
     failure = plan_scans(model, permitted, self_test).search_failure
-    # The policy can't exempt a flag such as `has_email`.
-    columns = [name for name in get_columns_to_scan(names, permitted) if not is_contact_flag_name(name)]
-    if columns and not model.engine.can_search:
-        reason = failure or f"The scan doesn't support the dbt {model.dialect} adapter."
-        raise build_unwritable_error(
-            NOT_ENFORCEABLE,
-            f"Comity cannot scan the export for PII. {reason} If you are sure that these columns contain none, add them"
-            f" to the export's entry, and publish the policy: `plain = {format_toml_value(tuple(columns))}`.",
-        )
+    reason = failure or f"The scan doesn't support the dbt {model.dialect} adapter."
+    require_scan_support(model.engine, names, permitted, reason)
 
 
 def measure_model(

@@ -214,6 +214,13 @@ class StepPlan:
                 self._server = FollowUpServer(str(self._folder / "step"), partial(self.follow_up, step, log))
                 self.plan = replace(self.plan, channel=self._server.path)
 
+    def stop_model(self, cause: CodedReason) -> bool:
+        """Make dbt refuse the asset in a cause's parameters and skip its descendants, if that asset is a model."""
+        model = self.ids.get(AssetName.from_id(str(cause.parameters["asset"])).path)
+        if model is not None:
+            self.plan = replace(self.plan, stopped=self.plan.stopped | {model: cause})
+        return model is not None
+
     def mark_approved(self, assets: Iterable[str]) -> None:
         """Make dbt refuse these assets if they read environment variables, which the step's approval doesn't cover."""
         names = {AssetName.from_id(asset).path for asset in assets}

@@ -15,6 +15,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.internals import install_build_observer
 from comity.steps.dbt.interrupts import interrupt_once
+from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.predicted_refusals import RefusalReporter
@@ -129,10 +130,11 @@ class GovernedRun:
             preview = find_preview(self._options.credential)
             self._models.load_relations_in_audit_mode(step.client, self._task.project.models, preview)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
-            check_model_writes(self._task, step, self._models.ids)
+            check_model_writes(self._task, step, self._models)
             RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
                 self._task.project.manifest
             )
+            self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
         undeclared = UndeclaredExports(self._models.plan, self._task.manifest)
         install_build_observer(partial(record_audit_mode_columns, self._models.plan, undeclared))
 

@@ -258,11 +258,12 @@ def require_no_pii(findings: ContactFindings, permitted: PermittedOutput) -> Non
     raise build_personal_data_error(reasons, permitted, hint, always_searched=flags)
 
 
-def require_no_protected_keys(findings: ContactFindings, permitted: PermittedOutput) -> None:
-    """Like `require_no_pii`, but for JSON keys only. Other findings depend on `harmless`, which predictions lack."""
+def require_no_keys_or_ssns(findings: ContactFindings, permitted: PermittedOutput) -> None:
+    """Like `require_no_pii`, but for predictions, which lack the `harmless` values that often exempt other findings."""
     for name, kinds in findings.items():
-        if count := kinds.get("protected JSON keys"):
-            require_no_pii({name: {"protected JSON keys": count}}, permitted)
+        for kind, count in kinds.items():
+            if kind in ("protected JSON keys", "Social Security numbers"):
+                require_no_pii({name: {kind: count}}, permitted)
 
 
 def _require_no_pii_in_column_names(names: Sequence[str], permitted: PermittedOutput) -> None:

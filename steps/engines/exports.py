@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
@@ -18,23 +18,27 @@ ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 
 @contextlib.contextmanager
 def defer_column_reports(
-    permitted: PermittedOutput | None, report: ColumnReporter
+    permitted: PermittedOutput | None,
+    report: ColumnReporter,
+    predict: Callable[[Engine, ReturnedColumns], None] | None = None,
 ) -> Generator[Callable[[Engine, str], None] | None]:
     """Collect an export's column descriptions during a database write, and report them after the write.
 
     This context manager yields the callback that collects the descriptions, to be passed to `publishing.publish_query`.
     It yields `None` if the output isn't an export. When the block exits and the database engine is no longer in use,
-    the descriptions are passed to the function `report`.
+    the descriptions are passed to the function `report`, and then to `predict`, which is for audit mode.
     """
     if permitted is None or permitted.export is None:
         yield None
         return
-    reports: list[ReturnedColumns] = []
+    reports: list[tuple[Engine, ReturnedColumns]] = []
     try:
-        yield lambda engine, rows: reports.append(describe_query_columns(engine, rows, permitted))
+        yield lambda engine, rows: reports.append((engine, describe_query_columns(engine, rows, permitted)))
     finally:
-        for returned in reports:
+        for engine, returned in reports:
             report(returned)
+            if predict is not None:
+                predict(engine, returned)
 
 
 def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:
@@ -63,9 +67,11 @@ def has_text_to_scan(engine: Engine, rows: str, permitted: PermittedOutput) -> b
     )
 
 
-def require_scan_support(engine: Engine, names: list[str], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if an export with an allowlist needs a PII scan that the adapter can't run."""
-    if engine.can_search or not permitted.has_allowlist:
+def require_scan_support(
+    engine: Engine, names: Sequence[str], permitted: PermittedOutput, reason: str = ""
+) -> None:
+    """Raise `UnwritableError` if any of an export's columns (`names`) needs a PII scan that the engine can't run."""
+    if engine.can_search:
         return
     from comity.node.client.flag_names import is_contact_flag_name
     from comity.protocol.serialization.toml_values import format_toml_value
@@ -73,10 +79,11 @@ def require_scan_support(engine: Engine, names: list[str], permitted: PermittedO
     # The policy can't exempt a flag such as `has_email`.
     columns = tuple(name for name in get_columns_to_scan(names, permitted) if not is_contact_flag_name(name))
     if columns:
+        reason = reason or f"The scan doesn't support {engine.dialect}."
         raise build_unwritable_error(
             NOT_ENFORCEABLE,
-            f"Comity cannot scan the export for PII in {engine.dialect}. If you are sure that these columns contain"
-            f" none, add them to the export's entry, and publish the policy: `plain = {format_toml_value(columns)}`.",
+            f"Comity cannot scan the export for PII. {reason} If you are sure that these columns contain none, add them"
+            f" to the export's entry, and publish the policy: `plain = {format_toml_value(columns)}`.",
         )
 
 

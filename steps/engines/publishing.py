@@ -118,7 +118,8 @@ def publish_query(
             staged = _stage_permitted_rows(target, name, restricted_query, needs_check=bool(needs_check))
             checked = EngineRows(engine, staged, "restricted", "The query result")
             columns = require_within_permit(checked, permit)
-            require_scan_support(engine, list(columns), permit)
+            if permit.has_allowlist:
+                require_scan_support(engine, list(columns), permit)
             require_no_pii(checked.scan_for_pii(permit), permit)
             where = _build_replacement_condition(target, staged, permit, partitions)
             subjects = {

@@ -39,9 +39,10 @@ from comity.protocol.serialization.name_escaping import (
     quote_asset_for_shell,
     split_asset_name,
 )
+from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.export_checks import get_asset_path, looks_like_email, require_allowlist
 from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX
-from comity.steps.engines.exports import ColumnReporter
+from comity.steps.engines.exports import ColumnReporter, require_scan_support
 from comity.steps.engines.table import Query
 from comity.steps.lifecycle.errors import WriteRefused, translate_node_error
 from comity.steps.node_access.node_location import read_project_policies
@@ -49,6 +50,7 @@ from comity.steps.node_access.retrying_client import RetryingClient, with_worker
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
+    from comity.steps.engines.engine_base import Engine
     from comity.steps.evidence.direct_writes import DirectWrite
 
 _UNINSPECTED_TERMS: Final = ExportTerms("open", is_unseen=True)
@@ -142,8 +144,16 @@ class StepExports:
 
     # Steps that send data directly
 
-    def check_direct_writes(self, response: StepResponse, outputs: Iterable[OutputCode]) -> None:
+    def check_direct_writes(
+        self,
+        response: StepResponse,
+        outputs: Iterable[OutputCode],
+        stop_output: Callable[[CodedReason], bool] | None = None,
+    ) -> None:
         """Stop a step before its code can write or upload protected data. In audit mode, only predict the refusal.
+
+        Args:
+            stop_output: Stops only the asset in a cause's parameters, or returns false if the step can't do that.
 
         Raises:
             `WriteRefused`: if an export's code has a write that `own_writes` doesn't accept, or if an output that is
@@ -176,6 +186,8 @@ class StepExports:
                 self._undecided_writes[escape_asset_name(code.name)] = output, writes
                 if any(write.path for write in writes):
                     causes += self._check_undeclared_writes(response, output, writes, *code.list_columns())
+        if stop_output is not None and not response.in_audit_mode:
+            causes = [cause for cause in causes if not stop_output(cause)]
         self._refuse(response, causes)
 
     def check_written_result(self, response: StepResponse, name: str, value: Callable[[], object]) -> None:
@@ -528,6 +540,25 @@ def _predict_lost_columns(client: NodeClient, request: StepRequest, name: str, c
                 require_upstream_columns_kept(output, columns)
             except UnwritableError as exc:
                 report_predicted_refusal(client, request, exc.cause)
+                return
+
+
+def predict_unsupported_scan(
+    client: NodeClient, request: StepRequest, engine: Engine, returned: ReturnedColumns
+) -> None:
+    """Report the refusal of an export with an allowlist, whose database can't scan it for PII."""
+    if engine.can_search:
+        return
+    for output in predict_permits(client, request):
+        if output.asset == returned.asset and output.has_allowlist:
+            try:
+                require_scan_support(
+                    engine, list(find_allowed_columns(returned.columns, output).values()), output
+                )
+            except UnwritableError as exc:
+                report_predicted_refusal(
+                    client, request, replace(exc.cause, parameters={"asset": output.asset})
+                )
                 return
 
 

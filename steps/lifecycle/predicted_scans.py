@@ -1,4 +1,4 @@
-"""Predicts in audit mode whether an export would be refused, because its JSON text has protected keys."""
+"""Predicts in audit mode whether an export would be refused for protected JSON keys or Social Security numbers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.node.client.step_schemas import RefusalRequest
 from comity.steps.enforcement.export_checks import (
     filter_protected_keys,
     get_columns_to_scan,
-    require_no_protected_keys,
+    require_no_keys_or_ssns,
 )
 from comity.steps.tables.column_values import iter_in_memory_columns
 from comity.steps.tables.contact_values import PiiScanner
@@ -30,7 +30,7 @@ def predict_key_refusal(client: NodeClient, request: StepRequest, asset: str, ta
                 if get_columns_to_scan([column.name], permitted):
                     scanner = PiiScanner((), partial(filter_protected_keys, permitted=permitted))
                     scanner.add(column.read())
-                    require_no_protected_keys({column.name: scanner.count_findings()}, permitted)
+                    require_no_keys_or_ssns({column.name: scanner.count_findings()}, permitted)
         except UnwritableError as exc:
             names = [asset.partition("/")[2]]
             client.report_predicted_refusal(

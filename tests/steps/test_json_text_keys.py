@@ -66,10 +66,11 @@ def test_export_command_refuses_the_column_until_the_printed_edit(text):
 
 
 @pytest.mark.slow
-def test_audit_mode_predicts_the_refusal_of_a_step():
+@pytest.mark.parametrize("text", [NESTED, "Zorb, 536-22-8726"])
+def test_audit_mode_predicts_the_refusal_of_a_step(text):
     with open_export_shop() as shop:
         shop.start(KEEP, more=CLASSES)
         shop.node.comity("audit-mode", "start", "*/**")
-        shop.record("exports/vendor", pd.DataFrame({"id": [1], "props": [NESTED]}))
+        shop.record("exports/vendor", pd.DataFrame({"id": [1], "props": [text]}))
         observations = shop.node.comity("audit-mode", "report")["observations"]
         assert [entry["code"] for entry in observations if entry["outcome"] == "refuse"] == ["personal_kept"]

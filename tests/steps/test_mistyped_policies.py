@@ -1,5 +1,6 @@
 """Tests that a typo, an old edition, or a missing scan stops a step, and that the printed fix works."""
 
+import json
 import re
 import shlex
 import sqlite3
@@ -129,6 +130,19 @@ def test_export_that_cannot_be_scanned_is_refused_until_its_columns_are_plain(ha
         harness.change_policy("home", [north], POLICY.replace('keep = ["days"]', f'keep = ["days"]\n{line}'))
         export()
         assert database.execute("select * from vendor_export").fetchall() == [(3,)]
+
+
+@pytest.mark.slow
+def test_audit_mode_predicts_that_an_export_cannot_be_scanned(north):
+    north.comity("audit-mode", "start", "*/**")
+    for name in ("vendor_export", "own"):
+        table = comity.Table(name, lambda: closing(sqlite3.connect("tables.db")))
+        with comity.step(outputs=[comity.Asset(name, table=table)], **_CODE) as step:
+            step.write(name, comity.Query("select 3 as days, 4 as unlisted"))
+    rows = north.comity("audit-mode", "report")["observations"]
+    (refusal,) = (row for row in rows if row["outcome"] == "refuse")
+    assert (refusal["asset"], refusal["code"]) == (f"{NORTH}/vendor_export", "restriction_not_enforceable")
+    assert 'plain = [\\"days\\"]' in json.dumps(refusal)
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Provides a copy of the plain dbt example project, with a real node."""
 
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -61,6 +62,15 @@ class Shop:
         run_dbt([DBT, "parse", "--quiet"], self.folder).check_returncode()
         definitions = build_dbt_definitions(self.folder / "target/manifest.json", *command)
         return self.govern(definitions, **options).execute_in_process(raise_on_error=False)
+
+    def build(self, runner):
+        """Build the project with "dagster" or the "command", and return whether every model succeeded."""
+        return self.materialize("build").success if runner == "dagster" else not self.dbt("build").status
+
+    def read_messages(self):
+        """Return the messages about all nodes of the latest dbt command, under either runner."""
+        file = max(self.folder.glob("target/**/run_results.json"), key=lambda path: path.stat().st_mtime)
+        return " ".join(result["message"] or "" for result in json.loads(file.read_text())["results"])
 
     def query(self, sql, file="shop"):
         with duckdb.connect(self.folder / f"{file}.duckdb") as database:

@@ -1,4 +1,4 @@
-"""Tests that `comity dbt` refuses models that would write personal columns to files without a policy entry."""
+"""Tests that dbt refuses models that would write personal columns to files without a policy entry."""
 
 import re
 
@@ -6,7 +6,10 @@ import pytest
 
 from study_coalitions import build_policy_toml
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 CLASSES = '[column_classes]\npersonal = ["email"]\n'
 POLICY = f'closed = ["outgoing"]\n{build_policy_toml({"*/**": "internal"}, more=CLASSES)}'
@@ -25,14 +28,23 @@ def write_models(shop, folder):
     )
 
 
-def test_only_models_with_personal_columns_are_refused(shop, tmp_path):
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_only_models_with_personal_columns_and_their_descendants_are_stopped(shop, tmp_path, runner):
     shop.start(policy=POLICY)
     write_models(shop, tmp_path)
-    command = shop.dbt("build", "--select", "users+")
-    assert sorted(set(re.findall(r'pattern = "\*/(\w+)"', command.output))) == ["aliased", "everything"]
-    assert not list(tmp_path.glob("*.csv"))
-    shop.dbt("build", "--select", "+wards").expect(0)
-    assert (tmp_path / "wards.csv").read_text() == "ward\na\n"
+    shop.write(report="select 1 as n from {{ ref('aliased') }}")
+
+    assert not shop.build(runner)
+
+    patterns = re.findall(r'pattern = "(\S+)"', shop.read_messages())
+    assert sorted(set(patterns)) == ["*/aliased", "*/everything"]
+    assert {file.name: file.read_text() for file in tmp_path.glob("*.csv")} == {"wards.csv": "ward\na\n"}
+    assert {"report", "aliased", "everything"}.isdisjoint(name for (name,) in shop.query("show tables"))
+    assert shop.node.get_latest_version("wards")
+    entries = dict.fromkeys((*patterns, "*/**"), "internal")
+    policy = f'closed = ["outgoing"]\n{build_policy_toml(entries, more=CLASSES)}'
+    shop.harness.change_policy("home", [shop.node], policy)
+    assert shop.build(runner)
 
 
 def test_audit_mode_predicts_the_refusals(shop, tmp_path):

@@ -56,27 +56,22 @@ def write_project(shop):
     (shop.folder / "macros/require_comity.sql").write_text("{% macro require_comity() %}{% endmacro %}")
 
 
-def build(shop, runner):
-    return shop.materialize("build").success if runner == "dagster" else not shop.dbt("build").status
-
-
 @pytest.mark.parametrize("runner", ["command", "dagster"])
 def test_refuses_only_the_exposed_models_until_the_printed_edits_are_made(shop, runner):
     shop.start(policy=build_policy(ENTRIES))
     write_project(shop)
 
-    assert not build(shop, runner)
+    assert not shop.build(runner)
 
     tables = {name for (name,) in shop.query("select table_name from information_schema.tables")}
     assert tables >= {"repeat_buyers", "feed_a", "totals", "not_null_totals_id", "mart_a"}
     assert tables.isdisjoint({"contacts", "audience", "report", "tested", "not_null_tested_id"})
-    results = max(shop.folder.glob("target/**/run_results.json"), key=lambda path: path.stat().st_mtime)
-    messages = " ".join(result["message"] or "" for result in json.loads(results.read_text())["results"])
+    messages = shop.read_messages()
     added = dict(re.findall(r'pattern = "(\S+)" and data_class = "\w+" \(or "(\w+)"', messages))
     assert sorted(added) == ["*/agency/contacts", "*/audience"]
     shop.harness.change_policy("home", [shop.node], build_policy(ENTRIES | added))
     write_yaml(shop, re.search(r"`schema: (\w+)`", messages)[1])
-    assert build(shop, runner)
+    assert shop.build(runner)
 
 
 @pytest.mark.parametrize("runner", ["command", "dagster"])
@@ -86,7 +81,7 @@ def test_audit_mode_predicts_the_refusals(shop, runner, monkeypatch):
     write_project(shop)
     shop.node.comity("audit-mode", "start", "*/**")
 
-    assert build(shop, runner)
+    assert shop.build(runner)
 
     entries = shop.node.comity("audit-mode", "report")["observations"]
     refused = [entry for entry in entries if entry["in_newest"] and entry["outcome"] == "refuse"]
