@@ -129,9 +129,7 @@ class Deployment:
             run_comity("node", "init", *options, self.directory / member)
         self.witness = self._stack.enter_context(run_http_witness())
         path = self.directory / "clinic/node.toml"
-        # The escape keeps the markers out of this file, because backups are searched for them.
-        harmless = json.dumps(ADDRESSES).replace("zq", "z\\u0071")
-        checks = f'check_shares = "{self.share_check}"\nshares_harmless = {harmless}\n'
+        checks = f'check_shares = "{self.share_check}"\nshares_harmless = {ADDRESSES}\n'
         path.write_text(checks + path.read_text())
         with path.open("a") as settings:
             outside = f'key = "{self.witness.format_verifier_key()}", url = "{self.witness.url}"'
