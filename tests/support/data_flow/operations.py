@@ -837,6 +837,8 @@ class Operations:
         tables = [name for name, data in parts.items() if name.startswith("shared/") or data[:4] == b"PAR1"]
         # Skip `.figures` files, in which a site stores the keys of withheld groups along with a response's aggregates.
         others = {name: data for name, data in parts.items() if not name.endswith(".figures")}
+        # The setting `shares_harmless` lists the addresses.
+        del others["node.toml"]
         tables += (name for name, data in others.items() if b"zq@example" in data or b"note0zq" in data)
         self.oracle.expect(not tables, "a table is in a backup", "a backup", tables)
 
