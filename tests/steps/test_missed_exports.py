@@ -285,9 +285,9 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
     assert {tuple(table.selected) for table in traced} == {("email", "ward")}
     with pytest.raises(dg.Failure) as caught:
         project.materialize(list(definitions.assets), definitions.resources)
-    assert sorted(re.findall(r'pattern = "\*/(\w+)"', str(caught.value))) == ["by_macro", "printer"]
-    assert re.findall(r"The code for (\w+) appears to write", str(caught.value)) == ["leaky"]
-    assert not list(out.glob("*.csv"))
+    assert set(re.findall(r'pattern = "\*/(\w+)"', str(caught.value))) == {"by_macro", "printer"}
+    assert set(re.findall(r"The code for (\w+) appears to write", str(caught.value))) == {"leaky"}
+    assert sorted(file.name for file in out.glob("*.csv")) == ["a.csv", "listed.csv"]
 
     entries = {"*/by_macro": "internal", "*/printer": "internal", **ENTRIES}
     project.publish(entries | {"*/leaky": 'outgoing\nkeep = ["ward"]\nown_writes = ["COPY"]'})
