@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
@@ -25,10 +26,14 @@ from comity.node.coalition.protections import GOVERN_PHRASE, PolicyComparison
 from comity.node.coalition.typo_warnings import AssetTypo, AssetTypoDetector
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
+from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.filter_lists import find_filter_list_obligations, get_filter_list_ids
+from comity.node.derived_state.versions import list_latest_versions
 from comity.node.intents.drafting.credentials_and_tickets import PREVIEW_PREFIX, predict_environment
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.verified import has_body_type
@@ -69,7 +74,8 @@ class ProjectPolicyChecker:
 
         - The step is not in a preview.
         - The coalition has a single member.
-        - The rules contain an error, or they add protection to one of the step's outputs.
+        - The rules contain an error, or they add protection to one of the step's outputs. If the step writes or reads
+          an export, protection for any asset upstream of the step counts too.
 
         In audit mode, each refusal is returned as a warning instead.
 
@@ -91,7 +97,9 @@ class ProjectPolicyChecker:
             PREVIEW_PREFIX
         ):
             return warnings, []
-        causes = [cause for edit in blocking_edits for cause in _iter_refusal_causes(core, step, edit)]
+        causes: list[CodedReason] = []
+        for edit in blocking_edits:
+            causes += _iter_refusal_causes(core, step, edit, is_audit_mode=is_audit_mode)
         if is_audit_mode:
             warnings += (
                 f"Outside audit mode, this step would be refused. {each.message}." for each in causes
@@ -161,23 +169,59 @@ def _list_output_assets(core: CoalitionCore, step: StepRequest) -> list[str]:
 
 
 def _iter_refusal_causes(
-    core: CoalitionCore, step: StepRequest, edit: _UnpublishedEdit
+    core: CoalitionCore, step: StepRequest, edit: _UnpublishedEdit, *, is_audit_mode: bool
 ) -> Iterator[CodedReason]:
-    if not step.outputs:
+    may_send = _may_send_export(core, step, edit, is_audit_mode=is_audit_mode)
+    if not (step.outputs or may_send):
         return
     effect = "Comity cannot determine what the changes would withhold"
     if edit.comparison is not None:
-        effect = ". ".join(
-            islice(_describe_added_protections(core, step, edit.comparison), _LISTED_ASSETS_MAX)
-        )
+        effects = _describe_added_protections(core, step, edit.comparison, may_send=may_send)
+        effect = ". ".join(islice(effects, _LISTED_ASSETS_MAX))
     if effect and edit.unavailable is not None:
         raise edit.unavailable.build_unavailable_error()
     if effect:
         yield CodedReason("rules_not_published", message=f"{edit.problem}. {effect}. {edit.fix}")
 
 
+def _may_send_export(
+    core: CoalitionCore, step: StepRequest, edit: _UnpublishedEdit, *, is_audit_mode: bool
+) -> bool:
+    """Check whether a step writes or reads an asset that is an export, or that the edit would make one."""
+    # Asset checks and dbt tests send nothing.
+    if not step.outputs and (step.checks or step.orchestrator == DBT_ORCHESTRATOR):
+        return False
+    audit_mode = core.read_audit_mode()
+    for asset in {resolve_asset_id(core, each.asset) for each in (*step.outputs, *step.inputs)}:
+        entry = edit.comparison.after.find_entry(asset) if edit.comparison else None
+        is_sent = is_export(core, asset) or (entry is not None and entry.export is not None)
+        if is_sent and (is_audit_mode or not audit_mode.covers(asset)):
+            return True
+    return False
+
+
+def _collect_upstream_assets(core: CoalitionCore, step: StepRequest) -> set[str]:
+    """Return the IDs of a step's inputs, and of all assets in the lineage of their latest versions."""
+    realm = predict_environment(core, step.credential, step.ticket)
+    slots = {(resolve_asset_id(core, read.asset), read.partition) for read in step.inputs}
+    assets = {asset for asset, _ in slots}
+    pending = [pair for slot in slots for pair in list_latest_versions(core, *slot, realm)]
+    visited: set[bytes] = set()
+    while pending:
+        coalition, version = pending.pop()
+        if version.id in visited:
+            continue
+        visited.add(version.id)
+        assets.add(version.body.asset)
+        inputs = coalition.record_set.get_all(version.body.inputs, MaterializationRecord)
+        pending += ((coalition, each) for each in inputs)
+        for _, crossed in iter_cross_coalition_inputs(coalition, version):
+            pending += coalition.coalitions.find_versions_in_slot(crossed)
+    return assets
+
+
 def _describe_added_protections(
-    core: CoalitionCore, step: StepRequest, comparison: PolicyComparison
+    core: CoalitionCore, step: StepRequest, comparison: PolicyComparison, *, may_send: bool
 ) -> Iterator[str]:
     inherited = comparison.find_newly_assigned_classes(
         resolve_asset_id(core, name) for name in {read.asset for read in step.inputs}
@@ -191,12 +235,16 @@ def _describe_added_protections(
         for asset in outputs
         for each in find_filter_list_obligations(bundle, asset)
     )
-    for asset in sorted(get_filter_list_ids(core, filters).difference(outputs)):
+    lists = get_filter_list_ids(core, filters)
+    upstream = _collect_upstream_assets(core, step) if may_send else set[str]()
+    for asset in sorted(lists.difference(outputs, upstream)):
         if phrases := comparison.list_tightened_list_limits(asset):
             yield f"For {format_local_asset_name(core, asset)}, the changes would: {'; '.join(phrases)}"
-    for asset in outputs:
+    for asset in (*outputs, *sorted(upstream.difference(outputs))):
         phrases = [phrase for phrase in comparison.list_gained_protections(asset) if phrase != GOVERN_PHRASE]
-        if phrases := phrases or comparison.list_inherited_protections(inherited, asset):
+        if not phrases and asset in outputs:
+            phrases = comparison.list_inherited_protections(inherited, asset)
+        if phrases:
             yield f"For {format_local_asset_name(core, asset)}, the changes would: {'; '.join(phrases)}"
 
 

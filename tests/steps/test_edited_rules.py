@@ -2,6 +2,7 @@
 
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import dagster as dg
@@ -107,6 +108,28 @@ def test_unpublished_input_class_blocks_step_that_would_drop_column(north):
     assert request_step(north, "partner_exports", "patients").permit
 
 
+@pytest.mark.parametrize("line", ['mask = { name = "x" }', 'without_listed = { name = "opt_outs" }'])
+@pytest.mark.parametrize("edited", ["patients", "partner_export"])
+def test_unpublished_upstream_protection_blocks_steps_that_may_send(north, edited, line):
+    north.materialize("patients")
+    north.materialize("partner_exports", "patients")
+    north.materialize("partner_export", "partner_exports", columns=["name"])
+    edit(edited, line)
+
+    upload = north.build_step_request("upload", "partner_export", policies=read_project_policies(Path()))
+    without_outputs = replace(upload, outputs=[])
+    for response in (
+        request_step(north, "partner_export", "partner_exports"),
+        north.bridge.submit_step(upload),
+        north.bridge.submit_step(without_outputs),
+    ):
+        assert [cause.code for cause in response.causes] == ["rules_not_published"]
+    assert request_step(north, "partner_exports", "patients").permit
+    assert request_step(north, "report", "partner_exports").outcome != "refuse"
+    for check in ({"checks": ["partner_export:rows"]}, {"orchestrator": "dbt"}):
+        assert north.bridge.submit_step(replace(without_outputs, **check)).outcome != "refuse"
+
+
 @pytest.mark.parametrize(("line", "outcome"), [("", "ungoverned"), (DROP, "refuse")])
 def test_asset_covered_only_by_edit_is_refused_only_if_restricted(north, line, outcome):
     FILE.write_text(f'{POLICY}[[assets]]\npattern = "*/new"\ndata_class = "internal"\n{line}')
@@ -160,6 +183,8 @@ def test_unpublished_edit_only_warns_in_audit_mode_and_previews(north):
     (prediction,) = set(audited_response.warnings) - set(preview.warnings)
     assert "has unpublished changes" in preview.warnings[0]
     assert "drop name" in prediction
+    edit("patients")
+    assert "drop name" in request_step(north, "region_a", "patients").warnings[1]
 
 
 def test_unpublished_edit_prevents_exec_command_from_starting(north):
