@@ -37,7 +37,11 @@ from comity.dagster_bridge.gate.unrecorded_partitions import name_unrecorded_par
 from comity.dagster_bridge.gate.withheld_metadata import strip_result_metadata
 from comity.dagster_bridge.introspection.asset_facts import find_input_keys, is_virtual, list_view_parents
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
-from comity.dagster_bridge.introspection.internals import StepExecutionContext, has_custom_type_check
+from comity.dagster_bridge.introspection.internals import (
+    StepExecutionContext,
+    has_custom_type_check,
+    iter_executable_assets,
+)
 from comity.dagster_bridge.introspection.partitionings import to_partitioning
 from comity.dagster_bridge.introspection.project_io_managers import (
     find_latest_metadata_value,
@@ -815,6 +819,11 @@ class GovernedStep(StepLifecycle):
                 self.input_facts.writes[name] = replace(writes, recomputed=recomputed)
         # Python code can upload what it reads, even if it then returns a table.
         self.input_facts.may_send = not any(DBT_ID in get_asset_metadata(context, key) for key in outputs)
+        if self.response.filtered_assets and self.definitions is not None:
+            defined = {key for assets in iter_executable_assets(self.definitions) for key in assets.keys}
+            for asset in self.response.filtered_assets:
+                key = dg.AssetKey(AssetName.from_id(asset).unescaped_parts)
+                self.input_facts.defined_assets[asset] = key in defined
 
     def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
         """Return the writes that a restore lost, or `None` if there was no restore."""

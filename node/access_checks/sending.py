@@ -10,7 +10,7 @@ Spec: docs/spec/execution.md section 12.3.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
@@ -98,7 +98,9 @@ def check_step_start(
     has_started = any(each.core.record_set.list_permit_records(each.permit.id) for each in permits)
     if has_started and not (request.inputs or request.lists or request.may_send):
         return {}
-    return require_step_may_proceed(core, home, permits, request.lists, may_send=request.may_send)
+    return require_step_may_proceed(
+        core, home, permits, request.lists, may_send=request.may_send, defined_assets=request.defined_assets
+    )
 
 
 def require_step_may_proceed(
@@ -108,11 +110,13 @@ def require_step_may_proceed(
     reports: Iterable[ListReport] = (),
     *,
     may_send: bool = False,
+    defined_assets: Mapping[str, bool] | None = None,
 ) -> dict[str, dict[str, str]]:
     """Refuse a step that relies on an untrusted list, or that would export or upload outdated rows.
 
     Args:
         may_send: Whether the runner can't rule out that the step uploads the exports that it reads.
+        defined_assets: Whether the step's project still defines each of its filtered assets, if the runner knows.
 
     Returns:
         The refusals that depend on whether the step's own outputs retain their rows, as in `StartResponse`.
@@ -123,7 +127,7 @@ def require_step_may_proceed(
     if not permits:
         return {}
     realm = permits[0].intent.header.realm
-    step = StepLists(core, permits, may_send=may_send)
+    step = StepLists(core, permits, may_send=may_send, defined_assets=defined_assets)
     require_trusted_lists(core, home, step.list_relied_lists(), realm, reports)
 
     # An export that the step passes on must meet the current rules.
@@ -147,7 +151,9 @@ def require_step_may_proceed(
             message = changes.describe(table, outdated)
             raise RequestRefusedError(STALE_LIST, message, 409, changes.advise(table, outdated))
         if is_export(core, table) and (lost := step.find_lost_list(table)):
-            raise _build_lost_list_error(core, table, lost)
+            raise _build_lost_list_error(
+                core, table, lost, is_gone=lost.renamed_from in (defined_assets or ())
+            )
         for source, lists in step.find_retainable_lists(table).items():
             if outdated := changes.find_outdated(lists):
                 message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
@@ -245,12 +251,22 @@ def _build_former_export_error(core: CoalitionCore, table: str) -> RequestRefuse
     )
 
 
-def _build_lost_list_error(core: CoalitionCore, table: str, lost: AppliedList) -> RequestRefusedError:
+def _build_lost_list_error(
+    core: CoalitionCore, table: str, lost: AppliedList, *, is_gone: bool
+) -> RequestRefusedError:
     name = format_local_asset_name(core, table)
     if lost.renamed_from:
         old = format_local_asset_name(core, lost.renamed_from)
-        message = f"{name} has no list filter, and seems to be the filtered export {old} under a new name."
-        hint = f"If {old} was renamed, change the pattern of its policy entry. Otherwise, give {name} its own entry."
+        evidence = "is no longer in this project" if is_gone else "has mostly the same columns"
+        message = (
+            f"The new export {name} isn't filtered with the list {format_local_asset_name(core, lost.asset)}. It may"
+            f" have lost that filter in a rename, because the filtered asset {old} {evidence}."
+        )
+        otherwise = "delete that entry" if is_gone else f"give {name} its own entry"
+        hint = (
+            f"If {old} was renamed, change the pattern of its policy entry to the new name. Otherwise, {otherwise}."
+            " Then publish the policy."
+        )
         return RequestRefusedError(STALE_LIST, message, 409, hint)
     source = format_local_asset_name(core, lost.table)
     message = (

@@ -536,6 +536,8 @@ class StepResponse:
     """Always empty, because a step is refused if it relies on a filter list whose record predates a restore."""
     filter_lists: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
+    filtered_assets: list[str] = field(default_factory=list[str])
+    """For a step that reads or writes an export, the fully qualified IDs of its project's assets with a list filter."""
     is_closed: bool = False
     """For a step that is permitted or in audit mode, whether one of the node's coalitions has a closed policy."""
     approved: list[str] = field(default_factory=list[str])
@@ -614,6 +616,8 @@ class StartRequest:
     """The step's doubts about its `filter_lists`, sent with its first start. The node then refuses the start."""
     may_send: bool = False
     """Whether the step may upload the exports that it reads, because it runs a program other than dbt."""
+    defined_assets: dict[str, bool] = field(default_factory=dict[str, bool])
+    """Whether the project still defines each of the step's `filtered_assets`. Only Dagster and dbt can tell."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,9 +103,14 @@ _CACHE: Final = WeakKeyDictionary[object, tuple[set[bytes], dict[bytes, frozense
 
 
 class ListTracer:
-    """Traces versions during one call on the worker thread. A list that no current rule uses is left out."""
+    """Traces versions during one call on the worker thread. A list that no current rule uses is left out.
 
-    def __init__(self, core: CoalitionCore) -> None:
+    Args:
+        existing: The IDs of filtered assets that are known not to have been renamed.
+    """
+
+    def __init__(self, core: CoalitionCore, existing: Collection[str] = ()) -> None:
+        self._existing = existing
         self.lists_in_use = list_lists_in_use(core)
         self._masked_patterns = list_patterns_with_obligations(core, LISTLESS_OBLIGATIONS)
         self.is_needed = bool(self.lists_in_use or self._masked_patterns)
@@ -143,6 +148,8 @@ class ListTracer:
         return set(filter(self._is_relevant, self._cache[version.id]))
 
     def _is_relevant(self, applied: AppliedList) -> bool:
+        if applied.renamed_from in self._existing:
+            return False
         if applied.renamed_from:
             cores = self._core.coalitions.list_active_cores()
             return any(

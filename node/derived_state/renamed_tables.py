@@ -1,12 +1,13 @@
 """Finds tables that seem to be a filtered table under a new name, which the policy doesn't filter.
 
 If a table is renamed in the code but not in the policy, it falls to a wildcard entry, and the old name is never written
-again. The old table's next version therefore clears the suspicion.
+again. Dagster and dbt report whether their project still defines that name. For other runners, the node compares
+columns, and the old table's next version clears the suspicion.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import cache
 from typing import Final
 
@@ -15,7 +16,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.exports import has_exact_entry, is_export, is_extract_or_pooling_asset
 from comity.node.derived_state.filter_lists import list_filtered_assets
 from comity.node.derived_state.versions import Version, get_producing_run
-from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 _PAGE_ROWS: Final = 16
@@ -40,21 +41,56 @@ class RenamedTables:
         return [asset for asset in replaced if not is_export(core, asset)]
 
 
-def list_earlier_export_names(core: CoalitionCore, export: str, columns: Collection[str]) -> list[str]:
-    """Return the IDs of the filtered exports that resemble a new export which has only a wildcard's allowlist.
+def list_project_filtered_assets(core: CoalitionCore, intent: Intent) -> list[str]:
+    """Return the IDs of the filtered assets that were last written by the same project as a step's."""
+    assets: set[str] = set()
+    for coalition in core.coalitions.list_active_cores():
+        for version in _list_filtered_versions(coalition):
+            writer = coalition.record_set.get(version.body.intent, Intent)
+            if writer is None or writer.body.run.orchestrator != intent.run.orchestrator:
+                continue
+            if writer.body.code.location == intent.code.location:
+                assets.add(version.body.asset)
+    return sorted(assets)
+
+
+def list_earlier_export_names(
+    core: CoalitionCore, export: str, columns: Collection[str], defined: Mapping[str, bool]
+) -> list[str]:
+    """Return the IDs of the filtered assets whose place a new export may have taken.
 
     An export may be sent as soon as it is written, so it is compared before its first version.
+
+    Args:
+        defined: As in `StartRequest.defined_assets`.
     """
     cores = core.coalitions.list_active_cores()
-    if any(has_exact_entry(each, export) or _find_first_version(each, export) for each in cores):
-        return []
+    is_undeclared = not any(
+        has_exact_entry(each, export) or _find_first_version(each, export) for each in cores
+    )
     names: list[str] = []
     for each in cores:
-        similar = [
-            old.body.asset for old in _list_filtered_versions(each) if _has_similar_columns(old, columns)
-        ]
-        names += [asset for asset in similar if is_export(each, asset)]
+        for old in _list_filtered_versions(each):
+            asset = old.body.asset
+            if asset in defined:
+                is_suspect = not defined[asset] and _is_newer(each, export, old)
+            else:
+                is_suspect = is_undeclared and is_export(each, asset) and _has_similar_columns(old, columns)
+            if is_suspect:
+                names.append(asset)
     return names
+
+
+def _is_newer(core: CoalitionCore, asset: str, version: Version) -> bool:
+    """Check whether an asset was first requested in production only after a version was written."""
+    intents = core.record_set.get_all(
+        core.store.find_intent_ids(core.coalition, asset=asset, limit=_PAGE_ROWS), Intent
+    )
+    earlier = [intent.id for intent in intents if intent.header.realm == PRODUCTION]
+    if first := _find_first_version(core, asset):
+        earlier.append(first.id)
+    position = core.store.get_row_number(version.id)
+    return all(core.store.get_row_number(record) > position for record in earlier)
 
 
 def _list_filtered_versions(core: CoalitionCore) -> list[Version]:

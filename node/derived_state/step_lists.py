@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 
@@ -56,11 +56,19 @@ def list_possible_lists(permits: Sequence[PermittedIntent]) -> list[str]:
 
 
 class StepLists:
-    """The filter lists of a step's outputs and inputs. `may_send` is as in `StartRequest`."""
+    """The filter lists of a step's outputs and inputs. The keyword arguments are as in `StartRequest`."""
 
-    def __init__(self, core: CoalitionCore, permits: Sequence[PermittedIntent], *, may_send: bool) -> None:
+    def __init__(
+        self,
+        core: CoalitionCore,
+        permits: Sequence[PermittedIntent],
+        *,
+        may_send: bool,
+        defined_assets: Mapping[str, bool] | None = None,
+    ) -> None:
         self._core = core
-        self._tracer = ListTracer(core)
+        self._defined = defined_assets or {}
+        self._tracer = ListTracer(core, {asset for asset, is_defined in self._defined.items() if is_defined})
         self._outputs: dict[str, _Output] = {}
         self._trace_latest = cache(self._trace_latest_versions)
         self._realm = permits[0][1].header.realm
@@ -184,7 +192,9 @@ class StepLists:
                 if version is not None and (lost := self._find_lost_list_of(core, version, reached)):
                     return lost
         reached_lists = {each.asset for each in reached}
-        for earlier in list_earlier_export_names(self._core, table, self._outputs[table].columns):
+        for earlier in list_earlier_export_names(
+            self._core, table, self._outputs[table].columns, self._defined
+        ):
             obligations = find_current_list_obligations(self._core, earlier)
             for applied in sorted(find_own_lists(self._core, table, obligations, ())):
                 if applied.asset not in reached_lists:

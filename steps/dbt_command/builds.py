@@ -111,6 +111,8 @@ def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) 
     """Hash the tables whose records have gaps, because without an event log nothing else can close or prove a gap."""
     project = task.project
     facts = step.input_facts
+    for asset in step.response.filtered_assets:
+        facts.defined_assets[asset] = AssetName.from_id(asset).path in project.models
     inputs = [spec.asset for spec in step.request.inputs if step.should_verify_input(spec.asset)]
     retained = list(filter(project.is_incremental, models.ids)) if step.response.restore_periods else []
     evidence = {name: project.collect_write_evidence(name) for name in inputs}

@@ -33,6 +33,7 @@ class InputFacts:
         lists: What the runner has found out about the step's filter lists.
         stores: The stores in which to look for the other lists, or `None` for the default store.
         may_send: Whether the step runs the project's own program, which may upload an export, rather than dbt models.
+        defined_assets: Whether the project still defines each of the `filtered_assets` in the node's response.
     """
 
     is_waived: bool = False
@@ -40,6 +41,7 @@ class InputFacts:
     lists: dict[str, ListState] = field(default_factory=dict[str, ListState])
     stores: Sequence[Store] | None = None
     may_send: bool = False
+    defined_assets: dict[str, bool] = field(default_factory=dict[str, bool])
 
     def build_evidence(self, inputs: Iterable[str], kinds: Mapping[str, EvidenceKind]) -> list[InputEvidence]:
         """Return the evidence for `inputs`, or raise `ValueError` if `kinds` omits an input."""

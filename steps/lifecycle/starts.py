@@ -118,7 +118,12 @@ def start_outputs(
         )
         start = replace(start, inputs=[] if position else list(evidence), following=following)
         if facts is not None and not position:
-            start = replace(start, lists=facts.build_list_reports(), may_send=facts.may_send)
+            start = replace(
+                start,
+                lists=facts.build_list_reports(),
+                may_send=facts.may_send,
+                defined_assets=facts.defined_assets,
+            )
         try:
             if intent_of_values != response.intent:
                 values = _fetch_keys_and_lists(client, request, response, outputs)

@@ -58,6 +58,7 @@ from comity.node.derived_state.automation_credentials import is_isolated_environ
 from comity.node.derived_state.exports import is_export, list_closed_input_assets
 from comity.node.derived_state.filter_lists import list_policy_filter_lists
 from comity.node.derived_state.record_gaps import list_assets_with_gap
+from comity.node.derived_state.renamed_tables import list_project_filtered_assets
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
 from comity.node.derived_state.sealing import is_sealed, iter_permitted_inputs, list_outputs_to_seal
 from comity.node.derived_state.shares import list_sharing_coalitions
@@ -277,6 +278,8 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         any(iter_control_records(coalition.store, "audit_mode")) for coalition in responses[0].core.coalitions
     )
     lists = list_policy_filter_lists(responses[0].core)
+    export_inputs = sorted(asset for asset, core in input_assets.items() if is_export(core, asset))
+    may_send = bool(step) and (bool(export_inputs) or any(output.export for output in combined.outputs))
     return replace(
         combined,
         outputs=[
@@ -287,10 +290,11 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
         salted=sorted(find_outputs_to_salt(step)),
         shared=_list_shared_outputs(combined, responses[0].core),
         closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
-        export_inputs=sorted(asset for asset, core in input_assets.items() if is_export(core, asset)),
+        export_inputs=export_inputs,
         is_closed=is_any_policy_closed(responses[0].core),
         checks_evidence=True,
         filter_lists=list_possible_lists(step),
+        filtered_assets=list_project_filtered_assets(step[0][0], step[0][1].body) if may_send else [],
         stopped_inputs=list_stopped_partitions(responses[0].core, input_assets),
         inputs_needing_hash=list_assets_with_gap(all_inputs, "audit_mode") if has_used_audit_mode else [],
         restore_periods=[

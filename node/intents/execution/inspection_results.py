@@ -23,6 +23,7 @@ from comity.node.derived_state.inspections import (
     STATUSES_BY_RANK,
     UNRECORDED_RESULT_LIFETIME_S,
     InspectionDetails,
+    find_inspection,
     was_found_overwritten,
 )
 from comity.node.derived_state.unfinished_starts import iter_unfinished_starts
@@ -144,6 +145,12 @@ def _save_result(
             and coalition in versions
             and was_found_overwritten(coalition, versions[coalition])
         ):
+            continue
+        # A failure to read the data doesn't show that a violation has been fixed.
+        earlier = (
+            find_inspection(coalition, asset, partition, realm) if result.status == "unreadable" else None
+        )
+        if earlier is not None and earlier["status"] == "violates":
             continue
         heads = coalition.store.list_heads(name, partition, coalition=coalition.coalition)
         head = heads[0].generation if heads else 0

@@ -129,9 +129,8 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
 
         project.set_policy({"export": entry + setting, "upload": "outgoing"}, top_level_settings=closed)
         result = project.run("upload", "internal", "table")
-        for name in ("upload", "internal"):
+        for name in ("upload", "internal", "table"):
             assert get_step_failure(result, name)[1]["comity/causes"][0]["code"] == "input_without_lineage"
-        assert result.is_node_success("table")
         assert project.inspect_statuses("export") == {"export": "violates"}
 
         assert project.run("export", "upload").success
@@ -139,9 +138,8 @@ def test_export_that_predates_its_row_filter_is_not_uploaded(tmp_path, setting):
 
         project.assets["optouts"].value = pd.DataFrame({"id": [1, 2]})
         assert project.run("optouts").success
-        for name in ("upload", "internal"):
+        for name in ("upload", "internal", "table"):
             assert project.run(name).success == ("optouts" not in setting)
-        assert project.run("table").success
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")

@@ -515,6 +515,42 @@ def test_asset_that_returns_a_table_gets_no_outdated_export(shop):
     assert sent == [2, 3]
 
 
+def test_dagster_tells_a_renamed_filtered_asset_from_a_similar_one(shop):
+    def run(sources, *selection):
+        """Materialize some assets of a project, which maps each asset to its source, and return the failed steps."""
+
+        def define(name, source):
+            def compute(**inputs):
+                return inputs["rows"][["id", "plan"]] if inputs else pd.DataFrame({"id": [1, 2], "plan": "a"})
+
+            return dg.asset(name=name, ins={"rows": dg.AssetIn(source)} if source else {})(compute)
+
+        resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(shop.folder))}
+        definitions = dg.Definitions([define(*pair) for pair in sources.items()], resources=resources)
+        governed = govern(definitions, home=shop.node.home, code_root=CODE, purpose="study")
+        result = governed.resolve_implicit_global_asset_job_def().execute_in_process(
+            asset_selection=[dg.AssetKey(name) for name in selection or sources], raise_on_error=False
+        )
+        return result.get_failed_step_keys()
+
+    shop.start(summary=EXPORT)
+    project = {"raw": None, "table": "raw", "feed": "raw"}
+    assert not run(project)
+    # The filtered table is still in the project, so one with the same columns isn't its successor.
+    project |= {"active": "raw", "summary": "active"}
+    assert not run(project, "active", "summary")
+    assert not run(project)
+
+    # The filtered export is renamed, and the new name gets an entry without the filter.
+    del project["feed"]
+    project["plain"] = "raw"
+    assert run(project) == {"plain"}
+    assert run(project) == {"plain"}
+    shop.change_policy(summary=EXPORT, feed="internal", plain=f"{EXPORT}\n{OPT_OUTS}")
+    assert not run(project)
+    assert list(pd.read_pickle(shop.folder / "plain")["id"]) == [2]  # noqa: S301  # this test wrote the file
+
+
 def test_only_the_partitions_from_before_an_opt_out_are_not_uploaded(shop):
     def write(day):
         with open_step(shop.node, outputs=[comity.Asset("feed", partition=day)]) as step:

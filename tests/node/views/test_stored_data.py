@@ -122,6 +122,15 @@ async def test_audit_mode_predicts_the_refused_upload_of_an_uninspected_export(n
     assert [row["code"] for row in rows if row["outcome"] == "refuse"] == ["input_without_lineage"]
 
 
+async def test_failure_to_read_does_not_clear_a_violation(node):
+    version = await write(node, "out", "run-1")
+    for status in ("violates", "unreadable"):
+        await report(node, InspectionResult("out", status, actuation=version))
+    assert await count_by_status(node) == {"violates": 1}
+    await report(node, InspectionResult("out", "matches", actuation=version))
+    assert await count_by_status(node) == {"matches": 1}
+
+
 async def test_result_stops_applying_when_the_partition_gets_a_newer_version(node):
     await node.call_api(
         lambda client: client.report_returned_columns(ReturnedColumns("out", ["days", "name"]))

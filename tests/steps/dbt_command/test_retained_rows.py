@@ -105,3 +105,20 @@ def test_only_an_export_is_refused_if_its_parent_was_edited(shop):
     shop.query("update staged set region = 'edited'")
     shop.dbt("build", "--select", "feed", "report").expect(1, feed="error", report="success")
     shop.dbt("build", "--select", "feed", "staged").expect(feed="success")
+
+
+def test_new_export_is_refused_while_a_filtered_model_is_missing_from_the_project(shop):
+    shop.dbt("build").expect(filtered="success")
+    (model,) = shop.folder.glob("models/**/filtered.sql")
+    model.unlink()
+    shop.write(
+        narrowed="{{ config(materialized='table') }} select id, region, 1 as a, 2 as b from {{ ref('customers') }}",
+        feed="{{ config(materialized='table') }} select id, region from {{ ref('narrowed') }}",
+    )
+    refused = shop.dbt("build")
+    assert refused.status
+    assert "filtered asset filtered" in refused.output
+    assert ("feed",) not in shop.query("show tables")
+    entries = {"*/feed": EXPORT, "*/narrowed": f"internal\n{OPT_OUTS}", "*/**": "internal"}
+    shop.harness.change_policy("home", [shop.node], build_policy_toml(entries))
+    shop.dbt("build").expect(feed="success")
