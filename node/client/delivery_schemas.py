@@ -57,7 +57,7 @@ class SendCheckRequest:
     imported_lists: list[str] = field(default_factory=list[str])
     """The IDs of the records of the lists that this run has imported, or found unchanged."""
     refuses_emptying: bool = False
-    """Whether to refuse a version without rows if the last delivery to its destination had rows."""
+    """Whether to refuse a version without rows if the last delivery to its destination, or of its export, had rows."""
 
 
 @dataclass(frozen=True, slots=True)

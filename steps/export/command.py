@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -171,14 +170,9 @@ class Export:
             # Open the file and delete it, so that nothing remains even if the upload is killed.
             file = output.file.open("rb")
         with file:
-            check = SendCheckRequest(version.record, is_second_run, imported, self._refuses_emptying())
+            check = SendCheckRequest(version.record, is_second_run, imported, not self._options.allows_empty)
             delivery = Delivery(self.client, version, self.report, check)
             delivery.send(file, output.digest, self._destination, self._run_id, self._show_progress)
-
-    def _refuses_emptying(self) -> bool:
-        # A remote destination may not be readable, so assume that it still has its last delivery.
-        path = self._destination.local_path
-        return not self._options.allows_empty and (path is None or os.path.lexists(path))
 
     def describe_file(self) -> str:
         """Return the delivered file's path from the working directory, or its name if it is elsewhere."""

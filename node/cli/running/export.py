@@ -99,7 +99,7 @@ def export(
         ),
     ] = False,
     allow_empty: Annotated[
-        bool, declare_flag("--allow-empty", "Let a file without rows replace a delivered file that had rows.")
+        bool, declare_flag("--allow-empty", "Send a file without rows even if the last delivery had rows.")
     ] = False,
     separator: Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")] = "",
     encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding. Detected by default.")] = "",

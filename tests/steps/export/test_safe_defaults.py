@@ -52,19 +52,23 @@ def test_empty_file_replaces_a_delivery_with_rows_only_with_an_option(shop):
     Path("empty.csv").write_text(HEADER)
     shop.export(source="empty.csv")
     shop.export()
-    Path("other.csv").write_text("not a delivery")
-    shop.export(source="empty.csv", to="other.csv")
 
+    assert shop.list_refusal_codes(source="empty.csv", to="tomorrow.csv") == ["export_not_sendable"]
+    assert not Path("tomorrow.csv").exists()
     assert shop.list_refusal_codes("--allow-missing-columns", source="empty.csv") == ["export_not_sendable"]
     (option,) = find_advised_options(shop.export(source="empty.csv", status=1))
     shop.export(*option, source="empty.csv")
     assert read_sent_rows() == {"id": [], "region": []}
     shop.export(source="empty.csv")
 
-    # The recipient has collected the file, so nothing is replaced.
+    # The recipient has collected the file.
     shop.export()
     Path("vendor.csv").unlink()
-    shop.export(source="empty.csv")
+    assert shop.list_refusal_codes(source="empty.csv") == ["export_not_sendable"]
+
+    # The export's own last delivery is empty, but the destination's isn't.
+    shop.export(*option, source="empty.csv", to="tomorrow.csv")
+    assert shop.list_refusal_codes(source="empty.csv") == ["export_not_sendable"]
 
 
 @pytest.mark.slow
