@@ -1,11 +1,14 @@
 """Tests that `comity export` doesn't bypass the protections of its source."""
 
+from contextlib import closing
 from pathlib import Path
 
+import duckdb
 import pandas as pd
 import pytest
 
-from export_shop import build_export_policy, read_sent_rows
+import comity
+from export_shop import build_export_policy, find_advised_options, read_sent_rows
 
 pytestmark = pytest.mark.slow
 
@@ -24,3 +27,27 @@ def test_unpublished_mask_on_the_source_stops_the_export_until_it_is_published(s
     shop.record("customers", rows, store="store.duckdb")
     shop.export("--table", "customers", source="store.duckdb")
     assert read_sent_rows()["region"] == ["hidden"]
+
+
+def test_source_named_as_an_unhashed_asset_must_have_its_columns(shop):
+    def connect():
+        return closing(duckdb.connect("crm.duckdb"))
+
+    policy = build_export_policy().replace('"*/customers"\n', '"*/customers"\nunbound = true\n')
+    shop.harness.create_coalition("home", [shop.node], policy)
+    rows = comity.Query("select 'a' as id, 'Ann Archer' as contact, 'north' as region")
+    shop.record(comity.Asset("customers", table=comity.Table("customers", connect, digest=False)), rows)
+    with connect() as connection:
+        connection.execute("create view unchanged as select id, contact as CONTACT, region from customers")
+        connection.execute("create view renamed as select id, contact as region from customers")
+        connection.execute("copy renamed to 'renamed.csv'")
+    named = ("--source-asset", "customers")
+
+    assert shop.list_refusal_codes("--table", "renamed", *named, source="crm.duckdb") == ["content_changed"]
+    assert shop.list_refusal_codes(*named, source="renamed.csv") == ["content_changed"]
+    assert shop.export("--table", "unchanged", *named, source="crm.duckdb")["source_asset"] == "customers"
+    assert read_sent_rows() == {"id": ["a"], "region": ["north"]}
+
+    report = shop.export("--table", "renamed", *named, source="crm.duckdb", status=1)
+    (option,) = find_advised_options(report)
+    assert shop.export("--table", "renamed", *option, source="crm.duckdb")["source_asset"] == ""
