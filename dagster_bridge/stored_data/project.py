@@ -187,7 +187,8 @@ class DagsterProject(StoredProject):
         return None if STUB_KEY in node.metadata else read_asset_description(node)
 
     def get_dbt_manifest(self, name: str) -> Mapping[str, Any]:
-        return get_dbt_manifest(self._nodes[name].metadata)
+        manifest: Mapping[str, Any] = get_dbt_manifest(self._nodes[name].metadata)
+        return manifest
 
     def hash_model_code(self, name: str) -> str:
         return hash_dbt_model_code(self._nodes[name].metadata)

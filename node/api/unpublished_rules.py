@@ -155,7 +155,7 @@ class ProjectPolicyChecker:
 
 def _is_other_asset(core: CoalitionCore, step: StepRequest, typo: AssetTypo) -> bool:
     """Check whether there are signs that an output is an ordinary table whose name only resembles an export's."""
-    names = {each.asset for each in (*step.inputs, *step.outputs)}
+    names = {each.asset for each in step.inputs} | {each.asset for each in step.outputs}
     if typo.intended in {resolve_asset_id(core, name) for name in names}:
         return True
     # A pipeline may build `customer` before it first builds the export `customers` from it.
@@ -192,7 +192,8 @@ def _may_send_export(
     if not step.outputs and (step.checks or step.orchestrator == DBT_ORCHESTRATOR):
         return False
     audit_mode = core.read_audit_mode()
-    for asset in {resolve_asset_id(core, each.asset) for each in (*step.outputs, *step.inputs)}:
+    inputs = [resolve_asset_id(core, each.asset) for each in step.inputs]
+    for asset in {*inputs, *_list_output_assets(core, step)}:
         entry = edit.comparison.after.find_entry(asset) if edit.comparison else None
         is_sent = is_export(core, asset) or (entry is not None and entry.export is not None)
         if is_sent and (is_audit_mode or not audit_mode.covers(asset)):

@@ -85,8 +85,8 @@ class InputVersions:
     ) -> None:
         """Refuse a changed parent, such as one that plain dbt has rebuilt, if it is filtered or feeds an export."""
         node = self._manifest.nodes.get(parent)
-        is_comparable = recorded.digest and recorded.relation is not None and node is not None
-        if not is_comparable or parent in self._plan.models or self._plan.is_preview:
+        is_comparable = recorded.digest and recorded.relation is not None
+        if node is None or not is_comparable or parent in self._plan.models or self._plan.is_preview:
             return
         is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
         permitted = self._plan.models.get(model.id)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 from comity.node.client.problems import RequestRefusedError
@@ -33,33 +32,25 @@ def require_no_newer_delivery(core: CoalitionCore, version: Version) -> None:
 
 
 def require_not_emptying(core: CoalitionCore, version: Version) -> None:
-    """Refuse to send a version without rows if the last delivery to its destination, or of its export, had rows."""
+    """Refuse to send a version without rows if the last delivery to its destination, of any export, had rows."""
     if version.body.content.rows:
         return
     destination = require_route(core, version).destination
-    to_destination: list[Version] = []
-    # A destination's file name may change with every run.
-    of_export: list[Version] = []
-    for coalition in core.coalitions:
-        to_destination += islice(_iter_deliveries(coalition, destination), 1)
-        own = (each for each in _iter_deliveries(coalition) if each.body.asset == version.body.asset)
-        of_export += islice(own, 1)
-    for latest in (to_destination, of_export):
-        if latest and max(latest, key=lambda each: each.header.at).body.content.rows:
-            message = "The export has no rows, but the last delivery had rows, so its source may be broken."
-            hint = "If the recipient should get an empty file, add `--allow-empty`."
-            raise RequestRefusedError("export_not_sendable", message, 409, hint)
+    latest = [found for each in core.coalitions if (found := _find_last_delivered(each, destination))]
+    if latest and max(latest, key=lambda each: each.header.at).body.content.rows:
+        message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
+        hint = "If the recipient should get an empty file, add `--allow-empty`."
+        raise RequestRefusedError("export_not_sendable", message, 409, hint)
 
 
-def _iter_deliveries(core: CoalitionCore, destination: str | None = None) -> Iterator[Version]:
-    """Yield the versions that were delivered to a destination, or to any, starting with the latest delivery."""
+def _find_last_delivered(core: CoalitionCore, destination: str) -> Version | None:
     rows = [
         row
         for row in core.store.find_all(DeliveryRow)
-        if destination in (None, decode(row.details, Delivery, STRING_BYTES_MAX).destination)
+        if decode(row.details, Delivery, STRING_BYTES_MAX).destination == destination
     ]
-    for row in sorted(rows, key=lambda row: core.store.get_row_number(row.record), reverse=True):
-        yield from core.record_set.get_all([row.version], MaterializationRecord)
+    last = max(rows, key=lambda row: core.store.get_row_number(row.record), default=None)
+    return core.record_set.get(last.version, MaterializationRecord) if last else None
 
 
 def note_send_check(core: CoalitionCore, version: Version, *, is_refused: bool) -> None:

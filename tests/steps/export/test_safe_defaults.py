@@ -53,8 +53,8 @@ def test_empty_file_replaces_a_delivery_with_rows_only_with_an_option(shop):
     shop.export(source="empty.csv")
     shop.export()
 
-    assert shop.list_refusal_codes(source="empty.csv", to="tomorrow.csv") == ["export_not_sendable"]
-    assert not Path("tomorrow.csv").exists()
+    # A feed of daily changes may have none, and a new file replaces nothing.
+    shop.export(source="empty.csv", to="tomorrow.csv")
     assert shop.list_refusal_codes("--allow-missing-columns", source="empty.csv") == ["export_not_sendable"]
     (option,) = find_advised_options(shop.export(source="empty.csv", status=1))
     shop.export(*option, source="empty.csv")
@@ -64,10 +64,6 @@ def test_empty_file_replaces_a_delivery_with_rows_only_with_an_option(shop):
     # The recipient has collected the file.
     shop.export()
     Path("vendor.csv").unlink()
-    assert shop.list_refusal_codes(source="empty.csv") == ["export_not_sendable"]
-
-    # The export's own last delivery is empty, but the destination's isn't.
-    shop.export(*option, source="empty.csv", to="tomorrow.csv")
     assert shop.list_refusal_codes(source="empty.csv") == ["export_not_sendable"]
 
 
