@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import comity
-from export_shop import build_export_policy, find_advised_options, read_sent_rows
+from export_shop import VENDOR, build_export_policy, find_advised_options, read_sent_rows
 
 pytestmark = pytest.mark.slow
 
@@ -51,3 +51,15 @@ def test_source_named_as_an_unhashed_asset_must_have_its_columns(shop):
     report = shop.export("--table", "renamed", *named, source="crm.duckdb", status=1)
     (option,) = find_advised_options(report)
     assert shop.export("--table", "renamed", *option, source="crm.duckdb")["source_asset"] == ""
+
+
+def test_audit_mode_wildcard_skips_the_list_of_an_enforced_export(shop):
+    shop.start(f'{VENDOR}\nwithout_listed = {{ id = "lists/opt_outs" }}')
+    options = ("--list", "lists/opt_outs=opt_outs.csv", "--id-column", "id")
+    Path("opt_outs.csv").write_text("id\n8\n")
+    shop.export(*options)
+
+    shop.node.comity("audit-mode", "start", "*/**")
+    Path("opt_outs.csv").write_text("id\n8\n9\n")
+    shop.export(*options)
+    assert read_sent_rows()["id"] == ["007"]
