@@ -30,6 +30,8 @@ class RecordedSource:
     """The keys of its recorded partitions. An unpartitioned asset has one empty key."""
     location: str = ""
     """The matching location in which the asset was recorded, if there is one."""
+    unhashed_columns: list[str] = field(default_factory=list[str])
+    """The recorded columns of its versions that have no content hash."""
 
 
 @dataclass(frozen=True, slots=True)

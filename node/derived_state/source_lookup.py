@@ -15,6 +15,8 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.store.state_rows import DatasetRow, RelationRow
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 
 def find_recorded_sources(core: CoalitionCore, request: SourceLookupRequest) -> SourceLookupResponse:
@@ -83,10 +85,15 @@ def _is_similar_location(recorded: DatasetLocation, source: DatasetLocation) -> 
 def _describe_asset(core: CoalitionCore, asset: str, location: str = "") -> RecordedSource | None:
     core.coalitions.require_coalitions_available([asset])
     partitions: set[str] = set()
+    columns: set[str] = set()
     for coalition in core.coalitions.list_active_cores():
         if is_asset_governed(coalition, asset):
             heads = list_effective_heads(coalition, asset, None, get_default_environment(core))
             partitions.update(head.partition for head in heads)
+            ids = [head.actuation for head in heads]
+            for version in coalition.record_set.get_all(ids, MaterializationRecord):
+                if version.body.content.bound_by == "nothing":
+                    columns.update(map(unescape_column_name, version.body.content.columns))
     if not partitions:
         return None
-    return RecordedSource(format_local_asset_name(core, asset), sorted(partitions), location)
+    return RecordedSource(format_local_asset_name(core, asset), sorted(partitions), location, sorted(columns))

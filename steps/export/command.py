@@ -268,7 +268,9 @@ class Export:
                 self._show_progress(f"comparing the source with the record of {inputs[0].name}")
                 step.read(inputs[0].name, pa.Table)
             with _report_file_errors(f"Cannot read the source of {name}"):
-                rows = read(source.open_reader())
+                reader = source.open_reader()
+                source.require_claimed_columns(reader.schema.names)
+                rows = read(reader)
             step.write(name, rows)
             self._show_progress(f"checking and recording {name}")
         if route is not None:

@@ -38,9 +38,30 @@ class SourceIdentity:
 
 
 class Source(ABC):
-    """A table or file to export. Its rows can be read once, after any comparison with a record."""
+    """A table or file to export. Its rows can be read once, after any comparison with a record.
+
+    Attributes:
+        claimed_record: The record that only `--source-asset` links to the source, if there is one.
+    """
 
     is_separator_detected = False
+    claimed_record: RecordedSource | None = None
+
+    def require_claimed_columns(self, names: Sequence[str]) -> None:
+        """Refuse a source whose columns aren't those of the asset that it is said to be, if no hash can confirm that.
+
+        Classes are inherited by column name, so a renamed column would lose them.
+        """
+        record = self.claimed_record
+        if record is None or not record.unhashed_columns:
+            return
+        if set(map(str.casefold, names)) != set(map(str.casefold, record.unhashed_columns)):
+            text = (
+                f"The source is not {record.asset}, because it doesn't have the same columns, so a renamed column"
+                " would lose its classes. Create the source in a governed step, or replace --source-asset with"
+                " `--unrecorded` to apply only the export's own policy entry."
+            )
+            raise ReadRefused(text, [CodedReason("content_changed", message=text)])
 
     @abstractmethod
     def identify(self) -> SourceIdentity:
@@ -126,6 +147,7 @@ def find_source_record(
                 f"{identity.display} was recorded as {format_truncated_list(list(candidates))}, not as"
                 f" {source_asset}. Correct or remove --source-asset."
             )
+        source.claimed_record = None if candidates else match
         candidates = {match.asset: match}
     if len(candidates) == 1:
         return _list_partitions(next(iter(candidates.values())), identity), False
