@@ -435,7 +435,7 @@ async def get_export_summary(at: CoalitionContextParam) -> Response:
 
 @routes.get("/enforced-exports", list[str])
 async def list_enforced_exports(at: NodeContextParam) -> Response:
-    """List the IDs of your organization's exports and sealed assets that have a record."""
+    """List the IDs of your organization's exports, filter lists, and sealed assets that have a record."""
     return await at.call_and_respond(enforced_exports.list_enforced_exports, at.core)
 
 

@@ -50,9 +50,9 @@ _NEXT_STEPS: Final = (
     " Then materialize the assets that it skips."
 )
 _SKIPPED_EXPORTS_NOTE: Final = (
-    "Exports and sealed assets that have a record are still enforced. A step that writes one is enforced for all of"
-    " its outputs, and can't read data that was written in audit mode. To let these assets be written without any"
-    " protection, run:"
+    "Exports, filter lists, and sealed assets that have a record are still enforced. A step that writes one is enforced"
+    " for all of its outputs, and can't read data that was written in audit mode. To let these assets be written"
+    " without any protection, run:"
 )
 _DOCTOR_HINT: Final = "To diagnose the problem, run `comity node doctor`."
 NODE_WAIT_S: Final = 30.0
@@ -82,8 +82,8 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     restart. The node signs a record of the change, which appears in `comity audit` reports. Partners do not
     see these steps, and their outputs have no lineage.
 
-    A wildcard skips the exports and sealed assets that are already enforced and have a record. To include
-    one, pass its name.
+    A wildcard skips the exports, filter lists, and sealed assets that are already enforced and have a record. To
+    include one, pass its name.
     """
     _switch_audit_mode(at, patterns, enable=True)
 
