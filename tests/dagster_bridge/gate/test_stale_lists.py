@@ -71,6 +71,15 @@ def test_export_is_refused_until_it_depends_on_the_list_of_its_run(project):
     assert export_ids(project, "export", "optouts") == [3]
 
 
+def test_upload_in_a_run_with_the_list_is_refused_until_the_run_includes_the_export(project):
+    write_list(project, 1, op_tags={"dagster/priority": "-9"})
+    project.assets["export"].deps = ["optouts"]
+    project.add("upload", None, "nowhere", deps=["export"])
+    assert project.run("export").success
+    assert "include the export" in get_refusal(project.run("optouts", "upload"), "upload")
+    assert project.run("optouts", "export", "upload").success
+
+
 @pytest.mark.parametrize("outcome", ["fails", "skips", "writes_and_fails"])
 def test_only_a_failure_to_write_the_list_stops_the_export(project, outcome):
     outs = {

@@ -63,3 +63,16 @@ def test_audit_mode_wildcard_skips_the_list_of_an_enforced_export(shop):
     Path("opt_outs.csv").write_text("id\n8\n9\n")
     shop.export(*options)
     assert read_sent_rows()["id"] == ["007"]
+
+
+def test_json_text_with_a_withheld_key_is_refused_until_the_key_is_removed(shop):
+    shop.start('outgoing\nkeep = ["id", "prefs"]\nwithhold = ["last_name"]')
+    rows = pd.DataFrame({"id": [1], "last_name": ["Zorb"], "prefs": ['{"last_name": "Zorb", "lang": "en"}']})
+    rows.to_csv("customers.csv", index=False)
+    message = shop.export(status=1)["error"]["message"]
+    assert "JSON key" in message
+    assert "Zorb" not in message
+
+    rows.assign(prefs='{"lang": "en"}').to_csv("customers.csv", index=False)
+    shop.export()
+    assert read_sent_rows()["prefs"] == ['{"lang": "en"}']
