@@ -47,6 +47,12 @@ class ExportState:
     is_unseen: bool = False
     warnings: list[StoredDataWarning] = field(default_factory=list[StoredDataWarning])
     """Why the stored data may not match `columns`, which describes what the policy does in the next run."""
+    inputs: list[str] = field(default_factory=list[str], compare=False)
+    """The IDs of the assets that it was last derived from."""
+    source: str = field(default="", compare=False)
+    """The file or table that `comity export` last read."""
+    destination: str = field(default="", compare=False)
+    """The file that `comity export` was last asked to deliver."""
 
     @property
     def is_fully_withheld(self) -> bool:

@@ -21,7 +21,11 @@ from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, get_grace_period_days
+from comity.protocol.decision_inputs.value_obligations import (
+    LIST_FILTERS,
+    get_grace_period_days,
+    resolve_obligation_columns,
+)
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.serialization.encoding import decode, encode
 from comity.protocol.serialization.identifiers import matches_pattern
@@ -122,6 +126,16 @@ def list_policy_filter_lists(core: CoalitionCore) -> set[str]:
             demands = chain.from_iterable(_index_rules_by_pattern(encode(bundle.policy)).values())
             lists |= get_filter_list_ids(core, (obligation for obligation, _ in demands))
     return lists
+
+
+def list_filter_id_columns(core: CoalitionCore) -> set[str]:
+    """Return the columns that the policies of the node's active coalitions compare with a filter list."""
+    columns = set[str]()
+    for coalition in core.coalitions.list_active_cores():
+        for bundle in coalition.policies:
+            for obligation, _ in chain.from_iterable(_index_rules_by_pattern(encode(bundle.policy)).values()):
+                columns.update(resolve_obligation_columns(obligation.parameters))
+    return columns
 
 
 def list_lists_in_use(core: CoalitionCore) -> set[str]:

@@ -146,7 +146,18 @@ def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[Expor
         note = note or _read_columns_from_version(core, asset)
         columns = list(_iter_export_columns(core, governance, note, kind))
         sign = explain_export_indicator(core, asset, note.sign)
-        yield ExportState(asset, kind, columns, reported_at, sign, note.own_writes, note.is_unseen)
+        yield ExportState(
+            asset,
+            kind,
+            columns,
+            reported_at,
+            sign,
+            note.own_writes,
+            note.is_unseen,
+            inputs=note.inputs,
+            source=note.source,
+            destination=note.destination,
+        )
 
 
 def _is_exposure_removed(core: CoalitionCore, note: ReturnedColumns, reported_at: int) -> bool:

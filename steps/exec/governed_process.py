@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -66,6 +66,7 @@ from comity.steps.node_access.launch_tickets import select_credential_or_ticket
 from comity.steps.node_access.node_location import create_node_client, find_configured_node
 from comity.steps.node_access.preview_selection import detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_version_into_memory
 from comity.steps.storage.files.named_file import NamedFileStore, require_unrestricted_permit
 from comity.steps.storage.files.storage import FormattedFile
@@ -393,6 +394,9 @@ class _ProcessRunner:
         Raise an error if the permit excludes an output or can't be enforced on it.
         """
         permitted = dict(zip(self.plan.outputs, lifecycle.require_all_outputs_permitted(), strict=False))
+        for planned in self.plan.outputs.values():
+            find_dataset = partial(build_file_dataset_name, self.plan.create_store(planned).file)
+            lifecycle.exports.check_replaced_exports(lifecycle.response, planned.asset, find_dataset)
         for name, output in permitted.items():
             if self.plan.outputs[name].format == "file" and output.has_allowlist:
                 lifecycle.exports.mark_export_uninspected(

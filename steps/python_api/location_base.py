@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.client import CodedReason
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
 from comity.steps.lifecycle.errors import WriteRefused
@@ -78,6 +79,10 @@ class AssetLocation(ABC):
             f"{self.asset.name} is not stored in Spark. Set table= to a Spark table, or set load= to a"
             " function that returns a Spark DataFrame."
         )
+
+    def find_dataset(self) -> DatasetLocation | None:
+        """Return the file or table that the caller chose for the asset, or `None` if its store chooses one."""
+        return None
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most locations need no check
         """Check that the output can be stored at this location, before the step runs."""

@@ -13,6 +13,7 @@ from typing import Any
 
 from comity.node.client import CodedReason, NodeError
 from comity.node.client.local_node import EXTERNAL_DOMAIN, LOCAL_ENVIRONMENT, LocalNode
+from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.steps.lifecycle.default_store import DEFAULT_STORE, StoreOrPath, resolve_store_option
@@ -55,6 +56,9 @@ class StoreLocation(AssetLocation):
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
         return self._store.parse_version(version, partners=self.is_partner_asset)
+
+    def find_dataset(self) -> DatasetLocation | None:
+        return self._store.primary_storage.get_dataset_location(self.asset.slot) if self.asset.file else None
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         lifecycle.require_writable_store(self._store, [self.asset.slot])

@@ -7,6 +7,9 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+UPLOAD_PREFIXES: Final = ("upload", "put")
+"""The name prefixes of calls that send a file to another service."""
+WRITTEN_OUTPUTS: Final = ("WrittenFile", "WrittenTable")
 _WRITERS: Final = re.compile(
     # pandas
     r"to_(csv|json|parquet|excel|feather|pickle|hdf|orc|stata|xml|html|markdown|latex|sql|gbq)"
@@ -72,6 +75,18 @@ def identify_write_call(call: ast.Call, name: str, describe_origin: Callable[[as
 def is_file_export_sql(text: str) -> bool:
     """Check whether a string is a SQL statement that writes a file."""
     return bool(_COPY_TO.search(text))
+
+
+def omit_save_functions(nodes: list[ast.AST]) -> list[ast.AST]:
+    """Omit the `save` argument of each `comity.Asset`, which receives the table only after it has been restricted."""
+    omitted = set[ast.AST]()
+    for node in nodes:
+        match node:
+            case ast.Call(func=ast.Attribute(attr="Asset") | ast.Name(id="Asset"), keywords=keywords):
+                omitted.update(*(ast.walk(keyword) for keyword in keywords if keyword.arg == "save"))
+            case _:
+                pass
+    return [node for node in nodes if node not in omitted]
 
 
 def _is_opened_for_writing(call: ast.Call) -> bool:

@@ -1,0 +1,222 @@
+"""Tests that an export that was renamed in a script or a command doesn't lose its entry's protections."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import duckdb
+import pandas as pd
+import pytest
+
+import comity
+from comity.node.client.export_responses import ExportColumn, ExportState
+from comity.node.coalition.earlier_entries import find_earlier_entries
+from comity.node.coalition.policy_edits import PolicyEditor
+from comity.node.coalition.scripted_tables import find_script_outputs
+from comity.protocol.serialization.toml_document import parse_toml
+from command_line import run_comity
+from export_shop import open_export_shop
+from feed_project import PEOPLE, Project
+from study_coalitions import build_policy_toml, run_study_harness
+
+
+@pytest.fixture
+def project(tmp_path):
+    with run_study_harness() as harness:
+        yield Project(harness, tmp_path)
+
+
+def write(project, output, table=PEOPLE):
+    with project.open_step(outputs=[output]) as step:
+        step.write(getattr(output, "name", output), table)
+
+
+def send(project, name, outputs=()):
+    with project.open_step(inputs=[name], outputs=outputs) as step:
+        step.read(name).to_csv(project.folder / "sent.csv", index=False)
+    return pd.read_csv(project.folder / "sent.csv")
+
+
+def refuse(function, *arguments):
+    with pytest.raises(comity.WriteRefused) as caught:
+        function(*arguments)
+    assert caught.value.codes == ["export_unplaced"]
+    return str(caught.value)
+
+
+def copy_entry(project, message):
+    old, new = re.search("change `(.*?)` to `(.*?)`", message).groups()
+    (entry,) = (entry for entry in project.policy.read_text().split("[[assets]]") if old in entry)
+    project.add_entry(f"[[assets]]{entry.replace(old, new)}")
+
+
+def test_block_does_not_send_a_renamed_export(project):
+    write(project, "feed")
+    write(project, "renamed")
+    refuse(send, project, "renamed", ["receipt"])
+    copy_entry(project, refuse(send, project, "renamed"))
+    with pytest.raises(comity.StepError):
+        send(project, "renamed")
+    assert not (project.folder / "sent.csv").exists()
+    write(project, "renamed")
+    assert list(send(project, "renamed")) == ["ward"]
+
+
+def test_ordinary_internal_blocks_need_no_entry(project):
+    write(project, "people")
+    write(project, "wards", PEOPLE[["ward"]])
+    send(project, "wards")
+    path = project.folder / "between.parquet"
+    with project.open_step(inputs=["people"], outputs=["copied"]) as step:
+        step.read("people").to_parquet(path)
+        step.write("copied", comity.WrittenFile(path))
+    with project.open_step(
+        inputs=["people"],
+        outputs=[
+            comity.Asset(
+                "saved", save=lambda table: table.to_parquet(path), load=lambda: pd.read_parquet(path)
+            )
+        ],
+    ) as step:
+        step.write("saved", step.read("people"))
+    project.add_entry('[[assets]]\npattern = "*/people"\ndata_class = "internal"\n')
+    send(project, "people")
+    send(project, "people", ["receipt"])
+
+
+def test_id_column_of_a_list_filter_counts_as_personal(project):
+    write(project, "renamed", PEOPLE[["ward"]].assign(member_id=range(60)))
+    send(project, "renamed")
+    project.edit('keep = ["ward"]', 'keep = ["ward"]\nwithout_listed = { member_id = "opt_outs" }')
+    refuse(send, project, "renamed")
+
+
+def test_audit_mode_predicts_the_refusals(project):
+    file = project.folder / "out.csv"
+    write(project, comity.Asset("feed", file=file))
+    for path in project.folder.glob("*out.csv*"):
+        path.unlink()
+    project.node.comity("audit-mode", "start", "*/**")
+    write(project, comity.Asset("moved", file=file))
+    write(project, "renamed")
+    send(project, "renamed")
+    assert sorted(project.list_predicted()) == ["moved", "renamed"]
+
+
+def test_renamed_output_does_not_replace_the_table_of_an_export(project):
+    with duckdb.connect(project.folder / "warehouse.duckdb") as connection:
+        connection.execute("create table people as select 'zorb' as email, 'a' as ward")
+        table = comity.Table("main.sent", connection)
+        query = comity.Query("select * from people")
+        write(project, comity.Asset("feed", table=table), query)
+        copy_entry(project, refuse(write, project, comity.Asset("renamed", table=table), query))
+        assert connection.sql("from sent").columns == ["ward"]
+        write(project, comity.Asset("renamed", table=table), query)
+        assert connection.sql("from sent").columns == ["ward"]
+
+
+@pytest.mark.slow
+def test_renamed_command_does_not_replace_the_file_of_an_export(project):
+    source = project.folder / "people.csv"
+    PEOPLE.to_csv(source, index=False)
+    file = project.folder / "outbox/sent.csv"
+    file.parent.mkdir()
+
+    def run(name, status=0):
+        # A transfer has emptied the outbox, so no sidecar shows whose file this was.
+        shutil.rmtree(file.parent)
+        file.parent.mkdir()
+        intent = project.folder / "intent.toml"
+        intent.write_text(
+            f'step = "send"\npurpose = "study"\n[outputs.out]\nasset = "{name}"\nfile = "{file}"\nformat = "csv"\n'
+        )
+        command = ("sh", "-c", f'cp {source} "$COMITY_OUTPUT_OUT"')
+        result = run_comity(
+            "exec", "--home", project.node.home, "--intent", intent, "--", *command, status=status
+        )
+        return " ".join((result.output + result.errors).split())
+
+    run("feed")
+    message = run("renamed", status=1)
+    assert not file.exists()
+    copy_entry(project, message)
+    run("renamed")
+    assert list(pd.read_csv(file)) == ["ward"]
+
+
+@pytest.mark.slow
+def test_node_reports_the_destination_of_an_export_that_it_refused():
+    with open_export_shop() as shop:
+        shop.start()
+        shop.export()
+        shop.export(asset="exports/renamed", status=1)
+        old, new = shop.node.reader().list_exports().exports
+        assert old.destination.endswith("vendor.csv")
+        assert (old.source, old.destination) == (new.source, new.destination)
+
+
+SCRIPT = """
+import comity
+
+with comity.step(outputs=["people", "wards"]) as step:
+    load().to_csv("cache.csv")
+with comity.step(inputs=["people"], outputs=["posted"]) as step:
+    requests.post(URL, data=step.read("people").to_csv())
+with comity.step(inputs=["people"], outputs=["staged"]) as step:
+    step.read("people").to_parquet("staged.parquet")
+    step.write("staged", comity.WrittenFile("staged.parquet"))
+with comity.step(inputs=["people", "wards"]) as step:
+    step.read("people").to_csv("sent.csv")
+"""
+
+
+def test_init_and_review_find_the_same_writes(project):
+    (project.folder / "job.py").write_text(SCRIPT)
+    writes = {table.asset: list(table.direct_writes) for table in find_script_outputs(project.folder)}
+    assert writes == {"people": ["to_csv"], "wards": ["to_csv"], "posted": ["post"], "staged": []}
+    write(project, "people")
+    write(project, "wards", PEOPLE[["ward"]])
+    review = ("policy", "review", "--policy", project.policy, "--check")
+    output = project.node.run_for_output(*review, status=1)
+    assert "posted" in output
+    assert "wards" not in output
+    project.add_entry('[[assets]]\npattern = "*/people"\ndata_class = "internal"\n')
+    project.node.run_for_output(*review)
+
+
+FILTER = 'without_listed = { member_id = "opt_outs" }'
+OWN_FILTER = 'only_listed = { member_id = "consents" }'
+
+
+def describe_export(name, **origin):
+    columns = [ExportColumn(column, "undecided") for column in ("member_id", "club", "plan")]
+    return ExportState(f"gym.example/{name}", "listed", columns, **origin)
+
+
+@pytest.mark.parametrize(
+    ("news_setting", "origin", "expected"),
+    [
+        ("", {}, 1),
+        ("", {"source": "members"}, 1),
+        ("", {"destination": "post.csv"}, 1),
+        ("", {"destination": "news.csv"}, 0),
+        ("", {"inputs": ["gym.example/mailable"]}, None),
+        (OWN_FILTER, {"source": "members"}, None),
+        (OWN_FILTER, {"source": "members", "destination": "post.csv"}, 1),
+    ],
+)
+def test_review_never_proposes_an_entry_without_the_filter_of_another_candidate(
+    news_setting, origin, expected
+):
+    keep = 'outgoing\nkeep = ["member_id", "club"]\n'
+    text = build_policy_toml({"*/news": keep + news_setting, "*/post": keep + FILTER, "*/**": "internal"})
+    others = [
+        describe_export("news", source="members", destination="news.csv", inputs=["gym.example/mailable"]),
+        describe_export("post", source="members", destination="post.csv"),
+    ]
+    policy = PolicyEditor(parse_toml(text, 10_000, "policy.toml"))
+    found = find_earlier_entries(
+        describe_export("new", **origin), ["club", "plan"], others, policy, (), is_shared=False
+    )
+    assert (sorted(found.candidates), found.safest) == ([0, 1], expected)
