@@ -107,7 +107,7 @@ MISTAKE_EPISODES = {
 }
 PROJECT_EPISODES = {
     "renamed_export": "runner=dagster",
-    "reviewed_rename": "runner=dagster",
+    "reviewed_rename": "runner=script",
     "own_file": "runner=dagster",
     "new_column": "runner=script",
     "special_categories": "runner=export",

@@ -138,6 +138,10 @@ class ReturnedColumns:
     """Warnings for the step's log. Ignored in requests."""
     exact_entry_in: list[str] = field(default_factory=list[str])
     """The coalitions, by name, in which the asset had an exact entry when the step ran. Ignored in requests."""
+    source: str = ""
+    """The file or table that `comity export` read."""
+    destination: str = ""
+    """The file that `comity export` was asked to deliver."""
 
     @property
     def has_reader(self) -> bool:
@@ -164,6 +168,8 @@ class DirectWriteRequest:
     """Whether only `columns` are written, as by an IO manager. Otherwise, the step may write any of its inputs."""
     environment: str = ""
     """The environment in which the step runs. Empty for production."""
+    dataset: tuple[str, str] | None = None
+    """The namespace and name of the asset's file or table. If set, the node looks only for exports written there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +181,11 @@ class DirectWriteResponse:
     inputs: list[str] = field(default_factory=list[str])
     """The inputs that have personal columns."""
     renamed: dict[str, str] = field(default_factory=dict[str, str])
-    """The names of closed exports, each mapped to the asset or input that has the same columns and inputs."""
+    """The names of closed exports, each mapped to the asset or input that has the same columns and inputs,
+    or the same location.
+    """
+    asset: str = ""
+    """The asset's fully qualified ID."""
 
 
 _MOVED_NAMES: Final = ("ColumnState", "ExportColumn", "Exports", "ExportsResponse", "ExportState")

@@ -9,7 +9,8 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.exports import get_column_allowlist, has_exact_entry
+from comity.node.derived_state.exports import get_column_allowlist, has_exact_entry, is_export
+from comity.node.derived_state.filter_lists import is_filter_list, list_filter_id_columns
 from comity.node.derived_state.returned_columns import find_returned_columns, load_all_returned_columns
 from comity.node.derived_state.unclassified_assets import (
     find_personal_columns,
@@ -34,25 +35,34 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
         raise RequestRefusedError("form_invalid", f"Invalid asset name {request.asset!r:.80}.", 422)
     if not is_internal_by_default(core, asset):
         return DirectWriteResponse()
+    if request.dataset is not None:
+        earlier = core.coalitions.node_state.find_assets_by_dataset(*request.dataset)
+        name = format_local_asset_name(core, asset)
+        replaced = {format_local_asset_name(core, old): name for old in earlier if is_export(core, old)}
+        return DirectWriteResponse(renamed=replaced, asset=asset)
+
+    # The ID column of a list filter identifies people too. Writing the list itself must stay possible.
+    ids = set[str]() if is_filter_list(core, asset) else list_filter_id_columns(core)
     environment = request.environment or PRODUCTION
     sources = sorted({resolve_asset_id(core, name) for name in request.inputs} - {asset})
-    by_input = {source: _collect_personal_columns(core, source, environment) for source in sources}
+    by_input = {source: _collect_personal_columns(core, source, environment, ids) for source in sources}
 
     # A column is personal if the policy classifies its name, or if an input has a personal column of that name.
     reported = ReturnedColumns(asset, request.columns, inputs=sources)
     columns = set(find_reported_personal_columns(core, reported))
-    columns.update(filter_listed_columns(request.columns, set[str]().union(*by_input.values())))
+    columns.update(filter_listed_columns(request.columns, ids.union(*by_input.values())))
 
     # The step's own code can write anything that it reads, or that it returned in its previous run.
     inputs: list[str] = []
     if not request.only_columns:
         inputs = [source for source in sources if by_input[source]]
-        columns |= _collect_personal_columns(core, asset, environment)
+        columns |= _collect_personal_columns(core, asset, environment, ids)
     if not columns and not inputs:
         return DirectWriteResponse()
-    candidates = [reported, *(_describe_stored_table(core, source, environment) for source in inputs)]
+    own = reported if request.columns else _describe_stored_table(core, asset, environment)
+    candidates = [own, *(_describe_stored_table(core, source, environment) for source in inputs)]
     names = [format_local_asset_name(core, source) for source in inputs]
-    return DirectWriteResponse(sorted(columns), names, _find_renamed_exports(core, candidates))
+    return DirectWriteResponse(sorted(columns), names, _find_renamed_exports(core, candidates), asset)
 
 
 def _iter_versions(
@@ -70,14 +80,16 @@ def _iter_versions(
                 yield coalition, version
 
 
-def _collect_personal_columns(core: CoalitionCore, asset: str, environment: str) -> set[str]:
-    """Return the personal columns in an asset's latest versions, or in a result that has no record."""
+def _collect_personal_columns(core: CoalitionCore, asset: str, environment: str, ids: set[str]) -> set[str]:
+    """Return the personal and ID columns in an asset's latest versions, or in a result that has no record."""
     columns = set[str]()
     for coalition, version in _iter_versions(core, asset, environment):
         columns.update(find_personal_columns(coalition, version))
+        stored = list(map(unescape_column_name, version.body.content.columns))
+        columns.update(filter_listed_columns(stored, ids))
     reported = find_returned_columns(core, asset)
     if reported is not None and (reported.own_writes or core.read_audit_mode().covers(asset)):
-        names = find_reported_personal_columns(core, reported)
+        names = find_reported_personal_columns(core, reported) + filter_listed_columns(reported.columns, ids)
         allowlist = get_column_allowlist(core, asset)
         columns.update(names if allowlist is None else filter_listed_columns(names, allowlist))
     return columns

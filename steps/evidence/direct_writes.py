@@ -20,18 +20,21 @@ from pathlib import Path
 from types import FrameType, FunctionType
 from typing import Any, Final
 
+from comity.node.client.write_call_patterns import (
+    UPLOAD_PREFIXES,
+    WRITTEN_OUTPUTS,
+    identify_write_call,
+    is_file_export_sql,
+    omit_save_functions,
+)
 from comity.steps.evidence.loaded_files import is_installed
 from comity.steps.evidence.name_resolution import NameResolver, is_class, iter_wrapped_functions
-from comity.steps.evidence.write_call_patterns import identify_write_call, is_file_export_sql
 
 FUNCTIONS_MAX: Final = 200
 """The maximum number of functions in one scan, nearest first. Each takes a fraction of a millisecond."""
 _AST_CACHE_SIZE: Final = 32
 """The number of parsed files that are cached for later steps."""
 _STANDARD_LIBRARY: Final = f"{sysconfig.get_path('stdlib')}/"
-_UPLOAD_PREFIXES: Final = ("upload", "put")
-"""The name prefixes of calls that send a file to another service."""
-_WRITTEN_OUTPUTS: Final = ("WrittenFile", "WrittenTable")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +48,7 @@ class DirectWrite:
 
     @property
     def is_upload(self) -> bool:
-        return self.call.startswith(_UPLOAD_PREFIXES)
+        return self.call.startswith(UPLOAD_PREFIXES)
 
     def describe(self) -> str:
         if not self.path:
@@ -157,7 +160,7 @@ class _WriteScanner:
         nodes = [node for part in parts for node in ast.walk(part)]
         resolver = NameResolver(namespace, nodes)
         if self._is_export:
-            nodes = _omit_save_functions(nodes)
+            nodes = omit_save_functions(nodes)
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         writes: list[DirectWrite] = []
         for node in nodes:
@@ -186,21 +189,9 @@ class _WriteScanner:
         if isinstance(call.func, ast.Name) and type(callee) is FunctionType:
             # The function may have been imported under an alias.
             name = callee.__name__
-        if name in _WRITTEN_OUTPUTS:
+        if name in WRITTEN_OUTPUTS:
             self._written_outputs += 1
         return identify_write_call(call, name, resolver.describe_origin)
-
-
-def _omit_save_functions(nodes: list[ast.AST]) -> list[ast.AST]:
-    """Omit the `save` argument of each `comity.Asset`, which receives the table only after it has been restricted."""
-    omitted = set[ast.AST]()
-    for node in nodes:
-        match node:
-            case ast.Call(func=ast.Attribute(attr="Asset") | ast.Name(id="Asset"), keywords=keywords):
-                omitted.update(*(ast.walk(keyword) for keyword in keywords if keyword.arg == "save"))
-            case _:
-                pass
-    return [node for node in nodes if node not in omitted]
 
 
 def _get_top_level_package(namespace: Mapping[str, object]) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import REVIEW_COMMAND, DirectWriteResponse
 from comity.node.client.problems import format_truncated_list
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.steps.enforcement.export_checks import format_column_names, get_asset_path
 from comity.steps.evidence.direct_writes import DirectWrite
@@ -55,22 +56,50 @@ def explain_undeclared_writes(
         f"{name} {data}, and appears to write or upload data elsewhere: {_format_call_sites(writes)}. The step was"
         " stopped, because the asset has no policy entry of its own, so no allowlist protects that data."
     )
-    internal = 'Only if the data stays in your organization, give the asset an entry with the class "internal" instead.'
+    fix = _format_entry_advice(name, found)
+    return CodedReason("export_unplaced", {"asset": output.asset}, message=f"{problem} {fix}")
+
+
+def explain_sent_input(writes: Sequence[DirectWrite], found: DirectWriteResponse) -> CodedReason:
+    name = AssetName.from_id(found.asset).unescaped_path
+    message = (
+        f"The step reads {name}, which has personal columns ({format_column_names(found.columns)}), and appears to"
+        f" write or upload data: {_format_call_sites(writes)}. The step was stopped, because {name} has no policy"
+        f" entry of its own, so no allowlist protects that data. {_format_entry_advice(name, found)}"
+    )
+    return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
+
+
+def explain_replaced_export(location: str, found: DirectWriteResponse) -> CodedReason:
+    old, new = min(found.renamed.items())
+    message = (
+        f"{new} would overwrite {location}, where the export {old} was last written. The step was stopped, because"
+        f" {new} has no policy entry of its own, so no allowlist protects its data. {_format_rename_advice(old, new)}"
+        f" Otherwise, write {new} to another location."
+    )
+    return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
+
+
+def _format_rename_advice(old: str, new: str) -> str:
+    return (
+        f"If you renamed that export, duplicate its policy entry, and change `{_format_pattern(old)}` to"
+        f" `{_format_pattern(new)}` in the copy. Then run `comity policy publish`, and materialize {new} again."
+    )
+
+
+def _format_entry_advice(name: str, found: DirectWriteResponse) -> str:
     if found.renamed:
         old, new = min(found.renamed.items())
-        fix = (
-            f"{new} has the same columns and inputs as the export {old}. If you renamed that export, duplicate its"
-            f" policy entry, and change `{_format_pattern(old)}` to `{_format_pattern(new)}` in the copy. Then run"
-            f" `comity policy publish`, and materialize {new} again. Otherwise, run `{REVIEW_COMMAND}` to classify"
-            f" {name}."
+        return (
+            f"{new} has the same columns and inputs as the export {old}. {_format_rename_advice(old, new)}"
+            f" Otherwise, run `{REVIEW_COMMAND}` to classify {name}."
         )
-    else:
-        fix = (
-            "If you renamed an export, copy its entry under the new name. Otherwise, add this entry above the"
-            f" wildcard entries, and run `comity policy publish`:\n\n[[assets]]\n{_format_pattern(name)}\n"
-            f'data_class = "outgoing"\n\nThe asset can then send only allowlisted columns. {internal}'
-        )
-    return CodedReason("export_unplaced", {"asset": output.asset}, message=f"{problem} {fix}")
+    return (
+        "If you renamed an export, copy its entry under the new name. Otherwise, add this entry above the"
+        f" wildcard entries, and run `comity policy publish`:\n\n[[assets]]\n{_format_pattern(name)}\n"
+        'data_class = "outgoing"\n\nThe asset can then send only allowlisted columns. Only if the data stays in'
+        ' your organization, give the asset an entry with the class "internal" instead.'
+    )
 
 
 def format_write_warning(

@@ -26,7 +26,12 @@ from comity.node.client import (
 )
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.export_detection import suggest_export
-from comity.node.client.export_schemas import DirectWriteRequest, ExportTerms, ReturnedColumns
+from comity.node.client.export_schemas import (
+    DirectWriteRequest,
+    DirectWriteResponse,
+    ExportTerms,
+    ReturnedColumns,
+)
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import resolve_obligation_columns
@@ -50,6 +55,7 @@ from comity.steps.node_access.retrying_client import RetryingClient, with_worker
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
+    from comity.node.client.step_schemas import DatasetLocation
     from comity.steps.engines.engine_base import Engine
     from comity.steps.evidence.direct_writes import DirectWrite
 
@@ -190,6 +196,70 @@ class StepExports:
             causes = [cause for cause in causes if not stop_output(cause)]
         self._refuse(response, causes)
 
+    def find_unclassified_inputs(self, response: StepResponse) -> dict[str, DirectWriteResponse]:
+        """Return the step's inputs that have personal columns, and are internal only by default."""
+        names = sorted({entry.asset for entry in self._request.inputs})
+        requests = (DirectWriteRequest(name, [], [], environment=response.apart) for name in names)
+        found = {request.asset: self._look_up(response, request) for request in requests}
+        return {name: result for name, result in found.items() if result.columns}
+
+    def check_sent_inputs(
+        self, response: StepResponse, writes: Sequence[DirectWrite], is_enforced: Callable[[str], bool]
+    ) -> None:
+        """Stop a step that has no outputs before its code can write or upload an unclassified input.
+
+        Raises:
+            `WriteRefused`: if there is such an input, unless it is in audit mode.
+        """
+        from comity.steps.lifecycle.direct_write_messages import explain_sent_input
+
+        causes: list[CodedReason] = []
+        for name, found in self.find_unclassified_inputs(response).items():
+            accepted = self._get_local_settings(found.asset).own_writes
+            if others := [write for write in writes if write.call not in accepted]:
+                cause = explain_sent_input(others, found)
+                if is_enforced(name):
+                    causes.append(cause)
+                else:
+                    report_predicted_refusal(self._client, replace(self._request, run=""), cause)
+        self._refuse(response, causes)
+
+    def check_replaced_exports(
+        self, response: StepResponse, name: str, find_dataset: Callable[[], DatasetLocation | None]
+    ) -> None:
+        """Stop a step before it overwrites an export's file or table with an asset that is internal only by default.
+
+        Raises:
+            `WriteRefused`: if it would, unless the step is in audit mode.
+        """
+        name = escape_asset_name(name)
+        exports = (AssetName.from_id(output.asset).path for output in response.outputs if output.export)
+        if not response.is_closed or response.apart or name in exports:
+            return
+        if (dataset := find_dataset()) is None:
+            return
+        request = DirectWriteRequest(
+            name, [], [], only_columns=True, dataset=(dataset.namespace, dataset.name)
+        )
+        found = self._look_up(response, request)
+        if found.renamed:
+            from comity.steps.lifecycle.direct_write_messages import explain_replaced_export
+
+            self._refuse(response, [explain_replaced_export(dataset.name, found)])
+
+    def _look_up(self, response: StepResponse, request: DirectWriteRequest) -> DirectWriteResponse:
+        # A step that no policy is enforced for doesn't need the node.
+        is_optional = response.in_audit_mode or (
+            response.outcome == "ungoverned" and response.governed_inputs == []
+        )
+        client = _select_report_client(self._client) if is_optional else self._client
+        try:
+            return client.check_direct_write(request)
+        except NodeError as exc:
+            if is_optional:
+                return DirectWriteResponse()
+            raise translate_node_error(WriteRefused, f"Cannot check {request.asset}", exc) from exc
+
     def check_written_result(self, response: StepResponse, name: str, value: Callable[[], object]) -> None:
         """Repeat the check of an output's direct writes with the columns of its result, before that is stored."""
         if escape_asset_name(name) not in self._undecided_writes:
@@ -249,12 +319,7 @@ class StepExports:
                     columns += note.sources
                 break
         request = DirectWriteRequest(output.asset, sorted(inputs), columns, only_columns, response.apart)
-        try:
-            found = self._client.check_direct_write(request)
-        except NodeError as exc:
-            if response.in_audit_mode:
-                return []
-            raise translate_node_error(WriteRefused, f"Cannot check {get_asset_path(output)}", exc) from exc
+        found = self._look_up(response, request)
         if found.columns or found.inputs:
             return [explain_undeclared_writes(output, writes, found)]
         if self.is_closed and output.asset not in self._warned:
@@ -597,6 +662,8 @@ def send_column_report(
         columns=[column for column in returned.columns if not looks_like_email(column)],
         shapes=[shape for shape in returned.shapes if not looks_like_email(shape.name)],
         sign=output.sign or returned.sign,
+        source=request.route.source if request.route else "",
+        destination=request.route.destination if request.route else "",
         inputs=inputs if output.reads is None else output.reads,
         sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
     )

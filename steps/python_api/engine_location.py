@@ -118,6 +118,10 @@ class EngineTableLocation(AssetLocation):
             with target.engine.translate_errors(f"Cannot read {target}"):
                 return target.engine.to_dataframe(target.build_partition_subquery(self._partition_filter))
 
+    def find_dataset(self) -> DatasetLocation | None:
+        with open_table(self._table, self.asset.name) as target:
+            return target.get_dataset()
+
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         self.require_no_isolation(lifecycle, f"writing to {self._table}")
         permitted = (

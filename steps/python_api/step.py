@@ -593,6 +593,9 @@ def run_governed_block(
         _check_direct_writes(lifecycle, scan)
         for location in outputs:
             with _translate_errors(WriteRefused, f"Cannot materialize {location.name}", lifecycle):
+                lifecycle.exports.check_replaced_exports(
+                    lifecycle.response, location.name, location.find_dataset
+                )
                 location.require_writable(lifecycle)
         block._verify_engine_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
@@ -626,13 +629,24 @@ def run_governed_block(
 
 
 def _check_direct_writes(lifecycle: StepLifecycle, scan: Callable[..., list[DirectWrite]]) -> None:
-    def find_uploads() -> list[DirectWrite]:
-        # A script has no asset graph, so a local file may be meant for a later step.
-        return [write for write in scan() if write.is_upload]
+    exports = lifecycle.exports
+    response = lifecycle.response
+    scan_own = partial(scan, is_export=True)
+
+    @cache
+    def find_sending_writes() -> list[DirectWrite]:
+        # A local file may be meant for a later step, unless the block reads what may be a renamed export.
+        writes = [write for write in scan() if write.is_upload]
+        others = [write for write in scan_own() if not write.is_upload]
+        return [*writes, *others] if others and exports.find_unclassified_inputs(response) else writes
 
     names = dict.fromkeys(output.asset for output in lifecycle.request.outputs)
-    outputs = [OutputCode(name, partial(scan, is_export=True), find_uploads) for name in names]
-    lifecycle.exports.check_direct_writes(lifecycle.response, outputs)
+    if names:
+        exports.check_direct_writes(
+            response, [OutputCode(name, scan_own, find_sending_writes) for name in names]
+        )
+    elif scan():
+        exports.check_sent_inputs(response, scan(), lifecycle.should_verify_input)
 
 
 def _request_permit(

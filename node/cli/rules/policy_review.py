@@ -40,7 +40,7 @@ from comity.node.client.export_schemas import ALL_WITHHELD_FIX, OUTGOING, REVIEW
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.column_proposals import propose_column_decisions
-from comity.node.coalition.earlier_entries import find_stricter_entry, is_entry_removed
+from comity.node.coalition.earlier_entries import find_earlier_entries, is_entry_removed
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.export_neighbors import NEIGHBOR_REASON_PREFIX, find_export_neighbors
 from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy
@@ -285,25 +285,41 @@ def _add_rename_advice(
     models = [f"{asset.member}/{table.asset}" for table in project.tables]
     kept = [column.name for column in review.columns if column.decision in ("keep", "plain")]
     existing = models if review.export.asset in models else []
-    position = find_stricter_entry(
+    earlier = find_earlier_entries(
         review.export, kept, exports.exports, policy, existing, is_shared=is_shared
     )
-    if position is None:
+    if earlier is None:
         return review
-    old = policy.document.values["assets"][position]["pattern"]
+    patterns = {index: policy.document.values["assets"][index]["pattern"] for index in earlier.candidates}
     has_entry = own and not has_wildcard(own["pattern"])
     edit = (
         f"replace its entry in {path} with this one"
         if has_entry
         else f"add this as the first entry in {path}"
     )
+    if earlier.safest is None:
+        carry_over = [
+            (
+                f"It fits the entries for {', '.join(patterns.values())} (most likely first), which protect different"
+                f" data. Copy the entry of its former name above the wildcard entries in {path}, change the copy's"
+                f" pattern to */{asset.unescaped_path}, and then run `{exports.review} --yes`."
+            )
+        ]
+    else:
+        old = patterns.pop(earlier.safest)
+        others = (
+            f" If its former entry is instead one of {', '.join(patterns.values())}, copy that one."
+            if patterns
+            else ""
+        )
+        carry_over = [
+            f"It best fits the entry for {old}.{others}",
+            f"To carry over the entry for {old}, {edit}, and then run `{exports.review} --yes`:",
+            *policy.copy_entry(earlier.safest, review.export.asset),
+        ]
     advice = (
-        (
-            f"{review.name} may be a renamed export. Its columns fit the entry for {old}, which removes rows or"
-            " protects columns that the suggested allowlist would export."
-        ),
-        f"To carry that entry over, {edit}, and then run `{exports.review} --yes`:",
-        *policy.copy_entry(position, review.export.asset),
+        f"{review.name} may be a renamed export. The suggested allowlist would export data that an entry protects.",
+        *carry_over,
         "If it is a different export, write its `keep` list yourself, or review it in a terminal without --yes.",
     )
     return replace(review, rename_advice=advice)

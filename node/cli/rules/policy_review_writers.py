@@ -48,13 +48,21 @@ def add_direct_writers(
             typer.echo(
                 f"Warning: Cannot check which assets in {name} write data directly: {problem}", err=True
             )
-    found = find_script_outputs(folder.parent)
-    found += (table for location in locations.values() for table in location.tables)
-    tables = {table.asset: table for table in found}
     # Without a node directory, the organization is known only from its assets.
     member = next((AssetName.from_id(export.asset).member for export in exports.exports), "member.invalid")
     with suppress(ConfigError):
         member = signing.read_config().member
+
+    def is_unclassified(name: str) -> bool:
+        asset = f"{member}/{escape_asset_name(name)}"
+        entry = policy.find_entry(asset)
+        if not entry or not is_default_entry(entry["pattern"], entry["data_class"]):
+            return False
+        return asset not in known or _has_personal_data(signing, DirectWriteRequest(name, [], []))
+
+    found = find_script_outputs(folder.parent, is_unclassified)
+    found += (table for location in locations.values() for table in location.tables)
+    tables = {table.asset: table for table in found}
     has_run = {name for name in tables if f"{member}/{escape_asset_name(name)}" in known}
     listed = {*exports.unclassified, *(export.asset for export in exports.exports)}
     added: list[ExportState] = []
@@ -87,8 +95,12 @@ def _may_have_personal_data(
             return True
         columns += table.columns or table.mentioned
         queue += (parent for parent in table.parents if parent not in queue)
+    return _has_personal_data(signing, DirectWriteRequest(name, inputs, columns))
+
+
+def _has_personal_data(signing: SigningContext, request: DirectWriteRequest) -> bool:
     try:
-        found = signing.create_bridge_client().check_direct_write(DirectWriteRequest(name, inputs, columns))
+        found = signing.create_bridge_client().check_direct_write(request)
     except (NodeError, ConfigError):
         # A read-only token can't make this request.
         return True

@@ -36,6 +36,8 @@ STORED_INPUTS_MAX: Final = 64
 """Maximum number of inputs stored per asset. An export review searches these inputs for the sources of a column."""
 STORED_SOURCES_MAX: Final = 16
 """Maximum number of sources stored per column. An export review shows only the first few."""
+ROUTE_CHARS_MAX: Final = 4_096
+"""Maximum stored length of the source and the destination of an export."""
 OWN_WRITES_MAX: Final = 32
 """Maximum number of calls stored per asset in which the step's code appears to write data directly."""
 
@@ -80,6 +82,8 @@ def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> Re
         },
         personal=[name for name in names if name in set(request.personal)],
         sign=request.sign[:NAME_BYTES_MAX],
+        source=request.source[:ROUTE_CHARS_MAX],
+        destination=request.destination[:ROUTE_CHARS_MAX],
         own_writes=[call[:NAME_BYTES_MAX] for call in request.own_writes[:OWN_WRITES_MAX]],
         reader=earlier.reader if earlier is not None else "unknown",
         warnings=[],

@@ -193,7 +193,8 @@ def _add_refusals(
 def record_predicted_refusal(core: CoalitionCore, request: RefusalRequest) -> RefusalResponse:
     """Add a refusal that only the step can predict, such as a dbt model that can't be restricted, to its run's results.
 
-    The request is ignored unless its cause is known and the run is the latest of the asset in audit mode.
+    The request is ignored unless its cause is known and the run is the latest of the asset in audit mode. A step
+    without outputs has no results of its own, so it specifies an input and no run, which selects the latest run.
     """
     now = core.clock.now()
     page = find_catalog_entry(request.codes[0], "bridge", "cause", "node") if request.codes else None
@@ -201,15 +202,17 @@ def record_predicted_refusal(core: CoalitionCore, request: RefusalRequest) -> Re
         return RefusalResponse(now)
     cause = CodedReason(page.code, message=format_clause(request.message)[:REFUSAL_CHARS_MAX])
     refusal = AuditModeOutcome("refuse", cause, hint=_REPORTED_REFUSAL_HINT)
+    run_digest = sha256(request.run.encode()) if request.run else b""
     for coalition in core.coalitions.list_active_cores():
         for name in request.assets:
-            _save_refusal(coalition, resolve_asset_id(coalition, name), sha256(request.run.encode()), refusal)
+            _save_refusal(coalition, resolve_asset_id(coalition, name), run_digest, refusal)
     return RefusalResponse(now)
 
 
 def _save_refusal(core: CoalitionCore, asset: str, run_digest: bytes, refusal: AuditModeOutcome) -> None:
     known = {row.reason: decode_audit_mode_outcome(row) for row in core.store.list_observations(asset)}
     noted = max((each.noted for each in known.values()), default=0.0)
+    run_digest = run_digest or next((each.newest_run for each in known.values() if each.noted == noted), b"")
     latest = [each for each in known.values() if each.noted == noted and each.newest_run == run_digest]
     if all(each.outcome == UNGOVERNED for each in latest):
         return

@@ -62,8 +62,6 @@ with comity.step(inputs=["landing"], outputs=["customers"], store={store}) as st
     step.write("customers", table.assign(plan=table["{plan_source}"]))
 """
 EXPORT_SCRIPT = """
-import fsspec
-
 with comity.step(inputs={inputs}, outputs=["{name}"], store={store}) as step:
     table = {source}
     {own_write}
@@ -71,11 +69,9 @@ with comity.step(inputs={inputs}, outputs=["{name}"], store={store}) as step:
 
 with comity.step(inputs=["{name}"], outputs=["{name}_upload"], store={store}) as step:
     sent = step.read("{name}")
-    sent.to_csv("staged.csv", index=False)
-    fsspec.filesystem("file").put_file("staged.csv", "outbox/sent.csv")
+    sent.to_csv("outbox/sent.csv", index=False)
     step.write("{name}_upload", sent)
 """
-"""The script uses an upload call, because Comity doesn't stop a script's internal step that writes a local file."""
 DBT_FILES = {
     "dbt_project.yml": "name: shop\nprofile: shop\nflags: {send_anonymous_usage_stats: false}\n",
     "profiles.yml": "shop: {target: prod, outputs: {prod: {type: duckdb, path: warehouse.duckdb, threads: 1}}}\n",

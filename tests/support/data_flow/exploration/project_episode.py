@@ -91,7 +91,7 @@ class ProjectEpisode:
     def _accept_script_upload(self, keep: str) -> None:
         entry = self._entry.replace(self.project.asset, f"{self.project.asset}_upload")
         policy = self.project.policy.read_text().replace(entry, "")
-        upload = f'{entry}{keep}own_writes = ["put_file", "to_csv"]\n\n'
+        upload = f'{entry}{keep}own_writes = ["to_csv"]\n\n'
         self.project.policy.write_text(policy.replace(self._entry, upload + self._entry))
 
     def _play_mistake(self) -> None:
