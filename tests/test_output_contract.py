@@ -47,7 +47,7 @@ UNLISTED = "no list"
 PERSONAL = "a personal column"
 FOUND_VALUES = "found values"
 REFUSALS = {
-    NESTED: NESTED,
+    NESTED: f"{NESTED}|contains a JSON key that is named like a withheld",
     "no such column": "no such column",
     "none of the columns": "does not allow any of the|all of the requested columns or partitions are withheld",
     "small groups": "filters out with min_group_rows|only part of each group",

@@ -198,7 +198,7 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
         message = f"This run also writes the list {name}, but hadn't recorded it when this step began."
         hint = (
             f"If the step for {name} failed, fix it. Otherwise, add {name} to the filtered asset's `deps`, or in dbt"
-            " to the model's sources. Then start a new run."
+            " to the model's sources. Then start a new run, and include the export and the assets in between."
         )
     else:
         message = f"The stored list {name} differs from its record, so the record may be out of date."

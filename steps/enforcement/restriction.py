@@ -31,7 +31,11 @@ from comity.steps.enforcement.export_checks import ExportPiiScanner, validate_ex
 from comity.steps.enforcement.frame_labels import require_permitted_labels
 from comity.steps.enforcement.json_columns import is_json_type, is_permitted_json
 from comity.steps.enforcement.masking import BatchMasker
-from comity.steps.enforcement.nested_fields import InspectedOutput, require_no_unrestrictable_columns
+from comity.steps.enforcement.nested_fields import (
+    InspectedOutput,
+    find_unrestrictable_columns,
+    require_no_unrestrictable_columns,
+)
 from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
@@ -690,7 +694,13 @@ def _require_no_hidden_fields(table: Table, permitted: PermittedOutput, withheld
         for name in iter_nested_columns(table.schema)
         if not is_permitted_json(table.schema, name, [table], permitted, withheld)
     )
-    require_no_unrestrictable_columns(chain(nested, _iter_columns_with_json_keys(table, withheld)), permitted)
+    require_no_unrestrictable_columns(nested, permitted)
+    for name in find_unrestrictable_columns(_iter_columns_with_json_keys(table, withheld), permitted):
+        text = (
+            f"Column {name!r} contains a JSON key that is named like a withheld or replaced column. Remove that key"
+            " in the source, or extract the other JSON fields into their own columns and drop this one."
+        )
+        raise build_unwritable_error("column_not_restrictable", text, column=name)
 
 
 def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
