@@ -116,7 +116,8 @@ class ProjectPolicyChecker:
         warnings: list[str] = []
         causes: list[CodedReason] = []
         for typo in self._iter_typos(core, step):
-            if typo.escapes_export and not _is_other_asset(core, step, typo):
+            # `comity export` sends nothing without an allowlist anyway.
+            if typo.escapes_export and step.route is None and not _is_other_asset(core, step, typo):
                 message = typo.message.removesuffix(".")
                 causes.append(CodedReason("export_unplaced", {"asset": typo.asset}, message=message))
             else:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -93,6 +94,8 @@ def test_plain_project_is_initialized_built_adopted_and_inspected(shop):
     run_program(shop, "comity", "init", "shop.example", "--closed", "--address", "none", COMITY_HOME=new_home)
     assert "*/repeat_buyers" in (shop.folder / "comity/policy.toml").read_text()
 
+    # The shop's own node has another policy.
+    shutil.rmtree(shop.folder / "comity")
     shop.start()
     (shop.harness.directory / "dbt_state.py").write_text(STATE_PLUGIN)
     run_program(shop, "comity-dbt", "--warn-error", "build")

@@ -19,7 +19,7 @@ def test_classified_key_stops_the_build_and_audit_mode_predicts_it(shop):
     assert "JSON key" in shop.dbt("run", "--select", "events").expect(1).output
     assert shop.query("select props from events") == [('{"page": "home"}',)]
 
-    shop.node.comity("audit-mode", "start", "*/**")
+    shop.node.comity("audit-mode", "start", "events")
     shop.dbt("run", "--select", "events").expect(0)
     observations = shop.node.comity("audit-mode", "report")["observations"]
     assert [entry["code"] for entry in observations if entry["outcome"] == "refuse"] == ["personal_kept"]
