@@ -4,7 +4,7 @@ source "$(dirname "$0")/../common.sh"
 
 export DAGSTER_HOME=$PWD/dagster
 mkdir dagster
-run comity init clinic.example --closed --address none
+run comity init clinic.example --address none
 run comity node start --detach
 
 # Enable Comity in the project.

@@ -2,7 +2,7 @@
 # Mask an export in a dbt project that has no orchestrator. docs/dbt-command.md explains each step.
 source "$(dirname "$0")/../common.sh"
 
-run comity init shop.example --closed --address none
+run comity init shop.example --address none
 run comity node start --detach
 
 # Add the rules to the entry that `init` generated for the model that the exposure reads.

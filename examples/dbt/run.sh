@@ -5,7 +5,7 @@ source "$(dirname "$0")/../common.sh"
 export DAGSTER_HOME=$PWD/dagster
 mkdir dagster
 (cd clinic && run dbt parse --quiet)
-run comity init clinic.example --closed --address none
+run comity init clinic.example --address none
 run comity node start --detach
 
 # Enable Comity in the project.

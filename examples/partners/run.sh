@@ -3,8 +3,8 @@
 source "$(dirname "$0")/../common.sh"
 
 # Only the institute listens on a port. The clinic connects to it.
-as institute comity init institute.example --closed --address "127.0.0.1:$(free_port)"
-as clinic comity init clinic.example --closed --address none
+as institute comity init institute.example --address "127.0.0.1:$(free_port)"
+as clinic comity init clinic.example --address none
 as institute comity node start --detach
 as clinic comity node start --detach
 create_coalition institute clinic --asset partner_export --keep ward --keep days

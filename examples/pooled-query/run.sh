@@ -3,9 +3,9 @@
 source "$(dirname "$0")/../common.sh"
 
 # Only the institute listens on a port. The clinics connect to it.
-as institute comity init institute.example --closed --address "127.0.0.1:$(free_port)"
-as north comity init north.example --closed --address none
-as south comity init south.example --closed --address none
+as institute comity init institute.example --address "127.0.0.1:$(free_port)"
+as north comity init north.example --address none
+as south comity init south.example --address none
 for member in institute north south; do as "$member" comity node start --detach; done
 
 # Comity derives the table's definition from the institute's sample file.
