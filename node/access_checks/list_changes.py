@@ -91,7 +91,7 @@ class ListChanges:
                 f"If {old} was renamed, change the pattern of its policy entry to the new name, and materialize {new}"
                 f" again. Otherwise, materialize {old} again."
             )
-        setting = self._format_setting(applied)
+        setting = self.format_setting(applied)
         add_filter = f"{setting} to the policy entry of {name}"
         if not applied.retained_by:
             source = self._format_name(applied.table)
@@ -111,7 +111,7 @@ class ListChanges:
         rebuild = f"Rebuild {source} with `--full-refresh`"
         return f"{rebuild}." if table == applied.retained_by else f"{rebuild}, or add {add_filter}."
 
-    def _format_setting(self, applied: AppliedList) -> str:
+    def format_setting(self, applied: AppliedList) -> str:
         if not applied.asset:
             key = "mask" if applied.code == FIXED else applied.code
             return f"`{key} = {json.dumps(applied.columns or ['COLUMN'], ensure_ascii=False)}`"

@@ -15,7 +15,7 @@ Spec: docs/spec/execution.md section 12.3.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -38,6 +38,7 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import read_index_header
+from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -54,8 +55,12 @@ def require_trusted_lists(
     lists: Iterable[str],
     realm: str,
     reports: Iterable[ListReport] = (),
+    defined: Mapping[str, bool] | None = None,
 ) -> None:
     """Refuse work that relies on the given lists, unless each one can be trusted.
+
+    Args:
+        defined: As in `StartRequest.defined_assets`.
 
     Raises:
         `RequestRefusedError`: `input_without_lineage`, `list_loss_unconfirmed`, or `list_unusable`.
@@ -68,7 +73,7 @@ def require_trusted_lists(
             if error := _find_record_error(coalition, version):
                 raise error
             _require_no_failed_update(coalition, version)
-            _require_not_renamed(coalition, home, version)
+            _require_not_renamed(coalition, home, version, is_defined=(defined or {}).get(asset))
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
 
@@ -216,9 +221,21 @@ def _require_no_failed_update(core: CoalitionCore, version: Version) -> None:
         raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
 
 
-def _require_not_renamed(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
-    if lookalike := _read_history(home, version.body.asset).lookalikes.get(version.body.generation):
-        name = format_local_asset_name(core, version.body.asset)
+def _require_not_renamed(
+    core: CoalitionCore, home: NodeDirectory, version: Version, *, is_defined: bool | None
+) -> None:
+    """Refuse a list that has left its project or, if the runner can't tell, that a similar asset has followed."""
+    name = format_local_asset_name(core, version.body.asset)
+    # Projects that run outside a deployment have no name, so they can't be told apart.
+    writer = core.record_set.get(version.body.intent, Intent)
+    if is_defined is False and writer is not None and writer.body.code.location:
+        message = (
+            f"This project last wrote the list {name}, but no longer defines it, so it may be out of date."
+        )
+        hint = "If you renamed it, use its new name in the policy. If you moved it, materialize it in its new project."
+        raise RequestRefusedError(STALE_LIST, message, 409, hint)
+    lookalike = _read_history(home, version.body.asset).lookalikes.get(version.body.generation)
+    if lookalike and not is_defined:
         other = format_local_asset_name(core, lookalike)
         message = f"The list {name} hasn't been written since the similar asset {other} first was."
         advice = _advise_refresh(core, version)

@@ -128,7 +128,7 @@ def require_step_may_proceed(
         return {}
     realm = permits[0].intent.header.realm
     step = StepLists(core, permits, may_send=may_send, defined_assets=defined_assets)
-    require_trusted_lists(core, home, step.list_relied_lists(), realm, reports)
+    require_trusted_lists(core, home, step.list_relied_lists(), realm, reports, defined_assets)
 
     # An export that the step passes on must meet the current rules.
     for table in step.list_former_exports():
@@ -141,7 +141,7 @@ def require_step_may_proceed(
     for coalition, version in step.uploaded_inputs:
         table = version.body.asset
         if outdated := changes.find_outdated(step.find_uploaded_lists((coalition, version))):
-            is_own = outdated.table == table and not outdated.retained_by
+            is_own = outdated.table == table and not (outdated.retained_by or outdated.renamed_from)
             hint = _advise_rewrite(coalition, version) if is_own else changes.advise(table, outdated)
             raise RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
 
@@ -154,6 +154,8 @@ def require_step_may_proceed(
             raise _build_lost_list_error(
                 core, table, lost, is_gone=lost.renamed_from in (defined_assets or ())
             )
+        if is_export(core, table) and (bypass := step.find_bypassed_list(table)):
+            raise _build_bypass_error(core, changes, table, *bypass)
         for source, lists in step.find_retainable_lists(table).items():
             if outdated := changes.find_outdated(lists):
                 message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
@@ -278,6 +280,19 @@ def _build_lost_list_error(
         f" `{lost.code}` setting to the entry of {name}. If {name} has other filtered sources and no longer needs"
         f" {source}, it is enough to materialize {source} again."
     )
+    return RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _build_bypass_error(
+    core: CoalitionCore, changes: ListChanges, table: str, applied: AppliedList, source: str
+) -> RequestRefusedError:
+    name = format_local_asset_name(core, table)
+    message = (
+        f"{name} relies on the list filter of {format_local_asset_name(core, applied.table)}, but also has IDs from"
+        f" {format_local_asset_name(core, source)}, which isn't filtered. A join or a union can therefore bring back"
+        " the people whom the list excludes."
+    )
+    hint = f"Add {changes.format_setting(applied)} to the policy entry of {name}, whose result must have that column."
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 
 

@@ -204,7 +204,7 @@ class ListTracer:
         unknown = find_own_lists(core, table, restrictions, ())
         permitted = find_permitted_partition(version.body, core.record_set.get) if unknown else None
         if permitted is not None:
-            names = _normalize_names(version.body.content.columns)
+            names = normalize_names(version.body.content.columns)
             for each in find_own_lists(core, table, permitted.claim.obligations, inputs):
                 sources.own.add(replace(each, other_columns=tuple(sorted(names.difference(each.columns)))))
         unknown = {each for each in unknown if each.asset}
@@ -254,7 +254,7 @@ def drop_reapplied(
     filtered: dict[tuple[str, str], set[str]] = {}
     for each in own:
         filtered.setdefault((each.asset, each.code), set()).update(each.columns)
-    names = _normalize_names(columns) if inherited else set[str]()
+    names = normalize_names(columns) if inherited else set[str]()
     remaining: set[AppliedList] = set()
     for each in inherited:
         own_columns = filtered.get((each.asset, each.code))
@@ -279,7 +279,7 @@ def _lacks_treatment(missing: AppliedList, own_columns: set[str] | None, names: 
     return bool(untreated) if missing.columns else own_columns is None
 
 
-def _normalize_names(columns: Iterable[str]) -> set[str]:
+def normalize_names(columns: Iterable[str]) -> set[str]:
     return {unescape_column_name(name).casefold() for name in columns}
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.exports import has_exact_entry, is_export, is_extract_or_pooling_asset
-from comity.node.derived_state.filter_lists import list_filtered_assets
+from comity.node.derived_state.filter_lists import list_filtered_assets, list_lists_in_use
 from comity.node.derived_state.versions import Version, get_producing_run
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -42,10 +42,15 @@ class RenamedTables:
 
 
 def list_project_filtered_assets(core: CoalitionCore, intent: Intent) -> list[str]:
-    """Return the IDs of the filtered assets that were last written by the same project as a step's."""
+    """Return the IDs of the filtered assets and the lists that were last written by the same project as a step's."""
     assets: set[str] = set()
     for coalition in core.coalitions.list_active_cores():
-        for version in _list_filtered_versions(coalition):
+        versions = _list_filtered_versions(coalition)
+        for asset in list_lists_in_use(core):
+            heads = [head.actuation for head in list_effective_heads(coalition, asset, "")]
+            records = coalition.record_set.get_all(heads, MaterializationRecord)
+            versions += [record for record in records if record.member == core.identity.member]
+        for version in versions:
             writer = coalition.record_set.get(version.body.intent, Intent)
             if writer is None or writer.body.run.orchestrator != intent.run.orchestrator:
                 continue

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 
@@ -10,7 +10,13 @@ from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
-from comity.node.derived_state.applied_lists import AppliedList, ListTracer, drop_reapplied, find_own_lists
+from comity.node.derived_state.applied_lists import (
+    AppliedList,
+    ListTracer,
+    drop_reapplied,
+    find_own_lists,
+    normalize_names,
+)
 from comity.node.derived_state.exports import is_export, list_closed_input_assets
 from comity.node.derived_state.filter_lists import (
     find_current_list_obligations,
@@ -53,6 +59,15 @@ def list_possible_lists(permits: Sequence[PermittedIntent]) -> list[str]:
     if not permits or not list_lists_in_use(permits[0][0]):
         return []
     return sorted(StepLists(permits[0][0], permits, may_send=True).list_relied_lists())
+
+
+def _has_column(columns: Iterable[str], applied: AppliedList) -> bool:
+    return not normalize_names(columns).isdisjoint(applied.columns)
+
+
+def _keeps_personal_data(core: CoalitionCore, asset: str) -> bool:
+    policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
+    return any(export.personal for each in policies if each for export in each.list_exports(asset))
 
 
 class StepLists:
@@ -181,11 +196,7 @@ class StepLists:
 
         That happens if the filtered table, or the export itself, is renamed, and its policy entry isn't.
         """
-        reached: set[AppliedList] = set()
-        for source, _ in self._trace_parents(table):
-            reached |= self._outputs[source].lists
-            for pair in self._list_table_inputs(self._outputs[source], with_own_partitions=True):
-                reached |= self._tracer.trace(*pair)
+        reached = self._collect_reached_lists(table)
         for core in self._core.coalitions.list_active_cores():
             for head in list_effective_heads(core, table, None, self._realm)[-1:]:
                 version = core.record_set.get(head.actuation, MaterializationRecord)
@@ -200,6 +211,63 @@ class StepLists:
                 if applied.asset not in reached_lists:
                     return replace(applied, is_missing=True, renamed_from=earlier)
         return None
+
+    def find_bypassed_list(self, table: str) -> tuple[AppliedList, str] | None:
+        """Return a list that filters only some of an export's sources, and an unfiltered source with its ID column.
+
+        An export that identifies nobody, such as an aggregate, has no column to filter, and is left out.
+        """
+        output = self._outputs[table]
+        reached = self._collect_reached_lists(table)
+        own = {each.asset for each in output.lists}
+        for applied in sorted(each for each in reached if each.asset and each.asset not in own):
+            is_identifying = _has_column(output.columns, applied) or _keeps_personal_data(self._core, table)
+            if (
+                is_identifying
+                and not applied.is_missing
+                and (source := self._find_unfiltered(table, applied))
+            ):
+                return applied, source
+        return None
+
+    def _collect_reached_lists(self, table: str) -> set[AppliedList]:
+        """Return the lists that an output, or anything upstream of it, applies."""
+        reached: set[AppliedList] = set()
+        for source, _ in self._trace_parents(table):
+            reached |= self._outputs[source].lists
+            for pair in self._list_table_inputs(self._outputs[source], with_own_partitions=True):
+                reached |= self._tracer.trace(*pair)
+        return reached
+
+    def _find_unfiltered(self, table: str, applied: AppliedList) -> str:
+        """Return an asset with a list's ID column whose rows reach an output without meeting that list."""
+        # Collect the recorded inputs of the step's outputs that lie between the filter and the export.
+        pending: list[CoalitionVersion] = []
+        for source, reapplied in self._trace_parents(table):
+            if all(each.asset != applied.asset for each in reapplied):
+                pending += self._list_table_inputs(self._outputs[source])
+                # An output of this step may have no recorded input, as a dbt model that reads a source doesn't.
+                if all(each.asset != applied.asset for each in self._collect_reached_lists(source)):
+                    if _has_column(self._outputs[source].columns, applied):
+                        return source
+                    pending += list_latest_versions(self._core, source, "", self._realm)[:1]
+
+        # Follow each one upstream until the list is applied, or no longer appears in the lineage.
+        seen = set(self._tracer.lists_in_use)
+        for coalition, version in pending:
+            asset = version.body.asset
+            if asset in seen or version.member != self._core.identity.member:
+                continue
+            seen.add(asset)
+            tables = {
+                each.table for each in self._tracer.trace(coalition, version) if each.asset == applied.asset
+            }
+            if not tables and _has_column(version.body.content.columns, applied):
+                return asset
+            if tables and asset not in tables:
+                inputs = coalition.record_set.get_all(version.body.inputs, MaterializationRecord)
+                pending += [(coalition, each) for each in inputs]
+        return ""
 
     def _find_lost_list_of(
         self, core: CoalitionCore, export: Version, reached: set[AppliedList]

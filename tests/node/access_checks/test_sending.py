@@ -12,6 +12,7 @@ import comity
 from agents import CredentialHolder, create_query_member
 from comity.attestation.state_machines.invalidation import ROLLBACK_DEPTH_MAX
 from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.dagster_bridge.introspection import step_facts
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     back_up_node,
@@ -602,3 +603,51 @@ def test_export_that_is_renamed_into_a_wildcard_entry_does_not_lose_its_filter(s
     shop.change_policy(**{"vendor/feed": f"{EXPORT}\n{OPT_OUTS}", "vendor/other": EXPORT}, **wildcard)
     assert shop.write("vendor/feed") == [2, 3, 4]
     assert shop.write("vendor/other") == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_joined_upstream", [False, True])
+def test_export_that_joins_an_unfiltered_table_must_apply_the_list_itself(shop, is_joined_upstream):
+    def join(asset, other="raw", column="id"):
+        if is_joined_upstream and asset != "joined":
+            join("joined", other, column)
+            return shop.write(asset, "joined")
+        with open_step(shop.node, inputs=[other, "table"], outputs=[asset]) as step:
+            filtered = step.read("table")
+            how = "left" if column == "id" else "inner"
+            step.write(asset, step.read(other)[[column]].merge(filtered, on=column, how=how))
+        return list(pd.read_parquet(shop.folder / f"{asset}.parquet")["id"])
+
+    shop.start()
+    shop.write("raw")
+    shop.write("table", "raw")
+    with open_step(shop.node, outputs=["plans"]) as step:
+        step.write("plans", pd.DataFrame({"plan": ["a"]}))
+    assert join("plain", "plans", "plan") == [2, 3, 4]
+    with pytest.raises(comity.StepError, match=OPT_OUTS):
+        join("plain")
+    assert join("refiltered") == [2, 3, 4]
+
+
+def test_dagster_tells_a_renamed_list_from_a_similar_asset(shop, monkeypatch):
+    def run(lists, *selection):
+        def define(name, column):
+            return dg.asset(name=name, metadata={"comity/subject": column})(
+                lambda: pd.DataFrame({column: [1]})
+            )
+
+        feed = dg.asset(name="feed", deps=list(lists))(lambda: pd.DataFrame({"id": [1, 2], "plan": "a"}))
+        resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(shop.folder))}
+        definitions = dg.Definitions([feed, *(define(*pair) for pair in lists.items())], resources=resources)
+        governed = govern(definitions, home=shop.node.home, code_root=CODE, purpose="study")
+        result = governed.resolve_implicit_global_asset_job_def().execute_in_process(
+            asset_selection=list(map(dg.AssetKey, selection)) or None, raise_on_error=False
+        )
+        return result.get_failed_step_keys()
+
+    monkeypatch.setattr(step_facts, "get_code_location_name", lambda _: "shop")
+    shop.start()
+    assert not run({"people": "id"})
+    assert not run({"people": "id", "fines": "id"}, "fines", "feed")
+    assert run({"opt_outs": "person"}) == {"feed"}
+    shop.change_policy('without_listed = { id = "opt_outs" }')
+    assert not run({"opt_outs": "person"})

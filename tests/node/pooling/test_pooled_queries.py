@@ -301,7 +301,7 @@ def test_site_can_set_stricter_limits_and_withdraw_offer(members, table):
         INSTITUTE,
     )
     assert "can raise this minimum but not lower it" in north.run_for_output(
-        "offer", file, "--as", table, "--min-group-size", 3, status=1
+        "offer", file, "--as", table, "--min-group-size", 3, "--yes", status=1
     )
     result = institute.comity("pool", WARDS_SQL.format(table))
     assert [row["ward"] for row in result["rows"]] == ["east"]

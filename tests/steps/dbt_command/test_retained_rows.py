@@ -122,3 +122,17 @@ def test_new_export_is_refused_while_a_filtered_model_is_missing_from_the_projec
     entries = {"*/feed": EXPORT, "*/narrowed": f"internal\n{OPT_OUTS}", "*/**": "internal"}
     shop.harness.change_policy("home", [shop.node], build_policy_toml(entries))
     shop.dbt("build").expect(feed="success")
+
+
+def test_export_that_joins_the_unfiltered_source_must_apply_the_list_itself(shop):
+    sql = "select c.id, f.region from {{ ref('customers') }} c left join {{ ref('filtered') }} f using (id)"
+    write_list(shop, 9, 1)
+    shop.dbt("build").expect(0)
+    shop.write(feed="{{ config(materialized='table') }} " + sql)
+    assert OPT_OUTS in shop.dbt("build").output
+    assert ("feed",) not in shop.query("show tables")
+    shop.write(
+        feed=select("filtered", materialized="table"), refiltered="{{ config(materialized='table') }} " + sql
+    )
+    shop.dbt("build").expect(0)
+    assert sorted(shop.query("select id from refiltered")) == [(2,), (3,)]
