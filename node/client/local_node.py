@@ -38,6 +38,8 @@ LAUNCHED_VARIABLE: Final = "DAGSTER_RUN_JOB_NAME"
 """The variable that Dagster's launchers and executors set in the containers that they start."""
 CLUSTER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "ECS_CONTAINER_METADATA_URI_V4")
 """The variables that Kubernetes and ECS set in every container, including a developer's workspace."""
+ROOT_MARKERS: Final = (".git", "pyproject.toml")
+"""The names that mark a project's root directory, in order of precedence."""
 RULES_FOLDER: Final = "comity"
 POLICY_FILE: Final = "policy.toml"
 """A project has rules if its rules folder contains this file."""
@@ -283,8 +285,7 @@ def find_local_node_for_code(code: Path) -> LocalNode:
     """
     code = code.resolve()
     ancestors = [code, *code.parents]
-    root_markers = (".git", "pyproject.toml")
-    roots = (i for marker in root_markers for i, folder in enumerate(ancestors) if (folder / marker).exists())
+    roots = (i for marker in ROOT_MARKERS for i, folder in enumerate(ancestors) if (folder / marker).exists())
     # Stop at the project root, because directories above it may belong to someone else.
     root = next(roots, 1 if (code / "__init__.py").is_file() else 0)
     for folder in ancestors[: root + 1]:

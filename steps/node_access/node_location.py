@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import tomllib
 from functools import lru_cache
 from pathlib import Path
@@ -25,6 +26,7 @@ from comity.node.client.local_node import (
     LAUNCHED_VARIABLE,
     LOCAL_VARIABLE,
     POLICY_FILE,
+    ROOT_MARKERS,
     RULES_FOLDER,
     LocalNode,
     find_local_node_for_code,
@@ -83,12 +85,34 @@ def resolve_project_node(home: Path | str | None, code_dir: Path, *, notebook: b
 def read_project_policies(code_dir: Path) -> list[ProjectPolicyFiles]:
     """Read the current policy files of the project that contains `code_dir`."""
     try:
-        project = find_local_node_for_code(code_dir).project
+        project = _find_policy_project(code_dir)
         paths = sorted(project.glob(f"{RULES_FOLDER}/{POLICY_FILE}"))
         paths += sorted(project.glob(f"{RULES_FOLDER}/*/{POLICY_FILE}"))
     except OSError:
         return []
     return [_read_policy_files(project, path.relative_to(project)) for path in paths]
+
+
+def _find_policy_project(code_dir: Path) -> Path:
+    """Return the directory whose `comity` folder has the policy for the code in `code_dir`."""
+    node = find_local_node_for_code(code_dir)
+    project = node.project
+    has_root = any(
+        (folder / name).exists() for folder in (project, *project.parents) for name in ROOT_MARKERS
+    )
+    if node.ruled or has_root or any(project.glob(f"{RULES_FOLDER}/*/{POLICY_FILE}")):
+        return project
+
+    # Nothing marks the project's root, as in a deployed copy. Stop at a directory that unrelated projects may share.
+    owner = project.stat().st_uid
+    home = Path(os.path.expanduser("~")).resolve()  # noqa: PTH111 - `Path.home` raises if the user has none
+    for folder in project.parents[:-1]:
+        status = folder.stat()
+        if home.is_relative_to(folder) or status.st_uid != owner or status.st_mode & stat.S_IWOTH:
+            break
+        if (folder / RULES_FOLDER / POLICY_FILE).is_file():
+            return folder
+    return project
 
 
 def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
