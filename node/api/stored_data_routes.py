@@ -122,6 +122,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
     response.roles.update(zip(body.defined, roles, strict=True))
     if body.defined:
         response.column_classes.extend(await at.service.call(_list_column_classes, at.core))
+        response.export_relations.update(await at.service.call(index.find_export_relations))
     targets = at.dependencies.config.production_targets
     if realm == PRODUCTION:
         response.production_targets.extend(targets)

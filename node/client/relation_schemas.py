@@ -144,3 +144,5 @@ class RelationsResponse:
     """Whether each of the request's `defined` assets is an export."""
     column_classes: list[str] = field(default_factory=list[str])
     """If the request has `defined` assets, the column classes that the active policies assign or refer to."""
+    export_relations: dict[str, list[Relation]] = field(default_factory=dict[str, list[Relation]])
+    """If the request has `defined` assets, where the current exports were built, keyed by dbt's unique ID."""

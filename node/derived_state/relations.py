@@ -23,7 +23,7 @@ from comity.node.client.relation_schemas import (
     RelationWrite,
 )
 from comity.node.client.step_schemas import DatasetLocation, PermittedOutput
-from comity.node.client.stored_data_schemas import PartitionName, Relation, RelationBuild
+from comity.node.client.stored_data_schemas import EXPORT_PROTECTION, PartitionName, Relation, RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
@@ -119,6 +119,16 @@ class RelationIndex:
         if any(map(is_export_entry, entries)):
             return "export"
         return "internal" if any(map(is_explicit_export_decision, entries)) else "undecided"
+
+    def find_export_relations(self) -> dict[str, list[Relation]]:
+        """Return the relations that were last built as an asset that is still an export, keyed by dbt's unique ID."""
+        relations = dict[str, list[Relation]]()
+        for asset, builds in self._builds.items():
+            exported = [build for build in builds.values() if EXPORT_PROTECTION in build.protections]
+            if exported and self.find_role(asset) == "export":
+                for build in exported:
+                    relations.setdefault(build.model, []).append(build.relation)
+        return relations
 
     def list_relations(self, targets: Sequence[str]) -> list[Relation]:
         """List the relations that were last built with one of `targets`, or all of them if that is empty."""

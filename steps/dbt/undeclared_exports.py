@@ -6,7 +6,7 @@ default, in which at least half of the models are exports. Access is usually gra
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import Any, Final
 
 from comity.node.client import CodedReason, PermittedOutput
@@ -45,11 +45,8 @@ class UndeclaredExports:
                 for parent in node.depends_on.nodes:
                     self._storing_tests[parent].append(node)
             elif node.is_refable and not node.is_ephemeral_model and node.config.schema:
-                groups[_get_schema_key(node)].append(self._roles.get(node.unique_id, "internal"))
-        self._schemas = set[tuple[str, str]]()
-        for key, group in groups.items():
-            if "export" in group and 2 * group.count("export") >= len(group) - group.count("retired"):
-                self._schemas.add(key)
+                groups[_get_schema_key(node)].append(node.unique_id)
+        self._schemas = _find_export_schemas(plan, manifest, groups) if groups else set[tuple[str, str]]()
 
     def _is_in_export_schema(self, node: Any, adapter: Any) -> bool:
         # In many projects, `generate_schema_name` ignores custom schemas for some targets.
@@ -104,6 +101,34 @@ class UndeclaredExports:
             f"The test would store failing rows among the exports in {test.node.schema}, where no policy covers them."
             f" {_FAILURES_FIX}"
         )
+
+
+def _find_export_schemas(
+    plan: DbtPlan, manifest: Any, groups: dict[tuple[str, str], list[str]]
+) -> set[tuple[str, str]]:
+    """Return the export schemas among `groups`, which has the unique IDs of the models in each custom schema."""
+    # An export whose model has left the project still counts, because it may have been renamed.
+    departed = Counter[tuple[str, str]]()
+    for model, relations in plan.relations.export_relations.items():
+        if model not in manifest.nodes:
+            departed.update({_get_schema_key(relation) for relation in relations})
+
+    recorded = set(plan.relations.with_record)
+    schemas = set[tuple[str, str]]()
+    for key, models in groups.items():
+        roles = [plan.roles.get(model, "internal") for model in models]
+        total = len(roles) - roles.count("retired")
+        exports = roles.count("export")
+        # A renamed export and its successor, which has neither an entry nor a record, are one model.
+        successors = sum(
+            role == "undecided" and model in plan.models and plan.names.get(model) not in recorded
+            for model, role in zip(models, roles, strict=True)
+        )
+        renamed = min(departed[key], successors)
+        is_half_exports = 2 * (exports + renamed) >= max(total, 1)
+        if is_half_exports or departed[key] >= max(total - exports, 1):
+            schemas.add(key)
+    return schemas
 
 
 def _get_schema_key(node: Any) -> tuple[str, str]:

@@ -5,6 +5,7 @@ import re
 
 import pytest
 from dagster_dbt.core import resource
+from dagster_dbt.dbt_manifest import read_manifest_path
 
 from dbt_shop import select
 from study_coalitions import build_policy_toml
@@ -109,3 +110,42 @@ def test_default_schema_is_never_an_export_schema(shop):
         (shop.folder / f"models/{name}.sql").unlink()
 
     shop.dbt("build").expect(0)
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_renamed_export_still_counts_in_its_schema(shop, runner):
+    shop.start(policy=build_policy(ENTRIES))
+    shop.write(
+        feed_a=select("customers", schema="agency"),
+        totals="{{ config(schema='agency') }} select id, orders from {{ ref('customers') }}",
+        feed=select("customers", schema="marts"),
+        mart_a=select("customers", schema="marts"),
+        mart_b=select("customers", schema="marts"),
+    )
+    assert shop.build(runner)
+    (shop.folder / "models/feed_a.sql").rename(shop.folder / "models/contacts.sql")
+    # Deleting an export must not turn an internal schema into an export schema.
+    (shop.folder / "models/feed.sql").unlink()
+    read_manifest_path.cache_clear()
+
+    assert not shop.build(runner)
+
+    assert not shop.query("from information_schema.tables where table_name = 'contacts'")
+    (pattern,) = set(re.findall(r'pattern = "(\S+)" and data_class = "\w+" \(or', shop.read_messages()))
+    shop.harness.change_policy("home", [shop.node], build_policy(ENTRIES | {pattern: KEEP}))
+    assert shop.build(runner)
+    assert len(shop.query("describe main_agency.contacts")) == 1
+
+
+def test_audit_mode_predicts_the_refusal_of_a_renamed_export(shop):
+    shop.start(policy=build_policy(ENTRIES))
+    shop.write(feed_a=select("customers", schema="agency"))
+    assert shop.build("command")
+    (shop.folder / "models/feed_a.sql").rename(shop.folder / "models/contacts.sql")
+    (shop.folder / "macros/require_comity.sql").write_text("{% macro require_comity() %}{% endmacro %}")
+    shop.node.comity("audit-mode", "start", "*/**")
+
+    shop.dbt("build", "--select", "contacts").expect(0)
+
+    entries = shop.node.comity("audit-mode", "report")["observations"]
+    assert [entry["code"] for entry in entries if entry["outcome"] == "refuse"] == ["export_unplaced"]
