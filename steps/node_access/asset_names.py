@@ -86,15 +86,27 @@ def explain_file_asset_mismatch(
     asset = escape_asset_name(name)
     recorded_name = AssetName.from_id(body.asset)
     members = _get_own_namespaces(governed)
-    is_same = asset == body.asset or (
-        asset == recorded_name.path and (recorded_name.member in members or "" in members)
-    )
+    is_own = recorded_name.member in members or "" in members
+    is_same = asset == body.asset or (asset == recorded_name.path and is_own)
     if is_same and partition == body.partition:
         return ""
-    return (
+    problem = (
         f"According to its sidecar ({sidecar}),"
         f" this file contains {describe_asset_partition(body.asset, body.partition)}."
-        " Correct `asset`, `partition`, or `file`."
+    )
+    if is_input or is_same or not is_own:
+        return f"{problem} Correct `asset`, `partition`, or `file`."
+
+    from comity.protocol.serialization.toml_values import quote_toml_string
+
+    # The record doesn't say whether its asset is an export. In another file, a renamed export would be unprotected.
+    new_name = AssetName.from_user_input(name, recorded_name.member)
+    old, new = (quote_toml_string(f"*/{each.unescaped_path}") for each in (recorded_name, new_name))
+    return (
+        f"{problem} If you renamed that asset, duplicate its policy entry (if it has one), and change"
+        f" `pattern = {old}` to `pattern = {new}` in the copy. Then run `comity policy publish`, and delete the"
+        " sidecar. Without that entry, a renamed export would be written unprotected. Only if the two assets are"
+        " unrelated, correct `asset` or `file`."
     )
 
 
