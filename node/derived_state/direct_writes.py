@@ -115,6 +115,7 @@ def _find_renamed_exports(core: CoalitionCore, tables: list[ReturnedColumns]) ->
             and has_exact_entry(core, old.asset)
             and get_column_allowlist(core, old.asset)
         ]
-        if len(matches) == 1 and table.columns and is_internal_by_default(core, table.asset):
+        # Without inputs, the table may just as well be the raw data that the export was derived from.
+        if len(matches) == 1 and table.columns and table.inputs and is_internal_by_default(core, table.asset):
             renamed[format_local_asset_name(core, matches[0])] = format_local_asset_name(core, table.asset)
     return renamed

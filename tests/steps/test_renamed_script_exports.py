@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from pathlib import Path
 
 import duckdb
 import pandas as pd
@@ -14,6 +15,7 @@ from comity.node.client.export_responses import ExportColumn, ExportState
 from comity.node.coalition.earlier_entries import find_earlier_entries
 from comity.node.coalition.policy_edits import PolicyEditor
 from comity.node.coalition.scripted_tables import find_script_outputs
+from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import parse_toml
 from command_line import run_comity
 from export_shop import open_export_shop
@@ -51,15 +53,27 @@ def copy_entry(project, message):
     project.add_entry(f"[[assets]]{entry.replace(old, new)}")
 
 
-def test_block_does_not_send_a_renamed_export(project):
+def derive(project, name):
+    with project.open_step(inputs=["people"], outputs=[name]) as step:
+        step.write(name, step.read("people"))
+
+
+def test_table_without_inputs_is_not_mistaken_for_a_renamed_export(project):
     write(project, "feed")
-    write(project, "renamed")
+    write(project, "people")
+    assert "feed" not in refuse(send, project, "people")
+
+
+def test_block_does_not_send_a_renamed_export(project):
+    write(project, "people")
+    derive(project, "feed")
+    derive(project, "renamed")
     refuse(send, project, "renamed", ["receipt"])
     copy_entry(project, refuse(send, project, "renamed"))
     with pytest.raises(comity.StepError):
         send(project, "renamed")
     assert not (project.folder / "sent.csv").exists()
-    write(project, "renamed")
+    derive(project, "renamed")
     assert list(send(project, "renamed")) == ["ward"]
 
 
@@ -102,6 +116,17 @@ def test_audit_mode_predicts_the_refusals(project):
     write(project, "renamed")
     send(project, "renamed")
     assert sorted(project.list_predicted()) == ["moved", "renamed"]
+
+
+def test_renamed_output_reuses_its_file_after_the_printed_fix(project):
+    file = project.folder / "out.csv"
+    write(project, comity.Asset("feed", file=file))
+    with pytest.raises(ConfigError) as caught:
+        write(project, comity.Asset("renamed", file=file))
+    copy_entry(project, str(caught.value))
+    Path(re.search(r"sidecar \((.*?)\)", str(caught.value))[1]).unlink()
+    write(project, comity.Asset("renamed", file=file))
+    assert list(pd.read_csv(file)) == ["ward"]
 
 
 def test_renamed_output_does_not_replace_the_table_of_an_export(project):
