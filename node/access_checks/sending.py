@@ -264,10 +264,14 @@ def _build_lost_list_error(
             f"The new export {name} isn't filtered with the list {format_local_asset_name(core, lost.asset)}. It may"
             f" have lost that filter in a rename, because the filtered asset {old} {evidence}."
         )
-        otherwise = "delete that entry" if is_gone else f"give {name} its own entry"
+        otherwise = (
+            "materialize it in its own project, or delete the entry if it is gone for good"
+            if is_gone
+            else f"give {name} its own entry"
+        )
         hint = (
-            f"If {old} was renamed, change the pattern of its policy entry to the new name. Otherwise, {otherwise}."
-            " Then publish the policy."
+            f"If {old} was renamed, change the pattern of its policy entry to the new name, and publish the policy."
+            f" Otherwise, {otherwise}."
         )
         return RequestRefusedError(STALE_LIST, message, 409, hint)
     source = format_local_asset_name(core, lost.table)

@@ -537,7 +537,7 @@ class StepResponse:
     filter_lists: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the filter lists that a permitted step may rely on. See `StartRequest.lists`."""
     filtered_assets: list[str] = field(default_factory=list[str])
-    """For a step that reads or writes an export, the fully qualified IDs of its project's lists and filtered assets."""
+    """For a step that reads or writes an export, the IDs of its project's lists, filtered assets, and their inputs."""
     is_closed: bool = False
     """For a step that is permitted or in audit mode, whether one of the node's coalitions has a closed policy."""
     approved: list[str] = field(default_factory=list[str])

@@ -42,19 +42,20 @@ class RenamedTables:
 
 
 def list_project_filtered_assets(core: CoalitionCore, intent: Intent) -> list[str]:
-    """Return the IDs of the filtered assets and the lists that were last written by the same project as a step's."""
+    """Return the IDs of the filtered assets, their inputs, and the lists that a step's project may have written."""
     assets: set[str] = set()
     for coalition in core.coalitions.list_active_cores():
         versions = _list_filtered_versions(coalition)
+        inputs = {source for version in versions for source in version.body.inputs}
+        versions += coalition.record_set.get_all(inputs, MaterializationRecord)
         for asset in list_lists_in_use(core):
             heads = [head.actuation for head in list_effective_heads(coalition, asset, "")]
-            records = coalition.record_set.get_all(heads, MaterializationRecord)
-            versions += [record for record in records if record.member == core.identity.member]
+            versions += coalition.record_set.get_all(heads, MaterializationRecord)
         for version in versions:
             writer = coalition.record_set.get(version.body.intent, Intent)
             if writer is None or writer.body.run.orchestrator != intent.run.orchestrator:
                 continue
-            if writer.body.code.location == intent.code.location:
+            if writer.member == core.identity.member and writer.body.code.location == intent.code.location:
                 assets.add(version.body.asset)
     return sorted(assets)
 
@@ -77,13 +78,24 @@ def list_earlier_export_names(
     for each in cores:
         for old in _list_filtered_versions(each):
             asset = old.body.asset
-            if asset in defined:
-                is_suspect = not defined[asset] and _is_newer(each, export, old)
+            if defined.get(asset):
+                continue
+            if asset in defined and _is_from_project(each, old, defined):
+                is_suspect = _is_newer(each, export, old)
             else:
                 is_suspect = is_undeclared and is_export(each, asset) and _has_similar_columns(old, columns)
             if is_suspect:
                 names.append(asset)
     return names
+
+
+def _is_from_project(core: CoalitionCore, version: Version, defined: Mapping[str, bool]) -> bool:
+    """Check whether a step's project wrote a version. A project without a name has to define one of its inputs."""
+    writer = core.record_set.get(version.body.intent, Intent)
+    if writer is not None and writer.body.code.location:
+        return True
+    inputs = core.record_set.get_all(version.body.inputs, MaterializationRecord)
+    return any(defined.get(source.body.asset) for source in inputs)
 
 
 def _is_newer(core: CoalitionCore, asset: str, version: Version) -> bool:
