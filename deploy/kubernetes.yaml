@@ -14,7 +14,7 @@
 #
 #     kubectl apply -f deploy/kubernetes.yaml
 #     kubectl exec -it comity-0 -c prepare -- bash
-#     comity init clinic.example --closed --listen 0.0.0.0:4001 --address node.clinic.example:4001
+#     comity init clinic.example --listen 0.0.0.0:4001 --address node.clinic.example:4001
 #
 #   Once you have set up your coalitions, move home/keys/organization.pem off the volume. For commands that sign for
 #   the organization, such as `policy publish`, pipe the key to `kubectl exec -i` and pass `--organization-key -`. The

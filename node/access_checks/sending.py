@@ -138,12 +138,7 @@ def require_step_may_proceed(
         return {}
 
     changes = ListChanges(core, home, realm)
-    for coalition, version in step.uploaded_inputs:
-        table = version.body.asset
-        if outdated := changes.find_outdated(step.find_uploaded_lists((coalition, version))):
-            is_own = outdated.table == table and not (outdated.retained_by or outdated.renamed_from)
-            hint = _advise_rewrite(coalition, version) if is_own else changes.advise(table, outdated)
-            raise RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
+    _require_current_uploads(core, changes, step)
 
     refused_if_retained: dict[str, dict[str, str]] = {}
     for table in step.list_sent_outputs():
@@ -161,6 +156,20 @@ def require_step_may_proceed(
                 message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
                 refused_if_retained.setdefault(table, {})[source] = message
     return refused_if_retained
+
+
+def _require_current_uploads(core: CoalitionCore, changes: ListChanges, step: StepLists) -> None:
+    """Refuse a step that may upload outdated rows, or rows without the filter that its last upload had."""
+    for coalition, version in step.uploaded_inputs:
+        table = version.body.asset
+        if outdated := changes.find_outdated(step.find_uploaded_lists((coalition, version))):
+            is_own = outdated.table == table and not (outdated.retained_by or outdated.renamed_from)
+            hint = _advise_rewrite(coalition, version) if is_own else changes.advise(table, outdated)
+            raise RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
+
+    for table in step.list_upload_outputs():
+        if is_export(core, table) and (lost := step.find_lost_list(table)):
+            raise _build_unfiltered_upload_error(core, changes, table, lost)
 
 
 def require_exports_sendable(
@@ -283,6 +292,20 @@ def _build_lost_list_error(
         f"If {source} was renamed, change the pattern of its policy entry to the new name. Otherwise, add its"
         f" `{lost.code}` setting to the entry of {name}. If {name} has other filtered sources and no longer needs"
         f" {source}, it is enough to materialize {source} again."
+    )
+    return RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _build_unfiltered_upload_error(
+    core: CoalitionCore, changes: ListChanges, table: str, lost: AppliedList
+) -> RequestRefusedError:
+    message = (
+        f"{format_local_asset_name(core, table)} last uploaded rows that were filtered with the list"
+        f" {format_local_asset_name(core, lost.asset)}, but its inputs no longer are."
+    )
+    hint = (
+        f"Add {changes.format_setting(lost)} to the policy entry of the export that it reads, and materialize that"
+        " export again. If the step now uploads unrelated data, give it a new name."
     )
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 

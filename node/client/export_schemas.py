@@ -170,6 +170,8 @@ class DirectWriteRequest:
     """The environment in which the step runs. Empty for production."""
     dataset: tuple[str, str] | None = None
     """The namespace and name of the asset's file or table. If set, the node looks only for exports written there."""
+    sent_with: list[str] = field(default_factory=list[str])
+    """If the asset is an input of a step without outputs, that step's other inputs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +188,8 @@ class DirectWriteResponse:
     """
     asset: str = ""
     """The asset's fully qualified ID."""
+    export: str = ""
+    """An export in `sent_with`. The step is then an upload, so the asset's own `internal` entry doesn't exempt it."""
 
 
 _MOVED_NAMES: Final = ("ColumnState", "ExportColumn", "Exports", "ExportsResponse", "ExportState")

@@ -449,8 +449,8 @@ def _mark_direct_writers(proposals: Sequence[AssetProposal]) -> Iterator[AssetPr
     for proposal in proposals:
         table = proposal.table
         # An `internal` entry would let a reader of exports send everything once they are renamed.
-        reads_only_exports = bool(table.parents) and exports.issuperset(table.parents)
-        if table.asset not in writers or proposal.export_reason or reads_only_exports:
+        reads_export = not exports.isdisjoint(table.parents)
+        if table.asset not in writers or proposal.export_reason or reads_export:
             yield proposal
             continue
         reason = f"it appears to write or upload data: {', '.join(writers[table.asset])}"

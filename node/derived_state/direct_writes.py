@@ -33,7 +33,11 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     asset = resolve_asset_id(core, request.asset)
     if not matches_type(asset, AssetId):
         raise RequestRefusedError("form_invalid", f"Invalid asset name {request.asset!r:.80}.", 422)
-    if not is_internal_by_default(core, asset):
+    export = next(
+        (name for name in request.sent_with if get_column_allowlist(core, resolve_asset_id(core, name))), ""
+    )
+    is_uploaded = bool(export) and not is_export(core, asset) and not is_filter_list(core, asset)
+    if not is_uploaded and not is_internal_by_default(core, asset):
         return DirectWriteResponse()
     if request.dataset is not None:
         earlier = core.coalitions.node_state.find_assets_by_dataset(*request.dataset)
@@ -62,7 +66,7 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     own = reported if request.columns else _describe_stored_table(core, asset, environment)
     candidates = [own, *(_describe_stored_table(core, source, environment) for source in inputs)]
     names = [format_local_asset_name(core, source) for source in inputs]
-    return DirectWriteResponse(sorted(columns), names, _find_renamed_exports(core, candidates), asset)
+    return DirectWriteResponse(sorted(columns), names, _find_renamed_exports(core, candidates), asset, export)
 
 
 def _iter_versions(
@@ -87,6 +91,12 @@ def _collect_personal_columns(core: CoalitionCore, asset: str, environment: str,
         columns.update(find_personal_columns(coalition, version))
         stored = list(map(unescape_column_name, version.body.content.columns))
         columns.update(filter_listed_columns(stored, ids))
+
+    # What an export withholds is protected too, if this asset seems to be that export under a new name.
+    table = _describe_stored_table(core, asset, environment)
+    for old in _find_renamed_exports(core, [table]):
+        allowlist = get_column_allowlist(core, resolve_asset_id(core, old)) or ()
+        columns.update(set(table.columns).difference(filter_listed_columns(table.columns, allowlist)))
     reported = find_returned_columns(core, asset)
     if reported is not None and (reported.own_writes or core.read_audit_mode().covers(asset)):
         names = find_reported_personal_columns(core, reported) + filter_listed_columns(reported.columns, ids)

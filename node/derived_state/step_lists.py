@@ -134,6 +134,12 @@ class StepLists:
         """Return the IDs of the outputs whose own rows are sent."""
         return [table for table, output in self._outputs.items() if output.sends_rows]
 
+    def list_upload_outputs(self) -> list[str]:
+        """Return the IDs of the outputs that stand for an upload of the step's inputs."""
+        return [
+            table for table, output in self._outputs.items() if output.sends_inputs and not output.sends_rows
+        ]
+
     @cached_property
     def uploaded_inputs(self) -> list[CoalitionVersion]:
         """The inputs that the step may send as they are."""
@@ -202,6 +208,8 @@ class StepLists:
                 version = core.record_set.get(head.actuation, MaterializationRecord)
                 if version is not None and (lost := self._find_lost_list_of(core, version, reached)):
                     return lost
+        if not self._outputs[table].sends_rows:
+            return None
         reached_lists = {each.asset for each in reached}
         for earlier in list_earlier_export_names(
             self._core, table, self._outputs[table].columns, self._defined

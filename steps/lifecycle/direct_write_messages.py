@@ -48,7 +48,7 @@ def explain_undeclared_writes(
 ) -> CodedReason:
     name = get_asset_path(output)
     data = (
-        f"reads personal columns from {format_truncated_list(found.inputs)}"
+        f"reads personal or withheld columns from {format_truncated_list(found.inputs)}"
         if found.inputs
         else f"has personal columns ({format_column_names(found.columns)})"
     )
@@ -62,10 +62,16 @@ def explain_undeclared_writes(
 
 def explain_sent_input(writes: Sequence[DirectWrite], found: DirectWriteResponse) -> CodedReason:
     name = AssetName.from_id(found.asset).unescaped_path
+    advice = _format_entry_advice(name, found)
+    reason = f"{name} has no policy entry of its own, so no allowlist protects that data. {advice}"
+    if found.export and not found.renamed:
+        reason = (
+            f"it also reads the export {found.export}, whose allowlist and filters don't cover {name}. Read {name} in"
+            f" the step that writes {found.export} instead."
+        )
     message = (
-        f"The step reads {name}, which has personal columns ({format_column_names(found.columns)}), and appears to"
-        f" write or upload data: {_format_call_sites(writes)}. The step was stopped, because {name} has no policy"
-        f" entry of its own, so no allowlist protects that data. {_format_entry_advice(name, found)}"
+        f"The step reads {name}, which has personal or withheld columns ({format_column_names(found.columns)}), and"
+        f" appears to write or upload data: {_format_call_sites(writes)}. The step was stopped, because {reason}"
     )
     return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
 

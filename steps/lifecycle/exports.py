@@ -197,9 +197,12 @@ class StepExports:
         self._refuse(response, causes)
 
     def find_unclassified_inputs(self, response: StepResponse) -> dict[str, DirectWriteResponse]:
-        """Return the step's inputs that have personal columns, and are internal only by default."""
+        """Return the inputs that have personal columns, and are internal only by default or sent with an export."""
         names = sorted({entry.asset for entry in self._request.inputs})
-        requests = (DirectWriteRequest(name, [], [], environment=response.apart) for name in names)
+        sent = [] if self._request.outputs else names
+        requests = (
+            DirectWriteRequest(name, [], [], environment=response.apart, sent_with=sent) for name in names
+        )
         found = {request.asset: self._look_up(response, request) for request in requests}
         return {name: result for name, result in found.items() if result.columns}
 
@@ -393,7 +396,8 @@ class StepExports:
         table = f"{split_asset_name(name)[-1]}_table"
         text = (
             f"{name} is an export, but {what}, so Comity cannot inspect the data that it sends. Such a step"
-            f" may read only closed exports, but {reason}. Split it into two assets. The first, such as"
+            f" may read only closed exports, but {reason}. If you renamed an export, change the pattern of its"
+            " policy entry to the new name. Otherwise, split this step into two assets. The first, such as"
             f' {table}, returns the table and has a policy entry with data_class = "outgoing" and a `keep`'
             f" allowlist. The second, {name}, reads only such tables and contains the upload code. To list"
             f" the columns, run `{export.review}`. If the asset does not export any data, set data_class ="

@@ -411,7 +411,7 @@ def test_step_sending_non_closed_input_is_refused_before_start_with_fix(node, so
     monkeypatch.setitem(globals(), "PEOPLE", PEOPLE.assign(login="x"))
     sent = []
     text = run_upload(node, source, sent, name=f"of_{source}")
-    assert f"may read only closed exports, but this one reads {source}. Split it into two assets" in text
+    assert f"may read only closed exports, but this one reads {source}." in text
     assert not sent
 
 

@@ -245,3 +245,26 @@ def test_review_never_proposes_an_entry_without_the_filter_of_another_candidate(
         describe_export("new", **origin), ["club", "plan"], others, policy, (), is_shared=False
     )
     assert (sorted(found.candidates), found.safest) == ([0, 1], expected)
+
+
+def test_upload_does_not_join_a_personal_table_even_if_that_has_an_entry(project):
+    def send_joined(other):
+        with project.open_step(inputs=["feed", other]) as step:
+            step.read("feed").merge(step.read(other)).to_csv(project.folder / "sent.csv")
+
+    project.add_entry('[[assets]]\npattern = "*/people"\ndata_class = "internal"\n')
+    write(project, "people")
+    write(project, "wards", PEOPLE[["ward"]][:2])
+    derive(project, "feed")
+    refuse(send_joined, "people")
+    assert not (project.folder / "sent.csv").exists()
+    send_joined("wards")
+
+
+def test_renamed_export_does_not_send_a_withheld_column_that_is_not_personal(project):
+    write(project, "people", PEOPLE[["ward"]].assign(fee=5))
+    derive(project, "feed")
+    derive(project, "renamed")
+    copy_entry(project, refuse(send, project, "renamed"))
+    derive(project, "renamed")
+    assert list(send(project, "renamed")) == ["ward"]

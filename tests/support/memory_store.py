@@ -275,6 +275,9 @@ class MemoryStore:
         matches = self.find_by_kind(kind, before=before, limit=len(self._records))
         return min(limit, sum(record.header.at >= since for record in matches))
 
+    def get_row_number(self, record: bytes) -> int:
+        return self._positions.get(record, 0)
+
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
         matches = (
             self._positions[entry.id]

@@ -338,6 +338,33 @@ def test_upload_may_depend_on_a_list_that_is_derived_from_a_filtered_table(shop)
         raise SentError
 
 
+def test_upload_does_not_lose_its_filter_when_it_gets_another_export(shop):
+    sent = []
+
+    def run(export):
+        @dg.asset(name=export)
+        def rows() -> pd.DataFrame:
+            return pd.DataFrame({"id": [1, 2], "plan": "a"})
+
+        @dg.asset(ins={"table": dg.AssetIn(export)})
+        def upload(table: pd.DataFrame) -> None:
+            sent.append(list(table["id"]))
+
+        resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(shop.folder))}
+        definitions = dg.Definitions([rows, upload], resources=resources)
+        governed = govern(definitions, home=shop.node.home, code_root=CODE, purpose="study")
+        return (
+            governed.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False).success
+        )
+
+    shop.start()
+    assert run("feed")
+    assert not run("plain")
+    shop.change_policy(plain=f"{EXPORT}\n{OPT_OUTS}")
+    assert run("plain")
+    assert sent == [[2], [2]]
+
+
 def test_former_export_is_not_uploaded(shop):
     shop.start()
     shop.write("feed")

@@ -38,7 +38,10 @@ ALL = ("--require", "enforced,whole,witnessed")
 
 def list_unmet_requirements(folder, *arguments):
     result = run_comity("verify", folder, *ALL, "--json", *arguments, status=None)
-    assert result.status == (1 if result.json["missing"] else 4 if result.json["unmet"] else 0)
+    if result.json["missing"] or (folder / "summary.html").exists():
+        assert result.status == 1
+    else:
+        assert result.status == (4 if result.json["unmet"] else 0)
     return result.json["unmet"]
 
 

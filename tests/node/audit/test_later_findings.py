@@ -242,7 +242,15 @@ async def test_approval_under_dropped_organization_key_is_shown_as_invalid(temp_
             "--public",
             spare_key.with_suffix(".pub.json"),
         )
-        parent_options = ("--class", "data-protection-officer", "--under", credential, "--key", key)
+        parent_options = (
+            "--class",
+            "data-protection-officer",
+            "--under",
+            credential,
+            "--key",
+            key,
+            "--allow-personal",
+        )
         assert (
             "no longer valid"
             in (
