@@ -36,6 +36,7 @@ from comity.node.derived_state.step_lists import StepLists
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.protocol.bodies.execution import Start
 from comity.protocol.bodies.outcome import Obligation
 
 
@@ -95,7 +96,11 @@ def check_step_start(
 ) -> dict[str, dict[str, str]]:
     """Call `require_step_may_proceed`, unless the request only adds outputs to a step that has already passed it."""
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
-    has_started = any(each.core.record_set.list_permit_records(each.permit.id) for each in permits)
+    # A retry reuses its permit, which may already have the report of an earlier refusal.
+    records = (
+        record for each in permits for record in each.core.record_set.list_permit_records(each.permit.id)
+    )
+    has_started = any(isinstance(record.body, Start) for record in records)
     if has_started and not (request.inputs or request.lists or request.may_send):
         return {}
     return require_step_may_proceed(

@@ -58,6 +58,7 @@ async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Respon
         imported = [_find_version(at, record)[1] for record in body.imported_lists]
         try:
             delivery_order.require_no_newer_delivery(core, version)
+            delivery_order.require_same_filters(core, version)
             if body.refuses_emptying:
                 delivery_order.require_not_emptying(core, version)
             require_sendable(

@@ -423,11 +423,10 @@ def _load_sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[Ver
     }
     depths: dict[bytes, int] = {}
     # A run may submit all of its intents within one second. Break such ties by placing each intent after the intents
-    # that produced its inputs, and otherwise in order of arrival.
+    # that produced its inputs.
     for intent in TopologicalSorter(upstream).static_order():
         depths[intent] = 1 + max((depths[earlier] for earlier in upstream[intent]), default=0)
-    order = sorted(by_id.values(), key=lambda record: core.store.get_row_number(record.id))
-    order.sort(key=lambda record: (record.header.at, depths[record.id]))
+    order = sorted(by_id.values(), key=lambda record: (record.header.at, depths[record.id], record.id))
     return tuple(reversed(order))
 
 

@@ -87,7 +87,11 @@ def describe_model_code(name: str, manifest: Any, model: Any, *, is_unread: bool
         columns = _list_model_columns(manifest, model, with_parents=not writes_own_table)
         return sorted(columns - {"*"}), writes_own_table and "*" not in columns
 
-    return OutputCode(name, scan_export, scan_other, list_columns)
+    def has_hook_write() -> bool:
+        # A project's hook would copy the model's existing table.
+        return any(_find_project_hook_writes(manifest, model))
+
+    return OutputCode(name, scan_export, scan_other, list_columns, has_hook_write)
 
 
 def _list_model_columns(manifest: Any, model: Any, *, with_parents: bool) -> set[str]:

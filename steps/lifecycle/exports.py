@@ -73,6 +73,8 @@ class OutputCode:
     """Returns the writes that suggest that any other output is sent elsewhere."""
     list_columns: Callable[[], tuple[list[str], bool]] = lambda: ([], False)
     """Returns the output's known columns and their sources, and whether the writes can contain only those."""
+    has_shared_write: Callable[[], bool] = lambda: False
+    """Checks whether one of the writes would run even if only this output were stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +178,7 @@ class StepExports:
             permits = predict_permits(self._client, self._request) if outputs else []
         by_name = {AssetName.from_id(output.asset).path: output for output in permits}
         causes: list[CodedReason] = []
+        codes: dict[str, OutputCode] = {}
         for code in outputs:
             output = by_name.get(escape_asset_name(code.name))
             if (
@@ -184,6 +187,7 @@ class StepExports:
                 or output.asset in self._own_writes
             ):
                 continue
+            codes[output.asset] = code
             if output.export is not None:
                 if writes := self._find_unaccepted_writes(output, code.scan_export()):
                     causes += self._check_export_writes(response, output, writes)
@@ -192,7 +196,8 @@ class StepExports:
                 self._undecided_writes[escape_asset_name(code.name)] = output, writes
                 if any(write.path for write in writes):
                     causes += self._check_undeclared_writes(response, output, writes, *code.list_columns())
-        if stop_output is not None and not response.in_audit_mode:
+        is_shared = any(codes[str(cause.parameters["asset"])].has_shared_write() for cause in causes)
+        if stop_output is not None and not (response.in_audit_mode or is_shared):
             causes = [cause for cause in causes if not stop_output(cause)]
         self._refuse(response, causes)
 

@@ -434,6 +434,9 @@ def test_rule_lines_and_proposed_rules_write_what_they_wrote(
     tables = study.manifest["tables"][home]
     member = StudyMember(f"{home}.example", study.folder / home)
     monkeypatch.chdir(project)
+    # The PII scan now covers open exports too. This setting is never published, so the policy stays in force.
+    policy = project / "comity/policy.toml"
+    policy.write_text(f'harmless = ["ward@example.org"]\n{policy.read_text()}')
 
     def export(*assets: str, **variables: str) -> dict[str, Any]:
         pipeline = Pipeline(project / "definitions.py", study.folder, home, **variables)

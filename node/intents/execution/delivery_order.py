@@ -14,7 +14,10 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.core.intent_state import decode_intent_state
+from comity.node.derived_state.applied_lists import ListTracer
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.deliveries import find_route
+from comity.node.derived_state.filter_lists import find_current_list_obligations, get_filter_list_ids
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.store.state_rows import DeliveryRow
@@ -35,12 +38,39 @@ def require_not_emptying(core: CoalitionCore, version: Version) -> None:
     """Refuse to send a version without rows if the last delivery to its destination, of any export, had rows."""
     if version.body.content.rows:
         return
-    destination = require_route(core, version).destination
-    latest = [found for each in core.coalitions if (found := _find_last_delivered(each, destination))]
-    if latest and max(latest, key=lambda each: each.header.at).body.content.rows:
+    previous = _find_previous_delivery(core, version)
+    if previous is not None and previous[1].body.content.rows:
         message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
         hint = "If the recipient should get an empty file, add `--allow-empty`."
         raise RequestRefusedError("export_not_sendable", message, 409, hint)
+
+
+def require_same_filters(core: CoalitionCore, version: Version) -> None:
+    """Refuse to send a version that lacks a list with which another export's last delivery there was filtered."""
+    tracer = ListTracer(core)
+    previous = _find_previous_delivery(core, version) if tracer.lists_in_use else None
+    if previous is None or previous[1].body.asset == version.body.asset:
+        return
+    applied = {each.asset for each in tracer.trace(core, version)}
+    for lost in sorted(tracer.trace(*previous)):
+        required = get_filter_list_ids(core, find_current_list_obligations(core, lost.table))
+        if lost.asset in required and lost.asset not in applied:
+            message = (
+                "The last file at this destination was filtered with the list"
+                f" {format_local_asset_name(core, lost.asset)}, but this export isn't."
+            )
+            hint = (
+                f"Add the `{lost.code}` setting of {format_local_asset_name(core, lost.table)} to this export's entry."
+                " If the export is unrelated, send it to another file."
+            )
+            raise RequestRefusedError("export_not_sendable", message, 409, hint)
+
+
+def _find_previous_delivery(core: CoalitionCore, version: Version) -> tuple[CoalitionCore, Version] | None:
+    """Return the version, of any export, that was last delivered to a version's destination."""
+    destination = require_route(core, version).destination
+    latest = [(each, found) for each in core.coalitions if (found := _find_last_delivered(each, destination))]
+    return max(latest, key=lambda pair: pair[1].header.at, default=None)
 
 
 def _find_last_delivered(core: CoalitionCore, destination: str) -> Version | None:

@@ -60,7 +60,7 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
         institute, north, _ = create_pooling_study(harness, build_pooling_policy("visits"), home_policy)
         withdraw(north, tmp_path, 10)
         file = offer_table(north, institute, "visits", build_visits_table(east=60), "--without", "age")
-        assert "age" in north.run_for_output("offer", file, "--as", "visits", status=1)
+        assert "age" in north.run_for_output("offer", file, "--as", "visits", "--yes", status=1)
         first = institute.comity("pool", PATIENTS)
         assert first["rows"][0]["patients"] == 50
 
@@ -101,7 +101,7 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
                 numbered
             )
             output = north.run_for_output(
-                "offer", numbered, "--as", "visits", "--without", "age", status=status
+                "offer", numbered, "--as", "visits", "--without", "age", "--yes", status=status
             )
             assert ("a different number of leading zeros" if status else "19 individuals") in output
 

@@ -121,7 +121,7 @@ class Warehouse:
         )
         plan.models["model.a.a"] = build_permitted_output("north/a", [], [])
         enforcer = PermitEnforcer(plan)
-        graph = {"nodes": {node.unique_id: {}}}
+        graph = {"nodes": {node.unique_id: {"resource_type": "model", "name": "b"}}, "sources": {}}
         enforcer.check_selection(SimpleNamespace(nodes={}, sources={}, flat_graph=graph), {})
         enforcer._states["model.a.a"].withheld.columns.update(withheld_above.split())
         self.enforcer, self.model = enforcer, DbtModel(adapter, node, context)

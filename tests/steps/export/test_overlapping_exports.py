@@ -5,6 +5,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
+import comity
 from agents import CredentialHolder
 from comity.node.api import leases
 from comity.node.cli.terminal.progress import ProgressLine
@@ -12,6 +13,7 @@ from comity.node.client import NodeClient
 from comity.steps.export import destinations
 from export_shop import VENDOR, build_export_policy, read_sent_rows
 from study_coalitions import APPROVED, DEFERRED, build_asset_rule, build_policy_toml
+from warehouse_clinic import open_step
 
 pytestmark = pytest.mark.slow
 FILTERED = f'{VENDOR}\nwithout_listed = {{ id = "lists/opt_outs" }}'
@@ -195,7 +197,9 @@ def test_older_file_that_lands_last_fails_the_command_and_is_shown(shop, suspend
     assert (report["outcome"], read_sent_rows()["id"]) == ("not_confirmed", ["007", "8", "9"])
     explanation = shop.node.comity("why", "exports/vendor")
     assert [warning["code"] for warning in explanation["warnings"]] == ["older_delivery"]
-    assert explanation["intents"][0]["export"]["overtaken_by"] == report["version"]["record"]
+    # Intents from the same second are in no particular order.
+    exports = [intent["export"] for intent in explanation["intents"] if intent.get("export")]
+    assert {export["overtaken_by"] for export in exports} - {""} == {report["version"]["record"]}
 
     shop.export(*LIST)
     assert not shop.node.comity("why", "exports/vendor").get("warnings")
@@ -231,3 +235,18 @@ def test_list_that_filtered_the_source_must_be_imported_too(shop):
     assert not Path("vendor.csv").exists()
     shop.export(*LIST, source="data/clean.parquet")
     assert read_sent_rows()["id"] == ["9"]
+
+
+def test_neither_a_retry_nor_a_new_name_gets_past_a_lost_filter(shop):
+    entries = {"*/exports/vendor": VENDOR, "*/exports/renamed": VENDOR}
+    entries |= {"*/clean": FILTERED.replace(VENDOR, "internal"), "*/**": "internal"}
+    shop.harness.create_coalition("home", [shop.node], build_policy_toml(entries))
+    with open_step(shop.node, outputs=[comity.Asset("lists/opt_outs", subject="id")], store="data") as step:
+        step.write("lists/opt_outs", pd.DataFrame({"id": ["8"]}))
+    shop.record("clean", pd.DataFrame({"id": ["8", "9"], "region": "south"}))
+    shop.export(source="data/clean.parquet")
+    for _ in range(2):
+        assert list_codes(shop.export(status=1)) == ["input_without_lineage"]
+    assert list_codes(shop.export(asset="exports/renamed", status=1)) == ["export_not_sendable"]
+    assert read_sent_rows()["id"] == ["9"]
+    shop.export(asset="exports/renamed", to="other.csv")
