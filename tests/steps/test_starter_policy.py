@@ -76,3 +76,16 @@ def test_agent_credential_requires_the_rule_that_init_generates(harness):
     rules.write_text(rules.read_text() + errors[errors.index("@id") :])
     publish(node)
     run_comity(*issue)
+
+
+@pytest.mark.parametrize(("has_run", "status"), [(False, 0), (True, 2)])
+def test_starter_policy_can_be_replaced_with_yes_only_before_the_first_step(tmp_path, has_run, status):
+    with run_study_harness() as harness:
+        node = harness.member(NORTH)
+        harness.create_coalition(NORTH, [node], build_policy_toml({"*/people": 'internal\ndrop = ["id"]'}))
+        if has_run:
+            assert node.step("people", purpose="study").intent
+        weaker = (
+            harness.write_policy_files(NORTH, build_policy_toml({"*/people": "internal"})) / "policy.toml"
+        )
+        node.run_for_output("policy", "publish", "--yes", "--policy", weaker, status=status)

@@ -160,10 +160,11 @@ def publish_project_policy(
         show_lines(value, at.as_json, "These rules are already active.")
         return
     concerns += describe_newly_shared_assets(signing, draft)
-    members = load_known_members(signing.home.path, (), at.coalition)
     taxonomy = get_epoch_taxonomy(current, current.epochs[-1])
     value["warnings"] += [
-        *check_policy_names(files, taxonomy_file, members, taxonomy),
+        *check_policy_names(
+            files, taxonomy_file, load_known_members(signing.home.path, (), at.coalition), taxonomy
+        ),
         *find_misspelled_patterns(files, assets),
         *lint_policies(sources, classes or taxonomy, draft.draft),
     ]
@@ -172,8 +173,9 @@ def publish_project_policy(
         _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
     typo_lines = [f"{typo['file']}:{typo['line']}: {typo['message']}; {typo['hint']}" for typo in typos]
     concerns = [*typo_lines, *losses, *concerns]
+    is_weakening = bool(losses) and not _is_unused_starter_policy(signing, current)
     if (
-        (losses or any(map(is_protection_misspelled, typos)))
+        (is_weakening or any(map(is_protection_misspelled, typos)))
         and not accept_loss
         and (yes or not at.is_interactive)
     ):
@@ -185,6 +187,20 @@ def publish_project_policy(
     )
     has_partners = len(current.current_members) > 1
     print_output(value, at.as_json, lambda out: _print_publish_result(out, value, has_partners=has_partners))
+
+
+def _is_unused_starter_policy(signing: SigningContext, current: CoalitionFile) -> bool:
+    """Check whether the active policy is still the proposal of `comity init`, and no step has run under it."""
+    from comity.node.client import NodeError
+    from comity.node.client.list_filters import ListFilter
+
+    # `comity init` names the internal coalition after its only member.
+    if current.name != signing.read_config().member or len(current.epochs) > 1:
+        return False
+    try:
+        return not signing.create_reader_client().get_list_page("intents", ListFilter(limit=1)).rows
+    except (NodeError, ConfigError):
+        return False
 
 
 def _build_loss_error(
