@@ -95,8 +95,8 @@ def _collect_personal_columns(core: CoalitionCore, asset: str, environment: str,
     # What an export withholds is protected too, if this asset seems to be that export under a new name.
     table = _describe_stored_table(core, asset, environment)
     for old in _find_renamed_exports(core, [table]):
-        allowlist = get_column_allowlist(core, resolve_asset_id(core, old)) or ()
-        columns.update(set(table.columns).difference(filter_listed_columns(table.columns, allowlist)))
+        kept = get_column_allowlist(core, resolve_asset_id(core, old)) or ()
+        columns.update(set(table.columns).difference(filter_listed_columns(table.columns, kept)))
     reported = find_returned_columns(core, asset)
     if reported is not None and (reported.own_writes or core.read_audit_mode().covers(asset)):
         names = find_reported_personal_columns(core, reported) + filter_listed_columns(reported.columns, ids)
